@@ -6,6 +6,9 @@ GRPC_READY := .venv-grpc/.ready
 LOCK_READY := build/lock/.ready
 COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --quiet --universal \
 	--python-version 3.11 --fork-strategy fewest --no-emit-index-url --generate-hashes $(LOCK)
+# A lock names everything. Left to resolve, pip 23.2 takes "coverage[toml]" for another package than
+# the locked "coverage", and fails from the day on which there is a newer one.
+INSTALL_LOCKED := -m pip install --quiet --no-deps --require-hashes -r
 GRPC_EXTRAS = $(addprefix --extra ,mysql orjson postgresql punq rocketmq-grpc sqlalchemy testing)
 
 define REQUIRE_PYTHON
@@ -26,11 +29,12 @@ demo: $(READY) ## Run the demonstration
 test: $(READY) $(GRPC_READY) ## Run the tests; those that need a service that is not there are skipped
 	$(BIN)/python -m tests.suites
 
-check: $(READY) ## Lint, format, types and import rules
+check: $(READY) ## Lint, format, types, import rules, and whether the lock is complete
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
+	$(BIN)/python -m pip check
 
 format: $(READY) ## Format the code and apply the safe fixes
 	$(BIN)/ruff check --fix-only
@@ -88,7 +92,7 @@ $(READY): requirements/dev.txt pyproject.toml
 	$(REQUIRE_PYTHON)
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	@echo 'installing the packages of requirements/dev.txt into .venv: some minutes the first time'
-	$(BIN)/python -m pip install --quiet --require-hashes -r requirements/dev.txt
+	$(BIN)/python $(INSTALL_LOCKED) requirements/dev.txt
 	$(BIN)/python -m pip install --quiet --no-deps --no-build-isolation -e .
 	@touch $@
 
@@ -97,12 +101,12 @@ $(GRPC_READY): requirements/grpc.txt pyproject.toml
 	$(REQUIRE_PYTHON)
 	test -x .venv-grpc/bin/python || $(PYTHON) -m venv .venv-grpc
 	@echo 'installing the packages of requirements/grpc.txt into .venv-grpc: some minutes the first time'
-	.venv-grpc/bin/python -m pip install --quiet --require-hashes -r requirements/grpc.txt
+	.venv-grpc/bin/python $(INSTALL_LOCKED) requirements/grpc.txt
 	.venv-grpc/bin/python -m pip install --quiet --no-deps --no-build-isolation -e .
 	@touch $@
 
 $(LOCK_READY): requirements/lock.txt
 	$(REQUIRE_PYTHON)
 	$(PYTHON) -m venv build/lock
-	build/lock/bin/python -m pip install --quiet --require-hashes -r requirements/lock.txt
+	build/lock/bin/python $(INSTALL_LOCKED) requirements/lock.txt
 	@touch $@

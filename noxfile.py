@@ -15,7 +15,7 @@ nox.options.error_on_missing_interpreters = False
 @nox.session(python=KNOWN_TO_THE_OLDEST_PACKAGES)
 def minimum(session: nox.Session) -> None:
     """Run the tests with the oldest packages that pyproject.toml accepts."""
-    session.install("--require-hashes", "-r", "requirements/minimum.txt")
+    session.install("--no-deps", "--require-hashes", "-r", "requirements/minimum.txt")
     session.install("--no-deps", "--no-build-isolation", "--editable", ".")
     session.run("pytest", *session.posargs)
 
