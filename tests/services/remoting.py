@@ -31,6 +31,7 @@ class RequestCode(IntEnum):
     GET_ROUTEINFO_BY_TOPIC = 105
     GET_BROKER_CLUSTER_INFO = 106
     UPDATE_AND_CREATE_SUBSCRIPTIONGROUP = 200
+    GET_TOPIC_CONFIG = 351
 
 
 class ResponseCode(IntEnum):

@@ -10,6 +10,7 @@
 4        flags, 1: compressed
 """
 
+import datetime as dt
 import json
 import struct
 import zlib
@@ -17,10 +18,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from tests.services import remoting
+from tests.services.process import holds
 from tests.services.remoting import RemotingError, RequestCode, ResponseCode
-from tests.services.rocketmq import broker_port, name_server_port
+from tests.services.rocketmq import broker_port
 
 _READER = "pragmatic-ddd-test-reader"
+_DISPATCH_LIMIT = dt.timedelta(seconds=30)
 _TAKES_SUBSCRIPTION = 4
 _AT_ONCE = 32
 _COMPRESSED = 1
@@ -54,23 +57,32 @@ class StoredMessage:
 def stored_messages(topic: str) -> list[StoredMessage]:
     """Return all that lies on a topic, queue by queue, oldest first; empty where it is missing.
 
+    Whatever the broker has confirmed before the call is among it.
+
     Raises:
         RemotingError: The broker refused.
-        OSError: The broker or the name server is not there.
+        OSError: The broker is not there, or its queues do not catch up with its log.
     """
+    # It confirms what is in its log; another thread enters that into the queues, which are read.
+    if not holds(_is_all_dispatched, _DISPATCH_LIMIT):
+        raise TimeoutError(f"the broker's queues are behind its log after {_DISPATCH_LIMIT}")
     return [message for queue in range(_queue_count(topic)) for message in _messages(topic, queue)]
 
 
+def _is_all_dispatched() -> bool:
+    answer = remoting.request(broker_port(), RequestCode.GET_BROKER_RUNTIME_INFO)
+    return int(json.loads(answer.body)["table"]["dispatchBehindBytes"]) <= 0
+
+
 def _queue_count(topic: str) -> int:
+    # Not the name server: of a topic that its first message has made, that one hears later.
     try:
-        route = remoting.request(
-            name_server_port(), RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": topic}
-        )
+        config = remoting.request(broker_port(), RequestCode.GET_TOPIC_CONFIG, {"topic": topic})
     except RemotingError as error:
         if error.code == ResponseCode.TOPIC_NOT_EXIST:
             return 0
         raise
-    return max(int(each["readQueueNums"]) for each in json.loads(route.body)["queueDatas"])
+    return int(json.loads(config.body)["readQueueNums"])
 
 
 def _messages(topic: str, queue: int) -> Iterator[StoredMessage]:
