@@ -145,6 +145,9 @@ class Confirms:
     def __len__(self) -> int:
         return len(self._under_way)
 
+    def __contains__(self, publication: Publication) -> bool:
+        return publication in self._under_way.values()
+
     def _up_to(self, tag: int) -> list[int]:
         """Return the tags up to one, in the order in which they were sent."""
         return list(itertools.takewhile(lambda each: each <= tag, self._under_way))

@@ -225,7 +225,8 @@ class ConfirmingPublisher:
                 link.give_up_waiting(open_ones)
                 given_up = self._given_up(link)
                 return [each.answer or given_up for each in publications]
-            is_culprit = link.unsettled == 1
+            # The only one under way may be another thread's, and these were never sent.
+            is_culprit = all(link.is_alone_under_way(each) for each in open_ones)
         if not failure.is_a_refusal:
             lost = NotConnectedError(f"{failure}; it may have been delivered")
             return [each.answer or lost for each in publications]

@@ -69,6 +69,10 @@ class PublishingLink:
         """How many messages are under way."""
         return len(self._confirms)
 
+    def is_alone_under_way(self, publication: Publication) -> bool:
+        """Say whether this one is under way and no other: a refusal can only be its own."""
+        return self.unsettled == 1 and publication in self._confirms
+
     def check(self) -> None:
         """Return if there is a point in publishing now.
 

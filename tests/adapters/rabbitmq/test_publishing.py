@@ -354,6 +354,37 @@ def test_a_channel_closed_over_one_thread_s_event_costs_no_other_thread_its_even
     assert kinds(answers) == [Receipt] * 450
 
 
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("topology", [TopologyMode.TRUST, TopologyMode.DECLARE])
+def test_what_was_not_sent_yet_is_not_blamed_for_a_closed_channel(
+    space: Space, monkeypatch: pytest.MonkeyPatch, topology: TopologyMode, count: int
+) -> None:
+    space.keep_everything()
+    other = space.also_exchange(unique("other"))  # missing, or of another kind
+    events = an_event_manager(space.exchange, topology=topology)
+    events.topics = _TwoExchanges({"shop.order.placed": other}, space.exchange)
+    if topology is TopologyMode.DECLARE:
+        space.client.exchange(other, "fanout")
+    usable = SharedLink.usable
+
+    def closed_over_another_event(shared: SharedLink, deadline: float) -> PublishingLink:
+        monkeypatch.undo()
+        link = usable(shared, deadline)
+        with ThreadPoolExecutor(1) as thread:
+            culprit = a_stored_event(event_type="shop.order.placed")
+            assert not thread.submit(is_published, events, culprit).result(10)
+        assert not link.is_usable
+        return link
+
+    monkeypatch.setattr(SharedLink, "usable", closed_over_another_event)
+    messages = many(count)
+    with events:
+        answers = events.publish_many(messages)
+
+    assert kinds(answers) == [Receipt] * count
+    assert ids_in(space, space.everything) == [message.message_id for message in messages]
+
+
 def test_a_lost_connection_is_noticed_before_the_next_event_is_sent(
     space: Space, gate: TcpGate
 ) -> None:
