@@ -83,7 +83,8 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     connections of ``read_only(engine)``. Foreign keys stay as you have them.
     Has ``ExactDecimalType`` refused in SQL where it stands behind a number of another scale.
     A fork waits until no connection is in use, and closes those in the pool.
-    For an ``AsyncEngine``, pass its ``sync_engine``.
+    For an ``AsyncEngine``, pass its ``sync_engine``; its connections only their event loop can
+    close, so ``await engine.dispose()`` before a fork.
 
     Raises:
         TypeError: It is no ``sqlalchemy.Engine``, or ``busy_timeout`` no duration.

@@ -13,41 +13,21 @@ import functools
 import logging
 import threading
 import time
-from collections import Counter
 from collections.abc import Callable
 from weakref import WeakSet
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy import PoolProxiedConnection
+from sqlalchemy.engine.interfaces import DBAPIConnection
+from sqlalchemy.pool import ConnectionPoolEntry
 
 from pragmatic_ddd.application.forking import around_fork, reset_in_child
 
 _logger = logging.getLogger(__name__)
 
 _PATIENCE_SECONDS = 10.0
-
-
-@attrs.frozen
-class _GatedConnect:
-    """The ``connect`` of a pool, behind the gate."""
-
-    gate: "ForkGate"
-    connect: Callable[[], PoolProxiedConnection]
-
-    def __call__(self) -> PoolProxiedConnection:
-        return self.gate.passing(self.connect)
-
-
-@attrs.frozen
-class _GatedRecreate:
-    """The ``recreate`` of a pool, which an engine calls when it is disposed of."""
-
-    gate: "ForkGate"
-    recreate: Callable[[], sa.Pool]
-
-    def __call__(self) -> sa.Pool:
-        return self.gate.watched(self.recreate())
+_POLL_SECONDS = 0.001
 
 
 @attrs.define(eq=False)
@@ -55,96 +35,130 @@ class ForkGate:
     """Holds back a fork until no thread is inside, and threads from going in until it is over.
 
     One for all engines: a thread that is inside for one of them may need another, and comes in.
+
+    It has no lock: Ctrl-C or a signal handler could keep that held, and every engine waiting.
+    Each side first says what it is about to do and then looks at the other, as in Dekker's
+    algorithm, so that at least one sees the other.
+
+    Attributes:
+        inside: Which thread is inside, by what for. To leave is to take that out, in any thread.
     """
 
-    _changed: threading.Condition = attrs.field(init=False)
-    _inside: Counter[int] = attrs.field(init=False)
-    _forking: int | None = attrs.field(init=False)
+    inside: dict[object, int] = attrs.field(factory=dict, init=False)
+    _forking: list[int] = attrs.field(factory=list, init=False)  # threads, in their turn
     _to_close: "WeakSet[sa.Engine]" = attrs.field(factory=WeakSet, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._begin_open()
         around_fork(before=self._close, after=self._open)
         reset_in_child(self._begin_open)
 
     def hold_while_connecting(self, engine: sa.Engine) -> None:
         """Hold back a fork while a thread connects; again for the same engine changes nothing."""
-        self.watched(engine.pool)
+        _watch(engine.pool, self, holds_idle_ones=False)
 
     def hold_while_in_use(self, engine: sa.Engine) -> None:
         """Hold back a fork while connections are in use, and close the idle ones before it."""
-        self.hold_while_connecting(engine)
-        sa.event.listen(engine, "checkout", self._enter)
-        sa.event.listen(engine, "checkin", self._leave)
+        _watch(engine.pool, self, holds_idle_ones=True)
+        sa.event.listen(engine, "checkout", lambda _, entry, __: self.enter(entry))
+        for end in ("checkin", "detach"):
+            sa.event.listen(engine, end, lambda _, entry: self.inside.pop(entry, None))
         self._to_close.add(engine)
 
-    def passing(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
-        """Take a connection from a pool; a fork waits until it is there."""
-        self._enter()
-        try:
-            return connect()
-        finally:
-            self._leave()
-
-    def watched(self, pool: sa.Pool) -> sa.Pool:
-        """Stand before a pool's ``connect``, and return the pool.
-
-        No event tells that a connection is there with all that listeners do to it. And a listener
-        to the engine would have SQLAlchemy look for listeners to everything else.
-        """
-        if not isinstance(pool.connect, _GatedConnect):
-            gated, recreate = _GatedConnect(self, pool.connect), _GatedRecreate(self, pool.recreate)
-            pool.connect = gated  # type: ignore[method-assign]
-            pool.recreate = recreate  # type: ignore[method-assign]
-        return pool
-
-    def _begin_open(self) -> None:
-        self._changed = threading.Condition()
-        self._inside = Counter()
-        self._forking = None
-
-    def _enter(self, *_: object) -> None:
+    def enter(self, purpose: object) -> None:
+        """Go in, once no fork is pending."""
         me = threading.get_ident()
-        with self._changed:
-            # Who is inside may need to come in again to be done: the fork waits for that.
-            self._changed.wait_for(lambda: self._forking in (None, me) or self._inside[me] > 0)
-            self._inside[me] += 1
-
-    def _leave(self, *_: object) -> None:
-        """Mostly in the thread that came in; the sum counts in any case."""
-        me = threading.get_ident()
-        with self._changed:
-            self._inside[me] -= 1
-            if not self._inside[me]:
-                del self._inside[me]
-            self._changed.notify_all()
+        # Who is inside may need to come in again to be done: the fork waits for that.
+        may_pass = me in self._forking or me in self.inside.copy().values()
+        self.inside[purpose] = me
+        while self._forking and not may_pass:
+            self.inside.pop(purpose, None)
+            time.sleep(_POLL_SECONDS)
+            self.inside[purpose] = me
 
     def _close(self) -> None:
         me = threading.get_ident()
         end = time.monotonic() + _PATIENCE_SECONDS
-        with self._changed:
-            self._changed.wait_for(lambda: self._forking is None, _PATIENCE_SECONDS)
-            self._forking = me
-            is_empty = self._changed.wait_for(self._is_empty, max(0.0, end - time.monotonic()))
-        if not is_empty:
-            _logger.warning(
-                "the process forks while a connection to a database is being made, or one to a "
-                "SQLite file is in use: unsafe for the child"
-            )
+        self._forking.append(me)
+        while not self._is_the_turn_of(me):
+            if time.monotonic() > end:
+                _logger.warning(
+                    "the process forks while a connection to a database is being made, or one to "
+                    "a SQLite file is in use: unsafe for the child"
+                )
+                break
+            time.sleep(_POLL_SECONDS)
         for engine in list(self._to_close):
             engine.dispose()
 
-    def _is_empty(self) -> bool:
-        """Not counting the forking thread itself: it would wait for itself."""
-        return self._inside.total() <= max(0, self._inside[threading.get_ident()])
+    def _is_the_turn_of(self, thread: int) -> bool:
+        """Not counting what the thread itself is inside for: it would wait for itself."""
+        return self._forking[0] == thread and set(self.inside.copy().values()) <= {thread}
 
     def _open(self) -> None:
-        with self._changed:
-            self._forking = None
-            self._changed.notify_all()
+        me = threading.get_ident()
+        if me in self._forking:  # not where Ctrl-C came first
+            self._forking.remove(me)
+
+    def _begin_open(self) -> None:
+        self.inside.clear()
+        self._forking.clear()
 
 
 @functools.cache
 def fork_gate() -> ForkGate:
     """Return the gate of this process."""
     return ForkGate()
+
+
+@attrs.frozen(eq=False, kw_only=True)
+class _GatedPool:
+    """Methods of a pool, behind the gate; called, it is the pool's ``connect``.
+
+    Attributes:
+        gate: Who is told.
+        holds_idle_ones: Whether a fork waits as well for who takes a connection that is there.
+    """
+
+    gate: ForkGate
+    holds_idle_ones: bool
+    _connect: Callable[[], PoolProxiedConnection]
+    _create: Callable[[ConnectionPoolEntry], DBAPIConnection]
+    _recreate: Callable[[], sa.Pool]
+
+    def __call__(self) -> PoolProxiedConnection:
+        purpose = self, threading.get_ident()
+        try:
+            if self.holds_idle_ones:
+                self.gate.enter(purpose)
+            return self._connect()
+        finally:
+            self.gate.inside.pop(purpose, None)  # one step, which Ctrl-C cannot come into
+
+    def create(self, rec: ConnectionPoolEntry) -> DBAPIConnection:
+        """Make a connection. Inside from here on: who waits for a full pool holds no lock."""
+        self.gate.enter((self, threading.get_ident()))
+        return self._create(rec)
+
+    def recreate(self) -> sa.Pool:
+        """Return the pool that an engine goes on with when it is disposed of."""
+        pool = self._recreate()
+        _watch(pool, self.gate, holds_idle_ones=self.holds_idle_ones)
+        return pool
+
+
+def _watch(pool: sa.Pool, gate: ForkGate, *, holds_idle_ones: bool) -> None:
+    """Stand before the methods of a pool.
+
+    No event tells that a connection is there with all that listeners do to it. And a listener to
+    the engine would have SQLAlchemy look for listeners to everything else.
+    """
+    if isinstance(pool.connect, _GatedPool):
+        return
+    gated = _GatedPool(
+        gate=gate,
+        holds_idle_ones=holds_idle_ones,
+        connect=pool.connect,
+        create=pool._invoke_creator,  # noqa: SLF001  # SQLAlchemy has no public name for it
+        recreate=pool.recreate,
+    )
+    vars(pool).update(connect=gated, _invoke_creator=gated.create, recreate=gated.recreate)
