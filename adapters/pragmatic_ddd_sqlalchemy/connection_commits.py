@@ -29,7 +29,7 @@ from sqlalchemy import PoolProxiedConnection
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.frame_stack import FrameStack
 from pragmatic_ddd_sqlalchemy.session_frames import Debt
-from pragmatic_ddd_sqlalchemy.undone import refuse_failed, refuse_undone
+from pragmatic_ddd_sqlalchemy.undone import refuse_empty_commit
 
 _KEY = "pragmatic_ddd.debts"  # in the info of a pooled connection, which outlives transactions
 
@@ -68,9 +68,8 @@ class _Debtor:
             OutboxStoreError: The transaction must be rolled back, and may be repeated.
         """
         root = self.root()
-        if root is not None:
-            refuse_undone(root.connection)
-            refuse_failed(root.connection)
+        if root is not None and root.is_active:
+            refuse_empty_commit(root.connection)
 
     def store_with_commit(self) -> None:
         stack = self.stack()
@@ -96,7 +95,8 @@ class _GuardedCommit:
         self.do_commit(connection)
 
     def _prepare(self, connection: PoolProxiedConnection) -> None:
-        debtors = [one for one in connection.info.get(_KEY, ()) if not one.is_over]
+        known = connection.info.get(_KEY, ())
+        debtors = [one for one in known if not one.is_over]
         for debtor in debtors:
             if debtor.owes:
                 raise UnitOfWorkError(
@@ -104,6 +104,7 @@ class _GuardedCommit:
                     "not stored, and is rolled back: commit the session, or roll it back, before "
                     "the connection"
                 )
+        for debtor in known:  # a session that has ended has written, too
             debtor.refuse_empty_commit()
         for debtor in debtors:
             debtor.store_with_commit()

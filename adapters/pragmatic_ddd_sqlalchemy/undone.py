@@ -16,6 +16,7 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_sqlalchemy.same_database import commits_each_statement
 
 _MYSQL = ("mysql", "mariadb")
 _FORGETFUL = (*_MYSQL, "sqlite")  # which go on as if nothing had happened
@@ -33,8 +34,9 @@ _NOTHING_LEFT = (
 
 @attrs.frozen
 class _Suspects:
-    """Root transactions that met an error after which they may be gone."""
+    """Root transactions that met an error, and those of them that are gone, or may be."""
 
+    with_error: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
     undone: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
     timed_out: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
 
@@ -43,6 +45,7 @@ class _Suspects:
         transaction = None if connection is None else connection.get_transaction()
         if connection is None or transaction is None:
             return
+        self.with_error.add(transaction)
         if connection.dialect.name in _MYSQL:
             code = next(iter(getattr(context.original_exception, "args", ())), None)
             if code in _UNDOING_CODES:
@@ -84,16 +87,23 @@ def refuse_undone(connection: sa.Connection) -> None:
         )
 
 
-def refuse_failed(connection: sa.Connection) -> None:
-    """Raise where the driver knows that PostgreSQL would roll back when it is told to commit.
+def refuse_empty_commit(connection: sa.Connection) -> None:
+    """Raise where a commit would not commit what was written, on a connection to any database.
 
-    It asks no server, and so it may stand before every commit.
+    It asks a server only after an error, and so it may stand before every commit.
 
     Raises:
         OutboxStoreError: The transaction must be rolled back, and may be repeated.
     """
     if connection.dialect.name == "postgresql" and _transaction_status(connection) == _FAILED:
         raise OutboxStoreError(_NOTHING_LEFT)
+    if connection.get_transaction() not in _suspects().with_error:
+        return
+    if commits_each_statement(connection) or _begins_late(connection):
+        return
+    refuse_undone(connection)
+    if _transaction_status(connection) is None:  # asyncpg
+        refuse_rolling_back(connection)
 
 
 def refuse_rolling_back(connection: sa.Connection) -> None:
@@ -106,6 +116,13 @@ def refuse_rolling_back(connection: sa.Connection) -> None:
     """
     if connection.dialect.name == "postgresql" and not _is_whole(connection):
         raise OutboxStoreError(_NOTHING_LEFT)
+
+
+def _begins_late(connection: sa.Connection) -> bool:
+    """Say whether SQLite's driver begins with the first write: in no transaction is not undone."""
+    if connection.dialect.name != "sqlite":
+        return False
+    return getattr(connection.connection.driver_connection, "isolation_level", None) is not None
 
 
 def _is_whole(connection: sa.Connection) -> bool:

@@ -1,12 +1,15 @@
 """What the database has rolled back by itself leaves no event behind, however it is handled."""
 
+import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import OutboxStoreError
@@ -201,3 +204,63 @@ def test_what_sqlite_has_rolled_back_is_told_where_there_are_no_events_either(sh
             session.commit()
 
     assert shop.orders() == {"o1": (False, 1)}
+
+
+@pytest.mark.parametrize("level", ["SERIALIZABLE", "AUTOCOMMIT"])
+def test_an_error_before_another_sqlite_has_begun_undoes_nothing(
+    shop: Shop, tmp_path: Path, level: str
+) -> None:
+    other = sa.create_engine(
+        f"sqlite:///{tmp_path}/other.db", isolation_level=level, poolclass=sa.NullPool
+    )
+    notes = sa.Table("notes", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
+    notes.create(other)
+
+    with shop.sessions(binds={notes: other}) as session:
+        with pytest.raises(OperationalError):
+            session.execute(sa.select(notes).where(sa.text("missing = 1")))
+        session.execute(sa.insert(notes).values(id=1))
+        session.commit()
+
+        assert session.scalars(sa.select(notes)).all() == [1]
+
+
+@on_postgresql
+def test_the_commit_of_a_connection_is_told_after_its_session_has_ended() -> None:
+    with shop_on("postgresql") as shop, shop.engine.connect() as connection:
+        shop.place("o1")
+        connection.begin()
+        with shop.sessions(bind=connection) as session:
+            session.get_one(Order, "o1").pay()
+            session.commit()
+        with pytest.raises(IntegrityError):
+            connection.execute(sa.insert(order_table).values(id="o1", paid=True, version=1))
+
+        with pytest.raises(OutboxStoreError, match="nothing is left of this transaction"):
+            connection.commit()
+
+
+@on_postgresql
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_an_async_commit_is_refused_unless_a_savepoint_took_the_error_back(driver: str) -> None:
+    twice = sa.insert(order_table).values(id="o1", paid=True, version=1)
+
+    async def story(shop: Shop) -> None:
+        url = shop.engine.url.set(drivername=f"postgresql+{driver}")
+        sessions = async_sessionmaker(create_async_engine(url, poolclass=sa.NullPool))
+        shop.new_outbox().attach(sessions)
+        async with sessions() as session:
+            with pytest.raises(IntegrityError):
+                await session.execute(twice)
+            with pytest.raises(OutboxStoreError, match="nothing is left of this transaction"):
+                await session.commit()
+        async with sessions.begin() as session:
+            with pytest.raises(IntegrityError):
+                async with session.begin_nested():
+                    await session.execute(twice)
+            (await session.get_one(Order, "o1")).pay()
+
+    with shop_on("postgresql") as shop:
+        shop.place("o1")
+        asyncio.run(story(shop))
+        assert shop.rows() == ["order.placed", "order.paid"]
