@@ -30,10 +30,10 @@ class NameServers:
     """The name servers of a cluster.
 
     Attributes:
-        addresses: Host and port of each.
+        addresses: Host and port of each. Their order, which DNS may rotate, makes no difference.
     """
 
-    addresses: tuple[tuple[str, int], ...]
+    addresses: tuple[tuple[str, int], ...] = attrs.field(eq=frozenset)
 
     @classmethod
     def parse(cls, text: str) -> "NameServers":

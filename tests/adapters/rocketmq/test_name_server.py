@@ -133,3 +133,7 @@ def test_the_next_name_server_is_asked_where_the_first_is_not_there() -> None:
     both = NameServers.parse(f"127.0.0.1:1;{servers.rocketmq_name_server()}")
 
     assert both.brokers(timeout_seconds=3)
+
+
+def test_the_same_name_servers_in_another_order_are_equal() -> None:
+    assert NameServers.parse("10.0.0.1:1;10.0.0.2:1") == NameServers.parse("10.0.0.2:1;10.0.0.1:1")
