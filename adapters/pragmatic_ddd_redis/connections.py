@@ -12,7 +12,7 @@ of two hundred answers may take as long as the socket allows.
 import datetime as dt
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeAlias
 
 import attrs
@@ -23,15 +23,17 @@ from redis.retry import Retry
 from pragmatic_ddd_redis.errors import NoAnswerError, NotSentError, RefusedCommandError, said
 
 Command: TypeAlias = Sequence[bytes | str | int]
+Exchange: TypeAlias = Callable[[Sequence[Command]], list[object]]
 
 _RESP2 = 2
-_FAILURES = (redis.ConnectionError, redis.TimeoutError, OSError)
+_FAILURES = (redis.ConnectionError, redis.InvalidResponse, redis.TimeoutError, OSError)
 
 
 class _IConnection(Protocol):
     """The part of redis-py's connections that is used here; redis-py declares no types for it."""
 
     deadline: float
+    is_admitted: bool
 
     def connect(self) -> None: ...
 
@@ -50,6 +52,12 @@ class _Bounded:
     """Adds an end to waiting for answers, those to the greeting of a new connection included."""
 
     deadline: float = 0.0
+    is_admitted: bool = False
+
+    def disconnect(self, *arguments: object, **options: object) -> None:
+        self.is_admitted = False  # next time another server may be there
+        parent: Any = super()
+        parent.disconnect(*arguments, **options)
 
     def read_response(self, *arguments: Any, **options: Any) -> object:  # noqa: ANN401
         this: Any = self
@@ -103,13 +111,21 @@ class RedisConnections:
         """
         return time.monotonic() + (self.timeout + further).total_seconds()
 
-    def exchange(self, commands: Sequence[Command], *, until: float | None = None) -> list[object]:
+    def exchange(
+        self,
+        commands: Sequence[Command],
+        *,
+        until: float | None = None,
+        admit: Callable[[Exchange], None] | None = None,
+    ) -> list[object]:
         """Send commands in one go and return the answers; errors are among them.
 
         Args:
-            commands: At least one.
+            commands: What to send; empty for ``admit`` alone.
             until: When to stop waiting; ``deadline()`` from now on, if ``None``. What is being
                 sent or received at that moment may take another ``timeout`` each.
+            admit: Asks the server first, once for each time that a connection is made. Where it
+                raises, the commands are not sent.
 
         Raises:
             NotSentError: No connection in time; nothing was sent.
@@ -117,18 +133,11 @@ class RedisConnections:
         """
         until = self.deadline() if until is None else until
         connection = self._taken(until)
-        answers: list[object] = []
         try:
-            # In one piece: the socket's timeout is then that of the sending as a whole.
-            packed = b"".join(connection.pack_commands(commands))
-            connection.send_packed_command([packed], check_health=False)
-            while len(answers) < len(commands):
-                answers.append(_answer(connection))
-                if isinstance(answers[-1], redis.ConnectionError):  # it has been disconnected
-                    answers += [answers[-1]] * (len(commands) - len(answers))
-        except _FAILURES as error:
-            connection.disconnect()
-            raise NoAnswerError(said(error), answers) from error
+            if admit is not None and not connection.is_admitted:
+                connection.is_admitted = True  # first: whatever disconnects takes it back
+                admit(lambda questions: _exchange(connection, questions))
+            answers = _exchange(connection, commands)
         except BaseException:
             connection.disconnect()
             raise
@@ -208,6 +217,21 @@ def checked(answer: object) -> object:
     if isinstance(answer, Exception):
         raise RefusedCommandError(said(answer)) from answer
     return answer
+
+
+def _exchange(connection: _IConnection, commands: Sequence[Command]) -> list[object]:
+    answers: list[object] = []
+    try:
+        # In one piece: the socket's timeout is then that of the sending as a whole.
+        packed = b"".join(connection.pack_commands(commands))
+        connection.send_packed_command([packed], check_health=False)
+        while len(answers) < len(commands):
+            answers.append(_answer(connection))
+            if isinstance(answers[-1], redis.ConnectionError):  # it has been disconnected
+                answers += [answers[-1]] * (len(commands) - len(answers))
+    except _FAILURES as error:
+        raise NoAnswerError(said(error), answers) from error
+    return answers
 
 
 def _answer(connection: _IConnection) -> object:

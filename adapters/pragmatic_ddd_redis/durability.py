@@ -18,7 +18,7 @@ import attrs
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.durability import Durability
-from pragmatic_ddd_redis.connections import Command, RedisConnections, checked
+from pragmatic_ddd_redis.connections import Command, Exchange, checked
 from pragmatic_ddd_redis.errors import RefusedCommandError
 
 MEMORY: Final = "memory"
@@ -94,20 +94,19 @@ class Confirmation:
         return None
 
 
-def check_server(connections: RedisConnections, profile: str, *, until: float) -> None:
+def check_server(exchange: Exchange, profile: str) -> None:
     """Refuse a server whose settings give less than a profile asks for, and one of a cluster.
 
     Args:
-        connections: The server.
+        exchange: Asks the server.
         profile: One of ``PROFILES``.
-        until: When to stop waiting, as a reading of the monotonic clock.
 
     Raises:
         ConfigurationError: They do, or it cannot be found out; says what helps.
         NotSentError: It cannot be reached.
         NoAnswerError: It does not answer.
     """
-    settings = _settings(connections, profile, until)
+    settings = _settings(exchange, profile)
     if _IN_CLUSTER.search(settings):
         problem = (
             "redis.url: a server of a Redis Cluster, which is not supported: a stream is on one "
@@ -131,12 +130,12 @@ def check_server(connections: RedisConnections, profile: str, *, until: float) -
         )
         raise ConfigurationError([problem])
     if profile == SYNCED:
-        _check_waitaof(connections, until)
+        _check_waitaof(exchange)
 
 
-def _settings(connections: RedisConnections, profile: str, until: float) -> bytes:
+def _settings(exchange: Exchange, profile: str) -> bytes:
     """Return what the server tells of itself; nothing where no profile depends on it."""
-    answers = connections.exchange([("INFO", section) for section in _SECTIONS], until=until)
+    answers = exchange([("INFO", section) for section in _SECTIONS])
     try:
         return b"".join(each for each in map(checked, answers) if isinstance(each, bytes))
     except RefusedCommandError as error:
@@ -147,9 +146,9 @@ def _settings(connections: RedisConnections, profile: str, until: float) -> byte
         ) from error
 
 
-def _check_waitaof(connections: RedisConnections, until: float) -> None:
+def _check_waitaof(exchange: Exchange) -> None:
     try:
-        connections.ask("WAITAOF", 0, 0, 1, until=until)
+        checked(exchange([("WAITAOF", 0, 0, 1)])[0])
     except RefusedCommandError as error:
         raise ConfigurationError(
             [f"redis.durability = {SYNCED}: it takes Redis or Valkey 7.2: {error}"]

@@ -16,7 +16,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_redis.connections import Command, RedisConnections
+from pragmatic_ddd_redis.connections import Command, Exchange, RedisConnections
 from pragmatic_ddd_redis.durability import Confirmation, check_server
 from pragmatic_ddd_redis.errors import (
     NoAnswerError,
@@ -82,26 +82,16 @@ class StreamPublisher:
     max_length: int | None
     largest_body_bytes: int
     source: str
-    _is_checked: bool = attrs.field(default=False, init=False)
 
-    def check(self, *, until: float | None = None) -> None:
+    def check(self) -> None:
         """Make sure that the server's settings are those that the durability needs.
-
-        Once they are, it does not ask again.
-
-        Args:
-            until: When to stop waiting; ``connections.deadline()``, where ``None``.
 
         Raises:
             ConfigurationError: They are not.
             NotSentError: The server cannot be reached.
             NoAnswerError: It does not answer.
         """
-        if self._is_checked:
-            return
-        until = self.connections.deadline() if until is None else until
-        check_server(self.connections, self.confirmation.profile, until=until)
-        self._is_checked = True
+        self.connections.exchange([], admit=self._check)
 
     def publish(self, outgoing: Sequence[Outgoing]) -> list[_Answer]:
         """Add events, and return for each, in their order, its receipt or its error."""
@@ -113,12 +103,10 @@ class StreamPublisher:
             except RefusedEventError as error:
                 answers[place] = translated(error, one.message.message_id, one.topic)
         until = self.connections.deadline()
-        obstacle = self._obstacle(until) if additions else None
         for pipeline in _pipelines(additions):
-            if obstacle is None and time.monotonic() > until:
-                obstacle = NotSentError(_NO_TIME_LEFT)
-            if obstacle is not None:
-                answers |= {each.place: each.failed(obstacle) for each in pipeline}
+            if time.monotonic() > until:
+                too_late = NotSentError(_NO_TIME_LEFT)
+                answers |= {each.place: each.failed(too_late) for each in pipeline}
                 continue
             answers |= self._answers(pipeline, until)
         return [answers[place] for place in range(len(outgoing))]
@@ -136,13 +124,15 @@ class StreamPublisher:
         command = xadd(stream, fields, max_length=self.max_length)
         return _Addition(place, outgoing, stream, command, sum(map(len, fields)))
 
-    def _obstacle(self, until: float) -> NotSentError | None:
-        """Return why nothing can be sent: a server that is not as it must be, or not there."""
+    def _check(self, exchange: Exchange) -> None:
+        check_server(exchange, self.confirmation.profile)
+
+    def _admit(self, exchange: Exchange) -> None:
+        """Send nothing to a server that is not as it must be: it may be new since the start."""
         try:
-            self.check(until=until)
-        except (ConfigurationError, NotSentError, NoAnswerError) as error:
-            return NotSentError(str(error))
-        return None
+            self._check(exchange)
+        except (ConfigurationError, NoAnswerError) as error:
+            raise NotSentError(str(error)) from error
 
     def _answers(self, additions: Sequence[_Addition], until: float) -> dict[int, _Answer]:
         confirmation = self.confirmation.command
@@ -150,7 +140,7 @@ class StreamPublisher:
         if confirmation is not None:
             commands.append(confirmation)
         try:
-            answers = self.connections.exchange(commands, until=until)
+            answers = self.connections.exchange(commands, until=until, admit=self._admit)
         except NotSentError as error:
             return {each.place: each.failed(error) for each in additions}
         except NoAnswerError as error:

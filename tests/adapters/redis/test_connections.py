@@ -2,8 +2,10 @@
 
 import datetime as dt
 import select
+import socket
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -119,3 +121,17 @@ def test_after_the_end_nothing_is_sent(reached: RedisConnections) -> None:
 
     with pytest.raises(NotSentError, match="shut down"):
         reached.ask("PING")
+
+
+def test_what_answers_in_another_protocol_is_no_connection() -> None:
+    def answer_as_a_proxy(listener: socket.socket) -> None:
+        with listener.accept()[0] as client:
+            client.recv(4096)
+            client.sendall(b"HTTP/1.1 503 Service Unavailable\r\n\r\n")
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as thread:
+        listener.settimeout(10)
+        thread.submit(answer_as_a_proxy, listener)
+
+        with pytest.raises(NotSentError, match="503"):
+            connections(a_config(url=url_at(listener.getsockname()[1]))).ask("PING")

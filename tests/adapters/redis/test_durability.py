@@ -117,6 +117,31 @@ def test_what_could_not_be_checked_at_the_start_is_checked_before_the_first_even
             assert manager.publish_stored(a_stored_event()).text
 
 
+def test_a_server_that_comes_back_with_weaker_settings_is_given_nothing(own: Service) -> None:
+    with an_event_manager("shop", url=own.url) as manager:
+        assert manager.publish_stored(a_stored_event()).text
+        own.kill()
+        own.start()
+        with a_client(own.url) as client:
+            client.config_set("appendonly", "no")
+            client.flushall()
+            for _ in range(2):
+                with pytest.raises(BrokerUnavailableError, match="no append-only file"):
+                    manager.publish_stored(a_stored_event())
+            assert client.dbsize() == 0
+            client.config_set("appendonly", "yes")
+            assert manager.publish_stored(a_stored_event()).text
+
+
+def test_a_connection_is_checked_once(own: Service, own_client: "redis.Redis") -> None:
+    with an_event_manager("shop", url=own.url) as manager:
+        manager.publish_stored(a_stored_event())
+        own_client.config_resetstat()
+        manager.publish_stored(a_stored_event())
+
+        assert "cmdstat_info" not in own_client.info("commandstats")
+
+
 def test_a_start_may_insist_on_a_server() -> None:
     manager = an_event_manager("shop", url="redis://127.0.0.1:1", check_at_start=True)
 
