@@ -48,7 +48,8 @@ def producer_properties(config: KafkaConfig) -> Properties:
 
 def one_by_one(properties: Properties) -> Properties:
     """Return the properties of a producer whose every request has one message."""
-    return properties | {"batch.num.messages": 1}
+    # It pauses after each refusal: by default for so long that those behind would time out.
+    return properties | {"batch.num.messages": 1, "retry.backoff.ms": 5}
 
 
 def consumer_properties(config: KafkaConfig, group: str, *, member: int) -> Properties:

@@ -60,7 +60,6 @@ _OF_THE_BATCH: Final = frozenset(
         KafkaError.RECORD_LIST_TOO_LARGE,
         KafkaError.INVALID_RECORD,
         KafkaError._INVALID_DIFFERENT_RECORD,  # noqa: SLF001 - so the client names its own codes
-        KafkaError.INVALID_TIMESTAMP,
     }
 )
 
@@ -73,6 +72,7 @@ _OF_THE_TOPIC: Final = frozenset(
         KafkaError.TOPIC_AUTHORIZATION_FAILED,
         KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT,
         KafkaError.POLICY_VIOLATION,
+        KafkaError.INVALID_TIMESTAMP,  # this host's clock at each try, nothing of the message
     }
 )
 

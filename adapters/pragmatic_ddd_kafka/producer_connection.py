@@ -105,7 +105,10 @@ class ProducerConnection:
             confirmations.note(place, error.args[0])
 
     def _give_up(self, confirmations: Confirmations) -> None:
-        """Have the client forget what it still has: sent later, it would come out of its turn."""
+        """Have the client forget what it still has: sent later, it would come out of its turn.
+
+        What other threads have under way is forgotten, too, and may be tried again.
+        """
         self._client.purge()
         if not confirmations.are_there(until=time.monotonic() + REPORT_SECONDS):
             self._is_spoiled = True

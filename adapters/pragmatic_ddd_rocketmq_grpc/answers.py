@@ -33,13 +33,9 @@ _FINAL: Final = frozenset(
         "ILLEGAL_MESSAGE_TAG",
         "MESSAGE_BODY_EMPTY",
         "MESSAGE_BODY_TOO_LARGE",
-        "MESSAGE_CORRUPTED",
         "MESSAGE_PROPERTIES_TOO_LARGE",
         "PAYLOAD_TOO_LARGE",
-        "REQUEST_HEADER_FIELDS_TOO_LARGE",
-        "UNSUPPORTED",
         "VERIFY_FIFO_MESSAGE_UNSUPPORTED",
-        "VERSION_UNSUPPORTED",
     }
 )
 
@@ -57,8 +53,11 @@ _FOR_NOW: Final[Mapping[str, str]] = {
     "NOT_IMPLEMENTED": "does the address belong to a RocketMQ proxy?",
     "PAYMENT_REQUIRED": "ask whoever runs the brokers",
     "PRECONDITION_FAILED": "ask whoever runs the brokers",
+    "REQUEST_HEADER_FIELDS_TOO_LARGE": "ask whoever runs the brokers",
     "TOPIC_NOT_FOUND": "create the topic, with type FIFO; a proxy creates none",
     "UNRECOGNIZED_CLIENT_TYPE": "does the address belong to a RocketMQ proxy?",
+    "UNSUPPORTED": "look at the versions of client and proxy",
+    "VERSION_UNSUPPORTED": "look at the versions of client and proxy",
 }
 
 # No single event's fault.
@@ -101,6 +100,11 @@ def refusal(code: str, text: str, where: str) -> SendError:
     if code in _AWAY:
         return NotAvailableError(f"{said}; {_AWAY[code]}")
     return NotConfirmedError(said)
+
+
+def without_blame(error: SendError) -> SendError:
+    """Return the error of a call that carried no message, and so is final for none."""
+    return RefusedForNowError(str(error)) if isinstance(error, RefusedMessageError) else error
 
 
 def failure(error: Exception, where: str) -> SendError:

@@ -12,7 +12,7 @@ from typing import Any
 
 import attrs
 
-from pragmatic_ddd_rocketmq_grpc.answers import OK, failure, name_of, refusal
+from pragmatic_ddd_rocketmq_grpc.answers import OK, failure, name_of, refusal, without_blame
 from pragmatic_ddd_rocketmq_grpc.connection import Connection
 from pragmatic_ddd_rocketmq_grpc.errors import (
     NotAvailableError,
@@ -89,7 +89,7 @@ class Routes:
         try:
             route = self.client.route_manager.retrieve_topic_route_data(topic)
         except Exception as error:  # the client has no other
-            raise self._why(topic, error, deadline) from error
+            raise without_blame(self._why(topic, error, deadline)) from error
         self._known.add(topic)
         self.client.topics.add(topic)
         return route

@@ -34,7 +34,7 @@ def test_a_weaker_durability_is_chosen_by_name() -> None:
 def test_one_by_one_means_batches_of_one() -> None:
     properties = producer_properties(a_config())
 
-    assert one_by_one(properties) == properties | {"batch.num.messages": 1}
+    assert one_by_one(properties) == properties | {"batch.num.messages": 1, "retry.backoff.ms": 5}
 
 
 def test_a_consumer_commits_by_itself_nothing() -> None:

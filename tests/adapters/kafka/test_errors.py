@@ -37,6 +37,7 @@ from pragmatic_ddd_kafka.errors import (
         ("_UNKNOWN_PARTITION", RefusedTopicError),
         ("TOPIC_AUTHORIZATION_FAILED", RefusedTopicError),
         ("TOPIC_EXCEPTION", RefusedTopicError),
+        ("INVALID_TIMESTAMP", RefusedTopicError),
         ("_QUEUE_FULL", UnreachableError),
         ("_PURGE_QUEUE", UnreachableError),
         ("_FATAL", UnreachableError),

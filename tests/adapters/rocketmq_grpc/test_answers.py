@@ -10,27 +10,27 @@ from pragmatic_ddd.errors import (
     EventRejectedError,
     EventUnconfirmedError,
 )
-from pragmatic_ddd_rocketmq_grpc.answers import failure, name_of, refusal
+from pragmatic_ddd_rocketmq_grpc.answers import failure, name_of, refusal, without_blame
 from pragmatic_ddd_rocketmq_grpc.client_library import load_client_library
 from pragmatic_ddd_rocketmq_grpc.errors import translated
 
 _FINAL = (
     "BAD_REQUEST ILLEGAL_DELIVERY_TIME ILLEGAL_MESSAGE_GROUP ILLEGAL_MESSAGE_ID "
     "ILLEGAL_MESSAGE_KEY ILLEGAL_MESSAGE_PROPERTY_KEY ILLEGAL_MESSAGE_TAG MESSAGE_BODY_EMPTY "
-    "MESSAGE_BODY_TOO_LARGE MESSAGE_CORRUPTED MESSAGE_PROPERTIES_TOO_LARGE PAYLOAD_TOO_LARGE "
-    "REQUEST_HEADER_FIELDS_TOO_LARGE UNSUPPORTED VERIFY_FIFO_MESSAGE_UNSUPPORTED "
-    "VERSION_UNSUPPORTED"
+    "MESSAGE_BODY_TOO_LARGE MESSAGE_PROPERTIES_TOO_LARGE PAYLOAD_TOO_LARGE "
+    "VERIFY_FIFO_MESSAGE_UNSUPPORTED"
 )
 _FOR_NOW = (
     "CLIENT_ID_REQUIRED FORBIDDEN ILLEGAL_ACCESS_POINT ILLEGAL_TOPIC "
     "MESSAGE_PROPERTY_CONFLICT_WITH_TYPE NOT_FOUND NOT_IMPLEMENTED PAYMENT_REQUIRED "
-    "PRECONDITION_FAILED TOPIC_NOT_FOUND UNRECOGNIZED_CLIENT_TYPE"
+    "PRECONDITION_FAILED TOPIC_NOT_FOUND UNRECOGNIZED_CLIENT_TYPE UNSUPPORTED "
+    "REQUEST_HEADER_FIELDS_TOO_LARGE VERSION_UNSUPPORTED"
 )
 _AWAY = "TOO_MANY_REQUESTS UNAUTHORIZED"
 _UNKNOWN = (
     "CONSUMER_GROUP_NOT_FOUND HA_NOT_AVAILABLE INTERNAL_ERROR INTERNAL_SERVER_ERROR "
     "INVALID_RECEIPT_HANDLE MASTER_PERSISTENCE_TIMEOUT MULTIPLE_RESULTS PROXY_TIMEOUT "
-    "REQUEST_TIMEOUT SLAVE_PERSISTENCE_TIMEOUT"
+    "REQUEST_TIMEOUT SLAVE_PERSISTENCE_TIMEOUT MESSAGE_CORRUPTED"
 )
 _MEANINGS: dict[str, type[EventPublishError]] = {
     **dict.fromkeys(_FINAL.split(), EventRejectedError),
@@ -49,6 +49,14 @@ def test_a_code_says_whether_to_try_again(code: str, kind: type[EventPublishErro
     assert code in str(error)
     assert "says the proxy" in str(error)
     assert "topic t" in str(error)
+
+
+@pytest.mark.parametrize("code", _MEANINGS)
+def test_no_answer_about_a_topic_kills_an_event(code: str) -> None:
+    error = translated(without_blame(refusal(code, "says the proxy", "topic t")), "event-1", "t")
+
+    assert error.retryable
+    assert code in str(error)
 
 
 def test_the_codes_are_codes_of_the_protocol() -> None:
