@@ -16,10 +16,11 @@ import pytest
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
+from pragmatic_ddd.errors import EventPublishError, EventUnconfirmedError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, ContractOutbox
 from pragmatic_ddd.testing.event_manager import EventManagerContract
-from pragmatic_ddd_rocketmq import RocketMqEventManager
+from pragmatic_ddd_rocketmq import RocketMqEventManager, outgoing_message
 from pragmatic_ddd_rocketmq.event_message import PREFIX
 from pragmatic_ddd_rocketmq.native_producer import NativeProducer
 from pragmatic_ddd_rocketmq.outgoing_message import LARGEST_BODY_BYTES
@@ -172,8 +173,7 @@ class TestRocketMq(EventManagerContract, BrokerContract):
     was under way has to time out first. The client that tests have cannot shut a consumer down, so
     that a member hands over when its process ends; ``test_event_consumption`` and
     ``test_native_consumer`` try that, in processes of their own. And it gives every refusal the
-    same text: a right that is missing looks like a broker that does not confirm, so that there is
-    no error for it to try; the broker of the tests keeps no accounts either.
+    same text: a right that is missing looks like a broker that does not confirm.
     """
 
     patience: ClassVar[dt.timedelta] = dt.timedelta(seconds=90)
@@ -181,6 +181,7 @@ class TestRocketMq(EventManagerContract, BrokerContract):
     delay: ClassVar[dt.timedelta | None] = _DELAY
     largest_body_bytes: ClassVar[int | None] = LARGEST_BODY_BYTES
     misnamed_topic: ClassVar[str | None] = "shop.events"
+    error_of_unauthorised: ClassVar[type[EventPublishError]] = EventUnconfirmedError
     keeps_for_new_groups: ClassVar[bool] = False
     hands_over: ClassVar[bool] = False
 
@@ -196,6 +197,17 @@ class TestRocketMq(EventManagerContract, BrokerContract):
             broker = GatedBroker(stack.enter_context(TcpGate(renaming)), gate)
             yield broker
             broker.take_down()
+
+    @pytest.fixture
+    def unauthorised(
+        self, broker: GatedBroker, monkeypatch: pytest.MonkeyPatch
+    ) -> Iterator[RocketMqEventManager]:
+        """One that is answered NO_PERMISSION, by a broker that keeps no accounts."""
+        topic = "SELF_TEST_TOPIC"  # the broker's own, to which no client may write
+        monkeypatch.setattr(outgoing_message, "_SYSTEM_TOPICS", ())  # so that it gets there
+        yield broker.manager(topic=topic)
+        outgoing_message.checked_topic.cache_clear()
+        assert not broker.messages(topic)
 
     @pytest.fixture
     def stored(self) -> Callable[[DomainEvent], OutboxMessage]:

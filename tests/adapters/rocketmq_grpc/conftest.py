@@ -8,7 +8,19 @@ import pytest
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from tests.adapters.rocketmq_grpc.shop import a_topic, an_event_manager
 from tests.services.disposable import disposable
+from tests.services.port import Port
+from tests.services.rocketmq_proxy import RocketMqProxy
 from tests.services.service import Service
+
+_AUTHENTICATION = {
+    "authenticationEnabled": True,
+    "authenticationProvider": (
+        "org.apache.rocketmq.auth.authentication.provider.DefaultAuthenticationProvider"
+    ),
+    "authenticationMetadataProvider": (
+        "org.apache.rocketmq.proxy.auth.ProxyAuthenticationMetadataProvider"
+    ),
+}
 
 
 @pytest.fixture
@@ -28,3 +40,16 @@ def proxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
     folder: Path = tmp_path_factory.mktemp("rocketmq-proxy")
     with disposable("rocketmq-proxy", folder) as service:
         yield service
+
+
+@pytest.fixture(scope="module")
+def guarded_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Where a proxy is that asks for an account, and knows none."""
+    folder = tmp_path_factory.mktemp("guarded-proxy")
+    server = RocketMqProxy(folder, Port.free(RocketMqProxy.ports_in_a_row), _AUTHENTICATION)
+    service = Service(server)
+    try:
+        service.start()
+        yield server.grpc.address
+    finally:
+        service.kill()

@@ -13,7 +13,7 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.errors import EventPublishError
+from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, ContractOutbox
 from pragmatic_ddd.testing.event_manager import EventManagerContract
@@ -25,6 +25,7 @@ from tests.adapters.rocketmq_grpc.shop import (
     a_config,
     a_connection,
     a_topic,
+    an_event_manager,
     unique,
 )
 from tests.broker_parts import contract_encoding, contract_outbox, contract_serializer
@@ -127,18 +128,13 @@ class GatedProxy:
 
 @pytest.mark.service("rocketmq-grpc")
 class TestRocketMqGrpc(EventManagerContract, BrokerContract):
-    """Nobody is refused here for want of rights: the broker of the tests keeps no accounts.
-
-    What a proxy answers that asks for one has ``test_account``; what it means that a right is
-    missing has ``test_answers``.
-    """
-
     patience: ClassVar[dt.timedelta] = dt.timedelta(seconds=60)
     attempts: ClassVar[int] = _ATTEMPTS
     delay: ClassVar[dt.timedelta | None] = _DELAY
     largest_body_bytes: ClassVar[int | None] = 4 * 1024 * 1024
     misnamed_topic: ClassVar[str | None] = "shop.events"
     error_of_missing_topic: ClassVar[type[EventPublishError] | None] = EventPublishError
+    error_of_unauthorised: ClassVar[type[EventPublishError]] = BrokerUnavailableError
     keeps_for_new_groups: ClassVar[bool] = False
 
     @pytest.fixture
@@ -148,6 +144,16 @@ class TestRocketMqGrpc(EventManagerContract, BrokerContract):
             broker = GatedProxy(gate)
             yield broker
             broker.take_down()
+
+    @pytest.fixture
+    def unauthorised(
+        self, broker: GatedProxy, guarded_endpoint: str
+    ) -> Iterator[RocketMqGrpcEventManager]:
+        """One with an account that the proxy does not know."""
+        account = {"access_key": "nobody", "secret_key": "nothing"}
+        manager = an_event_manager(broker.topic, endpoints=guarded_endpoint, **account)
+        yield manager
+        manager.shutdown()
 
     @pytest.fixture
     def stored(self) -> Callable[[DomainEvent], OutboxMessage]:
