@@ -198,9 +198,10 @@ class BrokerOutageContract(BrokerBinding):
             try:
                 answers = publish_many(messages)
             except BrokerUnavailableError as error:
-                answers = [error]
+                answers = [error] * len(messages)
             assert time.monotonic() - begun < self._longest_call(manager)
 
+        assert len(answers) == len(messages)
         kinds = {type(answer) for answer in answers}
         assert kinds <= {BrokerUnavailableError, EventUnconfirmedError}
         self._publish_when_it_is_back(manager, stored, a_parcel(2))
