@@ -49,7 +49,10 @@ class _IConnection(Protocol):
 
 
 class _Bounded:
-    """Adds an end to waiting for answers, those to the greeting of a new connection included."""
+    """Adds an end to waiting for answers, those to the greeting of a new connection included.
+
+    It also remembers, until it is disconnected, that its server was admitted.
+    """
 
     deadline: float = 0.0
     is_admitted: bool = False

@@ -135,7 +135,7 @@ class _GatedPool:
             self.gate.inside.pop(purpose, None)  # one step, which Ctrl-C cannot come into
 
     def create(self, rec: ConnectionPoolEntry) -> DBAPIConnection:
-        """Make a connection. Inside from here on: who waits for a full pool holds no lock."""
+        """Make a connection. Unless idle ones are held, too, a thread is inside only from here."""
         self.gate.enter((self, threading.get_ident()))
         return self._create(rec)
 

@@ -88,9 +88,10 @@ def refuse_undone(connection: sa.Connection) -> None:
 
 
 def refuse_empty_commit(connection: sa.Connection) -> None:
-    """Raise where a commit would not commit what was written, on a connection to any database.
+    """Raise where a commit would not commit what was written.
 
-    It asks a server only after an error, and so it may stand before every commit.
+    It asks a server only after an error, and so it may stand before every commit. Not noticed:
+    a rollback of a SQLite engine that was not made safe, which looks like one that has not begun.
 
     Raises:
         OutboxStoreError: The transaction must be rolled back, and may be repeated.
