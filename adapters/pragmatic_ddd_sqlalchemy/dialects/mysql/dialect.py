@@ -52,7 +52,7 @@ FROM {ids} STRAIGHT_JOIN {outbox} AS f FORCE INDEX (PRIMARY) ON f.id = b.id
 STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent = 1
     AND o.aggregate_type = f.aggregate_type AND o.aggregate_id = f.aggregate_id AND o.id > f.id
 WHERE f.status = 'FAILED' AND {waits}
-FOR UPDATE SKIP LOCKED
+FOR UPDATE {of_o} SKIP LOCKED
 """
 
 

@@ -31,6 +31,8 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
     "parked_until": """UTC_TIMESTAMP(6) + INTERVAL LEAST(GREATEST(
     TIMESTAMPDIFF(MICROSECOND, o.created_at, UTC_TIMESTAMP(6)), 60000000), 3600000000)
     MICROSECOND""",
+    # MySQL refuses to lock a JSON_TABLE, and MariaDB knows no OF: it passes over this comment.
+    "of_o": "/*!80001 OF o */",
     "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
     "key": "VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
     "error": "VARCHAR(4000) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
@@ -52,14 +54,14 @@ WHERE o.due_sort <= UTC_TIMESTAMP(6) AND NOT (o.claim_token <=> :confirmed)
         ORDER BY p.id LIMIT 1
     ), o.id) >= o.id
 ORDER BY o.due_sort, o.id LIMIT :limit
-FOR UPDATE SKIP LOCKED
+FOR UPDATE {of_o} SKIP LOCKED
 """,
     lock_ids="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS lapsed, 0 AS tried,
     {claimed_columns}
 FROM {ids} {by_id}
 WHERE {waits}
-FOR UPDATE SKIP LOCKED
+FOR UPDATE {of_o} SKIP LOCKED
 """,
     unclaimed="SELECT o.id FROM {ids} {by_id} WHERE {waits}",
     lock_stragglers="""
@@ -68,7 +70,7 @@ FROM {aggregates} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent
     AND o.aggregate_type = a.aggregate_type AND o.aggregate_id = a.aggregate_id AND o.id < a.top
 WHERE {waits} AND o.due_at > a.due_at
 LIMIT :limit
-FOR UPDATE SKIP LOCKED
+FOR UPDATE {of_o} SKIP LOCKED
 """,
     move_due="""
 UPDATE JSON_TABLE(:batch, '$[*]' COLUMNS (
@@ -120,16 +122,16 @@ WHERE {waits} AND (
         AND f.aggregate_id = due.aggregate_id AND f.status = 'FAILED'
     ORDER BY f.id LIMIT 1
 ) < due.id
-FOR UPDATE SKIP LOCKED
+FOR UPDATE {of_o} SKIP LOCKED
 """,
     lock_heads="""
-SELECT f.id, f.aggregate_type, f.aggregate_id
+SELECT o.id, o.aggregate_type, o.aggregate_id
 FROM JSON_TABLE(:batch, '$[*]' COLUMNS (aggregate_type {key} PATH '$.aggregate_type',
     aggregate_id {key} PATH '$.aggregate_id')) AS b
-STRAIGHT_JOIN {outbox} AS f FORCE INDEX ({hindered}) ON f.hindered = 1
-    AND f.aggregate_type = b.aggregate_type AND f.aggregate_id = b.aggregate_id
-WHERE f.status = 'FAILED'
-FOR UPDATE SKIP LOCKED
+STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({hindered}) ON o.hindered = 1
+    AND o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
+WHERE o.status = 'FAILED'
+FOR UPDATE {of_o} SKIP LOCKED
 """,
     park="""
 UPDATE {ids} {by_id} SET o.due_at = {parked_until}
@@ -138,7 +140,7 @@ UPDATE {ids} {by_id} SET o.due_at = {parked_until}
 SELECT o.id FROM {outbox} AS o FORCE INDEX ({due})
 WHERE o.due_sort > UTC_TIMESTAMP(6) + INTERVAL :horizon SECOND
 ORDER BY o.due_sort, o.id LIMIT :limit
-FOR UPDATE SKIP LOCKED
+FOR UPDATE {of_o} SKIP LOCKED
 """,
     lock_ahead="""
 SELECT w.id
@@ -152,7 +154,7 @@ FROM (
 ) AS w
 STRAIGHT_JOIN {outbox} AS o FORCE INDEX (PRIMARY) ON o.id = w.id
 WHERE o.due_sort > UTC_TIMESTAMP(6) AND {ahead}
-FOR UPDATE SKIP LOCKED
+FOR UPDATE {of_o} SKIP LOCKED
 """,
     bring_back="""
 UPDATE {ids} {by_id}
@@ -187,7 +189,7 @@ SELECT o.id, o.aggregate_type, o.aggregate_id
 FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id})
     ON o.message_id = b.value
 WHERE o.status = 'FAILED' OR (:also_skipped AND o.status = 'SKIPPED')
-FOR UPDATE
+FOR UPDATE {of_o}
 """,
     replay="""
 UPDATE {ids} {by_id}
@@ -200,7 +202,7 @@ SET o.last_error = LEFT(CONCAT(:note, COALESCE(CONCAT(' | ', o.last_error), ''))
     o.sent_at = UTC_TIMESTAMP(6), o.status = 'SKIPPED'
 """,
     lock_parked="""
-SELECT o.id FROM {parked} FOR UPDATE SKIP LOCKED
+SELECT o.id FROM {parked} FOR UPDATE {of_o} SKIP LOCKED
 """,
     find_parked="SELECT o.id FROM {parked} LIMIT 1",
     wake="""
@@ -211,7 +213,7 @@ SELECT o.id FROM {outbox} AS o FORCE INDEX ({ended})
 WHERE o.sent_at <= UTC_TIMESTAMP(6) - INTERVAL :older_than SECOND
     AND o.status IN ('SENT', 'SKIPPED')
 ORDER BY o.sent_at LIMIT :limit
-FOR UPDATE SKIP LOCKED
+FOR UPDATE {of_o} SKIP LOCKED
 """,
     delete="DELETE o FROM {ids} {by_id}",
 )
