@@ -21,9 +21,10 @@ _TABLE = sa.text("""
 SELECT engine FROM information_schema.tables
 WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
 """)
+# Each with AS: MySQL would answer with its name in capitals.
 _COLUMNS = sa.text("""
 SELECT column_name AS name, collation_name AS collation,
-    generation_expression AS expression, extra
+    generation_expression AS expression, extra AS extra
 FROM information_schema.columns
 WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
 """)

@@ -49,7 +49,8 @@ _DIALECTS = {
     substr(md5(concat('{prefix}', n)), 4, 3), '-', substr(md5(concat('{prefix}', n)), 7, 12))""",
         "claim_token": "concat('{prefix}-batch-', mod(n, {count} DIV 200 + 1))",
         "instant": "UTC_TIMESTAMP(6) - INTERVAL {age} SECOND",
-        "numbers": "(SELECT seq AS n FROM seq_1_to_{count}) AS numbers",
+        "numbers": """JSON_TABLE(concat('[', repeat('0,', {count} - 1), '0]'),
+    '$[*]' COLUMNS (n FOR ORDINALITY)) AS numbers""",
     },
     "sqlite": {
         "message_id": """printf('0195%04x-%04x-7000-8', n / 65536, n % 65536)

@@ -34,7 +34,7 @@ SELECT a.place, (
         AND NOT (p.claim_token <=> :confirmed)
         AND p.id NOT IN (
             SELECT m.id FROM JSON_TABLE(:batch, '$[*]' COLUMNS (id BIGINT PATH '$')) AS m)
-    ORDER BY p.id LIMIT 1
+    {oldest_p}
 ) AS id
 FROM {aggregates}
 """

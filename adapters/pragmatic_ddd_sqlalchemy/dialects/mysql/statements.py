@@ -31,6 +31,11 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
     "parked_until": """UTC_TIMESTAMP(6) + INTERVAL LEAST(GREATEST(
     TIMESTAMPDIFF(MICROSECOND, o.created_at, UTC_TIMESTAMP(6)), 60000000), 3600000000)
     MICROSECOND""",
+    # By id alone MySQL would read and sort all rows of the aggregate, though they are in order.
+    "oldest_p": "ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1",
+    "first_due": """(SELECT d.id, d.aggregate_type, d.aggregate_id
+    FROM {outbox} AS d FORCE INDEX ({due}) WHERE d.due_sort <= UTC_TIMESTAMP(6)
+    ORDER BY d.due_sort, d.id LIMIT :limit) AS due""",
     # MySQL refuses to lock a JSON_TABLE, and MariaDB knows no OF: it passes over this comment.
     "of_o": "/*!80001 OF o */",
     "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
@@ -38,7 +43,7 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
     "error": "VARCHAR(4000) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
 }
 
-# The first hindered (or FAILED) row of an aggregate, and not any before this row: MariaDB
+# The first hindered row of an aggregate, and not any before this row: MariaDB
 # remembers a subquery's result by what it depends on, here once for all rows of a hot aggregate.
 STATEMENTS = Statements(
     lock_due="""
@@ -51,7 +56,7 @@ WHERE o.due_sort <= UTC_TIMESTAMP(6) AND NOT (o.claim_token <=> :confirmed)
         SELECT p.id FROM {outbox} AS p FORCE INDEX ({hindered})
         WHERE p.hindered = 1 AND p.aggregate_type = o.aggregate_type
             AND p.aggregate_id = o.aggregate_id AND NOT (p.claim_token <=> :confirmed)
-        ORDER BY p.id LIMIT 1
+        {oldest_p}
     ), o.id) >= o.id
 ORDER BY o.due_sort, o.id LIMIT :limit
 FOR UPDATE {of_o} SKIP LOCKED
@@ -111,17 +116,17 @@ WHERE o.status IN ('PENDING', 'PROCESSING')
     lock_newcomers="""
 SELECT o.id, o.aggregate_type, o.aggregate_id
 FROM (
-    SELECT d.id, d.aggregate_type, d.aggregate_id FROM {outbox} AS d FORCE INDEX ({due})
-    WHERE d.due_sort <= UTC_TIMESTAMP(6)
-    ORDER BY d.due_sort, d.id LIMIT :limit
-) AS due
+    SELECT a.aggregate_type, a.aggregate_id, min(f.id) AS id
+    FROM (SELECT DISTINCT due.aggregate_type, due.aggregate_id FROM {first_due}) AS a
+    STRAIGHT_JOIN {outbox} AS f FORCE INDEX ({hindered}) ON f.hindered = 1
+        AND f.aggregate_type = a.aggregate_type AND f.aggregate_id = a.aggregate_id
+    WHERE f.status = 'FAILED'
+    GROUP BY a.aggregate_type, a.aggregate_id
+) AS dead
+STRAIGHT_JOIN {first_due} ON due.aggregate_type = dead.aggregate_type
+    AND due.aggregate_id = dead.aggregate_id AND due.id > dead.id
 STRAIGHT_JOIN {outbox} AS o FORCE INDEX (PRIMARY) ON o.id = due.id
-WHERE {waits} AND (
-    SELECT f.id FROM {outbox} AS f FORCE INDEX ({hindered})
-    WHERE f.hindered = 1 AND f.aggregate_type = due.aggregate_type
-        AND f.aggregate_id = due.aggregate_id AND f.status = 'FAILED'
-    ORDER BY f.id LIMIT 1
-) < due.id
+WHERE {waits}
 FOR UPDATE {of_o} SKIP LOCKED
 """,
     lock_heads="""
