@@ -60,8 +60,7 @@ class ForkGate:
         """Hold back a fork while connections are in use, and close the idle ones before it."""
         _watch(engine.pool, self, holds_idle_ones=True)
         sa.event.listen(engine, "checkout", lambda _, entry, __: self.enter(entry))
-        for end in ("checkin", "detach"):
-            sa.event.listen(engine, end, lambda _, entry: self.inside.pop(entry, None))
+        sa.event.listen(engine, "detach", lambda _, entry: self.inside.pop(entry, None))
         self._to_close.add(engine)
 
     def enter(self, purpose: object) -> None:
@@ -123,6 +122,7 @@ class _GatedPool:
     holds_idle_ones: bool
     _connect: Callable[[], PoolProxiedConnection]
     _create: Callable[[ConnectionPoolEntry], DBAPIConnection]
+    _take_back: Callable[[ConnectionPoolEntry], None]
     _recreate: Callable[[], sa.Pool]
 
     def __call__(self) -> PoolProxiedConnection:
@@ -138,6 +138,17 @@ class _GatedPool:
         """Make a connection. Unless idle ones are held, too, a thread is inside only from here."""
         self.gate.enter((self, threading.get_ident()))
         return self._create(rec)
+
+    def take_back(self, record: ConnectionPoolEntry) -> None:
+        """Leave only when a connection is in the pool, where the next fork finds and closes it."""
+        inside, purpose = self.gate.inside, object()
+        try:
+            if record in inside:  # by another name: in the pool, it may be another thread's at once
+                inside[purpose] = threading.get_ident()
+                del inside[record]
+            self._take_back(record)
+        finally:
+            inside.pop(purpose, None)
 
     def recreate(self) -> sa.Pool:
         """Return the pool that an engine goes on with when it is disposed of."""
@@ -159,6 +170,12 @@ def _watch(pool: sa.Pool, gate: ForkGate, *, holds_idle_ones: bool) -> None:
         holds_idle_ones=holds_idle_ones,
         connect=pool.connect,
         create=pool._invoke_creator,  # noqa: SLF001  # SQLAlchemy has no public name for it
+        take_back=pool._return_conn,  # noqa: SLF001  # the event "checkin" comes before it
         recreate=pool.recreate,
     )
-    vars(pool).update(connect=gated, _invoke_creator=gated.create, recreate=gated.recreate)
+    vars(pool).update(
+        connect=gated,
+        _invoke_creator=gated.create,
+        _return_conn=gated.take_back,
+        recreate=gated.recreate,
+    )

@@ -92,3 +92,15 @@ def test_nobody_is_held_up_where(story: str, tmp_path: Path) -> None:
     done = run_script(_SETUP, story, timeout_seconds=60, variables={"FOLDER": str(tmp_path)})
 
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_fork_waits_for_a_connection_on_its_way_back_into_the_pool(tmp_path: Path) -> None:
+    story = """
+        sa.event.listen(in_use, "checkin", lambda *_: in_a_thread(fork))
+        in_use.connect().close()
+    """
+
+    done = run_script(_SETUP, story, timeout_seconds=60, variables={"FOLDER": str(tmp_path)})
+
+    assert done.returncode == 0
+    assert "SQLite file is in use" in done.stderr
