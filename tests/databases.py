@@ -1,6 +1,7 @@
 """Databases for tests: engines, an outbox table of its own for each of them, and their time."""
 
 import datetime as dt
+import functools
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -58,8 +59,17 @@ def postgresql_engine(isolation_level: str | None = None) -> sa.Engine:
 def mariadb_engine(
     isolation_level: str | None = READ_COMMITTED, *, dialect: str = "mysql"
 ) -> sa.Engine:
+    if dialect == "mariadb" and is_mysql():
+        dialect = "mysql"  # which serves both; the other one refuses MySQL
     url = sa.make_url(servers.mariadb_url())
     return _engine(url.set(drivername=f"{dialect}+pymysql"), isolation_level)
+
+
+@functools.cache
+def is_mysql() -> bool:
+    """Say whether MySQL stands in the place of MariaDB, as in ``make test-mysql``."""
+    with sa.create_engine(servers.mariadb_url(), poolclass=sa.NullPool).connect() as connection:
+        return "MariaDB" not in connection.exec_driver_sql("SELECT version()").scalar_one()
 
 
 def sqlite_engine(folder: Path) -> sa.Engine:

@@ -75,7 +75,7 @@ class Keyset:
         """Refuse keys that a database gives back rounded.
 
         Raises:
-            TypeError: One is a ``Numeric`` on SQLite.
+            TypeError: One is a ``Numeric`` on SQLite, or a quotient on MySQL.
         """
         for key in self.keys:
             key.check_exact(dialect)

@@ -118,7 +118,7 @@ class OrderedQuery(Generic[RowT]):
             OutboxStoreError: The database failed.
             ScrollPositionError: The position is one of another order; nothing was asked.
             TypeError: Something else was given than is asked for, or a sort key is a ``Numeric``
-                on SQLite, where it is a float.
+                on SQLite, where it is a float, or a quotient on MySQL, which rounds it.
             ValueError: Two rows have the same sort keys, or one is NULL that should not.
         """
         check_count("limit", limit)
@@ -168,7 +168,8 @@ class OrderedQuery(Generic[RowT]):
 def _dialect(session: Session | sa.Connection, statement: sa.Select[Any]) -> sa.Dialect:
     if isinstance(session, sa.Connection):
         return session.dialect
-    return session.get_bind(clause=statement).dialect
+    # Of a connection: before the first one, MariaDB is not told from MySQL.
+    return session.connection(bind_arguments={"clause": statement}).dialect
 
 
 def _count(statement: sa.Select[Any]) -> sa.Select[Any]:

@@ -9,6 +9,7 @@ from sqlalchemy.sql import operators
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.ports import ScrollValue
+from pragmatic_ddd_sqlalchemy.dialects.mysql.dialect import is_mariadb
 
 Condition = sa.ColumnElement[bool]
 
@@ -71,11 +72,17 @@ class SortKey:
         """Refuse what a database gives back rounded, but compares as it is.
 
         Raises:
-            TypeError: It is a ``Numeric`` on SQLite, which has only floats for them.
+            TypeError: It is a ``Numeric`` on SQLite, which has only floats for them; or a
+                quotient on MySQL, which compares more places of it than it gives back.
         """
         kind = self.column.type.dialect_impl(dialect)
         if dialect.name == "sqlite" and isinstance(kind, sa.Numeric):
             raise TypeError(_ROUNDED.format(self.column, "of floats on SQLite"))
+        if dialect.name == "mysql" and not is_mariadb(dialect) and _divides(self.column):
+            raise TypeError(
+                f"keys: {self.column} is a quotient, which MySQL gives back rounded, so that rows "
+                "would be missed or met twice: cast it to a Numeric"
+            )
 
     def order_by(self) -> Iterator[sa.ColumnElement[Any]]:
         """Yield what ``order_by`` takes on every database.
@@ -107,3 +114,16 @@ class SortKey:
     def literal(self, value: ScrollValue) -> sa.ColumnElement[Any]:
         """Return a value as one of the column's type."""
         return sa.literal(value, self.column.type)
+
+
+def _divides(element: object) -> bool:
+    """Say whether there is a division or an average in it that no cast gives its places."""
+    if isinstance(element, sa.Cast) or not isinstance(element, sa.ClauseElement):
+        return False
+    if isinstance(element, sa.ColumnClause):  # that of a subquery stands for an expression
+        return any(_divides(one) for one in element.base_columns if one is not element)
+    return (
+        getattr(element, "operator", None) is operators.truediv
+        or (isinstance(element, sa.Function) and element.name.lower() == "avg")
+        or any(map(_divides, element.get_children()))
+    )

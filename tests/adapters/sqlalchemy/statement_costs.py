@@ -159,7 +159,7 @@ class MariaDbMeter:
 
     def plan(self, connection: Any, statement: str, parameters: Any) -> set[str]:  # noqa: ANN401  # of PyMySQL
         with connection.cursor() as cursor:
-            cursor.execute(f"EXPLAIN {statement}", parameters)
+            cursor.execute(f"EXPLAIN FORMAT=TRADITIONAL {statement}", parameters)
             columns = [column[0] for column in cursor.description]
             rows = [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
         keys = {row["key"] or SCAN for row in rows if row["table"] in {"o", "p", "f", "d"}}

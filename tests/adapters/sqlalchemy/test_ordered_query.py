@@ -18,6 +18,7 @@ from pragmatic_ddd.ports import PageRequest, ScrollPosition
 from pragmatic_ddd_sqlalchemy import Keyset, OrderedQuery
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.outboxes import engine_of
+from tests.databases import is_mysql
 
 _metadata = sa.MetaData()
 _parcel = sa.Table(
@@ -303,9 +304,12 @@ def test_behind_the_furthest_page_that_may_be_asked_for_is_nothing(parcels: sa.E
         assert by_id().page(connection, PageRequest(size=2**63 - 2)).rows == (1,)
 
 
+_THIRD = sa.cast(_p.shelf, sa.Numeric(12, 6)) / 3
+
+
 def test_decimals_are_scrolled_through_where_the_database_has_them(parcels: sa.Engine) -> None:
     put(parcels, 1, 2, shelf=10)
-    share = (sa.cast(_p.shelf, sa.Numeric(12, 6)) / 3).desc().nulls_last()
+    share = sa.cast(_THIRD, sa.Numeric(12, 6)).desc().nulls_last()
     query = OrderedQuery(sa.select(_p.id), Keyset([share, _p.id]), lambda row: row.id)
     with parcels.connect() as connection, orm.Session(connection) as session:
         if parcels.dialect.name == "sqlite":
@@ -316,6 +320,25 @@ def test_decimals_are_scrolled_through_where_the_database_has_them(parcels: sa.E
         else:
             first = query.scroll(session, limit=1)
             assert query.scroll(session, after=first.position, limit=1).rows == (2,)
+
+
+@pytest.mark.parametrize("is_in_subquery", [False, True])
+def test_a_quotient_is_refused_where_a_row_would_be_missed(
+    parcels: sa.Engine, *, is_in_subquery: bool
+) -> None:
+    put(parcels, 1, 2, shelf=10)
+    thirds = sa.select(_p.id, (_THIRD + 1).label("third"))
+    of = thirds.subquery().c if is_in_subquery else thirds.selected_columns
+    order = Keyset([of.third.desc().nulls_last(), of.id], is_unique=True)
+    query = OrderedQuery(sa.select(of.id), order, lambda row: row.id)
+    name = parcels.dialect.name
+    with parcels.connect() as connection:
+        if name == "sqlite" or (name == "mysql" and is_mysql()):
+            with pytest.raises(TypeError, match="back rounded"):
+                query.scroll(connection, limit=1)
+        else:
+            first = query.scroll(connection, limit=1)
+            assert query.scroll(connection, after=first.position, limit=1).rows == (2,)
 
 
 def test_a_null_of_an_outer_join_is_an_error(parcels: sa.Engine) -> None:

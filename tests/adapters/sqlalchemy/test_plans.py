@@ -39,7 +39,7 @@ _INTENDED = {
     | {"insert_one": {"unsent"}, "take": {"unsent", PRIMARY}, "lock_newcomers": {"due"}},
     "mariadb": _CLAIM
     | {
-        "reserve_mariadb": {"unsent"},
+        "reserve": {"unsent"},
         "gaps": {"unsent"},
         "mark": {PRIMARY},
         "lock_newcomers": {"due", "hindered"},

@@ -1,6 +1,7 @@
 """A live table that is not what the outbox needs is refused, with all that is wrong."""
 
 import datetime as dt
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -127,8 +128,8 @@ def test_mariadb_with_the_defaults_of_an_old_server_is_refused(mariadb: OutboxDa
         "ALTER TABLE {t} DROP COLUMN unsent",
     )
 
-    assert "column payload is TEXT(), and must be" in problems[1]
-    assert problems[0].startswith("column event_type is VARCHAR(length=100), and must be VARCHAR")
+    assert re.match(r"column payload is TEXT\(.*\), and must be LONGTEXT", problems[1])
+    assert re.match(r"column event_type is VARCHAR\(.*length=100\), and must be VAR", problems[0])
     assert "column created_at is DATETIME(), and must be DATETIME(6)" in problems
     assert "index t_due must be there, on (due_sort, id)" in problems
     assert any(problem.startswith("index t_unsent must be there") for problem in problems)
@@ -142,9 +143,10 @@ def test_mariadb_with_the_defaults_of_an_old_server_is_refused(mariadb: OutboxDa
 
 @pytest.mark.service("mariadb")
 def test_a_table_without_transactions_is_refused(mariadb: OutboxDatabase) -> None:
-    problems = _problems(mariadb, "ALTER TABLE {t} ENGINE = Aria")
+    too_long = "DROP KEY {t}_unsent, DROP KEY {t}_hindered"
+    problems = _problems(mariadb, f"ALTER TABLE {{t}} {too_long}, ENGINE = MyISAM")
 
-    assert problems == ["the table must be in InnoDB, not Aria: any other has no transactions"]
+    assert "the table must be in InnoDB, not MyISAM: any other has no transactions" in problems
 
 
 @pytest.mark.service("mariadb")

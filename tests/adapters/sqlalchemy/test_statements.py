@@ -171,7 +171,7 @@ def test_the_claim_sorts_nothing_on_mariadb(mariadb: OutboxDatabase) -> None:
     _fill(mariadb)
     with mariadb.engine.connect() as connection:
         statement = outbox_dialect(mariadb.table, connection.dialect).statements.lock_due
-        explain = sa.text(f"EXPLAIN {statement.text}")
+        explain = sa.text(f"EXPLAIN FORMAT=TRADITIONAL {statement.text}")
         plan = connection.execute(explain, {"limit": 200, "confirmed": ""}).mappings().all()
 
     assert [row["key"] for row in plan] == [

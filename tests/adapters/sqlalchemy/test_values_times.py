@@ -18,6 +18,7 @@ from tests.adapters.sqlalchemy.outboxes import (
 )
 from tests.databases import (
     OutboxDatabase,
+    is_mysql,
     mariadb_engine,
     outbox_database,
     postgresql_engine,
@@ -117,8 +118,10 @@ def test_the_session_s_zone_means_nothing_on_postgresql(zone: str) -> None:
 
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("zone", ["+09:00", "-05:00", "+05:45"])
-@pytest.mark.parametrize("mode", ["", "TIME_ROUND_FRACTIONAL"])
-def test_the_session_s_zone_and_rounding_mean_nothing_on_mariadb(zone: str, mode: str) -> None:
+@pytest.mark.parametrize("rounding", ["usual", "other"])
+def test_the_session_s_zone_and_rounding_mean_nothing_on_mariadb(zone: str, rounding: str) -> None:
+    other = "TIME_TRUNCATE_FRACTIONAL" if is_mysql() else "TIME_ROUND_FRACTIONAL"
+    mode = other if rounding == "other" else ""
     engine = mariadb_engine()
     set_on_connect(engine, f"SET SESSION time_zone = '{zone}', sql_mode = '{mode}'")
     with outbox_database(engine) as database:

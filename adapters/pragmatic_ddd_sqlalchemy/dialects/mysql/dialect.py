@@ -18,7 +18,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.outbox_message import Reservation
 from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted
 from pragmatic_ddd_sqlalchemy.dialects.locked import Locked, LockedRow, aggregates_json
-from pragmatic_ddd_sqlalchemy.dialects.mysql.insert import MySqlInsert, is_mariadb
+from pragmatic_ddd_sqlalchemy.dialects.mysql.insert import MySqlInsert
 from pragmatic_ddd_sqlalchemy.dialects.mysql.statements import FRAGMENTS, STATEMENTS
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.dialects.statements import Statements, named, names_of, prepared
@@ -135,6 +135,11 @@ class MySqlDialect:
         tail = self._lock_tails.execute(connection, {"batch": as_json(ids)}).scalars().all()
         if tail:
             self.statements.park.execute(connection, {"batch": as_json(sorted(tail))})
+
+
+def is_mariadb(dialect: sa.Dialect) -> bool:
+    """Say whether the server that the dialect has met is MariaDB."""
+    return bool(getattr(dialect, "is_mariadb", False))
 
 
 def _as_marked(row: LockedRow) -> Row:

@@ -24,11 +24,11 @@ _FRAGMENTS = {
 }
 
 # A snapshot older than the lock on the aggregate would miss a predecessor: nothing is born
-# owned above READ COMMITTED.
+# owned above READ COMMITTED. Each server reads one of the comments, with its name for the level.
 _RESERVE = """
 SELECT UTC_TIMESTAMP(6) AS clock,
     UTC_TIMESTAMP(6) + INTERVAL :grace SECOND AS grace_end,
-    {isolation} = 'READ-COMMITTED' AND (
+    /*!80003 @@transaction_isolation */ /*M! @@tx_isolation */ = 'READ-COMMITTED' AND (
         SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
         WHERE p.unsent = 1 AND p.aggregate_type = a.aggregate_type
             AND p.aggregate_id = a.aggregate_id AND NOT (p.claim_token <=> :claim_token)
@@ -62,8 +62,7 @@ class MySqlInsert:
     """Inserts rows of one table."""
 
     _clock: Sql
-    _reserve_mariadb: Sql
-    _reserve_mysql: Sql
+    _reserve: Sql
     _insert: Sql
     _inserted: Sql
 
@@ -73,8 +72,7 @@ class MySqlInsert:
         names = _FRAGMENTS | names_of(table, dialect)
         return cls(
             clock=named(_CLOCK, names),
-            reserve_mariadb=named(_RESERVE, names | {"isolation": "@@tx_isolation"}),
-            reserve_mysql=named(_RESERVE, names | {"isolation": "@@transaction_isolation"}),
+            reserve=named(_RESERVE, names),
             insert=named(_INSERT, names),
             inserted=named(_INSERTED, names),
         )
@@ -117,7 +115,7 @@ class MySqlInsert:
         if reservation is None or not aggregates:
             clock = self._clock.execute(connection).scalar_one()
             return [_born(clock)] * len(rows)
-        found = self._reserve(connection, sorted(aggregates), reservation)
+        found = self._ask_for(connection, sorted(aggregates), reservation)
         clock = found[0].clock
         owned = _born(clock) | {
             "claim_token": reservation.claim_token,
@@ -134,7 +132,7 @@ class MySqlInsert:
             for row, may in zip(rows, may_be_owned, strict=True)
         ]
 
-    def _reserve(
+    def _ask_for(
         self,
         connection: sa.Connection,
         aggregates: Sequence[tuple[str, str]],
@@ -146,13 +144,7 @@ class MySqlInsert:
             "claim_token": reservation.claim_token,
             "grace": reservation.grace.total_seconds(),
         }
-        reserve = self._reserve_mariadb if is_mariadb(connection.dialect) else self._reserve_mysql
-        return reserve.execute(connection, parameters).all()
-
-
-def is_mariadb(dialect: sa.Dialect) -> bool:
-    """Say whether the server that the dialect has met is MariaDB."""
-    return bool(getattr(dialect, "is_mariadb", False))
+        return self._reserve.execute(connection, parameters).all()
 
 
 def _born(clock: object) -> dict[str, Any]:
