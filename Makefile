@@ -16,7 +16,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check format services services-stop services-status e2e model once faults guards bench docs lock wheel clean
+.PHONY: help setup demo test test-mysql check format services services-stop services-status e2e model once faults guards bench docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -28,6 +28,9 @@ demo: $(READY) ## Run the demonstration
 
 test: $(READY) $(GRPC_READY) ## Run the tests; those that need a service that is not there are skipped
 	$(BIN)/python -m tests.suites
+
+test-mysql: $(READY) ## Run the tests of MariaDB on MySQL 8.4, which micromamba installs; MYSQL=8.0
+	PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL) $(BIN)/python -m tests.on_mysql
 
 check: $(READY) ## Lint, format, types, import rules, and whether the lock is complete
 	$(BIN)/ruff check

@@ -43,6 +43,12 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
     return True if collection_path == _GRPC_TESTS and not _HAS_GRPC_CLIENT else None
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Have ``-k needs_kafka`` choose the tests of a service, whatever they are called."""
+    for mark in item.iter_markers("service"):
+        item.extra_keyword_matches.update(f"needs_{service}" for service in mark.args)
+
+
 def pytest_collection_finish() -> None:
     """Have no test that looks for garbage look through thousands of collected tests."""
     gc.freeze()

@@ -42,7 +42,7 @@ class _Task:
         try:
             self.do()
         except ServiceError as error:
-            _complain(self.name, error)
+            complain(self.name, error)
             return False
         taken = f"after {time.monotonic() - begun:.1f} s"
         print(f"{self.name:16} {self.outcome} {taken}  {self.detail}".rstrip(), flush=True)
@@ -71,7 +71,7 @@ def _start(chosen: Sequence[Service]) -> bool:
     try:
         debian.install(needs)
     except ServiceError as error:
-        _complain("tests/services", error)
+        complain("tests/services", error)
         return False
     return _side_by_side(tasks)
 
@@ -99,7 +99,8 @@ def _side_by_side(tasks: Sequence[_Task]) -> bool:
         return all(list(pool.map(_Task.succeeds, tasks)))
 
 
-def _complain(name: str, error: ServiceError) -> None:
+def complain(name: str, error: ServiceError) -> None:
+    """Print what went wrong, and the end of its log."""
     print(f"{name}: {error}", file=sys.stderr)
     if error.log is not None and error.log.exists():
         for line in error.log.read_text(errors="replace").splitlines()[-_LAST_LINES:]:

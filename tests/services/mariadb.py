@@ -10,7 +10,7 @@ from tests.services.folder import STATE, TEMPORARY, make_whole
 from tests.services.port import HOST, Port
 from tests.services.process import run
 
-_SET_UP = """\
+SET_UP = """\
 CREATE DATABASE IF NOT EXISTS test;
 CREATE USER IF NOT EXISTS test@'%' IDENTIFIED BY 'test';
 GRANT ALL ON *.* TO test@'%';
@@ -44,7 +44,7 @@ class MariaDb:
 
     def prepare(self) -> None:
         make_whole(self._data, self._create)
-        self._set_up.write_text(_SET_UP)
+        self._set_up.write_text(SET_UP)
 
     def command(self) -> Sequence[str]:
         return [
@@ -58,14 +58,14 @@ class MariaDb:
             "--socket=mariadb.sock",  # within the data, so that a long path does not matter
             "--skip-name-resolve",
             f"--init-file={self._set_up}",
-            *self._as_root(),
+            *as_root(),
         ]
 
     def environment(self) -> Mapping[str, str]:
         return {}
 
     def answers(self) -> bool:
-        return self._port.greeting(5)[4:] == _PROTOCOL_VERSION
+        return greets(self._port)
 
     def clean_up(self) -> None:
         return
@@ -78,10 +78,17 @@ class MariaDb:
                 "--no-defaults",
                 f"--datadir={data}",
                 *options,
-                *self._as_root(),
+                *as_root(),
             ],
             log=self.folder / "log",
         )
 
-    def _as_root(self) -> list[str]:
-        return ["--user=root"] if os.geteuid() == 0 else []
+
+def greets(port: Port) -> bool:
+    """Say whether MariaDB or MySQL takes clients there."""
+    return port.greeting(5)[4:] == _PROTOCOL_VERSION
+
+
+def as_root() -> list[str]:
+    """Return the option without which the server refuses to run for root."""
+    return ["--user=root"] if os.geteuid() == 0 else []
