@@ -7,12 +7,21 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 
+from pragmatic_ddd_sqlalchemy.dialects.mysql.statements import FRAGMENTS
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, is_duplicate
+from pragmatic_ddd_sqlalchemy.rows import batches
 
 _INSERT = """
 INSERT INTO {table} (subscriber, message_id, handled_at) VALUES (:subscriber, :message_id, {now})
 """
 _OR_NOTHING = "ON CONFLICT (subscriber, message_id) DO NOTHING"
+
+# MySQL and MariaDB delete by key what this has found without a lock. A DELETE that searches would
+# wait for the row of a handler at work, and meanwhile keep other handlers from inserting theirs.
+_OLDEST = """
+SELECT subscriber, message_id FROM {table}
+WHERE handled_at <= {now} - INTERVAL :older_than SECOND ORDER BY handled_at LIMIT :limit
+"""
 
 _PURGE = {
     # Not WHERE … IN (SELECT … LIMIT): a plan may run that once for each row, and delete more.
@@ -27,8 +36,11 @@ DELETE FROM {table} AS d USING old
 WHERE d.subscriber = old.subscriber AND d.message_id = old.message_id
 """,
     "mysql": """
-DELETE FROM {table} WHERE handled_at <= UTC_TIMESTAMP(6) - INTERVAL :older_than SECOND
-ORDER BY handled_at LIMIT :limit
+DELETE h FROM JSON_TABLE(:batch, '$[*]' COLUMNS (
+    subscriber {key} PATH '$[0]', message_id {key} PATH '$[1]')) AS b
+STRAIGHT_JOIN {table} AS h FORCE INDEX (PRIMARY)
+    ON h.subscriber = b.subscriber AND h.message_id = b.message_id
+WHERE h.handled_at <= {now} - INTERVAL :older_than SECOND
 """,
     "sqlite": """
 DELETE FROM {table} WHERE rowid IN (
@@ -51,6 +63,7 @@ class InboxSql:
 
     table: sa.Table
     _insert: TableSql = attrs.field(init=False)
+    _oldest: TableSql = attrs.field(init=False)
     _purge: TableSql = attrs.field(init=False)
 
     @_insert.default
@@ -59,9 +72,13 @@ class InboxSql:
         quiet = f"{_INSERT} {_OR_NOTHING}"
         return TableSql(self.table, {"postgresql": quiet, "mysql": _INSERT, "sqlite": quiet})
 
+    @_oldest.default
+    def _make_oldest(self) -> TableSql:
+        return TableSql(self.table, {"mysql": _OLDEST})
+
     @_purge.default
     def _make_purge(self) -> TableSql:
-        return TableSql(self.table, _PURGE)
+        return TableSql(self.table, _PURGE, {"key": FRAGMENTS["key"]})
 
     def insert(self, connection: sa.Connection, key: Mapping[str, Any]) -> bool:
         """Insert a row; return ``False`` where it is there already.
@@ -79,4 +96,11 @@ class InboxSql:
     def purge(self, connection: sa.Connection, older_than_seconds: float, limit: int) -> int:
         """Delete the oldest rows; return how many."""
         parameters = {"older_than": older_than_seconds, "limit": limit}
-        return self._purge.on(connection).execute(connection, parameters).rowcount
+        purge = self._purge.on(connection)
+        if not self._oldest.is_for(connection):
+            return purge.execute(connection, parameters).rowcount
+        keys = [tuple(row) for row in self._oldest.on(connection).execute(connection, parameters)]
+        return sum(
+            purge.execute(connection, {**parameters, "batch": batch}).rowcount
+            for batch in batches(keys)
+        )

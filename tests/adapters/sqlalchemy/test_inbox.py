@@ -3,6 +3,7 @@
 import datetime as dt
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,7 @@ from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from tests import servers
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE, shop
 from tests.adapters.sqlalchemy.models import Order
-from tests.adapters.sqlalchemy.outboxes import engine_of
+from tests.adapters.sqlalchemy.outboxes import engine_of, set_on_connect
 from tests.adapters.sqlalchemy.shop import Shop
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import mariadb_engine, sqlite_engine
@@ -176,6 +177,21 @@ def test_what_was_handled_long_ago_is_forgotten_in_batches(database: InboxDataba
     assert counts == [2, 2, 1, 0]
     assert inbox.handle(an_arrival(of="a"), _do_nothing) is Handling.HANDLED
     assert inbox.handle(an_arrival(of="young"), _do_nothing) is Handling.REPEATED
+
+
+@pytest.mark.service("mariadb")
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
+def test_a_purge_waits_for_no_handler(level: str) -> None:
+    engine = mariadb_engine(level)
+    set_on_connect(engine, "SET SESSION innodb_lock_wait_timeout = 1")
+    with inbox_database(engine) as database, ThreadPoolExecutor(1) as elsewhere:
+        inbox = database.message_inbox()
+        inbox.handle(an_arrival(of="old"), _do_nothing)
+
+        def purge_meanwhile(_: object) -> None:
+            assert elsewhere.submit(inbox.purge, older_than=dt.timedelta()).result() == 1
+
+        assert inbox.handle(an_arrival(of="slow"), purge_meanwhile) is Handling.HANDLED
 
 
 @pytest.mark.service("postgresql")
