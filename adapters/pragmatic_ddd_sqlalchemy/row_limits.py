@@ -37,7 +37,7 @@ def shortened(text: str, length: int) -> str:
 
 def unique(values: Iterable[str]) -> list[str]:
     """Return text without what appears again, and without what no row can hold."""
-    return [value for value in dict.fromkeys(values) if _is_keepable(value, len(value))]
+    return [value for value in dict.fromkeys(values) if _is_keepable(value, LONGEST_KEY)]
 
 
 def checked_token(claim_token: str) -> str:

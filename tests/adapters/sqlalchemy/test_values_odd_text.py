@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pragmatic_ddd.ports import OutboxMessage, Reservation
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd.testing.outbox_binding import row
-from pragmatic_ddd_sqlalchemy.table import LONGEST_ERROR, LONGEST_RECEIPT
+from pragmatic_ddd_sqlalchemy.table import LONGEST_ERROR, LONGEST_KEY, LONGEST_RECEIPT
 from tests.adapters.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     lax_mariadb_engine,
@@ -214,3 +214,15 @@ def test_no_error_or_receipt_stops_a_result_from_being_written(
 def test_a_lax_server_keeps_no_less_of_errors_and_receipts() -> None:
     with outbox_database(lax_mariadb_engine()) as database:
         _check_errors_and_receipts(database)
+
+
+@pytest.mark.service("mariadb")
+def test_an_id_that_is_too_long_does_not_name_the_message_that_it_begins_with() -> None:
+    longest = "x" * LONGEST_KEY
+    with outbox_database(lax_mariadb_engine()) as database:
+        store = database.store()
+        store.store([a_message(longest)])
+        store.mark_failed(failed(*store.claim_pending(batch_size=1, lease=A_MINUTE)))
+
+        assert store.replay([longest + "y"]) == 0
+        assert store.replay([longest]) == 1
