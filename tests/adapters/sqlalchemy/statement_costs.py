@@ -162,7 +162,7 @@ class MariaDbMeter:
             cursor.execute(f"EXPLAIN FORMAT=TRADITIONAL {statement}", parameters)
             columns = [column[0] for column in cursor.description]
             rows = [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
-        keys = {row["key"] or SCAN for row in rows if row["table"] in {"o", "p", "f", "d"}}
+        keys = {row["key"] or SCAN for row in rows if row["table"] in {"o", "p", "f", "d", "y"}}
         return {PRIMARY if key == "PRIMARY" else key for key in keys}
 
     def begin(self, connection: Any) -> None:  # noqa: ANN401  # of PyMySQL

@@ -167,7 +167,9 @@ def test_a_connection_that_was_cut_is_replaced() -> None:
 def test_what_is_too_large_for_a_packet_is_refused_and_the_pool_stays_healthy() -> None:
     with outbox_database(mariadb_engine()) as database:
         store = database.store()
-        payload = b'"' + b"x" * 17 * 1024 * 1024 + b'"'
+        with database.engine.connect() as connection:
+            largest = connection.exec_driver_sql("SELECT @@max_allowed_packet").scalar_one()
+        payload = b'"' + b"x" * largest + b'"'
 
         with pytest.raises(RefusedByDatabaseError, match="max_allowed_packet"):
             store.store([a_message("large", payload=payload)])

@@ -81,6 +81,6 @@ def test_the_application_s_level_is_left_as_it_was() -> None:
         store.tidy()
         store.backlog()
         with engine.connect() as connection:
-            own_level = connection.exec_driver_sql("SELECT @@tx_isolation").scalar_one()
+            own_level = connection.get_isolation_level()  # asks the server
 
         assert own_level == "SERIALIZABLE"

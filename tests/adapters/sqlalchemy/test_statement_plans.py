@@ -14,6 +14,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports import FailedTry
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from tests.adapters.sqlalchemy.statement_costs import MariaDbMeter, costs_of
 from tests.databases import (
     OutboxDatabase,
     mariadb_engine,
@@ -98,6 +99,24 @@ def test_on_mariadb_newcomers_of_a_hot_aggregate_look_for_its_dead_letter_once(
         assert statement.execute(connection, {"limit": _BLOCKED}).all() == []
 
         assert _rows_read(connection) - before < 2 * (_BLOCKED + _DUE)
+
+
+@pytest.mark.service("mariadb")
+def test_on_mariadb_a_claim_does_not_walk_what_is_confirmed_for_each_row(
+    mariadb: OutboxDatabase,
+) -> None:
+    store = mariadb.store()
+    store.store([a_message(f"a{n}", of="a", version=n) for n in range(3 * _DUE)])
+    store.store([a_message("other", of="b")])
+    token = store.claim_pending(batch_size=_DUE, lease=_A_MINUTE)[0].claim_token
+
+    with costs_of(mariadb.engine, mariadb.table, MariaDbMeter()) as costs:
+        second = store.claim_pending(batch_size=_DUE, lease=_A_MINUTE, confirmed_token=token)
+        third = store.claim_pending(batch_size=_DUE, lease=_A_MINUTE, confirmed_token=token)
+
+    assert len(second) == _DUE
+    assert [one.message.message_id for one in third] == ["other"]
+    assert costs.most["lock_due"] < 5 * _DUE
 
 
 def test_on_sqlite_a_row_that_is_not_to_be_owned_looks_for_no_other(sqlite: OutboxDatabase) -> None:

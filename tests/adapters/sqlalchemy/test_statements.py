@@ -177,8 +177,9 @@ def test_the_claim_sorts_nothing_on_mariadb(mariadb: OutboxDatabase) -> None:
     assert [row["key"] for row in plan] == [
         f"{mariadb.table.name}_due",
         f"{mariadb.table.name}_hindered",
+        f"{mariadb.table.name}_hindered",
     ]
-    assert not any("filesort" in row["Extra"] for row in plan)
+    assert not any("filesort" in str(row["Extra"]) for row in plan)
 
 
 @pytest.mark.service("mariadb")

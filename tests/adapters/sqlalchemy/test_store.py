@@ -387,8 +387,8 @@ def test_a_server_that_is_too_old_is_named() -> None:
         ((10, 5, 8), True, False),
         ((10, 6, 1), True, True),
         ((5, 7, 44), False, False),
-        ((8, 0, 3), False, False),
-        ((8, 0, 4), False, True),
+        ((8, 0, 18), False, False),
+        ((8, 0, 19), False, True),
     ):
         dialect = sa.make_url("mysql+pymysql://").get_dialect()()
         dialect.server_version_info = server
@@ -402,7 +402,7 @@ def test_a_server_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) ->
     with outbox_database(mariadb_engine()) as database:
         store = database.store()
         store.backlog()
-        monkeypatch.setattr(database.engine.dialect, "server_version_info", (10, 5, 27))
+        monkeypatch.setattr(database.engine.dialect, "server_version_info", (5, 5, 68))
 
-        with pytest.raises(OutboxSchemaError, match=r"needs .*MariaDB 10.6.*this is 10.5.27"):
+        with pytest.raises(OutboxSchemaError, match=r"needs .*MariaDB 10.6.*this is 5.5.68"):
             store.claim_pending(batch_size=1, lease=A_MINUTE)

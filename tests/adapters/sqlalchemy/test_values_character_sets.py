@@ -14,7 +14,13 @@ from pragmatic_ddd_sqlalchemy import validate_schema
 from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
 from tests import servers
 from tests.adapters.sqlalchemy.outboxes import mariadb_engine_speaking, set_on_connect
-from tests.databases import OutboxDatabase, mariadb_engine, outbox_database, postgresql_engine
+from tests.databases import (
+    OutboxDatabase,
+    is_mysql,
+    mariadb_engine,
+    outbox_database,
+    postgresql_engine,
+)
 
 _WIDE = "\N{GRINNING FACE} \U00020000 \N{LATIN SMALL LETTER E WITH ACUTE}"
 _PAYLOAD = f'{{"text":"{_WIDE}"}}'.encode()
@@ -161,6 +167,8 @@ _MODES = (
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("mode", _MODES, ids=lambda mode: mode or "none")
 def test_text_is_the_same_in_every_sql_mode(mode: str) -> None:
+    if mode in {"ORACLE", "EMPTY_STRING_IS_NULL"} and is_mysql():
+        pytest.skip("MySQL has no such mode")
     engine = mariadb_engine()
     set_on_connect(engine, f"SET SESSION sql_mode = '{mode}'")
     odd = "\\ ' \" ` % \\\\ \\n \n"

@@ -66,7 +66,7 @@ class MySqlDialect:
     isolation_level: str | None = None
     opening: Sql | None = _OPENING
     settles_beside_claims: bool = True
-    oldest_server: str = "MySQL 8.0.4 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
+    oldest_server: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
     committing_insert: None = None
     _insert: MySqlInsert
     _gaps: Sql
@@ -86,7 +86,7 @@ class MySqlDialect:
         )
 
     def serves(self, dialect: sa.Dialect) -> bool:
-        oldest = (10, 6) if is_mariadb(dialect) else (8, 0, 4)
+        oldest = (10, 6) if is_mariadb(dialect) else (8, 0, 19)
         return (dialect.server_version_info or ()) >= oldest
 
     def insert(

@@ -33,9 +33,6 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
     MICROSECOND""",
     # By id alone MySQL would read and sort all rows of the aggregate, though they are in order.
     "oldest_p": "ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1",
-    "first_due": """(SELECT d.id, d.aggregate_type, d.aggregate_id
-    FROM {outbox} AS d FORCE INDEX ({due}) WHERE d.due_sort <= UTC_TIMESTAMP(6)
-    ORDER BY d.due_sort, d.id LIMIT :limit) AS due""",
     # MySQL refuses to lock a JSON_TABLE, and MariaDB knows no OF: it passes over this comment.
     "of_o": "/*!80001 OF o */",
     "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
@@ -43,8 +40,9 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
     "error": "VARCHAR(4000) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
 }
 
-# The first hindered row of an aggregate, and not any before this row: MariaDB
-# remembers a subquery's result by what it depends on, here once for all rows of a hot aggregate.
+# Of an aggregate's hindered rows a subquery reads the oldest, and the youngest where that one is
+# confirmed, but never searches them: MySQL runs it anew for each row of a hot aggregate. Order
+# does not hang on it: what is locked is verified afterwards.
 STATEMENTS = Statements(
     lock_due="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
@@ -53,9 +51,16 @@ SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
 FROM {outbox} AS o FORCE INDEX ({due})
 WHERE o.due_sort <= UTC_TIMESTAMP(6) AND NOT (o.claim_token <=> :confirmed)
     AND COALESCE((
-        SELECT p.id FROM {outbox} AS p FORCE INDEX ({hindered})
+        SELECT IF(p.claim_token <=> :confirmed, (
+            SELECT IF(y.claim_token <=> :confirmed, NULL, y.id)
+            FROM {outbox} AS y FORCE INDEX ({hindered})
+            WHERE y.hindered = 1 AND y.aggregate_type = o.aggregate_type
+                AND y.aggregate_id = o.aggregate_id
+            ORDER BY y.aggregate_type DESC, y.aggregate_id DESC, y.id DESC LIMIT 1
+        ), p.id)
+        FROM {outbox} AS p FORCE INDEX ({hindered})
         WHERE p.hindered = 1 AND p.aggregate_type = o.aggregate_type
-            AND p.aggregate_id = o.aggregate_id AND NOT (p.claim_token <=> :confirmed)
+            AND p.aggregate_id = o.aggregate_id
         {oldest_p}
     ), o.id) >= o.id
 ORDER BY o.due_sort, o.id LIMIT :limit
@@ -116,17 +121,17 @@ WHERE o.status IN ('PENDING', 'PROCESSING')
     lock_newcomers="""
 SELECT o.id, o.aggregate_type, o.aggregate_id
 FROM (
-    SELECT a.aggregate_type, a.aggregate_id, min(f.id) AS id
-    FROM (SELECT DISTINCT due.aggregate_type, due.aggregate_id FROM {first_due}) AS a
-    STRAIGHT_JOIN {outbox} AS f FORCE INDEX ({hindered}) ON f.hindered = 1
-        AND f.aggregate_type = a.aggregate_type AND f.aggregate_id = a.aggregate_id
-    WHERE f.status = 'FAILED'
-    GROUP BY a.aggregate_type, a.aggregate_id
-) AS dead
-STRAIGHT_JOIN {first_due} ON due.aggregate_type = dead.aggregate_type
-    AND due.aggregate_id = dead.aggregate_id AND due.id > dead.id
+    SELECT d.id, d.aggregate_type, d.aggregate_id FROM {outbox} AS d FORCE INDEX ({due})
+    WHERE d.due_sort <= UTC_TIMESTAMP(6)
+    ORDER BY d.due_sort, d.id LIMIT :limit
+) AS due
 STRAIGHT_JOIN {outbox} AS o FORCE INDEX (PRIMARY) ON o.id = due.id
-WHERE {waits}
+WHERE {waits} AND (
+    SELECT IF(p.status = 'FAILED', p.id, NULL) FROM {outbox} AS p FORCE INDEX ({hindered})
+    WHERE p.hindered = 1 AND p.aggregate_type = due.aggregate_type
+        AND p.aggregate_id = due.aggregate_id
+    {oldest_p}
+) < due.id
 FOR UPDATE {of_o} SKIP LOCKED
 """,
     lock_heads="""
