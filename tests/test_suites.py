@@ -32,7 +32,9 @@ _ENDLESS = """\
 import time
 try:
     print("runs", flush=True)
-    time.sleep(600)
+    # A signal that comes just before a sleep does not end it, and is heard only afterwards.
+    for _ in range(6000):
+        time.sleep(0.1)
 except KeyboardInterrupt:
     print("interrupted", flush=True)
 """
