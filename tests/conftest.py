@@ -8,6 +8,8 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
 
 from tests import servers
 
@@ -51,7 +53,18 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 def pytest_collection_finish() -> None:
     """Have no test that looks for garbage look through thousands of collected tests."""
+    _start_hypothesis()
     gc.freeze()
+
+
+def _start_hypothesis() -> None:
+    """Have it look for who holds its random generator while that is not frozen: else it warns."""
+
+    @settings(database=None, deadline=None, suppress_health_check=list(HealthCheck))
+    @given(st.none())
+    def nothing(_: None) -> None: ...
+
+    nothing()
 
 
 @pytest.hookimpl(tryfirst=True)
