@@ -1,6 +1,7 @@
 """Fixtures: an allocator of the sequence ``test`` on each database in turn."""
 
 import secrets
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -25,11 +26,16 @@ def sequences_on(engine: sa.Engine) -> Iterator[SqlAlchemySegmentAllocator]:
     metadata = sa.MetaData()
     table = id_segment_table(metadata, f"id_segment_{secrets.token_hex(6)}")
     metadata.create_all(engine)
+    earlier = set(threading.enumerate())
     try:
         allocator = SqlAlchemySegmentAllocator(engine, table)
         allocator.create("test")
         yield allocator
     finally:
+        # A segment that is on its way has a connection, which ``dispose`` would leave open.
+        for thread in set(threading.enumerate()) - earlier:
+            if "ids of " in thread.name:
+                thread.join()
         metadata.drop_all(engine)
         engine.dispose()
 
