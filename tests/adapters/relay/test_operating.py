@@ -3,6 +3,7 @@
 import datetime as dt
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -49,8 +50,10 @@ class Operator:
 
 
 @pytest.fixture
-def operator(tmp_path: Path) -> Operator:
-    return Operator(tmp_path / "outbox.db")
+def operator(tmp_path: Path) -> Iterator[Operator]:
+    operator = Operator(tmp_path / "outbox.db")
+    yield operator
+    operator.store.engine.dispose()
 
 
 def test_the_backlog_is_counted_without_starting_anything(operator: Operator) -> None:

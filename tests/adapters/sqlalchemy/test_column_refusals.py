@@ -339,11 +339,13 @@ _BEHIND_ANOTHER_SCALE: dict[str, Callable[[], "sa.ColumnElement[Any]"]] = {
 def test_a_decimal_behind_a_number_of_another_scale_is_refused_when_its_sql_is_made(
     name: str,
 ) -> None:
+    engine = create_memory_engine()
     with (
-        create_memory_engine().connect() as connection,
+        engine.connect() as connection,
         pytest.raises(ColumnValueError, match=r"in SQL with .*, which is "),
     ):
         connection.execute(sa.select(_BEHIND_ANOTHER_SCALE[name]()))
+    engine.dispose()
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import datetime as dt
 import sqlite3
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -35,11 +35,12 @@ _AUTOCOMMIT = {"isolation_level": "AUTOCOMMIT"}
 
 
 @pytest.fixture
-def engine(tmp_path: Path) -> sa.Engine:
+def engine(tmp_path: Path) -> Iterator[sa.Engine]:
     engine = create_sqlite_engine(tmp_path / "a.db", busy_timeout=dt.timedelta(seconds=10))
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE notes (text)")
-    return engine
+    yield engine
+    engine.dispose()
 
 
 def _count(engine: sa.Engine) -> int:
@@ -53,7 +54,7 @@ def test_a_savepoint_goes_with_the_outer_rollback(engine: sa.Engine, tmp_path: P
             session.execute(sa.text(INSERT))
         session.rollback()
 
-    assert _count(sa.create_engine(f"sqlite:///{tmp_path}/a.db")) == 0
+    assert _count(sa.create_engine(f"sqlite:///{tmp_path}/a.db", poolclass=sa.NullPool)) == 0
 
 
 def test_a_writer_that_has_read_first_waits_for_its_turn(engine: sa.Engine) -> None:
@@ -136,6 +137,7 @@ def test_an_engine_of_yours_is_made_safe_once(tmp_path: Path) -> None:
     with engine.begin() as connection:
         assert connection.exec_driver_sql("PRAGMA journal_mode").scalar() == "wal"
     refuse_unsafe(engine)
+    engine.dispose()
 
 
 def test_who_connects_in_a_way_of_their_own_is_still_asked(tmp_path: Path) -> None:
@@ -154,6 +156,7 @@ def test_who_connects_in_a_way_of_their_own_is_still_asked(tmp_path: Path) -> No
     with engine.connect() as connection:
         assert connection.exec_driver_sql("PRAGMA database_list").one()[2].endswith("b.db")
     assert asked == [str(tmp_path / "a.db")]
+    engine.dispose()
 
 
 def test_another_database_needs_no_help() -> None:
@@ -207,6 +210,7 @@ def test_a_database_in_memory_serves_one_thread_and_no_publisher() -> None:
     assert store.find("m1") is not None
     with pytest.raises(ConfigurationError, match="in memory"):
         refuse_unsafe(engine)
+    engine.dispose()
 
 
 def test_one_connection_for_all_threads_is_refused() -> None:

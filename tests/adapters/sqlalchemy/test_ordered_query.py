@@ -359,7 +359,7 @@ def test_a_position_of_another_order_is_refused_before_anything_is_asked() -> No
 
 
 def test_a_database_that_is_gone_is_an_outbox_store_error() -> None:
-    lost = sa.create_engine("sqlite://")  # without the table
+    lost = sa.create_engine("sqlite://", poolclass=sa.NullPool)  # without the table
     with lost.connect() as connection:
         with pytest.raises(OutboxStoreError):
             by_id().scroll(connection, limit=1)

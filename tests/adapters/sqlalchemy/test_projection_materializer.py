@@ -146,7 +146,8 @@ def test_a_value_that_the_table_refuses_is_an_error_and_the_transaction_goes_on(
 
 
 def test_a_database_that_is_gone_is_an_outbox_store_error() -> None:
-    with sa.create_engine("sqlite://").connect() as connection:  # without the table
+    lost = sa.create_engine("sqlite://", poolclass=sa.NullPool)  # without the table
+    with lost.connect() as connection:
         calls: list[Callable[[Summaries], object]] = [
             lambda one: one.materialize(Summary("o1"), version=1),
             lambda one: one.remove("o1"),
@@ -158,7 +159,7 @@ def test_a_database_that_is_gone_is_an_outbox_store_error() -> None:
 
 
 def test_a_wrong_view_or_version_is_refused() -> None:
-    with sa.create_engine("sqlite://").connect() as connection:
+    with sa.create_engine("sqlite://", poolclass=sa.NullPool).connect() as connection:
         materialize: Callable[..., object] = summaries(connection).materialize
         with pytest.raises(TypeError, match=r"^view = 'o1': give a Summary$"):
             materialize("o1", version=1)

@@ -18,6 +18,7 @@ def test_another_database_is_refused_though_it_has_such_a_table(tmp_path: Path) 
         recorder = shop.outbox.recorder(connection)
         with pytest.raises(UnitOfWorkError, match="no event would ever be sent"):
             recorder.record("test.job", "j1", Happened(aggregate_id="j1"))
+    elsewhere.dispose()
 
 
 def test_an_engine_whose_savepoints_commit_is_refused(tmp_path: Path) -> None:

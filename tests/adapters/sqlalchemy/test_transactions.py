@@ -1,6 +1,7 @@
 """Transactions over an engine, one for each thread."""
 
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,11 +19,12 @@ class WorkError(Exception):
 
 
 @pytest.fixture
-def transactions(tmp_path: Path) -> SqlAlchemyTransactionOperations:
+def transactions(tmp_path: Path) -> Iterator[SqlAlchemyTransactionOperations]:
     engine = create_sqlite_engine(tmp_path / "a.db")
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE notes (text)")
-    return SqlAlchemyTransactionOperations(engine)
+    yield SqlAlchemyTransactionOperations(engine)
+    engine.dispose()
 
 
 def _count(transactions: SqlAlchemyTransactionOperations) -> int:
