@@ -30,7 +30,7 @@ test: $(READY) $(GRPC_READY) ## Run the tests; those that need a service that is
 	$(BIN)/python -m tests.suites
 
 test-mysql: $(READY) ## Run the tests of MariaDB on MySQL 8.4, which micromamba installs; MYSQL=8.0
-	PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL) $(BIN)/python -m tests.on_mysql
+	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.on_mysql
 
 check: $(READY) ## Lint, format, types, import rules, and whether the lock is complete
 	$(BIN)/ruff check

@@ -1,7 +1,7 @@
 """Claim, verify, publish: how rows become somebody's without one overtaking another.
 
 1. Lock due rows of whose aggregate no older row is hindered (owned, waiting for a retry, or
-   FAILED), passing over those that others have locked.
+   FAILED), passing over those that others have locked. To lock too many only costs time.
 2. In a later statement, whose snapshot is new, find for each aggregate the oldest unsent row
    that is not locked here, and take only what is before it.
 

@@ -66,7 +66,7 @@ class SqlAlchemyInbox(Generic[WorkT]):
         """Forget, in one transaction, events that were handled long ago; return how many.
 
         What is forgotten and comes again is handled again. Call it until it returns less than
-        ``batch_size``.
+        ``batch_size``. Of two callers at once, one may get less and leave the rest to the other.
 
         Args:
             older_than: Longer than an event can come again: see the retention of the outbox and

@@ -15,6 +15,7 @@ Condition = sa.ColumnElement[bool]
 
 _NULLS = {operators.nulls_first_op: True, operators.nulls_last_op: False}
 _DIRECTIONS = {operators.desc_op: True, operators.asc_op: False}
+_ROUNDING = frozenset({"round", "truncate", "floor", "ceil", "ceiling"})
 _ROUNDED = (
     "keys: {} is {}, which come back rounded, so that rows would be missed or met twice: sort by "
     "whole numbers, or by an ExactDecimalType"
@@ -80,8 +81,9 @@ class SortKey:
             raise TypeError(_ROUNDED.format(self.column, "of floats on SQLite"))
         if dialect.name == "mysql" and not is_mariadb(dialect) and _divides(self.column):
             raise TypeError(
-                f"keys: {self.column} is a quotient, which MySQL gives back rounded, so that rows "
-                "would be missed or met twice: cast it to a Numeric"
+                f"keys: {self.column} has a quotient or an average, which MySQL gives back "
+                "rounded, so that rows would be missed or met twice: name its places, as in "
+                "cast(key, Numeric(20, 6))"
             )
 
     def order_by(self) -> Iterator[sa.ColumnElement[Any]]:
@@ -117,13 +119,17 @@ class SortKey:
 
 
 def _divides(element: object) -> bool:
-    """Say whether there is a division or an average in it that no cast gives its places."""
-    if isinstance(element, sa.Cast) or not isinstance(element, sa.ClauseElement):
-        return False
+    """Say whether its value comes of a division or an average whose places nothing settles."""
     if isinstance(element, sa.ColumnClause):  # that of a subquery stands for an expression
         return any(_divides(one) for one in element.base_columns if one is not element)
-    return (
-        getattr(element, "operator", None) is operators.truediv
-        or (isinstance(element, sa.Function) and element.name.lower() == "avg")
-        or any(map(_divides, element.get_children()))
-    )
+    if isinstance(element, sa.Select):
+        return any(map(_divides, element.selected_columns))
+    if isinstance(element, sa.Over):
+        return _divides(element.element)
+    if isinstance(element, sa.Cast) or not isinstance(element, sa.ClauseElement):
+        return False
+    function = element.name.lower() if isinstance(element, sa.Function) else None
+    if function in _ROUNDING or isinstance(getattr(element, "type", None), sa.Boolean):
+        return False
+    is_quotient = function == "avg" or getattr(element, "operator", None) is operators.truediv
+    return is_quotient or any(map(_divides, element.get_children()))

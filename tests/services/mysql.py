@@ -12,7 +12,7 @@ from tests.services.process import run
 
 
 class MySql:
-    """One server, of the version in ``PRAGMATIC_DDD_MYSQL_VERSION``; it waits for no disk."""
+    """One server, of the version in ``PRAGMATIC_DDD_MYSQL_VERSION``; commits are not synced."""
 
     name = "mysql"
     stop_signal = signal.SIGTERM

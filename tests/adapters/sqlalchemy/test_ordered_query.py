@@ -4,6 +4,7 @@ import datetime as dt
 import random
 import secrets
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -339,6 +340,25 @@ def test_a_quotient_is_refused_where_a_row_would_be_missed(
         else:
             first = query.scroll(connection, limit=1)
             assert query.scroll(connection, after=first.position, limit=1).rows == (2,)
+
+
+@pytest.mark.parametrize(
+    ("key", "is_exact"),
+    [
+        (sa.func.round(_THIRD, 2), True),
+        (sa.case((_THIRD > 1, 1), else_=0), True),
+        (sa.func.rank().over(order_by=_THIRD), True),
+        (sa.select(_p.id).order_by(_THIRD).limit(1).scalar_subquery(), True),
+        (sa.func.coalesce(_THIRD, 0), False),
+        (sa.select(sa.func.avg(_p.shelf)).scalar_subquery(), False),
+    ],
+)
+def test_on_mysql_a_key_is_refused_only_where_its_value_is_a_quotient(
+    key: sa.ColumnElement[object], *, is_exact: bool
+) -> None:
+    mysql = sa.make_url("mysql+pymysql://").get_dialect()()
+    with nullcontext() if is_exact else pytest.raises(TypeError, match="a quotient or an average"):
+        Keyset([key.nulls_last(), _p.id]).check_exact(mysql)
 
 
 def test_a_null_of_an_outer_join_is_an_error(parcels: sa.Engine) -> None:
