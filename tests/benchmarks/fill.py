@@ -45,8 +45,9 @@ _DIALECTS = {
     "mariadb": _POSTGRESQL
     | {
         "message_id": """concat('0195', lpad(lower(hex(n DIV 65536)), 4, '0'), '-',
-    lpad(lower(hex(mod(n, 65536))), 4, '0'), '-7', substr(md5(concat('{prefix}', n)), 1, 3), '-8',
-    substr(md5(concat('{prefix}', n)), 4, 3), '-', substr(md5(concat('{prefix}', n)), 7, 12))""",
+    lpad(lower(hex(mod(n, 65536))), 4, '0'), '-7', substr({hash}, 1, 3), '-8',
+    substr({hash}, 4, 3), '-', substr({hash}, 7, 12))""",
+        "hash": "sha2(concat('{prefix}', n), 256)",  # MySQL 9.6 has no md5
         "claim_token": "concat('{prefix}-batch-', mod(n, {count} DIV 200 + 1))",
         "instant": "UTC_TIMESTAMP(6) - INTERVAL {age} SECOND",
         "numbers": """JSON_TABLE(concat('[', repeat('0,', {count} - 1), '0]'),

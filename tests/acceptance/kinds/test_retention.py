@@ -108,7 +108,8 @@ def test_a_purge_finds_what_ended_by_an_index(database: OutboxDatabase) -> None:
     store.mark_sent(delivered(*store.claim_pending(batch_size=2000, lease=A_MINUTE)))
     dialect, name = database.engine.dialect, database.table.name
     text = outbox_dialect(database.table, dialect).statements.lock_ended.text
-    prefix = "EXPLAIN QUERY PLAN" if dialect.name == "sqlite" else "EXPLAIN"
+    explain = {"sqlite": "EXPLAIN QUERY PLAN", "postgresql": "EXPLAIN"}
+    prefix = explain.get(dialect.name, "EXPLAIN FORMAT=TRADITIONAL")
     autocommit = database.engine.execution_options(isolation_level="AUTOCOMMIT")
     with autocommit.connect() as connection:
         if dialect.name == "postgresql":
