@@ -15,6 +15,7 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
     is_final,
 )
+from pragmatic_ddd.application.green_threads import reject_gevent
 from pragmatic_ddd.errors import EventPublishError, EventRejectedError
 from pragmatic_ddd.ports.durability import Durability
 from pragmatic_ddd.ports.events import Receipt
@@ -116,6 +117,7 @@ class KafkaEventManager(BrokerEventManager):
 
     def _connect(self, consumed_topics: Sequence[str]) -> None:
         """Start producer and consumers, or none of them."""
+        reject_gevent(type(self).__name__)
         topics = list(consumed_topics)
         if self.config.check_at_start:
             needed = [*topics, *self.config.topics_of_the_group] if topics else []
