@@ -1,13 +1,9 @@
-"""Commits of a connection: what must not be left out, and what goes with them.
+"""Commits of a connection: what must not be left out.
 
     session.flush() ──▶ connection.commit() ──▶ the change would be there, its events would not
 
 So it goes where a session is bound to a connection, and closed, or forgotten, without a commit;
 such a commit is refused. What is rolled back in the end needs no commit of its session.
-
-    session.commit() ──▶ connection.commit() ──▶ the events' INSERT and the COMMIT, sent at once
-
-Where the driver can do that, an event costs no round trip to the database. See ADR 0014.
 
     an error undoes the transaction ──▶ it is swallowed ──▶ connection.commit() commits nothing
 
@@ -71,11 +67,6 @@ class _Debtor:
         if root is not None and root.is_active:
             refuse_empty_commit(root.connection)
 
-    def store_with_commit(self) -> None:
-        stack = self.stack()
-        if stack is not None:
-            stack.store_with_commit()
-
 
 @attrs.frozen
 class _GuardedCommit:
@@ -106,8 +97,6 @@ class _GuardedCommit:
                 )
         for debtor in known:  # a session that has ended has written, too
             debtor.refuse_empty_commit()
-        for debtor in debtors:
-            debtor.store_with_commit()
 
 
 def notice_connection(stack: FrameStack, connection: sa.Connection) -> None:

@@ -2,15 +2,12 @@
 
     touch, flush, build deferred events ──▶ until nothing new ──▶ encode ──▶ reserve ──▶ INSERT
 
-The INSERT waits for the COMMIT where both can be sent at once.
-
 The rows come after the aggregates' own UPDATE, in the same transaction: within one aggregate,
 the order of their ids is the order of the commits.
 """
 
-import functools
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 import attrs
 import sqlalchemy as sa
@@ -19,7 +16,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
-from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
+from pragmatic_ddd.ports import OutboxMessage, Reservation
 from pragmatic_ddd_sqlalchemy.eager_path import IEagerPath
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.frame_stack import FrameStack
@@ -173,29 +170,11 @@ class OutboxWriter:
         if self.eager is not None and not stack.is_joined:
             stack.reservation = _reserve(self.eager, len(messages))
         try:
-            storing = None
-            if len(stack.shares) == 1 and not stack.is_joined:
-                storing = self.store.storing_with_commit(connection, messages, stack.reservation)
-            if storing is None:
-                stack.stored = self.store.store_in(connection, messages, stack.reservation)
-            else:
-                stack.storing = functools.partial(self._store_with_commit, stack, storing)
+            stack.stored = self.store.store_in(connection, messages, stack.reservation)
         except BaseException:
-            self._give_up(stack)
+            self.finish(stack)
+            stack.reservation = None
             raise
-
-    def _store_with_commit(
-        self, stack: FrameStack, storing: Callable[[], list[StoredMessage]]
-    ) -> None:
-        try:
-            stack.stored = storing()
-        except BaseException:
-            self._give_up(stack)
-            raise
-
-    def _give_up(self, stack: FrameStack) -> None:
-        self.finish(stack)
-        stack.reservation = None
 
     def _connect(
         self, session: Session, stack: FrameStack, states: Iterable[State]

@@ -75,7 +75,7 @@ class SqlAlchemyOutboxStore:
         refuse_unprepared(self.engine)
         notice_undone()
         self._dialect = outbox_dialect(self.table, self.engine.dialect)
-        self._storing = Storing(self.table, self.horizon)
+        self._storing = Storing(self.table, self.horizon, self._dialect)
         self._own = OwnTransactions(self.engine, self._dialect, self.table)
         self._claiming = Claiming(self._dialect, self._own)
         self._maintenance = Maintenance(self._dialect.statements, self._own, self.horizon)
@@ -99,7 +99,7 @@ class SqlAlchemyOutboxStore:
         """Do what ``store`` does, in the transaction that a connection has open."""
         if not messages:
             return []
-        return self._storing.prepare(connection, messages, reservation, self._dialect.insert)()
+        return self._storing.store(connection, messages, reservation)
 
     def storing_with_commit(
         self,
@@ -107,18 +107,12 @@ class SqlAlchemyOutboxStore:
         messages: Sequence[OutboxMessage],
         reservation: Reservation | None = None,
     ) -> Callable[[], list[StoredMessage]] | None:
-        """Return what does what ``store_in`` does and commits, both in one round trip.
+        """Return ``None``, which tells the caller to use ``store_in``.
 
-        Returns:
-            Call it as the last thing of the transaction, before the driver's commit, which has
-            nothing left to do. It raises as ``store_in`` where the rows are refused, and as the
-            driver does where the commit is, or the connection is lost. ``None``: it cannot be done
-            on this connection; use ``store_in``.
+        Kept for compatibility: no connection sends the INSERT together with the COMMIT.
         """
-        insert = self._dialect.committing_insert
-        if insert is None or not insert.can_commit(connection):
-            return None
-        return self._storing.prepare(connection, messages, reservation, insert.insert_and_commit)
+        del connection, messages, reservation
+        return None
 
     @property
     def settles_beside_claims(self) -> bool:

@@ -1,12 +1,11 @@
 """Store: how messages become rows, within a transaction that somebody else commits.
 
-What the messages themselves show is refused first, before anything is sent. The INSERT comes
-afterwards, at once or together with the COMMIT.
+What the messages themselves show is refused first, before anything is sent.
 """
 
 import datetime as dt
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -21,15 +20,11 @@ from pragmatic_ddd.ports.outbox_message import (
     StoredMessage,
 )
 from pragmatic_ddd_sqlalchemy.connection_capacity import refuse_narrow
-from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted
+from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted, IOutboxDialect
 from pragmatic_ddd_sqlalchemy.errors import translation
 from pragmatic_ddd_sqlalchemy.row_limits import check_within_horizon, checked_token
 from pragmatic_ddd_sqlalchemy.rows import row_of
 from pragmatic_ddd_sqlalchemy.undone import refuse_undone
-
-_Insert = Callable[
-    [sa.Connection, Sequence[dict[str, Any]], Reservation | None], Mapping[str, Inserted]
-]
 
 
 @attrs.frozen
@@ -38,37 +33,33 @@ class Storing:
 
     table: sa.Table
     horizon: dt.timedelta
+    dialect: IOutboxDialect
 
-    def prepare(
+    def store(
         self,
         connection: sa.Connection,
         messages: Sequence[OutboxMessage],
         reservation: Reservation | None,
-        insert: _Insert,
-    ) -> Callable[[], list[StoredMessage]]:
-        """Refuse what the messages themselves show, and return what is left to do."""
+    ) -> list[StoredMessage]:
+        """Validate the messages and insert them in the connection's open transaction."""
         if reservation is not None:
             check_within_horizon(reservation.grace, self.horizon, "grace")
             checked_token(reservation.claim_token)
         rows = [row_of(message) for message in messages]
-
-        def store() -> list[StoredMessage]:
-            started = time.monotonic()
-            try:  # as ``translated``, without what a generator takes on the way of each commit
-                refuse_undone(connection)
-                refuse_narrow(connection)
-                inserted = insert(connection, rows, reservation)
-            except SQLAlchemyError as error:
-                raise translation(error, connection, self.table) from error
-            try:
-                return [
-                    _stored(message, inserted[message.message_id], reservation, started)
-                    for message in messages
-                ]
-            except KeyError as error:
-                raise _dropped(self.table, rows, inserted) from error
-
-        return store
+        started = time.monotonic()
+        try:  # as ``translated``, without what a generator takes on the way of each commit
+            refuse_undone(connection)
+            refuse_narrow(connection)
+            inserted = self.dialect.insert(connection, rows, reservation)
+        except SQLAlchemyError as error:
+            raise translation(error, connection, self.table) from error
+        try:
+            return [
+                _stored(message, inserted[message.message_id], reservation, started)
+                for message in messages
+            ]
+        except KeyError as error:
+            raise _dropped(self.table, rows, inserted) from error
 
 
 def _dropped(

@@ -11,7 +11,6 @@ from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd.testing.messages import a_message
 from tests.adapters.sqlalchemy.models import Order, outbox_message
 from tests.adapters.sqlalchemy.shop import shop_on
-from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import outbox_database, postgresql_engine, sqlite_engine
 
 
@@ -62,25 +61,19 @@ def test_a_store_that_keeps_fewer_rows_than_it_was_given_says_so(name: str, tmp_
 
 
 @pytest.mark.service("postgresql")
-def test_a_dropped_event_is_told_too_late_where_it_travels_with_the_commit() -> None:
+def test_a_dropped_event_rolls_back_the_change() -> None:
     with (
         shop_on("postgresql") as shop,
         _dropping(shop.engine, outbox_message.name, "NEW.event_type LIKE '%paid'"),
     ):
-        shop.place("o1", "o2")
+        shop.place("o1")
 
         with (
             pytest.raises(OutboxSchemaError, match="dropped 1 of 1"),
             shop.sessions.begin() as session,
         ):
             session.get_one(Order, "o1").pay()
-        with (
-            statements_of(shop.engine),  # who listens has the events sent before the commit
-            pytest.raises(OutboxSchemaError, match="dropped 1 of 1"),
-            shop.sessions.begin() as session,
-        ):
-            session.get_one(Order, "o2").pay()
 
-        assert shop.orders() == {"o1": (True, 2), "o2": (False, 1)}
+        assert shop.orders() == {"o1": (False, 1)}
         assert shop.eager.announced == []
         assert shop.eager.cancelled == shop.eager.reserved

@@ -74,7 +74,7 @@ class PostgreSqlDialect:
     opening: Sql | None = None
     settles_beside_claims: bool = True
     oldest_server: str = "PostgreSQL 12 (AS MATERIALIZED)"
-    committing_insert: PostgreSqlInsert
+    _insert: PostgreSqlInsert
     _take: Sql
     _park_tails: Sql
 
@@ -84,7 +84,7 @@ class PostgreSqlDialect:
         names = FRAGMENTS | names_of(table, dialect)
         return cls(
             statements=prepared(STATEMENTS, names),
-            committing_insert=PostgreSqlInsert.for_table(table, dialect),
+            insert=PostgreSqlInsert.for_table(table, dialect),
             take=named(_TAKE, names),
             park_tails=named(_PARK_TAILS, names),
         )
@@ -98,7 +98,7 @@ class PostgreSqlDialect:
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
     ) -> dict[str, Inserted]:
-        return self.committing_insert.insert(connection, rows, reservation)
+        return self._insert.insert(connection, rows, reservation)
 
     def take(
         self,

@@ -3,7 +3,7 @@
 ``clock_timestamp()``, never ``now()``: see the dialect.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, Self
 
 import attrs
@@ -12,11 +12,6 @@ import sqlalchemy as sa
 from pragmatic_ddd.ports.outbox_message import Reservation
 from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted
 from pragmatic_ddd_sqlalchemy.dialects.insert_parameters import insert_parameters, reserved
-from pragmatic_ddd_sqlalchemy.dialects.postgresql.pipelined_commit import (
-    execute_and_commit,
-    has_pipeline,
-)
-from pragmatic_ddd_sqlalchemy.dialects.postgresql.prepared_commit import prepared_commit
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.dialects.statements import named, names_of
 
@@ -101,27 +96,10 @@ class PostgreSqlInsert:
     ) -> dict[str, Inserted]:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
         sql, parameters = self._statement(rows, reservation)
-        return _inserted(sql.execute(connection, parameters).all())
-
-    def can_commit(self, connection: sa.Connection) -> bool:
-        """Say whether ``insert_and_commit`` can be used on a connection."""
-        return has_pipeline(connection)
-
-    def insert_and_commit(
-        self,
-        connection: sa.Connection,
-        rows: Sequence[dict[str, Any]],
-        reservation: Reservation | None,
-    ) -> dict[str, Inserted]:
-        """Do what ``insert`` does, and commit; see ``execute_and_commit``."""
-        sql, parameters = self._statement(rows, reservation)
-        text = sql.text_for(connection.dialect)
-        prepared = prepared_commit(text)
-        name = prepared.name_on(connection)
-        values = None if name is None else prepared.values_of(parameters)
-        if name is None or values is None:
-            return _inserted(execute_and_commit(connection, text, parameters))
-        return _inserted(prepared.execute(connection, name, values))
+        return {
+            message_id: Inserted(id=row_id, owned=owned)
+            for message_id, row_id, owned in sql.execute(connection, parameters).all()
+        }
 
     def _statement(
         self, rows: Sequence[dict[str, Any]], reservation: Reservation | None
@@ -135,7 +113,3 @@ class PostgreSqlInsert:
             value = parameters[name]
             parameters[name] = None if value is None else str(value)
         return self._insert_one, parameters
-
-
-def _inserted(returned: Iterable[Sequence[Any]]) -> dict[str, Inserted]:
-    return {message_id: Inserted(id=row_id, owned=owned) for message_id, row_id, owned in returned}

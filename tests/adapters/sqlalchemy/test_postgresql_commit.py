@@ -1,4 +1,4 @@
-"""The INSERT of the events and the COMMIT in one round trip, on PostgreSQL with psycopg."""
+"""Commits on PostgreSQL with psycopg, with and without prepared statements."""
 
 import contextlib
 import enum
@@ -6,25 +6,23 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import psycopg
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd_sqlalchemy.dialects.postgresql.prepared_commit import PreparedCommit
 from tests.adapters.sqlalchemy.models import Order, OrderPaid, order_table, outbox_message
 from tests.adapters.sqlalchemy.shop import Shop, shop_on
-from tests.adapters.sqlalchemy.statements import statements_of
 
 pytestmark = pytest.mark.service("postgresql")
 
 
-@pytest.fixture(params=[False, True], ids=["by cursors", "prepared"])
+@pytest.fixture(params=[False, True], ids=["unprepared", "prepared"])
 def shop(request: pytest.FixtureRequest) -> Iterator[Shop]:
     """A shop whose connection has, or has not, prepared the INSERT by now."""
     with shop_on("postgresql") as shop:
@@ -37,98 +35,6 @@ def shop(request: pytest.FixtureRequest) -> Iterator[Shop]:
         shop.engine.dispose()
         shop.place("o1")
         yield shop
-
-
-@pytest.fixture
-def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The verbs of the statements that go to the server, one text for each round trip."""
-    round_trips: list[str] = []
-    pipelined: list[str] | None = None
-    execute, commit = psycopg.Cursor.execute, psycopg.Connection.commit
-    execute_prepared = PreparedCommit.execute
-    pipeline = psycopg.Connection.pipeline
-
-    def noting_execute(
-        cursor: psycopg.Cursor[object], query: object, *arguments: object, **options: object
-    ) -> object:
-        verb = str(query).split(maxsplit=1)[0]
-        (round_trips if pipelined is None else pipelined).append(verb)
-        return execute(cursor, query, *arguments, **options)  # type: ignore[call-overload]
-
-    @contextlib.contextmanager
-    def noting_pipeline(connection: psycopg.Connection[object]) -> Iterator[None]:
-        nonlocal pipelined
-        pipelined = []
-        with pipeline(connection):
-            yield
-        round_trips.append(" ".join(pipelined))
-        pipelined = None
-
-    def noting_commit(connection: psycopg.Connection[object]) -> None:
-        if connection.info.transaction_status is not psycopg.pq.TransactionStatus.IDLE:
-            round_trips.append("COMMIT")
-        commit(connection)
-
-    def noting_prepared(
-        prepared: PreparedCommit,
-        connection: sa.Connection,
-        name: bytes,
-        values: Sequence[bytes | None],
-    ) -> object:
-        round_trips.append(" ".join([prepared.text.split(maxsplit=1)[0], "COMMIT"]))
-        return execute_prepared(prepared, connection, name, values)
-
-    monkeypatch.setattr(PreparedCommit, "execute", noting_prepared)
-    monkeypatch.setattr(psycopg.Cursor, "execute", noting_execute)
-    monkeypatch.setattr(psycopg.Connection, "pipeline", noting_pipeline)
-    monkeypatch.setattr(psycopg.Connection, "commit", noting_commit)
-    return round_trips
-
-
-@pytest.mark.parametrize("orders", [["o1"], ["o1", "o2", "o3"]])
-def test_events_cost_no_round_trip_of_their_own(
-    shop: Shop, sent: list[str], orders: list[str]
-) -> None:
-    shop.place(*orders[1:])
-    sent.clear()
-    with shop.sessions.begin() as session:
-        for order_id in orders:
-            session.get_one(Order, order_id).pay()
-
-    assert sent[-2:] == ["UPDATE", "INSERT COMMIT"]
-    assert shop.rows().count("order.paid") == len(orders)
-    assert len(shop.eager.announced_types) == len(orders)
-
-
-def test_who_listens_to_the_engine_sees_the_insert(shop: Shop, sent: list[str]) -> None:
-    with statements_of(shop.engine) as statements, shop.sessions.begin() as session:
-        session.get_one(Order, "o1").pay()
-
-    assert sent[-3:] == ["UPDATE", "INSERT", "COMMIT"]
-    assert "INSERT" in statements[-1]
-
-
-def test_an_engine_that_logs_logs_the_insert(
-    shop: Shop, sent: list[str], caplog: pytest.LogCaptureFixture
-) -> None:
-    shop.engine.echo = True
-    with shop.sessions.begin() as session:
-        session.get_one(Order, "o1").pay()
-    shop.engine.echo = False
-
-    assert sent[-1] == "COMMIT"
-    assert any("INSERT" in record.getMessage() for record in caplog.records)
-
-
-def test_what_a_later_listener_does_is_in_the_same_transaction(shop: Shop, sent: list[str]) -> None:
-    def note(session: Session) -> None:
-        session.execute(sa.text("SELECT 1"))
-
-    sa.event.listen(shop.sessions, "before_commit", note)
-    with shop.sessions.begin() as session:
-        session.get_one(Order, "o1").pay()
-
-    assert sent[-3:] == ["UPDATE", "SELECT", "INSERT COMMIT"]
 
 
 def test_a_later_listener_that_fails_leaves_nothing(shop: Shop) -> None:
@@ -190,10 +96,10 @@ def test_a_connection_that_is_lost_before_the_commit_is_replaced(shop: Shop) -> 
         backend = session.scalar(sa.text("SELECT pg_backend_pid()"))
         with shop.engine.connect() as other:
             other.execute(sa.text(f"SELECT pg_terminate_backend({backend}, 5000)"))
-        with pytest.raises(DBAPIError) as raised:
+        with pytest.raises(OutboxStoreError) as raised:
             session.commit()
 
-    assert raised.value.connection_invalidated
+    assert raised.value.retryable
     assert shop.rows() == ["order.placed"]
     assert shop.eager.cancelled == shop.eager.reserved[-1:]
     with shop.sessions.begin() as session:
@@ -201,62 +107,10 @@ def test_a_connection_that_is_lost_before_the_commit_is_replaced(shop: Shop) -> 
     assert shop.rows() == ["order.placed", "order.paid"]
 
 
-def test_a_session_on_two_connections_sends_them_one_by_one(shop: Shop, sent: list[str]) -> None:
-    other = sa.create_engine(shop.engine.url)
-    with shop.sessions() as session:
-        session.get_one(Order, "o1").pay()
-        session.connection(bind_arguments={"bind": other}).execute(sa.text("SELECT 1"))
-        session.commit()
-    other.dispose()
-
-    assert sent[-3:] == ["INSERT", "COMMIT", "COMMIT"]
-    assert shop.rows() == ["order.placed", "order.paid"]
-
-
-def test_a_session_joined_to_a_connection_waits_for_no_commit(shop: Shop, sent: list[str]) -> None:
-    with shop.engine.begin() as connection, shop.sessions(bind=connection) as session:
-        session.get_one(Order, "o1").pay()
-        session.commit()
-        assert sent[-1] == "INSERT"
-
-    assert shop.rows() == ["order.placed", "order.paid"]
-
-
-def test_savepoints_are_released_before(shop: Shop, sent: list[str]) -> None:
-    with shop.sessions() as session:
-        session.begin_nested()
-        session.get_one(Order, "o1").pay()
-        session.commit()
-
-    assert sent[-2:] == ["RELEASE", "INSERT COMMIT"]
-    assert shop.rows() == ["order.placed", "order.paid"]
-
-
 def is_prepared(shop: Shop) -> bool:
     with shop.engine.connect() as connection:
         threshold: object = connection.connection.driver_connection.prepare_threshold  # type: ignore[union-attr]
     return threshold == 0
-
-
-def test_what_is_prepared_goes_without_cursors(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls: list[bytes] = []
-    execute = PreparedCommit.execute
-
-    def noting(
-        prepared: PreparedCommit,
-        connection: sa.Connection,
-        name: bytes,
-        values: Sequence[bytes | None],
-    ) -> object:
-        calls.append(name)
-        return execute(prepared, connection, name, values)
-
-    monkeypatch.setattr(PreparedCommit, "execute", noting)
-    with shop.sessions.begin() as session:
-        session.get_one(Order, "o1").pay()
-
-    assert bool(calls) is is_prepared(shop)
-    assert shop.rows() == ["order.placed", "order.paid"]
 
 
 def test_statements_that_the_server_has_dropped_are_not_used(shop: Shop) -> None:
@@ -328,15 +182,6 @@ def test_a_text_of_a_derived_class_is_stored_as_what_it_is(shop: Shop) -> None:
             sa.text(f"SELECT aggregate_type FROM {outbox_message} ORDER BY id OFFSET 1")
         )
         assert types.all() == ["shop.order"] * 2
-
-
-@pytest.mark.parametrize("value", ["a\0b", "\ud800", Kind.ORDER, True])
-def test_values_that_no_column_takes_or_of_odd_classes_go_by_a_cursor(value: object) -> None:
-    prepared = PreparedCommit.of("SELECT %(one)s, %(two)s, %(one)s LIKE 'read %%'")
-
-    assert prepared.query == b"SELECT $1, $2, $1 LIKE 'read %'"
-    assert prepared.values_of({"two": None, "one": 1.5}) == [b"1.5", None]
-    assert prepared.values_of({"two": value, "one": "1"}) is None
 
 
 @pytest.mark.parametrize(
