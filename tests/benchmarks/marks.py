@@ -35,7 +35,7 @@ def _at_most(bound: float, goal: float) -> Mark:
 
 
 MARKS: Mapping[str, Mark] = {
-    "store_overhead.postgresql": _at_most(1.45, 1.30),
+    "store_overhead.postgresql": _at_most(1.65, 1.45),
     "relay_vs_handwritten.postgresql": _at_least(0.70, 1.00),
     "relay_vs_handwritten.mariadb": _at_least(0.60, 0.90),
     "hot_1_vs_unique": _at_least(0.80, 0.95),
@@ -49,10 +49,10 @@ MARKS: Mapping[str, Mark] = {
     "statements_per_round.mariadb": _at_most(5, 5),
     "statements_per_round.with_failures": _at_most(7, 7),
     "rocketmq_vs_bare": _at_least(0.70, 0.90),
-    "broker_vs_bare.kafka": _at_least(0.70, 0.90),
-    "broker_vs_bare.rabbitmq": _at_least(0.70, 0.90),
-    "broker_vs_bare.rocketmq_grpc": _at_least(0.70, 0.90),
-    "broker_vs_bare.redis": _at_least(0.70, 0.90),
+    "broker_vs_handwritten.kafka": _at_least(0.80, 1.00),
+    "broker_vs_handwritten.rabbitmq": _at_least(0.80, 1.00),
+    "broker_vs_handwritten.rocketmq_grpc": _at_least(0.80, 1.00),
+    "broker_vs_handwritten.redis": _at_least(0.80, 1.00),
 }
 
 

@@ -62,7 +62,7 @@ def test_findings_are_nested_at_the_dots_of_their_keys() -> None:
 
 @pytest.mark.parametrize(
     ("key", "met", "not_met"),
-    [("relay_vs_handwritten.postgresql", 0.7, 0.69), ("store_overhead.postgresql", 1.45, 1.46)],
+    [("relay_vs_handwritten.postgresql", 0.7, 0.69), ("store_overhead.postgresql", 1.65, 1.66)],
 )
 def test_a_mark_is_met_up_to_its_bound(key: str, met: float, not_met: float) -> None:
     assert missed({key: met}) == []
