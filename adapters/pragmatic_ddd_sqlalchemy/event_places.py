@@ -35,8 +35,8 @@ class EventPlaces:
     """Knows the place of the last event of each aggregate of some classes.
 
     Attributes:
-        aggregate_types: Classes of aggregates with a version; the events of others are left as
-            they are.
+        aggregate_types: Classes of aggregates with a version, including their subclasses; the
+            events of others are left as they are.
         table: Made by ``event_places_table``, in the database of the outbox.
 
     Raises:
@@ -47,7 +47,6 @@ class EventPlaces:
     table: sa.Table = attrs.field(
         factory=lambda: event_places_table(sa.MetaData()), validator=of_type(sa.Table)
     )
-    _names: frozenset[str] = attrs.field(init=False, repr=False)
     _sql: EventPlacesSql = attrs.field(init=False, repr=False)
 
     @aggregate_types.validator
@@ -56,7 +55,6 @@ class EventPlaces:
             check_class("aggregate_types", one, AggregateRoot)
 
     def __attrs_post_init__(self) -> None:
-        self._names = frozenset(one.aggregate_name for one in self.aggregate_types)
         self._sql = EventPlacesSql(self.table)
 
     def told(
@@ -72,10 +70,11 @@ class EventPlaces:
         Raises:
             OutboxStoreError: The database failed; the transaction must be rolled back.
         """
+        names = set(_aggregate_names(self.aggregate_types))
         changes: dict[Change, list[OutboxMessage]] = {}
         for message in messages:
             version = message.aggregate_version
-            if version is not None and message.aggregate_type in self._names:
+            if version is not None and message.aggregate_type in names:
                 changes.setdefault((*message.aggregate, version), []).append(message)
         told: dict[str, OutboxMessage] = {}
         with translated(connection, self.table):
@@ -94,6 +93,12 @@ class EventPlaces:
                 now = versions[kind, key]
                 headers = _headers(epoch, version, index, is_first=now == _FIRST_VERSION)
                 yield (kind, key, now), headers
+
+
+def _aggregate_names(classes: Sequence[type[AggregateRoot]]) -> Iterator[str]:
+    for one in classes:
+        yield one.aggregate_name
+        yield from _aggregate_names(one.__subclasses__())
 
 
 def _rounds(changes: Mapping[Change, Sequence[OutboxMessage]]) -> Iterator[list[dict[str, Any]]]:

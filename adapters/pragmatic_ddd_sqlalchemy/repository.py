@@ -21,6 +21,7 @@ from sqlalchemy.orm import Mapper, Session
 
 from pragmatic_ddd.application.arguments import check_class, check_type, of_type, shown
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.mapped_key import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.deletion import delete
 from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated
@@ -151,4 +152,4 @@ def _is_new(aggregate: AggregateRoot) -> bool:
 
 
 def _named(aggregate: AggregateRoot) -> str:
-    return f"{type(aggregate).__name__} {aggregate.id!r}"
+    return f"{type(aggregate).__name__} {id_of(aggregate)!r}"

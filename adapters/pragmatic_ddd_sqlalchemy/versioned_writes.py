@@ -19,6 +19,7 @@ from sqlalchemy.orm import (
 )
 
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.mapped_key import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.outbox_session import OutboxSession
 from pragmatic_ddd_sqlalchemy.session_frames import State, Write
@@ -232,8 +233,8 @@ def _committed_version(mapper: AnyMapper, state: State) -> object:
 def _refuse_fall(aggregate: AggregateRoot, before: object, version: object) -> None:
     if isinstance(before, int) and isinstance(version, int) and version < before:
         raise UnitOfWorkError(
-            f"{type(aggregate).__name__} {aggregate.id!r} is stored in version {before}, and would "
-            f"be again, as version {version}: mark_new() is for what no session has loaded"
+            f"{type(aggregate).__name__} {id_of(aggregate)!r} is stored in version {before}, and "
+            f"would be again, as version {version}: mark_new() is for what no session has loaded"
         )
 
 

@@ -3,6 +3,7 @@
 import datetime as dt
 from typing import Any, cast
 
+from pragmatic_ddd.domain.mapped_key import composite_key_of, id_of
 from pragmatic_ddd.domain.model import MutableModel
 
 # What an entity has beside its fields.
@@ -11,6 +12,8 @@ MARKS = ("is_deleted", "created_at", "created_by", "updated_at", "updated_by")
 
 class Entity(MutableModel):
     """Equal to another of exactly its class with the same id; without an id, to itself only.
+
+    Entities that are mapped with a composite primary key must also agree in the whole key.
 
     The marks below are no fields: an instance has them once they are set, and until then reads
     the class. Map columns of their names where they are to be stored, or annotate them as fields
@@ -71,11 +74,15 @@ class Entity(MutableModel):
             return True
         if type(self) is not type(other) or not isinstance(other, Entity):
             return NotImplemented
-        return self.id is not None and bool(self.id == other.id)
+        identity = id_of(self)
+        if identity is None or identity != id_of(other):
+            return False
+        return composite_key_of(self) == composite_key_of(other)
 
     def __hash__(self) -> int:
         """Hash by class and id; by object while the id is not set: put it into sets later."""
-        return object.__hash__(self) if self.id is None else hash((type(self), self.id))
+        identity = id_of(self)
+        return object.__hash__(self) if identity is None else hash((type(self), identity))
 
 
 def _aware(at: object) -> dt.datetime:
