@@ -74,14 +74,14 @@ class HandlerTransactions(Generic[WorkT]):
 
     begin: Callable[[], WorkT] = attrs.field(validator=can_be_called())
     table: sa.Table
-    _anything: sa.Insert = attrs.field(init=False, repr=False)
+    _write: sa.Update = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         notice_undone()
 
-    @_anything.default
-    def _insertion_into_the_inbox(self) -> sa.Insert:
-        return sa.insert(self.table)
+    @_write.default
+    def _write_to_the_inbox(self) -> sa.Update:
+        return sa.update(self.table)  # SQLAlchemy's get_bind recipe sends an Insert to a replica
 
     def run(
         self,
@@ -139,7 +139,7 @@ class HandlerTransactions(Generic[WorkT]):
                 "nor free to be handled by another one"
             )
         try:
-            bind = session.get_bind(clause=self._anything)
+            bind = session.get_bind(clause=self._write)
         except UnboundExecutionError as error:
             raise UnitOfWorkError(
                 f"the session has no bind for the inbox: bind {self.table.fullname} where its "

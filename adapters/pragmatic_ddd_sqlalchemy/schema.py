@@ -16,6 +16,7 @@ from sqlalchemy.exc import NoSuchTableError
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.engine import read_only, refuse_async
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.schema_catalogs import catalog_of
@@ -70,6 +71,10 @@ def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None
 
 
 def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    schema = schema_of(table, connection)
+    if schema != table.schema:  # reflection does not apply schema_translate_map
+        columns_only = (sa.Column(one.name, one.type, nullable=one.nullable) for one in table.c)
+        table = sa.Table(table.name, sa.MetaData(), *columns_only, schema=schema)
     inspector = sa.inspect(connection)
     try:
         columns = inspector.get_columns(table.name, schema=table.schema)

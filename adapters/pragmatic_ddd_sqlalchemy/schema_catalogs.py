@@ -43,7 +43,9 @@ def catalog_of(dialect_name: str) -> Catalog:
 
 
 def _postgresql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
-    quoted = {"table": connection.dialect.identifier_preparer.format_table(table)}
+    # Not the dialect's quoting, which doubles percent signs for use in a statement's text.
+    parts = [part.replace('"', '""') for part in (table.schema, table.name) if part]
+    quoted = {"table": ".".join(f'"{part}"' for part in parts)}
     sequence = connection.execute(_SEQUENCE, quoted).one_or_none()
     if sequence is None:
         yield "id must be an identity column, or have a sequence that it owns"

@@ -2,7 +2,8 @@
 
 What SQLAlchemy does for each execution of a ``text()``, looking up its compiled form and
 processing its parameters, costs as much as all else that it does for it, and changes nothing here.
-Events of the engine and translation of errors are the same.
+Events of the engine and translation of errors are the same; ``schema_translate_map`` is applied
+here.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,7 +13,18 @@ from weakref import WeakKeyDictionary
 import attrs
 import sqlalchemy as sa
 
+TABLE = "{table}"
+
 _NOTHING: Mapping[str, object] = {}
+
+
+def schema_of(table: sa.Table, bind: sa.Engine | sa.Connection) -> str | None:
+    """Return a table's schema after ``schema_translate_map``; ``None`` for the default schema."""
+    translations = bind.get_execution_options().get("schema_translate_map")
+    if not translations:
+        return table.schema
+    schema: str | None = translations.get(table.schema, table.schema)
+    return schema or None
 
 
 @attrs.frozen(eq=False)
@@ -20,18 +32,23 @@ class _Compiled:
     """A statement as a driver takes it.
 
     Attributes:
-        text: With the placeholders of the driver.
-        names: The parameters in the order of these; ``None`` where the driver knows them by name.
+        template: With the placeholders of the driver, and ``{table}``.
+        text: The template with the table's untranslated name.
+        names: The parameters in the order of their placeholders; ``None`` where these have names.
     """
 
+    template: str
     text: str
     names: Sequence[str] | None
 
     @classmethod
-    def of(cls, text: str, dialect: sa.Dialect) -> "_Compiled":
+    def of(cls, text: str, table: sa.Table | None, dialect: sa.Dialect) -> "_Compiled":
         compiled = sa.text(text).compile(dialect=dialect)
         positions: Sequence[str] | None = getattr(compiled, "positiontup", None)
-        return cls(str(compiled), positions)
+        template = str(compiled)
+        if table is None:
+            return cls(template, template, positions)
+        return cls(template, _with_table(template, table, table.schema, dialect), positions)
 
     def given(self, parameters: Mapping[str, object]) -> Any:  # noqa: ANN401  # what drivers take
         if self.names is None:
@@ -45,9 +62,11 @@ class Sql:
 
     Attributes:
         text: With parameters such as ``:batch``.
+        table: What ``{table}`` stands for in the text.
     """
 
     text: str
+    table: sa.Table | None = None
     _compiled: "WeakKeyDictionary[sa.Dialect, _Compiled]" = attrs.field(
         factory=WeakKeyDictionary, init=False, repr=False
     )
@@ -57,21 +76,35 @@ class Sql:
     ) -> "sa.CursorResult[*tuple[Any, ...]]":
         """Execute it with one set of parameters."""
         compiled = self._for(connection.dialect)
-        return connection.exec_driver_sql(compiled.text, compiled.given(parameters))
+        text = self._translated(compiled, connection)
+        return connection.exec_driver_sql(text, compiled.given(parameters))
 
     def execute_many(
         self, connection: sa.Connection, parameters: Sequence[Mapping[str, object]]
     ) -> None:
         """Execute it with many sets of parameters."""
         compiled = self._for(connection.dialect)
-        connection.exec_driver_sql(compiled.text, [compiled.given(one) for one in parameters])
+        text = self._translated(compiled, connection)
+        connection.exec_driver_sql(text, [compiled.given(one) for one in parameters])
 
     def text_for(self, dialect: sa.Dialect) -> str:
-        """Return what the driver of that dialect is given."""
+        """Return what the driver of that dialect is given where no schema is translated."""
         return self._for(dialect).text
+
+    def _translated(self, compiled: _Compiled, connection: sa.Connection) -> str:
+        table = self.table
+        if table is None or (schema := schema_of(table, connection)) == table.schema:
+            return compiled.text
+        return _with_table(compiled.template, table, schema, connection.dialect)
 
     def _for(self, dialect: sa.Dialect) -> _Compiled:
         compiled = self._compiled.get(dialect)
         if compiled is None:
-            compiled = self._compiled[dialect] = _Compiled.of(self.text, dialect)
+            compiled = self._compiled[dialect] = _Compiled.of(self.text, self.table, dialect)
         return compiled
+
+
+def _with_table(template: str, table: sa.Table, schema: str | None, dialect: sa.Dialect) -> str:
+    preparer = dialect.identifier_preparer
+    prefix = f"{preparer.quote_schema(schema)}." if schema else ""
+    return template.replace(TABLE, prefix + preparer.quote(table.name))

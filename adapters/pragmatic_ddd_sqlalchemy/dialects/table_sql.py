@@ -65,9 +65,8 @@ class TableSql:
         kind = _KINDS.get(dialect.name)
         if kind is None:
             raise OutboxSchemaError([f"no inbox on {dialect.name!r}, only on {', '.join(_KINDS)}"])
-        name = dialect.identifier_preparer.format_table(self.table).replace(":", r"\:")
-        everywhere = {"now": _NOW[kind], "for_update": _FOR_UPDATE[kind], "table": name}
-        return named(self.texts[kind], {**self.fragments, **everywhere})
+        everywhere = {"now": _NOW[kind], "for_update": _FOR_UPDATE[kind]}
+        return Sql(named(self.texts[kind], {**self.fragments, **everywhere}).text, self.table)
 
 
 def is_duplicate(error: IntegrityError) -> bool:
