@@ -12,7 +12,12 @@ from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.triggered_events import EventsMark
 from pragmatic_ddd.domain.work_unit_state import forget_operations, pull_broken_rules
-from pragmatic_ddd.errors import AggregateNotFoundError, BrokenRuleAggregateError, UnitOfWorkError
+from pragmatic_ddd.errors import (
+    AggregateNotFoundError,
+    BrokenRuleAggregateError,
+    ForeignEventError,
+    UnitOfWorkError,
+)
 from pragmatic_ddd.ports.dry_run import DryRunResult
 from pragmatic_ddd.ports.repositories import IRepository
 
@@ -131,7 +136,7 @@ class ChangeSet:
                 aggregate.version += 1  # a change as any other, whose events come after the last
             else:
                 repository.save(aggregate)
-            yield aggregate, aggregate.triggered_events.drain()
+            yield aggregate, _drain_own_events(aggregate)
 
     def forget(self) -> None:
         """Forget operations and broken rules of what is stored."""
@@ -171,6 +176,17 @@ class ChangeSet:
             if base in self.repositories:
                 return self.repositories[base]
         raise UnitOfWorkError(f"no repository is wired for {aggregate_type.__qualname__}")
+
+
+def _drain_own_events(aggregate: AggregateRoot) -> list[DomainEvent]:
+    """Reject events collected under another id, such as those of the original of a copy."""
+    events = aggregate.triggered_events.drain()
+    for event in events:
+        if event.aggregate_id != str(aggregate.id):
+            raise ForeignEventError(
+                aggregate.aggregate_name, aggregate.id, event.event_type, event.aggregate_id
+            )
+    return events
 
 
 def _each_once(*aggregates: AggregateRoot) -> list[AggregateRoot]:

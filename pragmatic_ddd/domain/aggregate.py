@@ -15,12 +15,15 @@ Business methods collect events, record operations and note broken rules. What i
 the business of whoever stores the aggregate: see ``pragmatic_ddd.domain.work_unit_state``.
 """
 
+import copy
 from collections.abc import Callable
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from pragmatic_ddd.domain.broken_rules import BrokenRule
+from pragmatic_ddd.domain.callables import check_synchronous, synchronous_result
 from pragmatic_ddd.domain.causation import caused_event, checked_operation
 from pragmatic_ddd.domain.entity import Entity
+from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.message_codes import MessageCode
 from pragmatic_ddd.domain.names import checked_name
@@ -70,7 +73,18 @@ class AggregateRoot(Entity):
             cls.aggregate_name = checked_name(name, cls.__qualname__)
         if operations is not None:
             cls.operation_registry = checked_registry(operations, cls.__qualname__)
+        check_synchronous(f"{cls.__qualname__}.trigger_data_sync_hook", cls.trigger_data_sync_hook)
         super().__init_subclass__()
+
+    def __getstate__(self) -> Any:  # noqa: ANN401  # a dict, or a pair if a subclass has slots
+        """Give a copy its own pending events, operations and broken rules."""
+        state: Any = super().__getstate__() or {}
+        fields, slots = state if isinstance(state, tuple) else (state, None)
+        fields = dict(fields)
+        fields.pop(OBSERVER, None)  # the copy is not in the session of the original
+        for name in fields.keys() & {EVENTS, OPERATIONS, BROKEN_RULES}:
+            fields[name] = copy.copy(fields[name])
+        return fields if slots is None else (fields, slots)
 
     @property
     def is_new(self) -> bool:
@@ -148,7 +162,8 @@ class AggregateRoot(Entity):
         """Raise an event: it is stored with the aggregate's next change, or with neither.
 
         Args:
-            event: A fact about this aggregate.
+            event: A fact about this aggregate. Its mutable values are copied, so changing them
+                afterwards does not change what is stored.
             operation: The business operation that caused it. Where it is not named, the event's
                 own stands, and where that has none, the one recorded last.
 
@@ -163,7 +178,7 @@ class AggregateRoot(Entity):
         if operation is not None or recorded is not None or self.operation_registry is not None:
             event = self._caused(event, operation, recorded)
         self._before_collecting()
-        self.triggered_events.add(event)
+        self.triggered_events.add(snapshot_of(event))
 
     def collect_event_later(
         self, factory: EventFactory, *, operation: EntityOperation | str | None = None
@@ -177,15 +192,16 @@ class AggregateRoot(Entity):
         Raises:
             OperationError: The named operation is not in the registry of the class. A cause that
                 is missing shows when the event is built.
-            TypeError: The aggregate's class has no name.
+            TypeError: The aggregate's class has no name, or the factory is not synchronous.
         """
         recorded = self._last_operation
 
         def build() -> DomainEvent:
-            event = factory()
+            event = synchronous_result("event factory", factory())
             self._check(event)
-            return self._caused(event, operation, recorded)
+            return snapshot_of(self._caused(event, operation, recorded))
 
+        check_synchronous("event factory", factory)
         self._check_name()
         if operation is not None:
             self._checked_operation(operation)

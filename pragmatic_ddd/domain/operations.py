@@ -59,6 +59,11 @@ class TriggeredOperations:
 
     _codes: list[str] = attrs.field(factory=list, init=False)
 
+    def __copy__(self) -> "TriggeredOperations":
+        copied = TriggeredOperations()
+        copied._codes.extend(self._codes)
+        return copied
+
     def __len__(self) -> int:
         return len(self._codes)
 

@@ -23,6 +23,11 @@ class TriggeredEvents:
     def __len__(self) -> int:
         return len(self._items)
 
+    def __copy__(self) -> "TriggeredEvents":
+        copied = TriggeredEvents()
+        copied.reset(self.mark())
+        return copied
+
     def add(self, event: DomainEvent) -> None:
         """Append an event."""
         self._items.append(event)

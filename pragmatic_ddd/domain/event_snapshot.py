@@ -1,0 +1,93 @@
+"""Event snapshots: changing a list or another mutable value later does not change the event."""
+
+import copy
+import dataclasses
+import datetime as dt
+import enum
+import functools
+import operator
+import uuid
+from collections.abc import Callable, Hashable
+from decimal import Decimal
+from typing import Any, TypeVar
+
+import attrs
+
+from pragmatic_ddd.domain.entity import Entity
+from pragmatic_ddd.domain.events import DomainEvent
+
+EventT = TypeVar("EventT", bound=DomainEvent)
+
+_IMMUTABLE = frozenset({str, int, float, bool, bytes, type(None), dt.datetime, Decimal, uuid.UUID})
+
+
+def snapshot_of(event: EventT) -> EventT:
+    """Return an equal event that shares no mutable value, or the same event if it has none.
+
+    Entities and objects that compare by identity are references, not values, and are not copied.
+    """
+    if _IMMUTABLE.issuperset(map(type, vars(event).values())):
+        return event
+    try:
+        snapshot: EventT = _snapshot(event)
+    except RecursionError:  # cyclic or too deep: the serializer rejects it and names the field
+        return event
+    return snapshot
+
+
+def _snapshot(value: object) -> Any:  # noqa: ANN401  # same type as the argument
+    kind: type = type(value)
+    return value if kind in _IMMUTABLE else _copier(kind)(value)
+
+
+@functools.lru_cache(maxsize=1024)
+def _copier(kind: type[Any]) -> Callable[[Any], object]:  # noqa: PLR0911  # one per kind
+    if kind in (list, set):
+        return lambda items: kind(map(_snapshot, items))
+    if kind in (tuple, frozenset):
+        return _copy_frozen_items
+    if kind is dict:
+        return lambda entries: dict(zip(entries, map(_snapshot, entries.values()), strict=True))
+    if not _overrides(kind, "__eq__") or issubclass(kind, Entity | enum.Enum):
+        return lambda value: value
+    is_hashable = issubclass(kind, Hashable)
+    is_frozen = is_hashable and _overrides(kind, "__setattr__")
+    if attrs.has(kind):
+        return _fields_copier(list(attrs.fields_dict(kind)), is_frozen=is_frozen)
+    if dataclasses.is_dataclass(kind):
+        return _fields_copier([each.name for each in dataclasses.fields(kind)], is_frozen=is_frozen)
+    return (lambda value: value) if is_hashable else _copy_other
+
+
+def _overrides(kind: type, method: str) -> bool:
+    return getattr(kind, method) is not getattr(object, method)
+
+
+def _copy_frozen_items(items: tuple[object, ...] | frozenset[object]) -> object:
+    copies = list(map(_snapshot, items))
+    return items if all(map(operator.is_, items, copies)) else type(items)(copies)
+
+
+def _fields_copier(names: list[str], *, is_frozen: bool) -> Callable[[object], object]:
+    def copy_fields(value: object) -> object:
+        # Not the constructor: converters and validators must not run a second time.
+        result = value if is_frozen else copy.copy(value)
+        for name in names:
+            field = getattr(value, name, None)
+            if type(field) not in _IMMUTABLE and (copied := _snapshot(field)) is not field:
+                if result is value:
+                    result = copy.copy(value)
+                if name in getattr(result, "__dict__", ()):
+                    vars(result)[name] = copied  # bypasses the change tracking of an ORM
+                else:
+                    object.__setattr__(result, name, copied)
+        return result
+
+    return copy_fields
+
+
+def _copy_other(value: object) -> object:
+    try:
+        return copy.deepcopy(value)
+    except TypeError:  # holds a resource such as a lock or a socket
+        return value
