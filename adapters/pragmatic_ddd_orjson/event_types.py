@@ -4,13 +4,16 @@ Names that come from the database or a broker are looked up here and nowhere els
 imported or executed because a message says so.
 """
 
+import warnings
 from collections.abc import Callable
 from typing import Any
 
 import attrs
 
+from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.domain import DomainEvent
-from pragmatic_ddd.errors import EventTypeError, UnknownEventTypeError
+from pragmatic_ddd.domain.callables import check_synchronous
+from pragmatic_ddd.errors import EventSerializationError, EventTypeError, UnknownEventTypeError
 from pragmatic_ddd_orjson.converter import ValueCodecs
 from pragmatic_ddd_orjson.hooks import UnfitError
 
@@ -45,6 +48,8 @@ class EventTypeRegistry:
     def register(self, *event_types: type[DomainEvent]) -> None:
         """Make classes known by their names and their aliases: all of them, or none.
 
+        Registering a class again has no effect.
+
         Raises:
             EventTypeError: A class has no name, its name or an alias is taken, or a field has
                 a type that cannot be written so that it comes back. Nothing was registered.
@@ -54,7 +59,7 @@ class EventTypeRegistry:
             self._check(event_type)
             for name in (event_type.event_type, *event_type.event_aliases):
                 taken = self._types.get(name) or added.get(name)
-                if taken is not None:
+                if taken is not None and taken is not event_type:
                     raise EventTypeError(
                         f"{event_type.__qualname__}: the name {name!r} is {taken.__qualname__}'s"
                     )
@@ -77,8 +82,10 @@ class EventTypeRegistry:
         Raises:
             EventTypeError: The class is not registered, has no such older version, or the
                 step is registered already. Nothing was registered.
+            TypeError: The upcaster is not synchronous.
         """
         owner = f"{event_type.__qualname__}, from version {from_version}"
+        check_synchronous("upcaster", upcaster)
         if event_type not in self._types.values():
             raise EventTypeError(f"upcaster of {owner}: register the class first")
         if not 1 <= from_version < event_type.event_version:
@@ -103,6 +110,28 @@ class EventTypeRegistry:
         ]
         if missing:
             raise EventTypeError(f"missing upcasters: {', '.join(missing)}")
+
+    def check_writable(self, event_type: type[DomainEvent]) -> None:
+        """Check that events of a class would not be decoded as a different class.
+
+        An ``IntegrationEvent`` exists to read what another class wrote, so it is not a conflict.
+        Writing an older version for the upcasters may be deliberate, so that only warns.
+
+        Raises:
+            EventSerializationError: Another class is registered under its name and version.
+        """
+        reader = self._types.get(event_type.event_type, event_type)
+        if reader is event_type or issubclass(reader, IntegrationEvent):
+            return
+        conflict = (
+            f"{event_type.__module__}.{event_type.__qualname__} is not registered and would be "
+            f"decoded as {reader.__module__}.{reader.__qualname__}, which is registered as "
+            f"{event_type.event_type!r}: use that class, or give this one its own name"
+        )
+        if event_type.event_version == reader.event_version:
+            raise EventSerializationError(event_type.event_type, "", conflict)
+        if event_type.event_version < reader.event_version:
+            warnings.warn(conflict, RuntimeWarning, stacklevel=3)
 
     def knows(self, event_type: str) -> bool:
         """Say whether a name, or a former name, is registered."""

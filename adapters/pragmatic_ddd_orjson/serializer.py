@@ -22,7 +22,8 @@ class OrjsonEventSerializer:
     passes over members that it does not know; fields with a default may be missing.
 
     Attributes:
-        registry: The classes that can be read. Writing needs no registration.
+        registry: The classes that can be read. Writing needs no registration, but a class cannot
+            use the name of a registered one.
     """
 
     registry: EventTypeRegistry
@@ -31,6 +32,7 @@ class OrjsonEventSerializer:
         self.registry.check_upcasters()
 
     def serialize(self, event: DomainEvent) -> bytes:
+        self.registry.check_writable(type(event))
         written: object = None
         try:
             written = self.registry.codecs.hooks(type(event)).write(event)

@@ -117,7 +117,8 @@ class EventEncoding:
                     raise EventSerializationError(
                         event.event_type,
                         f"headers[{name!r}]",
-                        f"{text!r}: printable text of at most {LONGEST_HEADER} characters",
+                        f"expected printable text of at most {LONGEST_HEADER} characters, "
+                        f"got {_header_problem(text)}",
                     )
         if OCCURRED_AT in headers:
             _check_occurred_at(event, headers[OCCURRED_AT])
@@ -126,6 +127,13 @@ class EventEncoding:
 
 def _is_short_text(text: object) -> bool:
     return isinstance(text, str) and len(text) <= LONGEST_HEADER and text.isprintable()
+
+
+def _header_problem(text: object) -> str:
+    """Describe an invalid header without quoting it: it may hold a token."""
+    if not isinstance(text, str):
+        return type(text).__name__
+    return f"{len(text)} characters" if text.isprintable() else "a non-printable character"
 
 
 def _check_occurred_at(event: DomainEvent, text: str) -> None:

@@ -8,6 +8,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
+from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.errors import (
     EventDeserializationError,
     EventSerializationError,
@@ -73,7 +74,7 @@ def test_what_is_not_registered_is_not_known(name: str, version: int) -> None:
 
 @pytest.mark.parametrize(
     ("first", "second"),
-    [(OrderPaid, OrderPaid), (OrderPaid, OrderPayed), (OrderPayed, OrderPaid)],
+    [(OrderPaid, OrderPayed), (OrderPayed, OrderPaid)],
 )
 def test_a_name_stands_for_one_class(first: type[DomainEvent], second: type[DomainEvent]) -> None:
     with pytest.raises(EventTypeError):
@@ -299,3 +300,44 @@ def test_a_class_of_your_own_has_a_text() -> None:
             event_version=1,
         )
     assert refusal.value.field == "shipment"
+
+
+def test_registering_a_class_again_has_no_effect():
+    registry = EventTypeRegistry(OrderPaid, OrderPaid)
+    registry.register_upcaster(OrderPaid, 2, to_3)
+    registry.register(OrderPaid)
+
+    assert registry.find("shop.order.payed", 3) is OrderPaid
+    assert registry.upcasters(OrderPaid, 2) == [to_3]
+
+
+def paid_serializer():
+    registry = EventTypeRegistry(OrderPaid)
+    registry.register_upcaster(OrderPaid, 1, to_2)
+    registry.register_upcaster(OrderPaid, 2, to_3)
+    return OrjsonEventSerializer(registry)
+
+
+@pytest.mark.parametrize("name", ["shop.order.paid", "shop.order.payed"])
+def test_an_unregistered_class_with_a_registered_name_is_rejected(name):
+    class Refunded(OrderPaid, name=name, version=3):
+        pass
+
+    with pytest.raises(EventSerializationError, match=r"Refunded is not registered.*OrderPaid"):
+        paid_serializer().serialize(Refunded(aggregate_id="1", amount=1, currency="EUR"))
+
+
+def test_an_older_version_of_a_registered_name_is_written_with_a_warning():
+    with pytest.warns(RuntimeWarning, match=r"OrderPayed is not registered.*OrderPaid"):
+        assert paid_serializer().serialize(OrderPayed(aggregate_id="1"))
+
+
+def test_an_integration_event_may_read_what_another_class_wrote():
+    class Shipped(IntegrationEvent, name="shop.order.shipped"):
+        pass
+
+    serializer = OrjsonEventSerializer(EventTypeRegistry(Shipped))
+    payload = serializer.serialize(OrderShipped(aggregate_id="1"))
+
+    read = serializer.deserialize(payload, event_type="shop.order.shipped", event_version=1)
+    assert type(read) is Shipped
