@@ -22,7 +22,7 @@ def outbox_connection(
     states: Iterable[State],
     *,
     store: SqlAlchemyOutboxStore,
-    insertion: sa.Insert,
+    statement: sa.Update,
 ) -> sa.Connection:
     """Return where the rows go, if that is where the aggregates of ``states`` go as well.
 
@@ -33,12 +33,12 @@ def outbox_connection(
         stack: What is known of that transaction.
         states: Aggregates with events.
         store: The outbox.
-        insertion: What is executed there: binds are chosen by table.
+        statement: A write to the outbox table, by which ``get_bind`` chooses the bind.
 
     Raises:
         UnitOfWorkError: They could not be stored in one transaction.
     """
-    bind = _bind(session, store, insertion)
+    bind = _bind(session, store, statement)
     connection = session.connection(bind_arguments={"bind": bind})
     refuse_other_database(connection.engine, store.engine)
     _refuse_what_is_not_atomic(session, connection)
@@ -50,10 +50,10 @@ def outbox_connection(
 
 
 def _bind(
-    session: Session, store: SqlAlchemyOutboxStore, insertion: sa.Insert
+    session: Session, store: SqlAlchemyOutboxStore, statement: sa.Update
 ) -> sa.Engine | sa.Connection:
     try:
-        return session.get_bind(clause=insertion)
+        return session.get_bind(clause=statement)
     except UnboundExecutionError as error:
         raise UnitOfWorkError(
             f"the session has no bind for the outbox: bind {store.table.fullname} where "
@@ -88,9 +88,11 @@ def _refuse_other_connections(
         elif session.get_bind(mapper=state.mapper) is bind:  # the same bind is the same connection
             is_other = False
         else:
-            is_other = session.connection(bind_arguments={"mapper": state.mapper}) is not connection
+            arguments = {"mapper": state.mapper, "clause": sa.update(state.mapper)}
+            is_other = session.connection(bind_arguments=arguments) is not connection
         if is_other:
             raise UnitOfWorkError(
                 f"{state.class_.__name__} is stored on another connection than the "
-                f"outbox: bind it and the outbox table to the same engine"
+                f"outbox: bind it and the outbox table to the same engine. If the session "
+                "overrides get_bind, return the primary for Insert, Update and Delete statements"
             )

@@ -15,11 +15,13 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+from pragmatic_ddd.domain.mapped_key import id_of, is_identified_by, message_key
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, Reservation
 from pragmatic_ddd_sqlalchemy.eager_path import IEagerPath
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.frame_stack import FrameStack
+from pragmatic_ddd_sqlalchemy.mapping_checks import mapping_problems
 from pragmatic_ddd_sqlalchemy.outbox_connection import outbox_connection
 from pragmatic_ddd_sqlalchemy.session_frames import Pin, State
 from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
@@ -50,12 +52,12 @@ class OutboxWriter:
     encoding: EventEncoding
     eager: IEagerPath | None = None
     places: EventPlaces | None = None
-    _without_order: set[type] = attrs.field(factory=set, init=False)
-    _insertion: sa.Insert = attrs.field(init=False, repr=False)
+    _checked_classes: set[type] = attrs.field(factory=set, init=False)
+    _statement: sa.Update = attrs.field(init=False, repr=False)
 
-    @_insertion.default
-    def _insertion_into_the_outbox(self) -> sa.Insert:
-        return sa.insert(self.store.table)
+    @_statement.default
+    def _write_to_the_outbox(self) -> sa.Update:
+        return sa.update(self.store.table)  # SQLAlchemy's routing recipe sends Insert to replicas
 
     def before_flush(self, session: Session, stack: FrameStack) -> None:
         """Have the flush write every aggregate with events.
@@ -135,10 +137,10 @@ class OutboxWriter:
         for state, pin in pins:
             aggregate = pin.aggregate
             version = version_of(aggregate, state, stack.write_of(state))
-            if not version:
-                self._warn_without_order(type(aggregate))
+            self._check_mapping(state)
             _refuse_other_id(aggregate, state, pin.built)
-            place = aggregate.aggregate_name, pin.built[0].aggregate_id, version
+            key = message_key(aggregate, pin.built[0].aggregate_id)
+            place = aggregate.aggregate_name, key, version
             places.setdefault(place, (aggregate, []))[1].extend(pin.built)
         return [
             message
@@ -146,14 +148,11 @@ class OutboxWriter:
             for message in self.encoding.encode_all(aggregate, events, version=version)
         ]
 
-    def _warn_without_order(self, aggregate_type: type[AggregateRoot]) -> None:
-        if aggregate_type not in self._without_order:
-            self._without_order.add(aggregate_type)
-            _logger.warning(
-                "%s is mapped without version_id_col: its events are stored, but may overtake "
-                "each other, and lost updates go unnoticed",
-                aggregate_type.__qualname__,
-            )
+    def _check_mapping(self, state: State) -> None:
+        if state.class_ not in self._checked_classes:
+            self._checked_classes.add(state.class_)
+            for problem in mapping_problems(state.mapper):
+                _logger.warning("%s", problem)
 
     def _store(
         self,
@@ -179,8 +178,9 @@ class OutboxWriter:
     def _connect(
         self, session: Session, stack: FrameStack, states: Iterable[State]
     ) -> sa.Connection:
-        store, insertion = self.store, self._insertion
-        return outbox_connection(session, stack, states, store=store, insertion=insertion)
+        return outbox_connection(
+            session, stack, states, store=self.store, statement=self._statement
+        )
 
 
 def touch_unwritten(session: Session, stack: FrameStack) -> None:
@@ -203,11 +203,12 @@ def touch_unwritten(session: Session, stack: FrameStack) -> None:
 
 def _refuse_other_id(aggregate: AggregateRoot, state: State, events: list[DomainEvent]) -> None:
     """Raise where an aggregate's id was changed after it had raised events."""
-    identity = state.dict.get("id")
+    if state.dict.get("id") is None and hasattr(state.class_, "id"):
+        return  # expired or computed
     for event in events:
-        if identity is not None and str(identity) != event.aggregate_id:
+        if not is_identified_by(aggregate, event.aggregate_id):
             raise ForeignEventError(
-                aggregate.aggregate_name, identity, event.event_type, event.aggregate_id
+                aggregate.aggregate_name, id_of(aggregate), event.event_type, event.aggregate_id
             )
 
 

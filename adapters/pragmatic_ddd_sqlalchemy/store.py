@@ -30,6 +30,7 @@ from pragmatic_ddd_sqlalchemy.row_limits import check_within_horizon, shortened,
 from pragmatic_ddd_sqlalchemy.rows import as_json, batches, entry_of, failure_of, fence_of
 from pragmatic_ddd_sqlalchemy.storing import Storing
 from pragmatic_ddd_sqlalchemy.table import LONGEST_RECEIPT, outbox_message
+from pragmatic_ddd_sqlalchemy.table_location import TableLocation
 from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations
 from pragmatic_ddd_sqlalchemy.undone import notice_undone
 
@@ -75,7 +76,9 @@ class SqlAlchemyOutboxStore:
         refuse_unprepared(self.engine)
         notice_undone()
         self._dialect = outbox_dialect(self.table, self.engine.dialect)
-        self._storing = Storing(self.table, self.horizon, self._dialect)
+        self._storing = Storing(
+            self.table, self.horizon, self._dialect, TableLocation(self.engine, self.table)
+        )
         self._own = OwnTransactions(self.engine, self._dialect, self.table)
         self._claiming = Claiming(self._dialect, self._own)
         self._maintenance = Maintenance(self._dialect.statements, self._own, self.horizon)

@@ -24,6 +24,7 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted, IOutboxDialect
 from pragmatic_ddd_sqlalchemy.errors import translation
 from pragmatic_ddd_sqlalchemy.row_limits import check_within_horizon, checked_token
 from pragmatic_ddd_sqlalchemy.rows import row_of
+from pragmatic_ddd_sqlalchemy.table_location import TableLocation
 from pragmatic_ddd_sqlalchemy.undone import refuse_undone
 
 
@@ -34,6 +35,7 @@ class Storing:
     table: sa.Table
     horizon: dt.timedelta
     dialect: IOutboxDialect
+    location: TableLocation
 
     def store(
         self,
@@ -50,7 +52,10 @@ class Storing:
         try:  # as ``translated``, without what a generator takes on the way of each commit
             refuse_undone(connection)
             refuse_narrow(connection)
+            self.location.check_translation(connection)
             inserted = self.dialect.insert(connection, rows, reservation)
+            if first := next(iter(inserted.values()), None):
+                self.location.check_default_schema(connection, first.default_schema)
         except SQLAlchemyError as error:
             raise translation(error, connection, self.table) from error
         try:

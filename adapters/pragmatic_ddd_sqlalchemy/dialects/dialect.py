@@ -20,6 +20,7 @@ class Inserted:
 
     id: int
     owned: bool
+    default_schema: str | None = None  # of the connection; SQLite has none
 
 
 class IOutboxDialect(Protocol):

@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.dialects.sql import TABLE, Sql
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, ENTRY_COLUMNS
 from pragmatic_ddd_sqlalchemy.table import index_name
 
@@ -84,27 +84,32 @@ class Statements(Generic[T]):
     delete: T
 
 
-def names_of(table: sa.Table, dialect: sa.Dialect) -> dict[str, str]:
-    """Return the table's names, quoted, by the placeholders that stand for them."""
+def names_of(table: sa.Table, dialect: sa.Dialect) -> dict[str, str | sa.Table]:
+    """Return the table and the quoted names of its indexes, by their placeholders."""
     preparer = dialect.identifier_preparer
-    names = {"outbox": preparer.format_table(table)} | {
+    names = {
         suffix: preparer.quote(index_name(table, suffix))
         for suffix in ("due", "unsent", "hindered", "ended", "message_id")
     }
     return {
+        "outbox": table,
         "claimed_columns": ", ".join(f"o.{column}" for column in CLAIMED_COLUMNS),
         "entry_columns": ", ".join(f"o.{column}" for column in ENTRY_COLUMNS),
-    } | {placeholder: name.replace(":", r"\:") for placeholder, name in names.items()}
+        **{placeholder: name.replace(":", r"\:") for placeholder, name in names.items()},
+    }
 
 
-def named(text: str, names: Mapping[str, str]) -> Sql:
+def named(text: str, names: Mapping[str, str | sa.Table]) -> Sql:
     """Put names and fragments in the places of their placeholders, such as ``{outbox}``."""
+    table = None
     for placeholder, name in names.items():
-        text = text.replace("{" + placeholder + "}", name)
-    return Sql(text)
+        if isinstance(name, sa.Table):  # its schema depends on the connection
+            table = name
+        text = text.replace("{" + placeholder + "}", name if isinstance(name, str) else TABLE)
+    return Sql(text, table)
 
 
-def prepared(texts: Statements[str], names: Mapping[str, str]) -> Statements[Sql]:
+def prepared(texts: Statements[str], names: Mapping[str, str | sa.Table]) -> Statements[Sql]:
     """Do for all statements what ``named`` does for one."""
     fields = attrs.asdict(texts)
     return Statements(**{field: named(text, names) for field, text in fields.items()})

@@ -66,7 +66,7 @@ class TableSql:
         if kind is None:
             raise OutboxSchemaError([f"no inbox on {dialect.name!r}, only on {', '.join(_KINDS)}"])
         everywhere = {"now": _NOW[kind], "for_update": _FOR_UPDATE[kind]}
-        return Sql(named(self.texts[kind], {**self.fragments, **everywhere}).text, self.table)
+        return named(self.texts[kind], {**self.fragments, **everywhere, "table": self.table})
 
 
 def is_duplicate(error: IntegrityError) -> bool:

@@ -119,7 +119,7 @@ def test_the_claim_is_one_range_of_one_partial_index_on_postgresql(
     with autocommit.connect() as connection:
         connection.exec_driver_sql(f"VACUUM ANALYZE {name}")
         connection.exec_driver_sql(f"SET plan_cache_mode = {plans}")
-        text = outbox_dialect(postgresql.table, postgresql.engine.dialect).statements.lock_due.text
+        text = _lock_due(postgresql)
         text = text.replace(":limit", "$1").replace(":confirmed", "$2")
         connection.exec_driver_sql(f"PREPARE claim (int, text) AS {text}")
         plan = connection.exec_driver_sql("EXPLAIN EXECUTE claim (200, '')").scalars().all()
@@ -141,7 +141,7 @@ def test_a_dead_row_that_is_still_seen_costs_no_probe_on_postgresql(
 ) -> None:
     store = postgresql.store()
     store.store([a_message(of="hot") for _ in range(4000)])
-    text = outbox_dialect(postgresql.table, postgresql.engine.dialect).statements.lock_due.text
+    text = _lock_due(postgresql)
 
     other = postgresql_engine("REPEATABLE READ")
     with other.connect() as long_transaction:
@@ -208,3 +208,8 @@ def test_the_claim_is_one_range_of_one_partial_index_on_sqlite(sqlite: OutboxDat
     assert any(f"SEARCH o USING INDEX {name}_due (due_at<?)" in line for line in plan), plan
     assert any(f"INDEX {name}_hindered" in line for line in plan), plan
     assert not any("TEMP B-TREE" in line for line in plan), plan
+
+
+def _lock_due(database):
+    statements = outbox_dialect(database.table, database.engine.dialect).statements
+    return statements.lock_due.text.replace("{table}", database.quoted_table)

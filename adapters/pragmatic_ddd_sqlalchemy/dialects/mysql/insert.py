@@ -52,8 +52,8 @@ VALUES (:message_id, :aggregate_type, :aggregate_id, :aggregate_version, :event_
 """
 
 _INSERTED = """
-SELECT o.message_id, o.id FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id})
-    ON o.message_id = b.value
+SELECT o.message_id, o.id, DATABASE() AS default_schema
+FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id}) ON o.message_id = b.value
 """
 
 
@@ -94,7 +94,9 @@ class MySqlInsert:
             for row, born in zip(rows, births, strict=True)
         }
         return {
-            row.message_id: Inserted(id=row.id, owned=owned[row.message_id])
+            row.message_id: Inserted(
+                id=row.id, owned=owned[row.message_id], default_schema=row.default_schema
+            )
             for batch in batches(list(owned))
             for row in self._inserted.execute(connection, {"batch": batch})
         }

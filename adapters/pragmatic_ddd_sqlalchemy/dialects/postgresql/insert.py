@@ -43,7 +43,7 @@ FROM (
     FROM {rows} AS b
     ORDER BY b.place
 ) AS n
-RETURNING message_id, id, claim_token IS NOT NULL AS owned
+RETURNING message_id, id, claim_token IS NOT NULL AS owned, current_schema()
 """
 
 _COLUMNS = {
@@ -97,8 +97,8 @@ class PostgreSqlInsert:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
         sql, parameters = self._statement(rows, reservation)
         return {
-            message_id: Inserted(id=row_id, owned=owned)
-            for message_id, row_id, owned in sql.execute(connection, parameters).all()
+            message_id: Inserted(id=row_id, owned=owned, default_schema=schema)
+            for message_id, row_id, owned, schema in sql.execute(connection, parameters).all()
         }
 
     def _statement(

@@ -1,0 +1,245 @@
+"""Rows go to the table that their store reads: schema per tenant, and replica routing."""
+
+import contextlib
+import datetime as dt
+import secrets
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+import pragmatic_ddd_sqlalchemy as db
+from pragmatic_ddd import AggregateRoot, DomainEvent
+from pragmatic_ddd.application.inbox import once
+from pragmatic_ddd.application.outbox import EventEncoding, OutboxRelay
+from pragmatic_ddd.errors import OutboxSchemaError, UnitOfWorkError
+from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from tests.databases import EVERY_DATABASE, own_database
+
+
+class Noted(DomainEvent, name="tenants.noted"):
+    pass
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Order(Base, AggregateRoot, name="tenants.order"):
+    __tablename__ = "orders"
+    id: orm.Mapped[str] = orm.mapped_column(sa.String(20), primary_key=True)
+    version: orm.Mapped[int] = orm.mapped_column()
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012  # SQLAlchemy's convention
+
+    def note(self):
+        self.collect_event(Noted(aggregate_id=self.id))
+        return self
+
+
+OUTBOX = db.outbox_table(Base.metadata)
+INBOX = db.inbox_table(Base.metadata)
+WATERMARKS = db.watermark_table(Base.metadata)
+PLACES = db.event_places_table(Base.metadata)
+SEGMENTS = db.id_segment_table(Base.metadata)
+SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(Noted))
+# Names that need quoting and that look like parameters.
+A, B = (f"{name}{secrets.token_hex(4)}" for name in ("own_a", "own_B :x%"))
+
+
+@pytest.fixture(scope="module", params=EVERY_DATABASE[1:])
+def url(request, tmp_path_factory):
+    with own_database(request.param, tmp_path_factory.getbasetemp()) as url:
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+        Base.metadata.create_all(engine)
+        for schema in A, B:
+            with engine.begin() as connection:
+                connection.execute(sa.schema.CreateSchema(schema))
+            Base.metadata.create_all(of(engine, schema))
+        yield url
+        with engine.begin() as connection:
+            for schema in A, B:
+                connection.execute(sa.schema.DropSchema(schema, request.param == "postgresql"))
+
+
+@pytest.fixture
+def engine(url):
+    engine = sa.create_engine(url)
+    yield engine
+    engine.dispose()
+    for schema in None, A, B:
+        with of(engine, schema).begin() as connection:
+            for table in Base.metadata.sorted_tables:
+                connection.execute(table.delete())
+    engine.dispose()
+
+
+def of(engine, schema):
+    return engine.execution_options(schema_translate_map={None: schema})
+
+
+def wire(engine, table=OUTBOX, **options):
+    outbox = db.SqlAlchemyOutbox(
+        store=db.SqlAlchemyOutboxStore(engine, table),
+        encoding=EventEncoding(serializer=SERIALIZER),
+        places=db.EventPlaces([Order], PLACES),
+    )
+    sessions = orm.sessionmaker(engine, **options)
+    outbox.attach(sessions)
+    return outbox, sessions
+
+
+def commit_order(session, order_id="1", *, default_schema=None):
+    with session:
+        if default_schema is not None:
+            command = "SET search_path TO" if session.bind.name == "postgresql" else "USE"
+            session.execute(sa.text(f"{command} {default_schema}"))
+        session.add(Order(id=order_id).note())
+        session.commit()
+
+
+def relay(outbox, *handlers):
+    events = InMemoryEventManager(SERIALIZER)
+    for number, handler in enumerate(handlers):
+        events.register_subscriber(f"s{number}", Noted, handler)
+    with events:
+        OutboxRelay(store=outbox.store, publisher=events).run_once()
+    return [event.aggregate_id for event in events.published]
+
+
+def counts(engine, table):
+    """Count a table's rows in the default schema, in A and in B."""
+    found = []
+    for schema in None, A, B:
+        with of(engine, schema).connect() as connection:
+            found.append(connection.scalar(sa.select(sa.func.count()).select_from(table)))
+    return found
+
+
+def test_each_tenant_has_its_own_rows_in_every_table(engine):
+    tenants = {name: wire(of(engine, schema)) for name, schema in {"a": A, "b": B}.items()}
+    for name, (outbox, sessions) in tenants.items():
+        db.validate_schema(outbox.store.engine, OUTBOX)
+        db.SqlAlchemySegmentAllocator(outbox.store.engine, SEGMENTS).create("orders")
+        commit_order(sessions(), name)
+
+    for name, (outbox, sessions) in tenants.items():
+        boxes = (
+            db.SqlAlchemyInbox(sessions, INBOX),
+            db.SqlAlchemyWatermarkInbox(sessions, WATERMARKS),
+        )
+        assert relay(outbox, *(once(inbox, "s", lambda *_: None) for inbox in boxes)) == [name]
+
+    for table in Base.metadata.sorted_tables:
+        assert counts(engine, table) == [0, 1, 1], table.name
+    tenants["a"][0].store.purge(older_than=dt.timedelta(0))
+    assert counts(engine, OUTBOX) == [0, 0, 1]
+
+
+def test_one_inbox_follows_the_tenant_of_each_session(engine):
+    schemas = iter([A, B, A])
+    inbox = db.SqlAlchemyInbox(lambda: orm.Session(of(engine, next(schemas))), INBOX)
+    event, handled = Noted(aggregate_id="1"), []
+    for _ in range(3):
+        once(inbox, "s", lambda event, _: handled.append(event))(event)
+
+    assert len(handled) == 2
+    assert counts(engine, INBOX) == [0, 1, 1]
+
+
+def test_validate_schema_inspects_the_tenants_table(engine):
+    table = db.outbox_table(sa.MetaData(), "only_in_default")
+    table.create(engine)
+
+    with pytest.raises(OutboxSchemaError, match=f"no table {A}.only_in_default"):
+        db.validate_schema(of(engine, A), table)
+
+
+@pytest.mark.parametrize(
+    ("reads", "writes"), [(None, A), (A, None), (A, B)], ids=["default-a", "a-default", "a-b"]
+)
+def test_writing_to_a_table_that_the_store_does_not_read_is_rejected(engine, reads, writes):
+    outbox, sessions = wire(of(engine, reads))
+
+    with pytest.raises(UnitOfWorkError, match="would never be sent"):
+        commit_order(sessions(bind=of(engine, writes)))
+    with of(engine, writes).begin() as connection, pytest.raises(UnitOfWorkError, match="never"):
+        outbox.recorder(connection).record("tenants.order", "1", Noted(aggregate_id="1"))
+
+    assert counts(engine, Order) == counts(engine, OUTBOX) == [0, 0, 0]
+
+
+def test_a_default_schema_that_hides_the_stores_table_is_rejected(engine, url):
+    single = sa.create_engine(url, pool_size=1, max_overflow=0)
+    _, sessions = wire(single)
+    commit_order(sessions())
+
+    with pytest.raises(UnitOfWorkError, match=f"writes events to {A}.outbox_message"):
+        commit_order(sessions(), default_schema=A)
+
+    single.dispose()
+    assert counts(engine, Order) == counts(engine, OUTBOX) == [1, 0, 0]
+
+
+def test_different_ways_to_name_the_stores_table_are_accepted(engine):
+    _, sessions = wire(engine)
+    commit_order(sessions(bind=of(engine, sa.inspect(engine).default_schema_name)))
+    if engine.name == "postgresql":  # the first schema of this path has no outbox
+        commit_order(sessions(), "2", default_schema="information_schema, public")
+    else:
+        commit_order(sessions(), "2", default_schema=engine.url.database)
+
+    assert counts(engine, OUTBOX) == [2, 0, 0]
+
+
+def test_tenants_share_an_outbox_that_names_its_schema(engine):
+    shared = db.outbox_table(sa.MetaData(), schema=sa.inspect(engine).default_schema_name)
+    outbox, sessions = wire(engine, shared)
+    commit_order(sessions(bind=of(engine, B)), "b")
+    commit_order(sessions(), "a", default_schema=A)
+
+    assert sorted(relay(outbox)) == ["a", "b"]
+    assert counts(engine, Order) == [0, 1, 1]
+
+
+@contextlib.contextmanager
+def routing(primary, *writing_statements):
+    replica = sa.create_engine(primary.url)
+    sa.event.listen(replica, "begin", lambda it: it.exec_driver_sql("SET TRANSACTION READ ONLY"))
+
+    class RoutingSession(orm.Session):
+        def get_bind(self, mapper=None, clause=None, **_):
+            return primary if self._flushing or isinstance(clause, writing_statements) else replica
+
+    try:
+        yield wire(primary, class_=RoutingSession)
+    finally:
+        replica.dispose()
+
+
+def test_outbox_and_inbox_use_the_primary_of_a_routing_session(engine):
+    with routing(engine, sa.Update, sa.Delete) as (outbox, sessions):
+        with sessions.begin() as session:
+            session.add(order := Order(id="1"))
+            session.flush()
+            order.note()
+        with sessions.begin() as session:
+            session.get_one(Order, "1").note()
+        with sessions.begin() as session:
+            outbox.recorder(session).record("tenants.order", "1", Noted(aggregate_id="1"))
+
+        inbox = db.SqlAlchemyInbox(sessions, INBOX)
+        assert relay(outbox, once(inbox, "s", lambda *_: None)) == ["1", "1", "1"]
+
+    assert counts(engine, INBOX) == [3, 0, 0]
+
+
+def test_routing_only_flushes_to_the_primary_is_an_error_that_names_get_bind(engine):
+    with routing(engine) as (_, sessions), sessions() as session:
+        session.add(order := Order(id="1"))
+        session.flush()
+        order.note()
+        with pytest.raises(UnitOfWorkError, match="get_bind"):
+            session.commit()
+
+    assert counts(engine, Order) == [0, 0, 0]
