@@ -18,6 +18,7 @@
         ├── EventPublishError            retryable: this event could not be published
         │   ├── EventUnconfirmedError    retryable: no answer; its fault or the broker's, unknown
         │   ├── BrokerUnavailableError   retryable: it cannot be reached; no event's fault
+        │   │   └── PartitionUnavailableError  retryable: only some aggregates are affected
         │   └── EventRejectedError       final: the broker or the adapter refuses this event
         ├── EventSerializationError      final: a value cannot be written; names event and field
         ├── EventDeserializationError    final: a payload cannot be read; names event and field
@@ -26,6 +27,7 @@
         │   ├── UnknownIdSequenceError   final: no sequence has that name
         │   └── IdSequenceExhaustedError final: the sequence has come to its end
         ├── OutboxStoreError             retryable: the database failed
+        │   └── CommitOutcomeUnknownError final: the transaction may have been committed
         ├── OutboxSchemaError            final: the live table is not what the outbox needs
         ├── EventGapError                retryable: events before this one were not handled yet
         ├── UnplacedEventError           final: an inbox goes by places, and the event has none
@@ -71,6 +73,7 @@ from pragmatic_ddd.errors.model import (
     OperationError,
 )
 from pragmatic_ddd.errors.outbox import (
+    CommitOutcomeUnknownError,
     OutboxSchemaError,
     OutboxStoreError,
 )
@@ -79,6 +82,7 @@ from pragmatic_ddd.errors.publishing import (
     EventPublishError,
     EventRejectedError,
     EventUnconfirmedError,
+    PartitionUnavailableError,
 )
 from pragmatic_ddd.errors.read_side import (
     ReconciliationError,
@@ -119,6 +123,7 @@ __all__ = [
     "BrokenRuleAggregateError",
     "BrokenRuleError",
     "BrokerUnavailableError",
+    "CommitOutcomeUnknownError",
     "ConcurrencyError",
     "ConfigurationError",
     "DomainError",
@@ -137,6 +142,7 @@ __all__ = [
     "OperationError",
     "OutboxSchemaError",
     "OutboxStoreError",
+    "PartitionUnavailableError",
     "PragmaticError",
     "ReconciliationError",
     "ScrollPositionError",

@@ -12,6 +12,15 @@ class OutboxStoreError(InfrastructureError):
     retryable: ClassVar[bool] = True
 
 
+class CommitOutcomeUnknownError(OutboxStoreError):
+    """A commit was not confirmed: the change and its events are both stored, or neither is.
+
+    A retry could apply the change twice. Reload the aggregate and check first.
+    """
+
+    retryable: ClassVar[bool] = False
+
+
 class OutboxSchemaError(InfrastructureError):
     """The live table, the server, or the character set of a connection does not carry the outbox.
 

@@ -48,6 +48,13 @@ class BrokerUnavailableError(EventPublishError):
         )
 
 
+class PartitionUnavailableError(BrokerUnavailableError):
+    """The broker that serves this event's aggregate is unreachable, but other brokers may work.
+
+    The outbox retries the event without counting an attempt and keeps sending other aggregates.
+    """
+
+
 class EventRejectedError(EventPublishError):
     """The broker, or the adapter on its behalf, will never take this event. It was not sent."""
 
