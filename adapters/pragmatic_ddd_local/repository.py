@@ -7,6 +7,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import check_class, check_type, of_type
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.mapped_key import id_of
 from pragmatic_ddd.domain.work_unit_state import WORK_UNIT_STATE
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_local.transactions import InMemoryTransaction, InMemoryTransactionOperations
@@ -95,7 +96,7 @@ class InMemoryRepository(Generic[AggregateT]):
         check_type("aggregate", aggregate, self.aggregate_type)
 
     def _check_version(self, aggregate: AggregateT) -> None:
-        key, name = aggregate.id, self._named(aggregate)
+        key, name = id_of(aggregate), self._named(aggregate)
         for other in self.transactions.others():
             if key in self._staged_in(other):
                 raise ConcurrencyError(f"another transaction is changing {name}")
@@ -118,7 +119,7 @@ class InMemoryRepository(Generic[AggregateT]):
         return staged.writes if isinstance(staged, _StagedAggregates) else {}
 
     def _named(self, aggregate: AggregateT) -> str:
-        return f"{self.aggregate_type.__name__} {aggregate.id!r}"
+        return f"{self.aggregate_type.__name__} {id_of(aggregate)!r}"
 
 
 @attrs.define(eq=False)
@@ -132,10 +133,10 @@ class _StagedAggregates(Generic[AggregateT]):
     def save(self, aggregate: AggregateT) -> None:
         self._versions.append((aggregate, aggregate.version))
         aggregate.version += 1
-        self.writes[aggregate.id] = _copy(aggregate)
+        self.writes[id_of(aggregate)] = _copy(aggregate)
 
     def remove(self, aggregate: AggregateT) -> None:
-        self.writes[aggregate.id] = None
+        self.writes[id_of(aggregate)] = None
 
     def apply(self) -> None:
         for key, aggregate in self.writes.items():

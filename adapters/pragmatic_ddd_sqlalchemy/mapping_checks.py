@@ -37,7 +37,7 @@ def _has_ambiguous_id(mapper: Mapper[Any]) -> bool:
 
 
 def _has_unique_key(column: sa.Column[Any]) -> bool:
-    keys = [
+    keys: list[sa.UniqueConstraint | sa.Index] = [
         *(one for one in column.table.constraints if isinstance(one, sa.UniqueConstraint)),
         *(one for one in column.table.indexes if one.unique),
     ]

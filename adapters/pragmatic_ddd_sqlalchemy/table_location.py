@@ -90,4 +90,4 @@ class TableLocation:
             schema = connection.scalar(_SCHEMA_ON_POSTGRESQL, {"name": self.table.name})
         else:
             schema = connection.scalar(_SCHEMA_ON_MYSQL)
-        return schema
+        return None if schema is None else str(schema)

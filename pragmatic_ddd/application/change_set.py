@@ -10,6 +10,7 @@ from pragmatic_ddd.application.arguments import check_class, check_type, of_type
 from pragmatic_ddd.application.registered_work import RegisteredWork, Registration
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.mapped_key import id_of, is_identified_by
 from pragmatic_ddd.domain.triggered_events import EventsMark
 from pragmatic_ddd.domain.work_unit_state import forget_operations, pull_broken_rules
 from pragmatic_ddd.errors import (
@@ -51,7 +52,7 @@ class ChangeSet:
         self.check_open()
         check_class("aggregate_type", aggregate_type, AggregateRoot)
         for added in self._to_save:
-            if isinstance(added, aggregate_type) and added.id == aggregate_id:
+            if isinstance(added, aggregate_type) and id_of(added) == aggregate_id:
                 return added
         repository = self._repository(aggregate_type)
         key = (id(repository), aggregate_id)  # the same one, by whatever class it is asked for
@@ -75,7 +76,7 @@ class ChangeSet:
         self.check_open()
         check_type("aggregate", aggregate, AggregateRoot)
         if aggregate.is_new:
-            raise UnitOfWorkError(f"{shown(aggregate.id)} is new: there is nothing to remove")
+            raise UnitOfWorkError(f"{shown(id_of(aggregate))} is new: there is nothing to remove")
         self._repository(type(aggregate))
         self._to_remove.append(aggregate)
 
@@ -182,9 +183,9 @@ def _drain_own_events(aggregate: AggregateRoot) -> list[DomainEvent]:
     """Reject events collected under another id, such as those of the original of a copy."""
     events = aggregate.triggered_events.drain()
     for event in events:
-        if event.aggregate_id != str(aggregate.id):
+        if not is_identified_by(aggregate, event.aggregate_id):
             raise ForeignEventError(
-                aggregate.aggregate_name, aggregate.id, event.event_type, event.aggregate_id
+                aggregate.aggregate_name, id_of(aggregate), event.event_type, event.aggregate_id
             )
     return events
 

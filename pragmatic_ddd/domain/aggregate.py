@@ -25,6 +25,7 @@ from pragmatic_ddd.domain.causation import caused_event, checked_operation
 from pragmatic_ddd.domain.entity import Entity
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.mapped_key import id_of, is_identified_by
 from pragmatic_ddd.domain.message_codes import MessageCode
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.domain.operations import (
@@ -248,9 +249,9 @@ class AggregateRoot(Entity):
         self._check_name()
         if not isinstance(event, DomainEvent):
             raise TypeError(f"{self.aggregate_name} cannot collect {event!r}: no DomainEvent")
-        if self.id is None or str(self.id) != event.aggregate_id:
+        if not is_identified_by(self, event.aggregate_id):
             raise ForeignEventError(
-                self.aggregate_name, self.id, event.event_type, event.aggregate_id
+                self.aggregate_name, id_of(self), event.event_type, event.aggregate_id
             )
 
     def _check_name(self) -> None:

@@ -13,6 +13,7 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.arguments import can_be_called, implements, in_words, of_type
+from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.names import is_name
 from pragmatic_ddd.errors import BroadcastEnvelopeError
@@ -68,7 +69,7 @@ class BroadcastSubscriber(Generic[EventT]):
             message_type=self.message_type,
             message_version=self.message_version,
             aggregate_type=self.aggregate_type,
-            aggregate_id=event.aggregate_id,
+            aggregate_id=(origin_of(event) or event).aggregate_id,  # all of a composite key
             aggregate_version=event.aggregate_version or None,
             event_index=event.event_index,
             occurred_at=event.occurred_at,

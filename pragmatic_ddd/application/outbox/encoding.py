@@ -13,6 +13,7 @@ from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.mapped_key import message_key
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.errors import EventSerializationError
 from pragmatic_ddd.ports.message_headers import OCCURRED_AT, OPERATION_CODE
@@ -90,10 +91,11 @@ class EventEncoding:
         Raises:
             EventSerializationError: As for ``encode``.
         """
-        return [
+        messages = [
             self.encode(event.placed_at(version, index), aggregate_type=aggregate.aggregate_name)
             for index, event in enumerate(events)
         ]
+        return [_with_whole_key(message, aggregate) for message in messages]
 
     def decode(self, message: OutboxMessage) -> DomainEvent:
         """Return the event that a message holds.
@@ -123,6 +125,11 @@ class EventEncoding:
         if OCCURRED_AT in headers:
             _check_occurred_at(event, headers[OCCURRED_AT])
         return headers
+
+
+def _with_whole_key(message: OutboxMessage, aggregate: AggregateRoot) -> OutboxMessage:
+    key = message_key(aggregate, message.aggregate_id)
+    return message if key == message.aggregate_id else attrs.evolve(message, aggregate_id=key)
 
 
 def _is_short_text(text: object) -> bool:

@@ -243,3 +243,47 @@ def test_routing_only_flushes_to_the_primary_is_an_error_that_names_get_bind(eng
             session.commit()
 
     assert counts(engine, Order) == [0, 0, 0]
+
+
+@contextlib.contextmanager
+def role(admin, grants):
+    """Yield an engine whose user has only these privileges, by table."""
+    name, on_postgresql = f"own_{secrets.token_hex(4)}", admin.name == "postgresql"
+    with admin.begin() as connection:
+        password = "PASSWORD" if on_postgresql else "IDENTIFIED BY"
+        connection.exec_driver_sql(f"CREATE USER {name} {password} '{name}'")
+        for table, privileges in grants.items():
+            connection.exec_driver_sql(f"GRANT {privileges} ON {table.name} TO {name}")
+    try:
+        yield sa.create_engine(admin.url.set(username=name, password=name), poolclass=sa.NullPool)
+    finally:
+        with admin.begin() as connection:
+            if on_postgresql:
+                connection.exec_driver_sql(f"DROP OWNED BY {name}")
+            connection.exec_driver_sql(f"DROP USER {name}")
+
+
+def test_the_documented_grants_suffice(engine):
+    if engine.name != "postgresql":
+        pytest.skip("the test user of MariaDB may not grant privileges")
+    upsert, everything = "SELECT, INSERT, UPDATE", "SELECT, INSERT, UPDATE, DELETE"
+    writes = {Order.__table__: upsert, OUTBOX: "SELECT, INSERT", PLACES: upsert, SEGMENTS: upsert}
+    with (
+        role(engine, writes) as writer,
+        role(engine, {OUTBOX: "SELECT, UPDATE, DELETE"}) as sender,
+        role(engine, {INBOX: everything, WATERMARKS: everything}) as consumer,
+    ):
+        db.validate_schema(writer, OUTBOX)
+        allocator = db.SqlAlchemySegmentAllocator(writer, SEGMENTS)
+        allocator.create("orders")
+        allocator.allocate("orders", size=10)
+        commit_order(wire(writer)[1]())
+        inbox = db.SqlAlchemyInbox(orm.sessionmaker(consumer), INBOX)
+        watermarks = db.SqlAlchemyWatermarkInbox(orm.sessionmaker(consumer), WATERMARKS)
+        outbox, _ = wire(sender)
+
+        sent = relay(outbox, *(once(box, "s", lambda *_: None) for box in (inbox, watermarks)))
+
+        assert sent == ["1"]
+        assert outbox.store.purge(older_than=dt.timedelta(0)) == 1
+        assert inbox.purge(older_than=dt.timedelta(0)) == 1
