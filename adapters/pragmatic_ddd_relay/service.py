@@ -155,6 +155,9 @@ class RelayService:
                 done.dead,
                 done.untried,
             )
+        if relay.health.partition_failures:
+            _logger.error("a broker is unavailable: its aggregates' messages stay in the outbox")
+            return FAILURE
         return SUCCESS
 
     def _shut_down(self, started: Sequence[ILifecycle]) -> bool:

@@ -1,5 +1,6 @@
 """What becomes of a message by what the event manager answers: sent, tried again, or dead."""
 
+import datetime as dt
 import logging
 
 import attrs
@@ -8,12 +9,15 @@ from pragmatic_ddd.application.outbox.health import BrokerHealth
 from pragmatic_ddd.application.outbox.retry import Backoff
 from pragmatic_ddd.application.outbox.settlement import Settlement
 from pragmatic_ddd.application.outbox.threads import is_of_the_main_thread
-from pragmatic_ddd.errors import EventPublishError, PragmaticError
+from pragmatic_ddd.errors import EventPublishError, PartitionUnavailableError, PragmaticError
 from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, FailedTry
 
 _logger = logging.getLogger(__name__)
+
+# As for probes in a full outage: aggregates resume soon after their broker does.
+_PARTIAL_OUTAGE_BACKOFF_CAP = dt.timedelta(seconds=30)
 
 
 @attrs.frozen(kw_only=True)
@@ -81,11 +85,14 @@ class Answers:
         """Note the failure, and return whether it counts as an attempt."""
         message = claimed.message
         counted = final or self.health.failed(message.message_id, error)
+        backoff = self.backoff
+        if isinstance(error, PartitionUnavailableError):
+            backoff = attrs.evolve(backoff, cap=min(backoff.cap, _PARTIAL_OUTAGE_BACKOFF_CAP))
         failed = FailedTry(
             claimed=claimed,
             error=_text_of(error),
             counted=counted,
-            retry_in=self.backoff.delay(claimed.failures + 1),
+            retry_in=backoff.delay(claimed.failures + 1),
         )
         if final or (counted and claimed.attempts + 1 >= self.max_attempts):
             outcome.dead.append(failed)
@@ -99,7 +106,8 @@ class Answers:
     ) -> None:
         """Log what nobody else does: a dead letter is logged as such, an outage once."""
         is_dead = outcome.dead and outcome.dead[-1].claimed is claimed
-        if is_dead or (self.health.is_away and not counted):
+        is_outage = self.health.is_away or isinstance(error, PartitionUnavailableError)
+        if is_dead or (is_outage and not counted):
             return
         message = claimed.message
         _logger.warning(

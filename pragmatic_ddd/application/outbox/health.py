@@ -2,10 +2,13 @@
 
 An outage is nobody's fault: it burns no attempts, is logged once, and slows the sending down to
 one probe now and then. When the broker is back the relay takes batches of 1, 2, 4, … again.
+
+A partial outage uses no attempts either, but delays only the aggregates that it affects.
 """
 
 import datetime as dt
 import logging
+import math
 import threading
 import time
 from collections import OrderedDict
@@ -15,13 +18,18 @@ import attrs
 
 from pragmatic_ddd.application.forking import reset_in_child
 from pragmatic_ddd.application.outbox.retry import Backoff
-from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
+from pragmatic_ddd.errors import (
+    BrokerUnavailableError,
+    EventUnconfirmedError,
+    PartitionUnavailableError,
+)
 
 _logger = logging.getLogger(__name__)
 
 _NOTHING = dt.timedelta()
 _UNCONFIRMED_IN_A_ROW = 3
 _REMEMBERED_TRIES = 10_000
+_PARTITION_WARNING_INTERVAL_SECONDS = 30.0
 _PROBES = Backoff(base=dt.timedelta(seconds=1), cap=dt.timedelta(seconds=30))
 
 
@@ -32,10 +40,13 @@ class BrokerHealth:
     Attributes:
         monotonic: Seconds on a clock that never steps back.
         setbacks: How often an outage began or a probe failed: a batch that sees it change stops.
+        partition_failures: How many sends have failed because of a partial outage.
     """
 
     monotonic: Callable[[], float] = time.monotonic
     setbacks: int = attrs.field(default=0, init=False)
+    partition_failures: int = attrs.field(default=0, init=False)
+    _next_partition_warning: float = attrs.field(default=-math.inf, init=False)
     _lock: threading.Lock = attrs.field(init=False)
     _confirmations: int = attrs.field(default=0, init=False)
     _tries: "OrderedDict[str, int]" = attrs.field(factory=OrderedDict, init=False)
@@ -101,7 +112,7 @@ class BrokerHealth:
             _logger.info("the broker confirms again: sending goes on")
 
     def batch_went_well(self, limit: int) -> None:
-        """Note that a whole batch was confirmed: the next may be twice as large."""
+        """Note that the broker coped with a batch: the next may be twice as large."""
         with self._lock:
             if self._ramp is not None:
                 self._ramp *= 2
@@ -114,6 +125,9 @@ class BrokerHealth:
         A broker that is away counts none. Where the client cannot tell, a failure counts only
         if the broker confirmed another message since the previous try of this one.
         """
+        if isinstance(error, PartitionUnavailableError):
+            self._note_partial_outage(message_id, error)
+            return False
         if isinstance(error, BrokerUnavailableError):
             self._set_back(error, sure=True)
             return False
@@ -128,6 +142,18 @@ class BrokerHealth:
             counts = previous is not None and self._confirmations > previous
         self._set_back(error, sure=False)
         return counts
+
+    def _note_partial_outage(self, message_id: str, error: PartitionUnavailableError) -> None:
+        self.give_back_probe()
+        with self._lock:
+            self.partition_failures += 1
+            # Confirmations from the other brokers are not evidence against this message.
+            self._tries.pop(message_id, None)
+            now = self.monotonic()
+            if now < self._next_partition_warning:
+                return
+            self._next_partition_warning = now + _PARTITION_WARNING_INTERVAL_SECONDS
+        _logger.warning("partial broker outage, affected aggregates wait in the outbox: %s", error)
 
     def _set_back(self, error: BaseException, *, sure: bool) -> None:
         with self._lock:

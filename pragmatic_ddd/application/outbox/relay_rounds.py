@@ -197,7 +197,10 @@ class RelayRounds:
         def stopped() -> bool:
             return self.is_stopping() or self.health.setbacks != setbacks
 
+        partition_failures = self.health.partition_failures
         outcome = self.delivery.deliver_all(claimed, stopped=stopped)
+        if 0 < len(outcome.failed) <= self.health.partition_failures - partition_failures:
+            self.health.batch_went_well(self.config.batch_size)  # as well as it can for now
         self._last_batch_took = self.monotonic() - begun
         return outcome
 
