@@ -5,6 +5,10 @@ from collections.abc import Callable
 import attrs
 
 from pragmatic_ddd.application.arguments import check_words
+from pragmatic_ddd.domain.callables import (
+    check_synchronous,
+    synchronous_result,
+)
 from pragmatic_ddd.errors import BroadcastSendError
 from pragmatic_ddd.ports import AggregateMessageEnvelope, Receipt
 
@@ -42,6 +46,7 @@ class InMemoryBroadcastMessenger:
         check_words("topic", topic)
         if not callable(handler):
             raise TypeError(f"handler = {handler!r}: give a function")
+        check_synchronous("handler", handler)
         self._handlers.setdefault(topic, []).append(handler)
 
     def send(self, topic: str, envelope: AggregateMessageEnvelope) -> Receipt:
@@ -62,7 +67,7 @@ class InMemoryBroadcastMessenger:
 
 def _called(handler: Handler, envelope: AggregateMessageEnvelope) -> Exception | None:
     try:
-        handler(envelope)
+        synchronous_result("handler", handler(envelope))
     except Exception as error:  # noqa: BLE001  # another system's outermost frame: see send
         return error
     return None

@@ -7,6 +7,9 @@ from typing import Protocol, TypeVar, cast
 
 import attrs
 
+from pragmatic_ddd.domain.callables import (
+    synchronous_result,
+)
 from pragmatic_ddd.errors import UnitOfWorkError
 
 T = TypeVar("T")
@@ -86,7 +89,7 @@ class InMemoryTransactionOperations:
         if current is None:
             return self._execute_outermost(work)
         try:
-            return work()
+            return synchronous_result("work", work())
         except BaseException:
             current.is_doomed = True
             raise
@@ -101,7 +104,7 @@ class InMemoryTransactionOperations:
             self._open.append(transaction)
         self._of_thread.transaction = transaction
         try:
-            result = work()
+            result = synchronous_result("work", work())
             self._commit(transaction)
         except BaseException:
             with self.lock:

@@ -13,6 +13,11 @@ from typing import Any
 
 import attrs
 
+from pragmatic_ddd.domain.callables import (
+    check_synchronous,
+    is_async,
+)
+
 # Any: a field's type must not be inferred from its validator.
 Validator = Callable[[Any, "attrs.Attribute[Any]", Any], None]
 
@@ -96,18 +101,32 @@ def check_port(name: str, value: object, port: abc.ABCMeta) -> None:
     """Refuse what lacks something that a port names.
 
     Raises:
-        TypeError: It does, or it is a class.
+        TypeError: It does, it is a class, or one of the methods is an ``async def``.
     """
     if isinstance(value, type):
         raise TypeError(f"{name} = {shown(value)}: give an object made of it")
     kind: type = type(value)
     if _has_all(kind, port):
         return
+    check_synchronous_methods(name, value, port)
     missing = [one for one in sorted(port.__abstractmethods__) if not hasattr(value, one)]
     if missing:
         raise TypeError(
             f"{name} = {shown(value)}: give {_a(port)}; this has no {', '.join(missing)}"
         )
+
+
+def check_synchronous_methods(name: str, value: object, port: abc.ABCMeta) -> None:
+    """Reject an implementation of a port whose methods would never be awaited.
+
+    Raises:
+        TypeError: One of the port's methods is an ``async def``.
+    """
+    kind: type = type(value)
+    if not _has_all(kind, port):
+        for method in sorted(port.__abstractmethods__):
+            found = getattr(kind, method, None) or getattr(value, method, None)
+            check_synchronous(f"{name}.{method}", found, allow_generator=True)
 
 
 def check_type(name: str, value: object, kind: type) -> None:
@@ -174,7 +193,10 @@ def checked_ids(name: str, values: Iterable[object]) -> list[str]:
 @functools.lru_cache(maxsize=256)
 def _has_all(kind: type, port: abc.ABCMeta) -> bool:
     """Say whether a class has what a port names: a unit of work is made for each transaction."""
-    return all(hasattr(kind, name) for name in port.__abstractmethods__)
+    return all(
+        hasattr(kind, name) and not is_async(getattr(kind, name))
+        for name in port.__abstractmethods__
+    )
 
 
 def _a(kind: type) -> str:

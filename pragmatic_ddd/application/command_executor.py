@@ -14,6 +14,9 @@ import attrs
 
 from pragmatic_ddd.application.arguments import can_be_called
 from pragmatic_ddd.domain.aggregate import AggregateRoot
+from pragmatic_ddd.domain.callables import (
+    synchronous_result,
+)
 from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.errors import DomainError
 from pragmatic_ddd.ports.dry_run import DryRunResult
@@ -81,4 +84,6 @@ class CommandExecutor:
 def _found(
     aggregate: AggregateT | Callable[[IUnitOfWork], AggregateT], work: IUnitOfWork
 ) -> AggregateT:
-    return aggregate if isinstance(aggregate, AggregateRoot) else aggregate(work)
+    if isinstance(aggregate, AggregateRoot):
+        return aggregate
+    return synchronous_result("aggregate factory", aggregate(work))

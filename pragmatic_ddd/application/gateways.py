@@ -7,13 +7,19 @@ answer means: a query may be repeated, a write may have happened, an idempotent 
 happened and may be repeated all the same.
 """
 
+import inspect
 import socket
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from concurrent.futures import Future
+from typing import Any, Generic, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import can_be_called, in_words, of_type
+from pragmatic_ddd.application.arguments import can_be_called, in_words, of_type, shown
+from pragmatic_ddd.domain.callables import (
+    synchronous_result,
+    warn_if_async,
+)
 from pragmatic_ddd.errors import (
     AclCommunicationError,
     AclConversionError,
@@ -39,6 +45,22 @@ _NOT_CONVERTED = (
     TypeError,
     ValueError,
 )
+
+
+def _function(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+    if not callable(value):
+        raise TypeError(f"{attribute.name} = {shown(value)}: give a function")
+    warn_if_async(attribute.name, value)
+
+
+def _was_dropped(received: object, answer: object) -> bool:
+    """Return whether the body of ``call`` has not started and the caller cannot start it."""
+    if inspect.iscoroutine(received):
+        is_unstarted = inspect.getcoroutinestate(received) == inspect.CORO_CREATED
+        return is_unstarted and not (inspect.isawaitable(answer) or isinstance(answer, Future))
+    if inspect.isgenerator(received):
+        return answer is None and inspect.getgeneratorstate(received) == inspect.GEN_CREATED
+    return answer is None and inspect.isasyncgen(received)
 
 
 def _exceptions(_: object, attribute: "attrs.Attribute[Failures]", value: object) -> None:
@@ -70,8 +92,8 @@ class ExternalCall(Generic[RequestT, SentT, ReceivedT, AnswerT]):
     system: str = attrs.field(validator=in_words())
     operation: str = attrs.field(validator=in_words())
     convert: Callable[[RequestT], SentT] = attrs.field(validator=can_be_called())
-    call: Callable[[SentT], ReceivedT] = attrs.field(validator=can_be_called())
-    convert_back: Callable[[ReceivedT], AnswerT] = attrs.field(validator=can_be_called())
+    call: Callable[[SentT], ReceivedT] = attrs.field(validator=_function)
+    convert_back: Callable[[ReceivedT], AnswerT] = attrs.field(validator=_function)
     refused: Failures = attrs.field(default=(), validator=_exceptions)
     not_sent: Failures = attrs.field(
         default=(ConnectionRefusedError, socket.gaierror), validator=_exceptions
@@ -88,7 +110,10 @@ class ExternalCall(Generic[RequestT, SentT, ReceivedT, AnswerT]):
         """
         sent = self._converted("request", lambda: self.convert(request))
         received = self.ask(lambda: self.call(sent), unanswered=unanswered)
-        return self.understand(received, unanswered=unanswered)
+        answer = self.understand(received, unanswered=unanswered)
+        if _was_dropped(received, answer):
+            synchronous_result("call", received)
+        return answer
 
     def ask(self, question: Callable[[], ValueT], *, unanswered: type[AclError]) -> ValueT:
         """Call a function that calls the other system, and translate how it fails.
@@ -204,6 +229,7 @@ class IdempotentWriteGateway(Generic[RequestT, SentT, ReceivedT, AnswerT]):
         find = self.find
         if find is not None:
             found = self.external.ask(lambda: find(request), unanswered=AclCommunicationError)
+            synchronous_result("find", found)
             if found is not None:
                 return self.external.understand(found, unanswered=AclCommunicationError)
         return self.external.make(request, unanswered=AclCommunicationError)

@@ -12,6 +12,9 @@ import attrs
 from pragmatic_ddd.application.arguments import check_port, check_type, shown
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.broken_rules import BrokenRule
+from pragmatic_ddd.domain.callables import (
+    synchronous_result,
+)
 from pragmatic_ddd.domain.rules import IRuleValidator, RuleCheckResult
 from pragmatic_ddd.domain.work_unit_state import pull_broken_rules
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError
@@ -42,7 +45,7 @@ class Registration(Generic[AggregateT]):
     def change(self) -> None:
         """Run the logic."""
         if self.logic is not None:
-            self.logic(self.aggregate)
+            synchronous_result("logic", self.logic(self.aggregate))
 
     def check(self) -> RuleCheckResult:
         """Return what the aggregate has noted, which it forgets, and what its rules find."""

@@ -7,6 +7,8 @@ so an unchecked handler would count as done and an unchecked condition as true.
 import functools
 import inspect
 import types
+import warnings
+from concurrent.futures import Future
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -29,15 +31,29 @@ def check_synchronous(name: str, function: object, *, allow_generator: bool = Fa
     Raises:
         TypeError: It is an ``async def`` or a generator function.
     """
-    while isinstance(function, functools.partial):
-        function = function.func
-    if not callable(function):
-        return
-    for target in (function, type(function).__call__):
-        if inspect.iscoroutinefunction(target) or inspect.isasyncgenfunction(target):
-            raise _error(name, "got a coroutine function (async def)")
-        if not allow_generator and inspect.isgeneratorfunction(target):
-            raise _error(name, "got a generator function")
+    if is_async(function):
+        raise _error(name, "got a coroutine function (async def)")
+    if not allow_generator and any(map(inspect.isgeneratorfunction, _targets(function))):
+        raise _error(name, "got a generator function")
+
+
+def is_async(function: object) -> bool:
+    """Return whether it was defined with ``async def``."""
+    return any(
+        inspect.iscoroutinefunction(target) or inspect.isasyncgenfunction(target)
+        for target in _targets(function)
+    )
+
+
+def warn_if_async(name: str, function: object) -> None:
+    """Warn instead of raising, where the result goes back to a caller that could await it."""
+    if is_async(function):
+        warnings.warn(
+            f"{name} should be a synchronous function, got a coroutine function (async def): "
+            f"its result is passed on without being awaited; use a plain def",
+            RuntimeWarning,
+            stacklevel=3,
+        )
 
 
 def synchronous_result(name: str, result: T) -> T:
@@ -47,15 +63,39 @@ def synchronous_result(name: str, result: T) -> T:
         TypeError: The result is a coroutine or a generator, so the work has not been done.
     """
     kind = _UNFINISHED.get(type(result))
-    if kind is None:
+    # A function that returns a generator expression has run.
+    if kind is None or getattr(result, "__name__", "") == "<genexpr>":
         return result
     if isinstance(result, types.CoroutineType):
         result.close()  # avoids a second, less helpful "never awaited" warning
     raise _error(name, f"but it returned {kind}")
 
 
+def is_true(name: str, result: object) -> bool:
+    """Return the result of a condition as a bool.
+
+    Raises:
+        TypeError: The result is not computed yet, and would always count as true.
+    """
+    if isinstance(result, bool):
+        return result
+    synchronous_result(name, result)
+    if isinstance(result, Future | types.GeneratorType) or inspect.isawaitable(result):
+        raise TypeError(
+            f"{name} must return a bool, got a {type(result).__name__}, which is always true: "
+            f"return its result"
+        )
+    return bool(result)
+
+
+def _targets(function: object) -> tuple[object, ...]:
+    while isinstance(function, functools.partial):
+        function = function.func
+    return (function, type(function).__call__) if callable(function) else ()
+
+
 def _error(name: str, received: str) -> TypeError:
     return TypeError(
-        f"{name} must be a synchronous function, {received}, whose body would never run: "
-        f"use a plain def without yield"
+        f"{name} must be a synchronous function, {received}, which would never be awaited or "
+        f"iterated: use a plain def without yield"
     )

@@ -15,6 +15,11 @@ from typing import Generic, TypeVar
 import attrs
 
 from pragmatic_ddd.domain.broken_rules import BrokenRule
+from pragmatic_ddd.domain.callables import (
+    check_synchronous,
+    is_true,
+    synchronous_result,
+)
 from pragmatic_ddd.domain.message_codes import MessageCode
 from pragmatic_ddd.domain.rules import (
     IActiveRuleCondition,
@@ -59,6 +64,7 @@ class EntityRule(Generic[ModelT]):
         for name, given in (("active", active), ("old_of", old_of)):
             if given is not None and not callable(given):
                 raise TypeError(f"{name} = {given!r}: give a function")
+            check_synchronous(name, given)
         self.__attrs_init__(items, fail_fast, active, old_of)
 
     def __len__(self) -> int:
@@ -81,7 +87,7 @@ class EntityRule(Generic[ModelT]):
         before = _Before(new, old, self.old_of)
         broken: list[BrokenRule] = []
         for item in self.items:
-            if self.active is not None and not self.active(item.message, new):
+            if self.active is not None and not is_true("active", self.active(item.message, new)):
                 continue
             found = item.broken_by(new, before)
             if found is not None:
@@ -159,7 +165,7 @@ class _Before(Generic[ModelT]):
                     "a rule over a change needs the old model: give check() one, or the "
                     "EntityRule an old_of, which returns None for what is new"
                 )
-            self.old = self.old_of(self.new)
+            self.old = synchronous_result("old_of", self.old_of(self.new))
             self._is_asked = True
         return self.old
 

@@ -8,6 +8,10 @@ from typing import Generic, Protocol, TypeVar
 import attrs
 
 from pragmatic_ddd.domain.broken_rules import BrokenRule
+from pragmatic_ddd.domain.callables import (
+    check_synchronous,
+    is_true,
+)
 from pragmatic_ddd.domain.message_codes import MessageCode
 from pragmatic_ddd.errors import BrokenRuleAggregateError, BrokenRuleError
 
@@ -75,6 +79,9 @@ class RuleItem(Generic[ModelT]):
             given = getattr(self, name)
             if given is not None and not callable(given):
                 raise TypeError(f"{name} = {given!r} of rule {self.code}: give a function")
+            check_synchronous(
+                f"{name} of rule {self.code}", given, allow_generator=name == "parameters"
+            )
         if (self.check is None) is (self.change is None):
             raise TypeError(f"rule {self.code}: give either check or change")
         if self.message.parameters and self.parameters is None:
@@ -94,9 +101,9 @@ class RuleItem(Generic[ModelT]):
             old: Gives what it was, or ``None`` where it was not. Called only by a rule over a
                 change, which holds for what is new.
         """
-        if self.when is not None and not self.when(new):
+        if self.when is not None and not is_true(f"when of rule {self.code}", self.when(new)):
             return None
-        if self._holds(new, old):
+        if is_true(f"rule {self.code}", self._holds(new, old)):
             return None
         return BrokenRule(self.message, {} if self.parameters is None else self.parameters(new))
 

@@ -4,6 +4,9 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable
 from typing import Generic, TypeVar
 
+from pragmatic_ddd.domain.callables import (
+    synchronous_result,
+)
 from pragmatic_ddd.domain.tracking import Changes, ITrackable, LoadedItem, state_of_item
 
 ItemT = TypeVar("ItemT")
@@ -72,7 +75,7 @@ class TrackedList(list[ItemT], Generic[ItemT]):
         return tuple(LoadedItem(item, self._key_of(item), state_of_item(item)) for item in self)
 
     def _key_of(self, item: ItemT) -> Hashable:
-        key = self._key(item)
+        key = synchronous_result("key", self._key(item))
         try:
             hash(key)
         except TypeError:

@@ -7,6 +7,9 @@ from typing import TypeVar
 import attrs
 
 from pragmatic_ddd.application.events.ordering import SubscriberOrderManager
+from pragmatic_ddd.domain.callables import (
+    check_synchronous,
+)
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
@@ -40,10 +43,11 @@ class SubscriberRegistry:
 
         Raises:
             SubscriptionError: The code is taken, the dependencies have a cycle, the event has
-                no name, the handler is a coroutine function, or the registry is closed;
-                nothing was registered.
+                no name, the handler or the condition is not synchronous, or the registry is
+                closed; nothing was registered.
         """
         self._check(code, event_type, handler, depends_on)
+        _check_functions(code, handler, condition)
         subscriber = Subscriber(
             code=code,
             event_type=event_type.event_type,
@@ -137,10 +141,19 @@ class SubscriberRegistry:
             raise SubscriptionError(f"subscriber {code!r}: depends_on is a sequence of codes")
         if not callable(handler):
             raise SubscriptionError(f"subscriber {code!r}: {handler!r} cannot be called")
-        if is_asynchronous(handler):
-            raise SubscriptionError(
-                f"subscriber {code!r}: {handler!r} is no plain function, and nobody would await it"
-            )
+
+
+def _check_functions(code: str, handler: object, condition: object) -> None:
+    if condition is not None and not callable(condition):
+        raise SubscriptionError(
+            f"subscriber {code!r}: condition must be a function, got {type(condition).__name__}"
+        )
+    try:
+        # Dispatcher.call reports a generator handler as a failure of that subscriber.
+        check_synchronous("handler", handler, allow_generator=True)
+        check_synchronous("condition", condition)
+    except TypeError as error:
+        raise SubscriptionError(f"subscriber {code!r}: {error}") from None
 
 
 def is_asynchronous(handler: Callable[..., object]) -> bool:

@@ -10,6 +10,9 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from pragmatic_ddd.application.arguments import can_be_called, implements
+from pragmatic_ddd.domain.callables import (
+    synchronous_result,
+)
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
@@ -79,7 +82,7 @@ class ConfigurableTopicResolver:
         if not isinstance(topic, str) or not _is_topic(topic):
             raise ConfigurationError([f"{key} = {topic!r}: {_RULE}"])
         try:
-            self.broker_rule(topic)
+            synchronous_result("broker_rule", self.broker_rule(topic))
         except ValueError as error:
             raise ConfigurationError([f"{key} = {topic!r}: {error}"]) from error
         return topic

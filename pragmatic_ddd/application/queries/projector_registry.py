@@ -13,6 +13,9 @@ from typing import Any, TypeVar, cast
 import attrs
 
 from pragmatic_ddd.application.arguments import check_type, shown
+from pragmatic_ddd.domain.callables import (
+    warn_if_async,
+)
 from pragmatic_ddd.errors import ConfigurationError
 
 SourceT = TypeVar("SourceT")
@@ -47,6 +50,7 @@ class ProjectorRegistry:
         check_type("view_type", view_type, type)
         if not callable(projector):
             raise TypeError(f"projector = {shown(projector)}: give a function")
+        warn_if_async("projector", projector)
         key = (source_type, view_type)
         if key in self._projectors:
             raise ConfigurationError([f"{_named(*key)} has a projector already"])
