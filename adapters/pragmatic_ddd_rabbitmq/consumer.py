@@ -49,6 +49,7 @@ class Consumer:
         queues: Names of its queues.
         connect: Opens a connection for a purpose, until a reading of the monotonic clock.
         prepare: Makes sure of exchanges, queues and bindings on a new connection, until then.
+            Returns the broker's delivery limit, if any.
         handling: Tries messages.
         prefetch: How many messages of each queue may be in this process unacknowledged.
         threads: How many are handled at once.
@@ -58,7 +59,7 @@ class Consumer:
     group: str
     queues: Sequence[str]
     connect: Connect
-    prepare: Callable[[BrokerLink, float], None]
+    prepare: Callable[[BrokerLink, float], int | None]
     handling: Handling
     prefetch: int
     threads: int
@@ -153,7 +154,7 @@ class Consumer:
         deadline = time.monotonic() + self.connect_timeout.total_seconds()
         link = self.connect(f"consumer of {self.group}", deadline)
         try:
-            self.prepare(link, deadline)
+            self.handling.delivery_limit = self.prepare(link, deadline)
             self._session += 1
             self._has_received = False
             with link.asking(deadline) as channel:

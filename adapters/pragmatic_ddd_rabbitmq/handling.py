@@ -55,12 +55,14 @@ class Handling:
         bury: Publishes a dead letter, or raises.
         is_final: Whether an error makes another try useless.
         redeliveries: The failures of this process.
+        delivery_limit: How many returns the broker allows before it dead-letters a message.
     """
 
     handle: Handle
     bury: Callable[[ReceivedMessage, Failure], None]
     is_final: Callable[[BaseException], bool]
     redeliveries: Redeliveries
+    delivery_limit: int | None = None
 
     def is_alone(self, message: ReceivedMessage) -> bool:
         """Say whether a message is to be handled beside no other one.
@@ -71,7 +73,7 @@ class Handling:
 
     def is_suspect(self, message: ReceivedMessage) -> bool:
         """Say whether a message came back too often to be handled beside others."""
-        return message.returns >= self.redeliveries.max_attempts
+        return message.returns >= self._max_returns
 
     def rest_after(self, message: ReceivedMessage) -> float | None:
         """Try a message; return when it may be taken again, or ``None``: it is done with.
@@ -87,6 +89,12 @@ class Handling:
             _logger.exception("%s: handling it failed", message)
             return time.monotonic() + _PAUSE_SECONDS
 
+    @property
+    def _max_returns(self) -> int:
+        """Stay below the broker's limit, which would also hit the healthy prefetched messages."""
+        attempts = self.redeliveries.max_attempts
+        return attempts if self.delivery_limit is None else min(attempts, self.delivery_limit - 1)
+
     def _rest_after(self, message: ReceivedMessage) -> float | None:
         key = message.key
         failure = self.redeliveries.given_up(key)
@@ -99,7 +107,7 @@ class Handling:
 
     def _untried(self, message: ReceivedMessage) -> Failure | None:
         """Return the failure of a message that ends its process."""
-        if not message.is_first or message.returns <= self.redeliveries.max_attempts:
+        if not message.is_first or message.returns <= self._max_returns:
             return None
         error = ReturnedTooOftenError(message.returns)
         return self.redeliveries.failed(message.key, error, is_final=True)

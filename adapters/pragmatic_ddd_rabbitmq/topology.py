@@ -18,10 +18,14 @@ from collections.abc import Sequence
 from typing import Final
 
 import attrs
+from amqp.exceptions import PreconditionFailed
 
 from pragmatic_ddd.application.events.wire_attributes import SUBJECT
 from pragmatic_ddd_rabbitmq.amqp_client import AmqpChannel
 from pragmatic_ddd_rabbitmq.outgoing_message import PREFIX
+
+# Not -1: that means 0 on RabbitMQ 3, and some 4.x releases mishandle it in a policy.
+NO_DELIVERY_LIMIT: Final = 1_000_000_000
 
 _TOPIC: Final = "topic"
 _FANOUT: Final = "fanout"
@@ -111,8 +115,15 @@ class GroupTopology:
             return [f"{self.group}-1"]
         return [self.group, f"{self.group}-{self.queue_count + 1}"]
 
-    def declare(self, channel: AmqpChannel) -> None:
+    def declare(self, channel: AmqpChannel, *, lift_delivery_limit: bool = False) -> list[str]:
         """Make what is missing.
+
+        Args:
+            channel: An open channel.
+            lift_delivery_limit: Whether to override the broker's default delivery limit.
+
+        Returns:
+            The existing queues whose limit could not be lifted: queue arguments are immutable.
 
         Raises:
             amqp.AMQPError: It is not allowed, or something is there and is different.
@@ -120,19 +131,23 @@ class GroupTopology:
         for exchange in dict.fromkeys(binding.exchange for binding in self.bindings):
             declare_topic_exchange(channel, exchange)
         self._declare_exchange(channel)
-        self._declare_queue(channel, self.dead_letter, {})
+        limited = []
+        for queue, arguments in self._queue_arguments().items():
+            if not lift_delivery_limit:
+                self._declare_queue(channel, queue, arguments)
+            elif not self._declare_unlimited(channel, queue, arguments):
+                self._declare_queue(channel, queue, arguments)
+                limited.append(queue)
         channel.exchange_declare(self.dead_letter, _FANOUT, durable=True, auto_delete=False)
         channel.queue_bind(self.dead_letter, self.dead_letter)
         for queue in self.queues:
-            self._declare_queue(
-                channel, queue, {"x-single-active-consumer": True, **self._dying_to_dead_letter}
-            )
             channel.queue_bind(queue, self.group, routing_key=_ONE_SHARE)
         self._declare_delay(channel)
         for binding in self.bindings:
             channel.exchange_bind(
                 self.group, source=binding.exchange, routing_key=binding.routing_key
             )
+        return limited
 
     def check(self, channel: AmqpChannel) -> None:
         """Look whether everything is there.
@@ -160,18 +175,29 @@ class GroupTopology:
     def _declare_delay(self, channel: AmqpChannel) -> None:
         if self.delayed is None:
             return
-        arguments = {
-            "x-message-ttl": self.delay // _MILLISECOND,
-            **self._dying_to(self.group),
-        }
-        self._declare_queue(channel, self.delayed, arguments)
         channel.exchange_declare(self.delayed, _FANOUT, durable=True, auto_delete=False)
         channel.queue_bind(self.delayed, self.delayed)
 
-    @property
-    def _dying_to_dead_letter(self) -> dict[str, object]:
-        """Where the broker puts what it gives up itself: from RabbitMQ 4 on after 20 returns."""
-        return self._dying_to(self.dead_letter)
+    def _queue_arguments(self) -> dict[str, dict[str, object]]:
+        queues: dict[str, dict[str, object]] = {self.dead_letter: {}}
+        for queue in self.queues:
+            queues[queue] = {"x-single-active-consumer": True, **self._dying_to(self.dead_letter)}
+        if self.delayed is not None:
+            milliseconds = self.delay // _MILLISECOND
+            queues[self.delayed] = {"x-message-ttl": milliseconds, **self._dying_to(self.group)}
+        return queues
+
+    def _declare_unlimited(
+        self, channel: AmqpChannel, name: str, arguments: dict[str, object]
+    ) -> bool:
+        """Return false if the queue exists with other arguments."""
+        spare = channel.connection.channel()  # a mismatch closes the channel
+        try:
+            self._declare_queue(spare, name, {**arguments, "x-delivery-limit": NO_DELIVERY_LIMIT})
+        except PreconditionFailed:
+            return False
+        spare.close()
+        return True
 
     def _dying_to(self, exchange: str) -> dict[str, object]:
         arguments: dict[str, object] = {"x-dead-letter-exchange": exchange}

@@ -8,12 +8,14 @@ from tests.services import debian
 from tests.services.kafka import Kafka
 from tests.services.mysql import MySql
 from tests.services.port import Port
-from tests.services.rabbitmq import RabbitMq
+from tests.services.rabbitmq import RabbitMq, RabbitMq4
 from tests.services.redis import Redis
 from tests.services.rocketmq_proxy import RocketMqProxy
 from tests.services.service import Service
 
-_SERVERS = {server.name: server for server in (Kafka, MySql, RabbitMq, Redis, RocketMqProxy)}
+_SERVERS = {
+    server.name: server for server in (Kafka, MySql, RabbitMq, RabbitMq4, Redis, RocketMqProxy)
+}
 
 
 @contextmanager
@@ -21,7 +23,7 @@ def disposable(name: str, folder: Path) -> Iterator[Service]:
     """Start a second server of that kind on free ports, and kill it in the end.
 
     Args:
-        name: ``kafka``, ``mysql``, ``rabbitmq``, ``redis`` or ``rocketmq-proxy``.
+        name: ``kafka``, ``mysql``, ``rabbitmq``, ``rabbitmq4``, ``redis`` or ``rocketmq-proxy``.
         folder: Where its state and its log are to be; what it stored is still there if it is
             stopped or killed and started again.
 

@@ -5,6 +5,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from tests.services import conda
 from tests.services.folder import STATE, TEMPORARY, exclusive, make_whole
 from tests.services.mariadb import SET_UP, as_root, greets
 from tests.services.port import HOST, Port
@@ -65,11 +66,7 @@ class MySql:
         return
 
     def _install(self, programs: Path) -> None:
-        source = ["--override-channels", "--channel=conda-forge", f"mysql-server={self._version}"]
-        run(
-            ["micromamba", "create", "--yes", f"--prefix={programs / 'mysql'}", *source],
-            log=self.folder / "log",
-        )
+        conda.install(f"mysql-server={self._version}", programs / "mysql", log=self.folder / "log")
 
     def _create(self, data: Path) -> None:
         run([*self._mysqld(data), "--initialize-insecure"], log=self.folder / "log")

@@ -9,12 +9,14 @@ which would listen on every interface, is not.
 
 import datetime as dt
 import json
+import os
 import signal
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from tests.services import conda
 from tests.services.error import ServiceError
-from tests.services.folder import STATE
+from tests.services.folder import STATE, exclusive, make_whole
 from tests.services.port import HOST, Port
 from tests.services.process import processes_in
 
@@ -112,3 +114,39 @@ class RabbitMq:
             epmd.send(signal.SIGTERM)
             if not epmd.has_ended(_EPMD_LIMIT):
                 raise ServiceError(f"epmd (pid {epmd.pid}) did not end within {_EPMD_LIMIT}")
+
+
+class RabbitMq4(RabbitMq):
+    """The same node on RabbitMQ 4, from conda-forge; ``environment`` puts its tools on the path."""
+
+    name = "rabbitmq4"
+
+    def __init__(self, folder: Path, port: Port) -> None:
+        super().__init__(folder, port)
+        self._version = os.environ.get("PRAGMATIC_DDD_RABBITMQ4_VERSION") or "4.2"
+        self._programs = STATE / "rabbitmq-programs" / self._version
+
+    @property
+    def packages(self) -> Mapping[str, str]:
+        return {}
+
+    def prepare(self) -> None:
+        with exclusive(self._programs.parent):
+            make_whole(self._programs, self._install)
+        super().prepare()
+
+    def command(self) -> Sequence[str]:
+        return ["sh", "-c", "epmd & exec rabbitmq-server"]
+
+    def environment(self) -> Mapping[str, str]:
+        # The wrappers in bin/ hard-code the folder that make_whole has since renamed.
+        lib = self._programs / "rabbitmq" / "lib"
+        return {
+            **super().environment(),
+            "PATH": f"{lib}/rabbitmq/sbin:{lib}/erlang/bin:{os.environ['PATH']}",
+            "ERL_ROOTDIR": str(lib / "erlang"),
+        }
+
+    def _install(self, programs: Path) -> None:
+        package = f"rabbitmq-server={self._version}"
+        conda.install(package, programs / "rabbitmq", log=self.folder / "log")

@@ -64,9 +64,16 @@ class AnyClient:
         return name
 
     def publish(
-        self, exchange: str, routing_key: str, body: bytes, headers: Mapping[str, object]
+        self,
+        exchange: str,
+        routing_key: str,
+        body: bytes,
+        headers: Mapping[str, object],
+        **properties: str,
     ) -> None:
-        message = amqp.Message(body, application_headers=dict(headers), delivery_mode=2)
+        message = amqp.Message(
+            body, application_headers=dict(headers), delivery_mode=2, **properties
+        )
         with self._channel() as channel:
             channel.confirm_select()
             channel.basic_publish_confirm(message, exchange, routing_key)
@@ -96,8 +103,8 @@ class AnyClient:
         with self._channel() as channel:
             taken: list[object] = []
             channel.basic_qos(0, 100, a_global=False)
-            channel.basic_consume(queue, callback=taken.append)
             count = self.ready(queue)
+            channel.basic_consume(queue, callback=taken.append)
             while len(taken) < count:
                 self._connection.drain_events(timeout=5)
 

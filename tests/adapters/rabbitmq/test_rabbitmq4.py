@@ -1,0 +1,148 @@
+"""RabbitMQ 4: the default delivery limit of quorum queues, and the documented permissions."""
+
+import datetime as dt
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
+from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager, an_order_paid
+from tests.adapters.rabbitmq.space import a_space
+from tests.adapters.rabbitmq.waiting import wait_until
+from tests.services.disposable import disposable
+
+pytestmark = [
+    pytest.mark.service("rabbitmq"),
+    pytest.mark.skipif(not shutil.which("micromamba"), reason="RabbitMQ 4 needs micromamba"),
+    pytest.mark.timeout(600),
+]
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    with disposable("rabbitmq4", tmp_path_factory.mktemp("broker") / "rabbitmq4") as broker:
+        yield broker
+
+
+@pytest.fixture
+def space(broker):
+    with a_space(broker.url) as space:
+        yield space
+
+
+def run(broker, command):
+    environment = {**os.environ, **broker.server.environment()}
+    subprocess.run(["sh", "-c", command], env=environment, check=True, timeout=120)
+
+
+def a_consumer(space, handler=print, **changes):
+    timeout = dt.timedelta(seconds=30)
+    settings = {"url": space.client.url, "connect_timeout": timeout, "confirm_timeout": timeout}
+    events = an_event_manager(space.exchange, consumer_group=space.group, **settings | changes)
+    events.register_subscriber("stock", OrderPaid, handler)
+    return events
+
+
+def fail(_):
+    raise ValueError("out of stock")
+
+
+def declare_without_delivery_limit(space):
+    """Declare the group's queues as the first release did."""
+    common = {"queue_type": "quorum", "overflow": "reject-publish"}
+    space.queue(f"{space.group}-dead-letter", **common)
+    space.queue(
+        space.group,
+        single_active_consumer=True,
+        dead_letter_exchange=f"{space.group}-dead-letter",
+        dead_letter_strategy="at-least-once",
+        **common,
+    )
+
+
+def wait_for(space, queue, count):
+    wait_until(lambda: space.client.ready(queue) == count, lambda: space.client.ready(queue))
+
+
+def assert_a_dead_letter_survives_inspection(space):
+    letters = f"{space.group}-dead-letter"
+    with a_consumer(space, fail, max_attempts=1) as events:
+        events.publish(an_order_paid())
+        wait_for(space, letters, 1)
+    for _ in range(30):
+        assert len(space.client.messages(letters)) == 1
+        wait_for(space, letters, 1)
+
+
+def test_dead_letters_survive_repeated_inspection(space, caplog):
+    assert_a_dead_letter_survives_inspection(space)
+
+    assert "set_policy" not in caplog.text
+
+
+def test_existing_queues_open_and_the_logged_command_protects_them(broker, space, caplog):
+    declare_without_delivery_limit(space)
+    with a_consumer(space):
+        pass
+    (warning,) = [message for message in caplog.messages if "set_policy" in message]
+
+    run(broker, warning[warning.index("rabbitmqctl") :])
+
+    assert_a_dead_letter_survives_inspection(space)
+
+
+def test_an_existing_queue_that_differs_otherwise_still_fails_the_start(space):
+    space.queue(space.group, queue_type="quorum")
+
+    with pytest.raises(RabbitMqStartError, match="PRECONDITION_FAILED"):
+        a_consumer(space).start()
+
+
+@pytest.mark.parametrize(
+    ("existing", "crashes", "dead"), [(False, 25, []), (False, 26, ["a"]), (True, 20, ["a"])]
+)
+def test_crashes_do_not_dead_letter_healthy_events(space, existing, crashes, dead):
+    if existing:
+        declare_without_delivery_limit(space)
+    with a_consumer(space):
+        pass
+    with an_event_manager(space.exchange, url=space.client.url) as events:
+        events.publish_all([an_order_paid(of=name) for name in "abc"])
+    for _ in range(crashes):
+        wait_for(space, space.group, 3)
+        space.client.take_and_give_back(space.group)
+
+    handled = []
+    with a_consumer(space, lambda event: handled.append(event.aggregate_id), max_attempts=25):
+        wait_until(lambda: "c" in handled)
+
+    letters = space.client.messages(f"{space.group}-dead-letter")
+    assert [letter.headers["cloudEvents_subject"] for letter in letters] == dead
+    assert dead + handled == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("mode", TopologyMode)
+def test_the_documented_permissions_are_sufficient(broker, space, mode):
+    group, both = f"{space.group}.*", f"{space.exchange}|{space.group}.*"
+    copies = f"{space.group}-(dead-letter|delay-.*)"
+    permissions = {
+        TopologyMode.DECLARE: (both, group, both),
+        TopologyMode.CHECK: ("", copies, both),
+        TopologyMode.TRUST: ("", copies, space.group),
+    }[mode]
+    patterns = " ".join(f"'^({pattern})$'" for pattern in permissions)
+    run(broker, f"rabbitmqctl set_permissions restricted {patterns}")
+    settings = {"delay": dt.timedelta(seconds=1), "max_attempts": 1}
+    if mode is not TopologyMode.DECLARE:
+        with a_consumer(space, **settings):
+            pass
+    url = broker.url.replace("guest", "restricted")
+
+    with (
+        a_consumer(space, fail, url=url, topology=mode, **settings),
+        an_event_manager(space.exchange, url=broker.url) as events,
+    ):
+        events.publish(an_order_paid())
+        wait_for(space, f"{space.group}-dead-letter", 1)
