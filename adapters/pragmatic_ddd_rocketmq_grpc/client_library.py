@@ -15,6 +15,7 @@ import importlib.metadata
 import logging
 import os
 import re
+import socket
 import sys
 import threading
 import types
@@ -140,6 +141,9 @@ def _imported() -> ClientLibrary:
     connection = importlib.import_module("rocketmq.v5.client.connection")
     balancer = importlib.import_module("rocketmq.v5.client.balancer")
     util = importlib.import_module("rocketmq.v5.util")
+    # The client fills its "hostname" fields by opening a socket towards a public address, and logs
+    # an error each time on a network without a default route.
+    util.Misc.get_local_ip = staticmethod(socket.gethostname)
     return ClientLibrary(
         configuration=client.ClientConfiguration,
         credentials=client.Credentials,
