@@ -9,13 +9,15 @@ dead letter is an ordinary message: read it with any consumer, and publish it ag
 import datetime as dt
 import re
 import traceback
+from collections.abc import Mapping
+from contextlib import suppress
 
 import attrs
 
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd_rocketmq.errors import RefusedMessageError
 from pragmatic_ddd_rocketmq.native_producer import NativeProducer
-from pragmatic_ddd_rocketmq.outgoing_message import OutgoingMessage
+from pragmatic_ddd_rocketmq.outgoing_message import LARGEST_BODY_BYTES, OutgoingMessage
 from pragmatic_ddd_rocketmq.received_message import ReceivedMessage
 
 SUFFIX = "-dead-letter"
@@ -27,11 +29,13 @@ ORIGINAL_OFFSET = "dead_letter_offset"
 ATTEMPTS = "dead_letter_attempts"
 ERROR = "dead_letter_error"
 DIED_AT = "dead_letter_at"
+ALTERED = "dead_letter_altered"
 
 _LONGEST_ERROR = 2000
 _SHORTEST_ERROR = 200
+_LONGEST_WORD = 255
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
-_NOT_IN_TAGS = re.compile(r"[\s|\x00-\x1f\x7f]+")
+_SEPARATORS = re.compile(r"[\s|]+")
 _NO_TEXT = "none"
 
 
@@ -58,35 +62,55 @@ class DeadLetters:
         Raises:
             NotSentError: It was not sent.
             NotConfirmedError: It may or may not have been sent.
-            RefusedMessageError: It cannot be sent, whatever is left out of it.
         """
         self.producer.send(self._letter(message, failure))
 
     def _letter(self, message: ReceivedMessage, failure: Failure) -> OutgoingMessage:
-        """Return the letter; with less of the error where there is no room for more."""
-        try:
-            return self._letter_with(message, failure, longest_error=_LONGEST_ERROR)
-        except RefusedMessageError:
-            return self._letter_with(message, failure, longest_error=_SHORTEST_ERROR)
+        """Build a valid dead letter from any message: an invalid one would block its queue.
+
+        If the properties do not fit, shorten the error, then drop the largest ones.
+        """
+        error = _printable("".join(traceback.format_exception_only(failure.error)).strip())
+        by_size = sorted(message.properties.items(), key=lambda item: len("".join(item)))
+        kept = {_printable(name): _printable(value) for name, value in by_size}
+        with suppress(RefusedMessageError):
+            return self._letter_with(message, failure, kept, error[:_LONGEST_ERROR])
+        while kept:
+            with suppress(RefusedMessageError):
+                return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
+            kept.popitem()
+        return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
 
     def _letter_with(
-        self, message: ReceivedMessage, failure: Failure, *, longest_error: int
+        self, message: ReceivedMessage, failure: Failure, properties: Mapping[str, str], error: str
     ) -> OutgoingMessage:
-        text = "".join(traceback.format_exception_only(failure.error)).strip()
+        body = message.body[:LARGEST_BODY_BYTES] or b"null"  # RocketMQ rejects an empty body
+        message_id = _word(message.message_id) or _NO_TEXT
+        altered = {"body": body != message.body, "properties": properties != message.properties}
         return OutgoingMessage(
             topic=self.topic,
-            body=message.body or b"null",  # RocketMQ takes no empty one
-            sharding_key=message.sharding_key or message.message_id,
-            key=next(iter(message.keys.split()), message.message_id),
-            tag=_NOT_IN_TAGS.sub("_", message.tag) or _NO_TEXT,
+            body=body,
+            allow_nul=True,
+            sharding_key=_printable(message.sharding_key)[:_LONGEST_WORD] or message_id,
+            key=_word(next(iter(message.keys.split()), "")) or message_id,
+            tag=_word(message.tag) or _NO_TEXT,
             properties={
-                **message.properties,
+                **properties,
                 ORIGINAL_TOPIC: message.topic,
-                ORIGINAL_MESSAGE_ID: message.message_id,
+                ORIGINAL_MESSAGE_ID: message_id,
                 ORIGINAL_QUEUE: str(message.queue_id),
                 ORIGINAL_OFFSET: str(message.queue_offset),
                 ATTEMPTS: str(failure.attempts),
-                ERROR: _UNPRINTABLE.sub(" ", text)[:longest_error],
+                ERROR: error,
                 DIED_AT: dt.datetime.now(dt.UTC).isoformat(),
+                ALTERED: ",".join(part for part, is_altered in altered.items() if is_altered),
             },
         )
+
+
+def _printable(text: str) -> str:
+    return _UNPRINTABLE.sub(" ", text)
+
+
+def _word(text: str) -> str:
+    return _SEPARATORS.sub("_", _printable(text).strip())[:_LONGEST_WORD]

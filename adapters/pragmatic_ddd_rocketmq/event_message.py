@@ -78,7 +78,8 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
         for name, prefixed in _PROPERTY_OF.items()
         if prefixed in message.properties
     }
-    return received_event(attributes, message.body, where=message.where, topic=message.topic)
+    body = message.body.partition(b"\0")[0]  # a producer in C may include the terminator
+    return received_event(attributes, body, where=message.where, topic=message.topic)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -115,13 +115,14 @@ class OutgoingMessage:
 
     Attributes:
         topic: Where it goes.
-        body: Its content, without NUL.
+        body: Its content.
         sharding_key: What it is kept in order with: all messages of one key share a queue.
         key: What the broker's tools find it by; without blanks.
         tag: What consumers may filter by; without blanks and ``|``.
         properties: Names and values beside the content; an empty value is as good as none.
         delay_level: How long the broker keeps it back, as it has configured its levels (1 s,
             5 s, 10 s, 30 s, 1 min, ... by default, from 1 on); 0 for not at all.
+        allow_nul: Whether the body may contain NUL bytes, as a dead letter's may.
     """
 
     topic: str
@@ -131,10 +132,11 @@ class OutgoingMessage:
     tag: str
     properties: Mapping[str, str] = attrs.field(factory=dict)
     delay_level: int = 0
+    allow_nul: bool = False
 
     def __attrs_post_init__(self) -> None:
         checked_topic(self.topic)
-        _check_body(self.body)
+        _check_body(self.body, allow_nul=self.allow_nul)
         size = _checked_names(tuple(self.properties)).size_bytes + self._checked_texts_bytes()
         if size > LARGEST_PROPERTIES_BYTES:
             raise RefusedMessageError(
@@ -195,14 +197,14 @@ def _checked_names(names: tuple[str, ...]) -> _Names:
     return _Names(encoded, sum(sizes))
 
 
-def _check_body(body: bytes) -> None:
+def _check_body(body: bytes, *, allow_nul: bool) -> None:
     if not body:
         raise RefusedMessageError("body: empty")
     if len(body) > LARGEST_BODY_BYTES:
         raise RefusedMessageError(
             f"body: {len(body)} bytes, at most {LARGEST_BODY_BYTES} can be sent"
         )
-    if b"\0" in body:
+    if not allow_nul and b"\0" in body:
         raise RefusedMessageError("body: holds a NUL byte, at which the client's consumers cut it")
 
 

@@ -1,5 +1,6 @@
 """A message as it came, copied out of the native client while its handle is valid."""
 
+import ctypes
 import datetime as dt
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -7,6 +8,8 @@ from typing import Any
 import attrs
 
 from pragmatic_ddd_rocketmq.outgoing_message import SHARDING_KEY
+
+_GET_BODY = "_ZNK8rocketmq9MQMessage7getBodyB5cxx11Ev"  # MQMessage::getBody(), with libstdc++
 
 
 @attrs.frozen(kw_only=True)
@@ -16,7 +19,7 @@ class ReceivedMessage:
     Attributes:
         message_id: The id that the sending client gave it; another one after every resend.
         topic: Where it came from.
-        body: Its content, cut at the first NUL where it holds one.
+        body: Its content.
         sharding_key: What it is kept in order with; empty where it has none.
         keys: What the broker's tools find it by, separated by blanks.
         tag: What consumers may filter by.
@@ -63,7 +66,7 @@ def copied(native: Any, handle: int, properties: Iterable[str]) -> ReceivedMessa
     return ReceivedMessage(
         message_id=message_id_of(native, handle),
         topic=_text(native.GetMessageTopic(handle)),
-        body=native.GetMessageBody(handle) or b"",
+        body=_body(native, handle),
         sharding_key=_text(native.GetMessageProperty(handle, SHARDING_KEY.encode())),
         keys=_text(native.GetMessageKeys(handle)),
         tag=_text(native.GetMessageTags(handle)),
@@ -72,6 +75,25 @@ def copied(native: Any, handle: int, properties: Iterable[str]) -> ReceivedMessa
         queue_offset=native.GetMessageQueueOffset(handle),
         stored_at=_time(native.GetMessageStoreTimestamp(handle)),
     )
+
+
+class _CppString(ctypes.Structure):
+    """The first fields of ``std::string`` in the ABI that ``_GET_BODY`` is tagged with."""
+
+    _fields_ = (("data", ctypes.c_void_p), ("size", ctypes.c_size_t))
+
+
+_GetBody = ctypes.PYFUNCTYPE(ctypes.POINTER(_CppString), ctypes.c_void_p)
+
+
+def _body(native: Any, handle: int) -> bytes:  # noqa: ANN401 - ctypes.CDLL
+    """Return the whole body through the C++ API, or else up to its first NUL through the C API."""
+    try:
+        get_body = _GetBody((_GET_BODY, native))
+    except AttributeError:
+        return native.GetMessageBody(handle) or b""
+    body = get_body(handle).contents
+    return ctypes.string_at(body.data, body.size)
 
 
 def _text(raw: bytes | None) -> str:

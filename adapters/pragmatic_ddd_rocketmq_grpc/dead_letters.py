@@ -11,6 +11,8 @@ from there. What ends the process that handles it, time and again, the proxy put
 import datetime as dt
 import re
 import traceback
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 import attrs
@@ -19,7 +21,11 @@ from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd_rocketmq_grpc.errors import RefusedMessageError
 from pragmatic_ddd_rocketmq_grpc.event_message import event_properties
 from pragmatic_ddd_rocketmq_grpc.message_group import message_group
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import OutgoingMessage
+from pragmatic_ddd_rocketmq_grpc.outgoing_message import (
+    LARGEST_BODY_BYTES,
+    MOST_PROPERTIES,
+    OutgoingMessage,
+)
 from pragmatic_ddd_rocketmq_grpc.producer import Producer
 from pragmatic_ddd_rocketmq_grpc.received_message import ReceivedMessage
 
@@ -32,11 +38,13 @@ ORIGINAL_OFFSET: Final = "dead_letter_offset"
 ATTEMPTS: Final = "dead_letter_attempts"
 ERROR: Final = "dead_letter_error"
 DIED_AT: Final = "dead_letter_at"
+ALTERED: Final = "dead_letter_altered"
 
 _LONGEST_ERROR = 2000
 _SHORTEST_ERROR = 200
+_LONGEST_WORD = 255
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]+")
-_BLANKS = re.compile(r"\s+")
+_SEPARATORS = re.compile(r"[\s|]+")
 _NO_TEXT = "none"
 
 
@@ -61,7 +69,7 @@ class DeadLetters:
         """Send a message to the dead letters; return when the broker has confirmed it.
 
         Raises:
-            RefusedMessageError: It cannot be sent, whatever is left out of it.
+            RefusedMessageError: The proxy's limits are lower than RocketMQ's defaults.
             RefusedForNowError: The topic is missing, forbidden or of another type.
             NotAvailableError: The proxy cannot be used now.
             NotConfirmedError: It may or may not have been sent.
@@ -69,31 +77,56 @@ class DeadLetters:
         self.producer.send(self._letter(message, failure))
 
     def _letter(self, message: ReceivedMessage, failure: Failure) -> OutgoingMessage:
-        """Return the letter; with less of the error where there is no room for more."""
-        try:
-            return self._letter_with(message, failure, longest_error=_LONGEST_ERROR)
-        except RefusedMessageError:
-            return self._letter_with(message, failure, longest_error=_SHORTEST_ERROR)
+        """Build a valid dead letter from any message: an invalid one would block its queue.
+
+        If the properties do not fit, shorten the error, then drop the largest ones.
+        """
+        error = _printable("".join(traceback.format_exception_only(failure.error)).strip())
+        by_size = sorted(
+            event_properties(message.properties).items(), key=lambda item: len("".join(item))
+        )
+        kept = {_printable(name): _printable(value) for name, value in by_size[:MOST_PROPERTIES]}
+        with suppress(RefusedMessageError):
+            return self._letter_with(message, failure, kept, error[:_LONGEST_ERROR])
+        while kept:
+            with suppress(RefusedMessageError):
+                return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
+            kept.popitem()
+        return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
 
     def _letter_with(
-        self, message: ReceivedMessage, failure: Failure, *, longest_error: int
+        self, message: ReceivedMessage, failure: Failure, properties: Mapping[str, str], error: str
     ) -> OutgoingMessage:
-        text = "".join(traceback.format_exception_only(failure.error)).strip()
-        key = _BLANKS.sub("_", next(iter(message.keys), "").strip())
+        body = message.body[:LARGEST_BODY_BYTES] or b"null"  # RocketMQ rejects an empty body
+        message_id = _word(message.message_id) or _NO_TEXT
+        altered = {
+            "body": body != message.body,
+            "properties": properties != event_properties(message.properties),
+        }
         return OutgoingMessage(
             topic=self.topic,
-            body=message.body or b"null",  # RocketMQ takes no empty one
-            message_group=message_group(message.message_group or message.message_id),
-            key=key or message.message_id,
-            tag=message.tag.strip() or _NO_TEXT,
+            body=body,
+            allow_nul=True,
+            message_group=message_group(_printable(message.message_group) or message_id),
+            key=_word(next(iter(message.keys), "")) or message_id,
+            tag=_word(message.tag) or _NO_TEXT,
             properties={
-                **event_properties(message.properties),
+                **properties,
                 ORIGINAL_TOPIC: message.topic,
-                ORIGINAL_MESSAGE_ID: message.message_id,
+                ORIGINAL_MESSAGE_ID: message_id,
                 ORIGINAL_QUEUE: str(message.queue.number),
                 ORIGINAL_OFFSET: str(message.queue_offset),
                 ATTEMPTS: str(failure.attempts),
-                ERROR: _UNPRINTABLE.sub(" ", text)[:longest_error],
+                ERROR: error,
                 DIED_AT: dt.datetime.now(dt.UTC).isoformat(),
+                ALTERED: ",".join(part for part, is_altered in altered.items() if is_altered),
             },
         )
+
+
+def _printable(text: str) -> str:
+    return _UNPRINTABLE.sub(" ", text)
+
+
+def _word(text: str) -> str:
+    return _SEPARATORS.sub("_", _printable(text).strip())[:_LONGEST_WORD]

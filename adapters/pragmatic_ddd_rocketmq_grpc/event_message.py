@@ -20,6 +20,7 @@ from pragmatic_ddd.application.events import (
     received_event,
 )
 from pragmatic_ddd.application.events.wire_attributes import ATTRIBUTES, DEFAULT_SOURCE, TYPE
+from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq_grpc.message_group import message_group
 from pragmatic_ddd_rocketmq_grpc.outgoing_message import OutgoingMessage
@@ -80,8 +81,11 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
     """Return what a message says of the event in it.
 
     Raises:
-        EventDeserializationError: A property does not say what it should.
+        EventDeserializationError: A property does not say what it should, or the body cannot be
+            decompressed.
     """
+    if message.body_error:
+        raise EventDeserializationError(event_type_of(message), "", message.body_error)
     attributes = {
         name: message.properties[prefixed]
         for name, prefixed in _PROPERTY_OF.items()

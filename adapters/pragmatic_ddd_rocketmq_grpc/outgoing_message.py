@@ -62,6 +62,7 @@ class OutgoingMessage:
         tag: What consumers may filter by; without ``|``.
         properties: Names and values beside the content; an empty value is as good as none.
         deliver_at: When consumers get it; at once, in the order of its group, where ``None``.
+        allow_nul: Whether the body may contain NUL bytes, as a dead letter's may.
     """
 
     topic: str
@@ -71,6 +72,7 @@ class OutgoingMessage:
     tag: str
     properties: Mapping[str, str] = attrs.field(factory=dict)
     deliver_at: dt.datetime | None = None
+    allow_nul: bool = False
 
     def __attrs_post_init__(self) -> None:
         checked_topic(self.topic)
@@ -88,7 +90,7 @@ class OutgoingMessage:
             raise RefusedMessageError(
                 f"body: {len(self.body)} bytes, at most {LARGEST_BODY_BYTES} can be sent"
             )
-        if b"\0" in self.body:
+        if not self.allow_nul and b"\0" in self.body:
             raise RefusedMessageError("body: holds a NUL byte, at which remoting consumers cut it")
 
     def _check_texts(self) -> None:

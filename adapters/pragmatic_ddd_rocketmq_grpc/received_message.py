@@ -1,9 +1,15 @@
 """A message as it came, copied out of the client's own form."""
 
+import zlib
 from collections.abc import Mapping
 from typing import Any
 
 import attrs
+
+from pragmatic_ddd_rocketmq_grpc.outgoing_message import LARGEST_BODY_BYTES
+
+_COMPRESSED = 2  # Encoding.GZIP, which the proxy reports for every compression format
+_ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
 
 
 @attrs.frozen
@@ -32,7 +38,8 @@ class ReceivedMessage:
         message_id: The id that the sending client gave it; another one after every resend.
         queue: Where it lies.
         queue_offset: Its place in that queue.
-        body: Its content.
+        body: Its content, decompressed unless ``body_error`` is set.
+        body_error: Why a compressed body could not be decompressed; otherwise empty.
         message_group: What it is kept in order with; empty where it has none.
         keys: What the broker's tools find it by.
         tag: What consumers may filter by.
@@ -44,6 +51,7 @@ class ReceivedMessage:
     queue: Queue
     queue_offset: int
     body: bytes = attrs.field(repr=False)
+    body_error: str = ""
     message_group: str = ""
     keys: tuple[str, ...] = ()
     tag: str = ""
@@ -85,12 +93,19 @@ def held(message: Any, broker: str, address: Any) -> HeldMessage:  # noqa: ANN40
         address: Where it came from, as the client writes it.
     """
     system = message.system_properties
+    body, body_error = bytes(message.body), ""
+    if system.body_encoding == _COMPRESSED:
+        try:
+            body = _decompress(body)
+        except ValueError as error:
+            body_error = str(error)
     return HeldMessage(
         ReceivedMessage(
             message_id=system.message_id,
             queue=Queue(message.topic.name, broker, system.queue_id),
             queue_offset=system.queue_offset,
-            body=bytes(message.body),
+            body=body,
+            body_error=body_error,
             message_group=system.message_group,
             keys=tuple(system.keys),
             tag=system.tag,
@@ -100,3 +115,19 @@ def held(message: Any, broker: str, address: Any) -> HeldMessage:  # noqa: ANN40
         system.receipt_handle,
         address,
     )
+
+
+def _decompress(body: bytes) -> bytes:
+    """Decompress a body, stopping at the size limit. Remoting producers compress from 4 KiB."""
+    stream = zlib.decompressobj(_ZLIB_OR_GZIP)
+    try:
+        result = stream.decompress(body, LARGEST_BODY_BYTES + 1)
+    except zlib.error as error:
+        raise ValueError(
+            f"expected a zlib or gzip body ({error}); set the producer's compression type to ZLIB"
+        ) from error
+    if len(result) > LARGEST_BODY_BYTES:
+        raise ValueError(f"the decompressed body exceeds the limit of {LARGEST_BODY_BYTES} bytes")
+    if not stream.eof or stream.unused_data:
+        raise ValueError("the compressed body is truncated or has trailing data")
+    return result

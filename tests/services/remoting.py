@@ -17,17 +17,19 @@ from enum import IntEnum
 
 from tests.services.port import HOST, Port
 
-_TIMEOUT_SECONDS = 5
+_TIMEOUT_SECONDS = 20
 _SUCCESS = 0
 
 
 class RequestCode(IntEnum):
     """The requests that are used here, under RocketMQ's own names."""
 
+    SEND_MESSAGE = 10
     PULL_MESSAGE = 11
     UPDATE_AND_CREATE_TOPIC = 17
     UPDATE_BROKER_CONFIG = 25
     GET_BROKER_RUNTIME_INFO = 28
+    PUT_KV_CONFIG = 100
     GET_ROUTEINFO_BY_TOPIC = 105
     GET_BROKER_CLUSTER_INFO = 106
     UPDATE_AND_CREATE_SUBSCRIPTIONGROUP = 200

@@ -1,0 +1,47 @@
+"""Any message can be dead-lettered, so none blocks its queue."""
+
+import pytest
+
+from pragmatic_ddd_rocketmq.outgoing_message import LARGEST_BODY_BYTES
+from tests.adapters.rocketmq import child
+from tests.adapters.rocketmq.shop import OrderPaid, unique
+from tests.adapters.rocketmq.test_event_consumption import a_consumer
+from tests.adapters.rocketmq.unreadable_messages import (
+    assert_all_are_dead_letters,
+    dead_letters,
+    send_raw,
+    send_unreadable_messages,
+)
+from tests.services.admin import create_topic
+
+pytestmark = pytest.mark.service("rocketmq")
+
+_WIRING = 'events.register_subscriber("show", OrderPaid, lambda event: say("paid", event.total))'
+
+
+@pytest.fixture
+def group():
+    group = unique("shop")
+    create_topic(f"{group}-dead-letter", 1)
+    return group
+
+
+def test_any_message_can_be_dead_lettered(topic, group):
+    with child.started(a_consumer(topic, _WIRING, group=group)) as consumer:
+        consumer.wait_for_line("started")
+        send_unreadable_messages(topic, OrderPaid.event_type)
+        consumer.wait_for_line("paid 7")
+
+    assert_all_are_dead_letters(group, max_body_bytes=LARGEST_BODY_BYTES)
+
+
+def test_a_library_without_the_cpp_accessor_keeps_the_body_up_to_its_first_nul(topic, group):
+    wiring = f"""{_WIRING}
+from pragmatic_ddd_rocketmq import received_message
+received_message._GET_BODY = "missing"
+"""
+    with child.started(a_consumer(topic, wiring, group=group)) as consumer:
+        consumer.wait_for_line("started")
+        send_raw(topic, OrderPaid.event_type, "nul", b"a\0b")
+
+        assert dead_letters(group, 1)["nul"].body == b"a"

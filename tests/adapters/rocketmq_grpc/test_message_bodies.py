@@ -1,0 +1,82 @@
+"""Compressed bodies are read, and any message can be dead-lettered."""
+
+import gzip
+import json
+import queue
+import tracemalloc
+import zlib
+
+import pytest
+
+from pragmatic_ddd_rocketmq_grpc.received_message import _decompress
+from tests.adapters.rocketmq.unreadable_messages import (
+    DEADLINE,
+    MAX_BODY_BYTES,
+    assert_all_are_dead_letters,
+    dead_letters,
+    send_raw,
+    send_unreadable_messages,
+)
+from tests.adapters.rocketmq_grpc.shop import OrderPaid, OrderPlaced, a_group, an_event_manager
+
+pytestmark = pytest.mark.service("rocketmq-grpc")
+
+
+@pytest.fixture
+def group():
+    return a_group()
+
+
+@pytest.fixture
+def next_event(topic, group):
+    handled = queue.SimpleQueue()
+    manager = an_event_manager(topic, consumer_group=group)
+    manager.register_subscriber("paid", OrderPaid, handled.put)
+    manager.register_subscriber("placed", OrderPlaced, handled.put)
+    with manager:
+        yield lambda: handled.get(timeout=DEADLINE.total_seconds())
+
+
+@pytest.mark.parametrize("compress", [zlib.compress, gzip.compress], ids=["zlib", "gzip"])
+def test_a_compressed_body_is_decompressed(topic, next_event, compress):
+    body = json.dumps({"aggregate_id": "order-1", "note": "x" * 50_000}).encode()
+
+    send_raw(topic, OrderPlaced.event_type, "large", compress(body), compressed=True)
+
+    assert next_event().note == "x" * 50_000
+
+
+@pytest.mark.usefixtures("next_event")
+def test_a_body_that_cannot_be_decompressed_is_dead_lettered_unchanged(topic, group):
+    bodies = {
+        "exceeds": zlib.compress(bytes(MAX_BODY_BYTES + 1)),
+        "truncated": zlib.compress(b'{"aggregate_id":"order-1"}')[:-2],
+        "ZLIB": b"\x04\x22\x4d\x18\0\0",  # the start of an LZ4 frame
+    }
+    for reason, body in bodies.items():
+        send_raw(topic, OrderPaid.event_type, reason, body, compressed=True)
+
+    letters = dead_letters(group, len(bodies))
+
+    for reason, body in bodies.items():
+        assert letters[reason].body == body
+        assert reason in letters[reason].properties["dead_letter_error"]
+
+
+def test_decompression_stops_at_the_limit():
+    assert _decompress(zlib.compress(bytes(MAX_BODY_BYTES))) == bytes(MAX_BODY_BYTES)
+    oversized = zlib.compress(bytes(16 * MAX_BODY_BYTES), 1)
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match="exceeds the limit of 4194304 bytes"):
+            _decompress(oversized)
+        assert tracemalloc.get_traced_memory()[1] < 4 * MAX_BODY_BYTES
+    finally:
+        tracemalloc.stop()
+
+
+def test_any_message_can_be_dead_lettered(topic, group, next_event):
+    send_unreadable_messages(topic, OrderPaid.event_type)
+
+    assert next_event().total == 7
+    assert_all_are_dead_letters(group, max_body_bytes=MAX_BODY_BYTES)
