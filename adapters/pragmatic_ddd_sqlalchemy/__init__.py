@@ -9,6 +9,7 @@ from pragmatic_ddd_sqlalchemy.column_types import (
     UtcInstantType,
     ValueObjectType,
 )
+from pragmatic_ddd_sqlalchemy.driver_errors import is_commit_outcome_unknown
 from pragmatic_ddd_sqlalchemy.engine import (
     create_memory_engine,
     create_sqlite_engine,
@@ -68,6 +69,7 @@ __all__ = [
     "id_segment_table",
     "inbox_ddl",
     "inbox_table",
+    "is_commit_outcome_unknown",
     "make_sqlite_safe",
     "metadata",
     "outbox_message",

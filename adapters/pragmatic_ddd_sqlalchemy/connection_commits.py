@@ -25,7 +25,7 @@ from sqlalchemy import PoolProxiedConnection
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.frame_stack import FrameStack
 from pragmatic_ddd_sqlalchemy.session_frames import Debt
-from pragmatic_ddd_sqlalchemy.undone import refuse_empty_commit
+from pragmatic_ddd_sqlalchemy.undone import refuse_empty_commit, watch_errors
 
 _KEY = "pragmatic_ddd.debts"  # in the info of a pooled connection, which outlives transactions
 
@@ -123,5 +123,6 @@ def notice_end(stack: FrameStack) -> None:
 def _guard(dialect: sa.Dialect) -> None:
     """Have the commits of all engines with this dialect checked from now on; once is enough."""
     if not isinstance(dialect.do_commit, _GuardedCommit):
+        watch_errors(dialect)
         guarded = _GuardedCommit(dialect, dialect.do_commit)
         dialect.do_commit = guarded  # type: ignore[method-assign,assignment]

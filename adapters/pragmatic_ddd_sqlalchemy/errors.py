@@ -3,6 +3,7 @@
     a stale or deleted row, a serialization      ConcurrencyError      of a unit of work,
     failure, a record changed since the snapshot                       retryable
     connection lost, deadlock, timeout, …        OutboxStoreError      retryable
+    connection lost during COMMIT                CommitOutcomeUnknownError  final
     a value, a constraint or a statement that    RefusedByDatabaseError  final
     the database will refuse again
 
@@ -15,47 +16,46 @@ from collections.abc import Iterator
 from typing import ClassVar
 
 import sqlalchemy as sa
-from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import (
-    DataError,
     DBAPIError,
     DontWrapMixin,
-    IntegrityError,
-    NotSupportedError,
-    ProgrammingError,
+    OperationalError,
     SQLAlchemyError,
 )
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
-from pragmatic_ddd.errors import ConcurrencyError, InfrastructureError, OutboxStoreError
+from pragmatic_ddd.errors import (
+    CommitOutcomeUnknownError,
+    ConcurrencyError,
+    InfrastructureError,
+    OutboxStoreError,
+)
+from pragmatic_ddd_sqlalchemy.driver_errors import (
+    LOST_RACE,
+    MISSING_TABLE,
+    PACKET_TOO_LARGE,
+    SERIALIZATION_FAILURE,
+    is_conflict,
+    is_permanent,
+    is_read_only,
+    server_code,
+)
+from pragmatic_ddd_sqlalchemy.failover import replace_useless_connections
 
-_FINAL = (DataError, IntegrityError, NotSupportedError, ProgrammingError)
-
-# Serialization failure, deadlock, lock not available.
-_CONFLICT_STATES = frozenset({"40001", "40P01", "55P03"})
-# Record changed since the snapshot (MariaDB), lock wait timeout, deadlock.
-_CONFLICT_CODES = frozenset({1020, 1205, 1213})
-
-# The same, where the business transaction has read or written what another one has changed.
-_LOST_RACE_STATES = frozenset({"40001"})
-_LOST_RACE_CODES = frozenset({1020})
-
-# A prepared statement that the server has no longer, or not as it was: psycopg prepares it again.
-_FORGOTTEN_STATES = frozenset({"26000"})
-_CHANGED_PLAN = "RevalidateCachedQuery"  # the server's function that says so, with a general state
-
-_READ_ONLY_STATES = frozenset({"25006"})
-# --read-only and --super-read-only, a read-only transaction, a read-only InnoDB.
-_READ_ONLY_CODES = frozenset({1290, 1792, 1836})
-# SQLITE_READONLY, in the lowest byte: a file that cannot be written, PRAGMA query_only.
-_SQLITE_READ_ONLY = 8
-
-# Packet too large: the server answers, and closes the connection.
-_TOO_LARGE_CODES = frozenset({1153})
-
-# A table that does not exist; SQLite has only a text for it.
-_NO_TABLE_STATES = frozenset({"42P01"})
-_NO_TABLE_CODES = frozenset({1146})
+__all__ = [
+    "DDL",
+    "ColumnValueError",
+    "InsertDisconnectedError",
+    "RefusedByDatabaseError",
+    "SerializationFailureError",
+    "is_conflict",
+    "is_read_only",
+    "lost_races_told",
+    "replace_useless_connections",
+    "translated",
+    "translation",
+    "unknown_outcome",
+]
 
 # What a table says in its info of the function that has the statements which create it.
 DDL = "pragmatic_ddd.ddl"
@@ -65,6 +65,17 @@ class RefusedByDatabaseError(OutboxStoreError):
     """The database has refused this and would refuse it again; nothing was changed."""
 
     retryable: ClassVar[bool] = False
+
+
+class SerializationFailureError(ConcurrencyError, OutboxStoreError):
+    """The database rolled back the transaction in favor of a concurrent one. Safe to retry."""
+
+
+class InsertDisconnectedError(OperationalError, OutboxStoreError):
+    """A session lost its connection while inserting events, before COMMIT. Safe to retry.
+
+    Also SQLAlchemy's error, which callers of ``Session.commit()`` expect for a lost connection.
+    """
 
 
 class ColumnValueError(InfrastructureError, DontWrapMixin):
@@ -95,7 +106,7 @@ def lost_races_told() -> Iterator[None]:
     except (StaleDataError, ObjectDeletedError) as error:
         raise ConcurrencyError(str(error)) from error
     except DBAPIError as error:
-        if _says(error, _LOST_RACE_STATES, _LOST_RACE_CODES):
+        if server_code(error) in LOST_RACE:
             raise ConcurrencyError(f"{type(error.orig).__name__}: {error.orig}") from error
         raise
 
@@ -128,32 +139,13 @@ def translation(
     return _translation_of_driver(error, table)
 
 
-def is_conflict(error: BaseException) -> bool:
-    """Say whether a transaction failed only because of what others did at the same time."""
-    return _says(error, _CONFLICT_STATES, _CONFLICT_CODES)
-
-
-def is_read_only(error: BaseException) -> bool:
-    """Say whether the server that answered takes no writes (any more)."""
-    sqlite_code = getattr(getattr(error, "orig", None), "sqlite_errorcode", 0)
-    return sqlite_code & 0xFF == _SQLITE_READ_ONLY or _says(
-        error, _READ_ONLY_STATES, _READ_ONLY_CODES
+def unknown_outcome(error: BaseException) -> CommitOutcomeUnknownError:
+    """Return the error for a commit that failed after COMMIT may have reached the database."""
+    cause = getattr(error, "orig", error)
+    return CommitOutcomeUnknownError(
+        "the transaction may have been committed, together with its events; check whether the "
+        f"change is stored before retrying ({type(cause).__name__}: {cause})"
     )
-
-
-def replace_useless_connections(engine: sa.Engine) -> None:
-    """Have the engine do so by itself from now on, also in the application's own sessions.
-
-    After a failover its pool would else hand them, however often they try again, a connection
-    to the old primary, which answers, and takes no writes.
-    """
-    sa.event.listen(engine, "handle_error", _give_up_useless)
-
-
-def _give_up_useless(context: ExceptionContext) -> None:
-    error = context.sqlalchemy_exception
-    if error is not None and _is_useless_after(error):
-        context.is_disconnect = True
 
 
 def _invalidate_if_useless(connection: sa.Connection, error: BaseException) -> None:
@@ -163,7 +155,7 @@ def _invalidate_if_useless(connection: sa.Connection, error: BaseException) -> N
 
 
 def _is_useless_after(error: BaseException) -> bool:
-    return is_read_only(error) or _says(error, frozenset(), _TOO_LARGE_CODES)
+    return is_read_only(error) or server_code(error) == PACKET_TOO_LARGE
 
 
 def _translation_of_driver(error: DBAPIError, table: sa.Table | None) -> OutboxStoreError:
@@ -172,30 +164,20 @@ def _translation_of_driver(error: DBAPIError, table: sa.Table | None) -> OutboxS
         statements = table.info.get(DDL, "ddl")
         text += f"; there is no table {table.fullname}: "
         text += f"create it with the statements of {statements}()"
-    if _says(error, frozenset(), _TOO_LARGE_CODES):
-        return RefusedByDatabaseError(f"{text}; raise max_allowed_packet or store less")
-    refused = isinstance(error, _FINAL) and not error.connection_invalidated
-    if refused and not (is_conflict(error) or is_read_only(error) or _is_forgotten(error)):
-        return RefusedByDatabaseError(text)
-    return OutboxStoreError(text)
-
-
-def _is_forgotten(error: DBAPIError) -> bool:
-    diagnosis = getattr(error.orig, "diag", None)
-    is_changed = getattr(diagnosis, "source_function", None) == _CHANGED_PLAN
-    return is_changed or _says(error, _FORGOTTEN_STATES, frozenset())
+    code = server_code(error)
+    if code in SERIALIZATION_FAILURE:
+        return SerializationFailureError(text)
+    if code == PACKET_TOO_LARGE:
+        text += "; raise max_allowed_packet or store less"
+    elif is_read_only(error):
+        text += (
+            "; if the session routes to replicas, its get_bind() must return the primary for "
+            "Insert, Update and Delete"
+        )
+    return RefusedByDatabaseError(text) if is_permanent(error) else OutboxStoreError(text)
 
 
 def _is_missing(table: sa.Table, error: DBAPIError) -> bool:
     text = str(error.orig)
-    is_told = _says(error, _NO_TABLE_STATES, _NO_TABLE_CODES) or "no such table: " in text
+    is_told = server_code(error) in MISSING_TABLE or "no such table: " in text
     return is_told and table.name in text
-
-
-def _says(error: BaseException, states: frozenset[str], codes: frozenset[int]) -> bool:
-    if not isinstance(error, DBAPIError):
-        return False
-    original = error.orig
-    state = getattr(original, "sqlstate", None) or getattr(original, "pgcode", None)
-    code = original.args[0] if original is not None and original.args else None
-    return state in states or (isinstance(code, int) and code in codes)

@@ -9,6 +9,7 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.interfaces import ORMOption
 
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.mapped_key import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.session_work import SessionWork
 
@@ -128,4 +129,4 @@ def _has_deferred_events(aggregate: AggregateRoot) -> bool:
 
 
 def _named(aggregate: AggregateRoot) -> str:
-    return f"{aggregate.aggregate_name} {aggregate.id!r}"
+    return f"{aggregate.aggregate_name} {id_of(aggregate)!r}"

@@ -10,6 +10,7 @@ from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_sqlalchemy.outbox_session import OutboxSession
 from pragmatic_ddd_sqlalchemy.same_database import commits_each_statement, refuse_other_database
 from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.undone import watch_errors
 
 MessageWriter = Callable[[OutboxMessage], object]
 
@@ -25,6 +26,7 @@ def in_session(session: OutboxSession) -> MessageWriter:
 
 def on_connection(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> MessageWriter:
     """Return what inserts messages at once, in the connection's transaction."""
+    watch_errors(connection.dialect)
 
     def write(message: OutboxMessage) -> None:
         refuse_other_database(connection.engine, store.engine)

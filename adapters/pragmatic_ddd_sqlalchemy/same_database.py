@@ -1,7 +1,6 @@
 """Whether a session and the outbox are in one database, and in a transaction that deserves it."""
 
 from pathlib import Path
-from typing import Any
 
 import sqlalchemy as sa
 
@@ -46,10 +45,12 @@ def _driver_commits(connection: sa.Connection) -> bool:
     """Say whether the driver commits by itself: ``connect_args={"autocommit": True}``."""
     if connection.dialect.name == "sqlite":
         return False  # what it is told for engines that begin their transactions themselves
-    driver_connection: Any = connection.connection.dbapi_connection
-    ask = getattr(driver_connection, "get_autocommit", None)  # where the other is its setter
-    said = ask() if callable(ask) else getattr(driver_connection, "autocommit", False)
-    return said is True
+    pooled = connection.connection
+    # In MySQL drivers ``autocommit`` is a setter, and older async adapters hide the getter.
+    ask = getattr(pooled.driver_connection, "get_autocommit", None)
+    if callable(ask):
+        return bool(ask())
+    return getattr(pooled.dbapi_connection, "autocommit", False) is True
 
 
 def _address(url: sa.URL) -> tuple[str, object]:

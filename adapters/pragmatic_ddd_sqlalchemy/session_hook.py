@@ -13,11 +13,15 @@ With savepoints open, ``before_commit`` does not tell which of the transactions 
 
 import attrs
 from sqlalchemy import Connection, event
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.connection_commits import notice_connection, notice_end
+from pragmatic_ddd_sqlalchemy.errors import InsertDisconnectedError
+from pragmatic_ddd_sqlalchemy.frame_stack import FrameStack
 from pragmatic_ddd_sqlalchemy.outbox_session import OutboxSession
 from pragmatic_ddd_sqlalchemy.outbox_writer import OutboxWriter
 from pragmatic_ddd_sqlalchemy.versioned_writes import notice_writes, restore_version
@@ -66,14 +70,32 @@ class SessionHook:
             # what is still open first: that shows when it has done so.
             stack.begin_commit()
         else:
+            self._store_events(session, stack)
+
+    def _store_events(self, session: OutboxSession, stack: FrameStack) -> None:
+        if stack.is_sealed:  # commit() is called again after a later listener has failed
+            return
+        try:
             self.writer.write(session, stack)
+        except OutboxStoreError as error:
+            cause = error.__cause__
+            if (
+                error.retryable
+                and isinstance(cause, OperationalError)
+                and cause.connection_invalidated
+            ):
+                # Without the parameters, which contain the payloads.
+                raise InsertDisconnectedError(
+                    cause.statement, None, cause.orig or cause, connection_invalidated=True
+                ) from cause
+            raise
 
     def _end(self, session: OutboxSession, transaction: SessionTransaction) -> None:
         work = session.outbox_work
         stack = work.end(transaction)
         if stack is None:
             if work.stack is not None and work.stack.take_up_commit():
-                self.writer.write(session, work.stack)
+                self._store_events(session, work.stack)
             return
         notice_end(stack)
         if not stack.is_committed:

@@ -9,9 +9,11 @@ import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 
 from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.driver_errors import is_commit_outcome_unknown
 from pragmatic_ddd_sqlalchemy.engine import refuse_unprepared
-from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.errors import translated, unknown_outcome
 from pragmatic_ddd_sqlalchemy.same_database import commits_each_statement
+from pragmatic_ddd_sqlalchemy.undone import watch_errors
 
 T = TypeVar("T")
 
@@ -31,6 +33,7 @@ class SqlAlchemyTransactionOperations:
 
     def __attrs_post_init__(self) -> None:
         refuse_unprepared(self.engine)
+        watch_errors(self.engine.dialect)
 
     @property
     def connection(self) -> sa.Connection:
@@ -87,8 +90,16 @@ class SqlAlchemyTransactionOperations:
             raise UnitOfWorkError(
                 "work that had joined this transaction has failed: all of it is rolled back"
             )
-        with translated(connection):
+        try:
             transaction.commit()
+        except BaseException as error:
+            # After a failed commit, close() alone would pool the connection without a rollback.
+            if connection.get_transaction() is transaction:
+                _roll_back(connection, transaction)
+            if is_commit_outcome_unknown(error):
+                raise unknown_outcome(error) from error
+            with translated(connection):
+                raise
         return result
 
     def _current(self) -> _Open | None:

@@ -16,6 +16,7 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_sqlalchemy.driver_errors import server_code
 from pragmatic_ddd_sqlalchemy.same_database import commits_each_statement
 
 _MYSQL = ("mysql", "mariadb")
@@ -36,6 +37,7 @@ _NOTHING_LEFT = (
 class _Suspects:
     """Root transactions that met an error, and those of them that are gone, or may be."""
 
+    dialects: "WeakSet[sa.Dialect]" = attrs.field(factory=WeakSet)
     with_error: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
     undone: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
     timed_out: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
@@ -43,11 +45,11 @@ class _Suspects:
     def note(self, context: ExceptionContext) -> None:
         connection = context.connection
         transaction = None if connection is None else connection.get_transaction()
-        if connection is None or transaction is None:
+        if connection is None or transaction is None or connection.invalidated:
             return
         self.with_error.add(transaction)
         if connection.dialect.name in _MYSQL:
-            code = next(iter(getattr(context.original_exception, "args", ())), None)
+            code = server_code(context.sqlalchemy_exception)
             if code in _UNDOING_CODES:
                 self.undone.add(transaction)
             elif code == _TIMEOUT_CODE:
@@ -58,14 +60,21 @@ class _Suspects:
 
 @functools.cache
 def _suspects() -> _Suspects:
-    suspects = _Suspects()
-    sa.event.listen(sa.Engine, "handle_error", suspects.note)
-    return suspects
+    return _Suspects()
 
 
+def watch_errors(dialect: sa.Dialect) -> None:
+    """Track which transactions of one engine meet an error, without changing it. Idempotent."""
+    suspects = _suspects()
+    if dialect not in suspects.dialects:
+        sa.event.listen(dialect, "handle_error", suspects.note)
+        suspects.dialects.add(dialect)
+
+
+@functools.cache
 def notice_undone() -> None:
     """Have every engine's errors looked at from now on."""
-    _suspects()
+    sa.event.listen(sa.Engine, "handle_error", _suspects().note)
 
 
 def refuse_undone(connection: sa.Connection) -> None:
@@ -76,6 +85,7 @@ def refuse_undone(connection: sa.Connection) -> None:
     """
     if connection.dialect.name not in _FORGETFUL:
         return
+    watch_errors(connection.dialect)  # store_in() accepts a connection of any engine
     transaction, suspects = connection.get_transaction(), _suspects()
     is_undone = transaction in suspects.undone or (
         transaction in suspects.timed_out and _rolls_back_on_timeout(connection)

@@ -17,10 +17,12 @@ from sqlalchemy.orm import Session, attributes
 from pragmatic_ddd.application.arguments import check_class, check_type, shown
 from pragmatic_ddd.application.registered_work import RegisteredWork, Registration
 from pragmatic_ddd.domain import AggregateRoot, IRuleValidator
+from pragmatic_ddd.domain.mapped_key import id_of
 from pragmatic_ddd.errors import AggregateNotFoundError, UnitOfWorkError
 from pragmatic_ddd.ports import DryRunResult, IRepository
 from pragmatic_ddd_sqlalchemy.deletion import delete
-from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated
+from pragmatic_ddd_sqlalchemy.driver_errors import is_commit_outcome_unknown
+from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated, unknown_outcome
 from pragmatic_ddd_sqlalchemy.outbox_session import NOT_ATTACHED, OutboxSession
 from pragmatic_ddd_sqlalchemy.repository import Repository
 from pragmatic_ddd_sqlalchemy.session_work import SessionWork
@@ -79,7 +81,7 @@ class SqlAlchemyUnitOfWork:
         check_type("aggregate", aggregate, AggregateRoot)
         _check_mapped("aggregate", type(aggregate))
         if attributes.instance_state(aggregate).key is None:
-            raise UnitOfWorkError(f"{shown(aggregate.id)} is new: there is nothing to remove")
+            raise UnitOfWorkError(f"{shown(id_of(aggregate))} is new: there is nothing to remove")
         self._to_remove.append(aggregate)
 
     def register(
@@ -125,8 +127,11 @@ class SqlAlchemyUnitOfWork:
             if self._registered or self._to_remove:  # most units of work have neither
                 self._save_registered()
             self.session.commit()
-        except BaseException:
+        except BaseException as error:
+            may_be_committed = self._may_be_committed(error)
             self.rollback()
+            if may_be_committed:
+                raise unknown_outcome(error) from error
             with translated(), lost_races_told():
                 raise
         finally:
@@ -157,6 +162,13 @@ class SqlAlchemyUnitOfWork:
         self.rollback()
         self.session.close()
         self._left_behind = None
+
+    def _may_be_committed(self, error: BaseException) -> bool:
+        """Return whether a database error occurred during COMMIT or in a listener after it."""
+        stack = self._work.stack
+        if stack is None or not stack.is_sealed or not isinstance(error, SQLAlchemyError):
+            return False
+        return stack.is_committed or is_commit_outcome_unknown(error)
 
     def _save_registered(self) -> None:
         self._registered.run()

@@ -96,10 +96,11 @@ def test_a_connection_that_is_lost_before_the_commit_is_replaced(shop: Shop) -> 
         backend = session.scalar(sa.text("SELECT pg_backend_pid()"))
         with shop.engine.connect() as other:
             other.execute(sa.text(f"SELECT pg_terminate_backend({backend}, 5000)"))
-        with pytest.raises(OutboxStoreError) as raised:
+        with pytest.raises(sa.exc.OperationalError) as raised:
             session.commit()
 
-    assert raised.value.retryable
+    assert raised.value.connection_invalidated
+    assert isinstance(raised.value, OutboxStoreError)
     assert shop.rows() == ["order.placed"]
     assert shop.eager.cancelled == shop.eager.reserved[-1:]
     with shop.sessions.begin() as session:

@@ -22,7 +22,7 @@ from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_local import CountingMetrics
-from pragmatic_ddd_sqlalchemy.engine import make_sqlite_safe
+from pragmatic_ddd_sqlalchemy.engine import create_memory_engine, make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.errors import is_read_only
 from tests.databases import (
     OutboxDatabase,
@@ -192,3 +192,42 @@ def test_a_relay_goes_on_without_a_restart_once_writes_are_taken_again(
     errors = [one for one in caplog.records if one.levelno >= logging.ERROR]
     assert len(errors) <= 3, "an outage is told once: of the sending, and of each chore"
     assert all(_SAYS_WHY[failover.engine.dialect.name] in one.getMessage() for one in errors)
+
+
+@pytest.mark.parametrize(
+    "service",
+    [pytest.param(name, marks=pytest.mark.service(name)) for name in ("postgresql", "mariadb")],
+)
+def test_a_write_in_a_read_only_transaction_keeps_every_connection(service):
+    engine = postgresql_engine() if service == "postgresql" else mariadb_engine()
+
+    def pooled():
+        with contextlib.ExitStack() as stack:
+            return {
+                stack.enter_context(engine.connect()).connection.dbapi_connection for _ in range(3)
+            }
+
+    with outbox_database(engine) as database:
+        database.store()
+        before = pooled()
+        with engine.begin() as connection:
+            connection.exec_driver_sql("SET TRANSACTION READ ONLY")
+            with pytest.raises(DBAPIError) as raised, connection.begin_nested():
+                connection.execute(sa.delete(database.table))
+            assert connection.scalar(sa.select(1)) == 1
+
+        assert is_read_only(raised.value)
+        assert pooled() == before
+
+
+def test_a_read_only_error_keeps_an_in_memory_database():
+    with outbox_database(create_memory_engine()) as database:
+        store = database.store()
+        store.store([a_message()])
+        with database.engine.begin() as connection:
+            connection.exec_driver_sql("PRAGMA query_only = ON")
+            with pytest.raises(DBAPIError):
+                connection.execute(sa.delete(database.table))
+            connection.exec_driver_sql("PRAGMA query_only = OFF")
+
+        assert store.backlog().pending == 1
