@@ -4,7 +4,7 @@ import enum
 from collections.abc import Iterable
 
 from pragmatic_ddd_orjson.hooks import Hooks, UnfitError, unexpected
-from pragmatic_ddd_orjson.scalars import SCALARS
+from pragmatic_ddd_orjson.scalars import SCALARS, read_int
 
 
 def enum_hooks(kind: type[enum.Enum], *, as_keys: bool = False) -> Hooks:
@@ -65,8 +65,8 @@ def _flag_hooks(kind: type[enum.Flag]) -> Hooks:
 
     def read(raw: object, _: object) -> object:
         try:
-            return kind(number.read(raw, int))
+            return kind(read_int(raw, int, kind.__name__))
         except ValueError as error:
-            raise UnfitError(str(error)) from error
+            raise UnfitError(str(error), redacted=f"expected a valid {kind.__name__}") from error
 
     return Hooks(write, read)

@@ -1,13 +1,15 @@
 """Hooks of attrs classes and dataclasses, generic ones too."""
 
+import contextlib
 import dataclasses
+import functools
 import inspect
 import typing
 from collections.abc import Mapping
 from typing import Any
 
 import attrs
-from cattrs import Converter
+from cattrs import ClassValidationError, Converter
 from cattrs.gen import make_dict_structure_fn_from_attrs, make_dict_unstructure_fn_from_attrs
 
 from pragmatic_ddd.domain import Entity
@@ -15,10 +17,14 @@ from pragmatic_ddd_orjson.containers import checked_hooks
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
     Hooks,
+    Read,
     UnfitError,
-    exact_hooks,
+    Write,
+    meant,
     owner_of,
+    unexpected,
 )
+from pragmatic_ddd_orjson.paths import first_failure
 
 _Field = Any  # an attribute of attrs, or a field of a dataclass
 
@@ -39,13 +45,50 @@ def class_hooks(annotation: Annotation, converter: Converter) -> Hooks:
     write_fields = make_dict_unstructure_fn_from_attrs(fields, owner, converter, names)
     read_fields = make_dict_structure_fn_from_attrs(fields, owner, converter, names)
 
-    hooks = exact_hooks(owner, write_fields, dict, read_fields)
+    return _exact_class_hooks(owner, write_fields, read_fields)
 
+
+def _exact_class_hooks(owner: type, write_fields: Write, read_fields: Read) -> Hooks:
+    def write_exact(value: object) -> object:
+        written = write_fields(value)
+        for name, field in written.items():
+            if type(field) is UnfitError:
+                return field.at(f".{name}")
+        return written
+
+    # Writing takes one stack frame more than reading, so what was written can be read back.
     def write(value: object) -> object:
-        is_derived = isinstance(value, owner) and type(value) is not owner
-        return _as_base(owner, type(value)) if is_derived else hooks.write(value)
+        if type(value) is owner:
+            return write_exact(value)
+        if isinstance(value, owner):
+            return _as_base(owner, type(value))
+        return unexpected(value, owner.__name__)
 
-    return Hooks(write, hooks.read)
+    def read(raw: object, kind: object) -> object:
+        if type(raw) is not dict:
+            raise unexpected(raw, owner.__name__)
+        try:
+            return read_fields(raw, kind)
+        except ClassValidationError as error:
+            failure = first_failure(error)
+        raise failure  # outside the handler, so the errors of the other fields are not kept
+
+    return Hooks(write, read)
+
+
+@functools.lru_cache(maxsize=1024)
+def has_hidden_field(annotation: Annotation) -> bool:
+    """Return whether any field in it, at any depth, has ``repr=False`` or a custom ``repr``."""
+    found = [meant(annotation)]
+    for each in found:
+        owner, parts = owner_of(each), list(typing.get_args(each))
+        if has_fields(owner):
+            if any(field.repr is not True for field in _raw_fields(owner)):
+                return True
+            with contextlib.suppress(UnfitError):  # a class that has a TextFormat instead
+                parts += [field.type for field in fields_of(each)]
+        found.extend(part for part in map(meant, parts) if part not in found)
+    return False
 
 
 def fields_of(annotation: Annotation) -> list[_Field]:
@@ -64,11 +107,14 @@ def fields_of(annotation: Annotation) -> list[_Field]:
             f"{error}: annotations of {owner.__name__} must be names of its module"
         ) from error
     arguments = _type_arguments(annotation)
-    raw_fields = attrs.fields(owner) if attrs.has(owner) else dataclasses.fields(owner)
-    made = {raw.name: _field(raw, hints, arguments) for raw in raw_fields}
+    made = {raw.name: _field(raw, hints, arguments) for raw in _raw_fields(owner)}
     fields = list(attrs.fields(attrs.make_class("Fields", made, init=False)))
     _check_constructor(owner, fields)
     return fields
+
+
+def _raw_fields(owner: Annotation) -> tuple[_Field, ...]:
+    return tuple(attrs.fields(owner) if attrs.has(owner) else dataclasses.fields(owner))
 
 
 def _check_constructor(owner: type, fields: list[_Field]) -> None:

@@ -6,9 +6,7 @@ from operator import eq
 from typing import Any
 
 import attrs
-from cattrs import BaseValidationError, Converter, IterableValidationError, IterableValidationNote
-from cattrs.cols import list_structure_factory
-from cattrs.gen import make_mapping_structure_fn
+from cattrs import Converter
 
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
@@ -52,17 +50,32 @@ def checked_hooks(annotation: Annotation, converter: Converter, segment: str) ->
 
 
 def _items_hooks(converter: Converter, kind: type[Any], item: Annotation) -> Hooks:
-    write_item = checked_hooks(item, converter, "[]").write
-    read_items = list_structure_factory(list[item], converter)
-    arranged = _sorted if kind in (set, frozenset) else list
+    write_item, read_item = checked_hooks(item, converter, "[]")
 
     def write(value: Iterable[object]) -> object:
-        return arranged([write_item(each) for each in value])
+        written = _written_items(map(write_item, value))
+        return _sorted(written) if kind in (set, frozenset) and type(written) is list else written
 
     def read(raw: list[object], _: object) -> object:
-        return kind(read_items(raw, list))
+        items: list[object] = []
+        try:
+            for each in raw:
+                items.append(read_item(each, item))  # noqa: PERF401  # the length is the index
+        except UnfitError as error:
+            error.at(f"[{len(items)}]")
+            raise
+        return items if kind is list else kind(items)
 
-    return exact_hooks(kind, write, list, read_items if kind is list else read)
+    return exact_hooks(kind, write, list, read)
+
+
+def _written_items(results: Iterable[object]) -> list[object] | UnfitError:
+    items: list[object] = []
+    for result in results:
+        if type(result) is UnfitError:
+            return result.at(f"[{len(items)}]")
+        items.append(result)
+    return items
 
 
 def _row_hooks(converter: Converter, items: tuple[Annotation, ...]) -> Hooks:
@@ -71,7 +84,7 @@ def _row_hooks(converter: Converter, items: tuple[Annotation, ...]) -> Hooks:
     def write(value: tuple[object, ...]) -> object:
         if len(value) != len(parts):
             return UnfitError(f"{len(value)} items instead of {len(parts)}")
-        return [part.write(each) for part, each in zip(parts, value, strict=True)]
+        return _written_items([part.write(each) for part, each in zip(parts, value, strict=True)])
 
     def read(raw: list[object], _: object) -> object:
         if len(raw) != len(parts):
@@ -80,18 +93,28 @@ def _row_hooks(converter: Converter, items: tuple[Annotation, ...]) -> Hooks:
         try:
             for part, annotation, each in zip(parts, items, raw, strict=True):
                 row.append(part.read(each, annotation))
-        except (UnfitError, BaseValidationError) as error:
-            error.add_note(IterableValidationNote("in a tuple", len(row), tuple))
-            raise IterableValidationError("in a tuple", [error], tuple) from error
+        except UnfitError as error:
+            error.at(f"[{len(row)}]")
+            raise
         return tuple(row)
 
     return exact_hooks(tuple, write, list, read)
 
 
 def _dict_hooks(converter: Converter, key: Annotation, item: Annotation) -> Hooks:
-    write_key = checked_hooks(Key(key), converter, "[key]").write
-    write_item = checked_hooks(item, converter, "[]").write
-    read = make_mapping_structure_fn(dict[key, item], converter, key_type=Key(key), val_type=item)
+    write_key, read_key = checked_hooks(Key(key), converter, "[key]")
+    write_item, read_item = checked_hooks(item, converter, "[]")
+
+    def read(raw: dict[str, object], _: object) -> object:
+        entries = {}
+        for name, each in raw.items():
+            try:
+                entries[read_key(name, key)] = read_item(each, item)
+            except UnfitError as error:
+                error.at_key(name)
+                raise
+        return entries
+
     return exact_hooks(dict, lambda value: _entries(value, write_key, write_item), dict, read)
 
 
@@ -106,7 +129,13 @@ def _sorted(items: list[Any]) -> object:
 
 
 def _entries(value: dict[Any, Any], write_key: Write, write_item: Write) -> object:
-    entries = Entries({write_key(key): write_item(item) for key, item in value.items()})
+    entries = Entries()
+    for key, item in value.items():
+        name = write_key(key)
+        written = name if type(name) is UnfitError else write_item(item)
+        if type(written) is UnfitError:
+            return written.at_key(key)
+        entries[name] = written
     if len(entries) < len(value):
         return UnfitError("two keys are written in the same way, so one would be lost")
     entries.keys_before = list(value)
@@ -116,7 +145,7 @@ def _entries(value: dict[Any, Any], write_key: Write, write_item: Write) -> obje
 def _write_plain(value: Any) -> object:  # noqa: ANN401  # whatever there is
     kind = type(value)
     if kind is list:
-        return [_write_plain(item) for item in value]
+        return _written_items(map(_write_plain, value))
     if kind is dict:
         return _entries(value, SCALARS[str].write, _write_plain)
     if kind in (str, bool, float, type(None)):

@@ -14,14 +14,16 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 import attrs
-from cattrs import BaseValidationError, Converter
+from cattrs import Converter
 
+from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.ports.value_codec import ValueCodec
 from pragmatic_ddd_orjson.choices import enum_hooks, literal_hooks
-from pragmatic_ddd_orjson.classes import class_hooks, has_fields
+from pragmatic_ddd_orjson.classes import class_hooks, has_fields, has_hidden_field
 from pragmatic_ddd_orjson.containers import CONTAINERS, PLAIN, Key, container_hooks
 from pragmatic_ddd_orjson.hooks import Annotation, Hooks, UnfitError, meant, owner_of
-from pragmatic_ddd_orjson.paths import first_failure, first_refusal
+from pragmatic_ddd_orjson.limits import TOO_DEEP
+from pragmatic_ddd_orjson.paths import first_refusal
 from pragmatic_ddd_orjson.scalars import KEYS, SCALARS, text_hooks
 from pragmatic_ddd_orjson.unions import union_hooks
 
@@ -42,6 +44,10 @@ class TextFormat:
     write: Callable[[Any], str]
     read: Callable[[str], Any]
 
+    def __attrs_post_init__(self) -> None:
+        check_synchronous("TextFormat.write", self.write)
+        check_synchronous("TextFormat.read", self.read)
+
 
 class ValueCodecs(Converter):
     """A cattrs converter that is strict. Safe to share between threads.
@@ -58,6 +64,7 @@ class ValueCodecs(Converter):
         }
         self._keys: dict[Annotation, Hooks] = KEYS | own
         self._given: dict[Annotation, Hooks] = SCALARS | PLAIN | own
+        self.scalar_types = frozenset(self._given)
         self._hooks = dict(self._given)
         self._lock = threading.RLock()
 
@@ -85,18 +92,23 @@ class ValueCodecs(Converter):
             raise TypeError(f"{kind!r}{error.path}: {error.reason}") from error
 
         def to_json(value: T) -> object:
-            written = hooks.write(value)
+            try:
+                written = hooks.write(value)
+            except RecursionError:
+                written = UnfitError(TOO_DEEP)
             refusal = first_refusal(written)
             if refusal is not None:
-                raise ValueError(": ".join(filter(None, refusal)))
+                raise _value_error(reportable(refusal, kind))
             return written
 
         def from_json(raw: object) -> T:
             try:
                 value: T = hooks.read(raw, kind)
-            except (UnfitError, BaseValidationError, RecursionError) as error:
-                raise ValueError(": ".join(filter(None, first_failure(error)))) from error
-            return value
+            except (UnfitError, RecursionError) as error:
+                failure = reportable(error, kind)
+            else:
+                return value
+            raise _value_error(failure) from failure.__cause__
 
         return ValueCodec(kind=kind, to_json=to_json, from_json=from_json)
 
@@ -157,6 +169,21 @@ class ValueCodecs(Converter):
         if inspect.isabstract(owner) and issubclass(owner, Iterable):
             raise UnfitError(f"{annotation!r} may be one of several: annotate {_CONCRETE}")
         raise UnfitError(f"{annotation!r} is no type that events may hold")
+
+
+def reportable(error: UnfitError | RecursionError, annotation: Annotation) -> UnfitError:
+    """Return the error to report for a type: without any value if the type has a hidden field.
+
+    Validators, upcasters and misplaced JSON can quote any field, so all values are left out.
+    Raise the result outside the ``except`` block, or the original error becomes its context.
+    """
+    if isinstance(error, RecursionError):
+        return UnfitError(TOO_DEEP)
+    return error.redacted() if has_hidden_field(annotation) else error
+
+
+def _value_error(error: UnfitError) -> ValueError:
+    return ValueError(": ".join(filter(None, (error.path.removeprefix("."), error.reason))))
 
 
 def _later(made: list[Hooks]) -> Hooks:

@@ -1,7 +1,7 @@
 """Hooks: how values of one type are written as JSON and read back, both strict.
 
-A reader raises its refusal, and cattrs collects where. A writer leaves it in the value's place:
-orjson cannot write it either, and only then is its path looked for.
+A reader raises an ``UnfitError`` and a writer returns one. Each container stops at its first error
+and adds its part of the path, so rejecting a value costs no more than accepting it.
 """
 
 import reprlib
@@ -13,6 +13,8 @@ from typing import Any, NamedTuple, Self
 Annotation = Any
 Write = Callable[[Any], Any]
 Read = Callable[[Any, Any], Any]
+
+_MAX_REASON_LENGTH = 500
 
 
 class Hooks(NamedTuple):
@@ -42,17 +44,36 @@ def exact_hooks(kind: type, write: Write, raw_kind: type, read: Read) -> Hooks:
 
 
 class UnfitError(Exception):
-    """A value, JSON or a type that cannot be converted. Never leaves this package."""
+    """A value, JSON or a type that cannot be converted. Never leaves this package.
 
-    def __init__(self, reason: str, path: str = "") -> None:
-        super().__init__(reason)
-        self.reason = reason
-        self.path = path
+    Args:
+        reason: What was expected and what was received.
+        path: Where it was found.
+        redacted: The reason without any value; required if ``reason`` may quote one.
+    """
+
+    def __init__(self, reason: str, path: str = "", *, redacted: str | None = None) -> None:
+        self.reason = reason[:_MAX_REASON_LENGTH]
+        super().__init__(self.reason)
+        self.path = self._redacted_path = path
+        self._redacted_reason = redacted or reason
 
     def at(self, segment: str) -> Self:
         """Note that a type was found inside another one: ``.name`` or ``[]``."""
         self.path = segment + self.path
+        self._redacted_path = segment + self._redacted_path
         return self
+
+    def at_key(self, key: object) -> Self:
+        """Note that it was found in a dict. The key is data, so it is redacted like a value."""
+        shown = _short(key) if isinstance(key, int) else f"{key!r:.60}"
+        self.path = f"[{shown}]{self.path}"
+        self._redacted_path = f"[...]{self._redacted_path}"
+        return self
+
+    def redacted(self) -> "UnfitError":
+        """Return the error without values, dict keys or chained exceptions."""
+        return UnfitError(self._redacted_reason, self._redacted_path)
 
 
 class Entries(dict[Any, Any]):
@@ -67,7 +88,18 @@ class Tagged(dict[str, Any]):
 
 def unexpected(value: object, expected: str) -> UnfitError:
     """Return the refusal of what is not as its annotation says."""
-    return UnfitError(f"{reprlib.repr(value)} is of type {type(value).__name__}, not {expected}")
+    received = type(value).__name__
+    return UnfitError(
+        f"{_short(value)} is of type {received}, not {expected}",
+        redacted=f"expected {expected}, got {received}",
+    )
+
+
+def _short(value: object) -> str:
+    try:
+        return reprlib.repr(value)
+    except ValueError:  # an int with thousands of digits
+        return "the value"
 
 
 def owner_of(annotation: Annotation) -> Annotation:

@@ -46,6 +46,9 @@ def text_hooks(
         read: From that text to an equal value; ``ValueError`` refuses the text.
         equal: Whether two values, one of them of a subclass, are the same.
     """
+    invalid = (
+        f"expected a valid {kind.__name__}{' with a time zone' if kind is dt.datetime else ''}"
+    )
 
     def write_text(value: object) -> object:
         if not isinstance(value, kind):
@@ -54,7 +57,7 @@ def text_hooks(
             text = write(value)
             is_exact = type(value) is kind or equal(read(text), value)
         except (ValueError, ArithmeticError) as error:
-            return UnfitError(str(error))
+            return UnfitError(str(error), redacted=invalid)
         return text if is_exact else unexpected(value, kind.__name__)
 
     def read_text(raw: object, _: object) -> object:
@@ -64,7 +67,9 @@ def text_hooks(
             return read(raw)
         except (ValueError, ArithmeticError, LookupError, TypeError) as error:
             detail = f": {error}" if isinstance(error, ValueError) else ""
-            raise UnfitError(f"{raw!r:.60} is no {kind.__name__}{detail}") from error
+            raise UnfitError(
+                f"{raw[:60]!r:.60} is no {kind.__name__}{detail}", redacted=invalid
+            ) from error
 
     return Hooks(write_text, read_text)
 
@@ -96,7 +101,8 @@ def _write_digits(value: object) -> object:
         return UnfitError(str(error))
 
 
-def _read_int(raw: object, _: object) -> int:
+def read_int(raw: object, _: object, expected: str = "int") -> int:
+    """Read a JSON integer, or a large one written as text; errors name the ``expected`` type."""
     if type(raw) is int:
         return raw
     if type(raw) is str and _INTEGER.fullmatch(raw):
@@ -104,7 +110,7 @@ def _read_int(raw: object, _: object) -> int:
             return int(raw)
         except ValueError as error:  # thousands of digits
             raise UnfitError(str(error)) from error
-    raise unexpected(raw, "int")
+    raise unexpected(raw, expected)
 
 
 def _write_float(value: object) -> object:
@@ -114,7 +120,7 @@ def _write_float(value: object) -> object:
 
 
 def _read_float(raw: object, kind: object) -> float:
-    return raw if type(raw) is float else _read_int(raw, kind)
+    return raw if type(raw) is float else read_int(raw, kind, "float")
 
 
 def _finite(value: Decimal) -> Decimal:
@@ -177,10 +183,10 @@ TEXTS: dict[Any, Hooks] = {
 SCALARS: dict[Any, Hooks] = {
     **TEXTS,
     bool: _exact_hooks(bool),
-    int: Hooks(_write_int, _read_int),
+    int: Hooks(_write_int, read_int),
     float: Hooks(_write_float, _read_float),
     bytes: text_hooks(bytes, lambda value: base64.b64encode(value).decode(), _read_bytes),
     None: _exact_hooks(type(None)),
     type(None): _exact_hooks(type(None)),
 }
-KEYS: dict[Any, Hooks] = {**TEXTS, int: Hooks(_write_digits, _read_int)}
+KEYS: dict[Any, Hooks] = {**TEXTS, int: Hooks(_write_digits, read_int)}

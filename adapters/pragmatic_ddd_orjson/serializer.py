@@ -4,14 +4,17 @@ from typing import Any
 
 import attrs
 import orjson
-from cattrs import BaseValidationError
+from attrs import validators
 
+from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd_orjson.classes import fields_of
+from pragmatic_ddd_orjson.converter import reportable
 from pragmatic_ddd_orjson.event_types import EventTypeRegistry
 from pragmatic_ddd_orjson.hooks import UnfitError
-from pragmatic_ddd_orjson.paths import first_failure, first_refusal
+from pragmatic_ddd_orjson.limits import TOO_DEEP, exceeds_size
+from pragmatic_ddd_orjson.paths import first_refusal
 
 
 @attrs.frozen
@@ -24,9 +27,14 @@ class OrjsonEventSerializer:
     Attributes:
         registry: The classes that can be read. Writing needs no registration, but a class cannot
             use the name of a registered one.
+        max_read_bytes: A larger payload is rejected before it is parsed. By default only the
+            database or the broker limits the size.
     """
 
     registry: EventTypeRegistry
+    max_read_bytes: int | None = attrs.field(
+        default=None, kw_only=True, validator=validators.optional([of_type(int), validators.ge(1)])
+    )
 
     def __attrs_post_init__(self) -> None:
         self.registry.check_upcasters()
@@ -38,38 +46,48 @@ class OrjsonEventSerializer:
             written = self.registry.codecs.hooks(type(event)).write(event)
             return orjson.dumps(written)
         except UnfitError as error:
-            raise EventSerializationError(
-                event.event_type, error.path.removeprefix("."), error.reason
-            ) from error
+            failure = error
         except (orjson.JSONEncodeError, RecursionError) as error:
-            path, reason = first_refusal(written) or (self._deep_field(event), str(error))
-            raise EventSerializationError(event.event_type, path, reason) from error
+            failure = first_refusal(written) or self._too_deep(event) or UnfitError(str(error))
+        failure = reportable(failure, type(event))
+        raise EventSerializationError(
+            event.event_type, failure.path.removeprefix("."), failure.reason
+        ) from failure.__cause__
+
+    def exceeds_size(self, event: DomainEvent, limit_bytes: int) -> bool:
+        """Return whether the payload is certain to exceed a size, without building it."""
+        if type(self).serialize is not OrjsonEventSerializer.serialize:
+            return False  # a subclass may compress or leave out fields
+        return exceeds_size(event, limit_bytes, self.registry.codecs.scalar_types)
 
     def deserialize(self, payload: bytes, *, event_type: str, event_version: int) -> DomainEvent:
         cls = self.registry.find(event_type, event_version)
         try:
-            raw = _object(payload)
+            raw = _object(payload, self.max_read_bytes)
             if event_version != cls.event_version:
                 raw = self._brought_up(raw, cls, event_version)
             event: DomainEvent = self.registry.codecs.hooks(cls).read(raw, cls)
-        except (UnfitError, BaseValidationError, RecursionError) as error:
-            path, reason = first_failure(error)
-            raise EventDeserializationError(event_type, path, reason) from error
-        return event
+        except (UnfitError, RecursionError) as error:
+            failure = reportable(error, cls)
+        else:
+            return event
+        raise EventDeserializationError(
+            event_type, failure.path.removeprefix("."), failure.reason
+        ) from failure.__cause__
 
     def knows(self, event_type: str) -> bool:
         return self.registry.knows(event_type)
 
-    def _deep_field(self, event: DomainEvent) -> str:
-        """Return the field that is nested too deeply to be written."""
+    def _too_deep(self, event: DomainEvent) -> UnfitError | None:
+        """Return the error of the field that is nested too deeply to be written."""
         for field in fields_of(type(event)):
             try:
                 orjson.dumps(
                     [self.registry.codecs.hooks(field.type).write(vars(event)[field.name])]
                 )
             except (orjson.JSONEncodeError, RecursionError):
-                return str(field.name)
-        return ""
+                return UnfitError(TOO_DEEP, field.name)
+        return None
 
     def _brought_up(
         self, raw: dict[str, Any], cls: type[DomainEvent], version: int
@@ -82,13 +100,20 @@ class OrjsonEventSerializer:
             try:
                 raw = step(raw)
             except Exception as error:
-                raise UnfitError(f"upcaster from version {older} failed: {error!r}") from error
+                failed = f"upcaster from version {older} failed"
+                raise UnfitError(
+                    f"{failed}: {error!r}", redacted=f"{failed}: {type(error).__name__}"
+                ) from error
             if not isinstance(raw, dict):
                 raise UnfitError(f"upcaster from version {older} returned {type(raw).__name__}")
         return raw
 
 
-def _object(payload: bytes) -> dict[str, Any]:
+def _object(payload: bytes, max_bytes: int | None) -> dict[str, Any]:
+    if max_bytes is not None and len(payload) > max_bytes:
+        raise UnfitError(
+            f"expected at most {max_bytes} bytes, got {len(payload)}: increase max_read_bytes"
+        )
     try:
         raw = orjson.loads(payload)
     except orjson.JSONDecodeError as error:

@@ -63,6 +63,8 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
     def read(raw: Any, _: object) -> object:  # noqa: ANN401  # what orjson has read
         if type(raw) in _TOLD_APART and type(raw) in by_kind:
             return by_kind[type(raw)].read({VALUE: raw}, None)
+        if type(raw) is dict and TAG not in raw:
+            raise UnfitError(f"expected an object whose {TAG} is {expected}, got one without it")
         tag = raw.get(TAG) if type(raw) is dict else raw
         if type(raw) is dict and isinstance(tag, str) and tag in by_tag:
             return by_tag[tag].read(raw, None)

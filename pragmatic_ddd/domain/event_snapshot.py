@@ -18,6 +18,10 @@ from pragmatic_ddd.domain.events import DomainEvent
 
 EventT = TypeVar("EventT", bound=DomainEvent)
 
+# Copies by the id of their original: a value that occurs many times is copied once.
+_Memo = dict[int, Any]
+_Copier = Callable[[Any, _Memo], object]
+
 _IMMUTABLE = frozenset({str, int, float, bool, bytes, type(None), dt.datetime, Decimal, uuid.UUID})
 
 
@@ -29,52 +33,57 @@ def snapshot_of(event: EventT) -> EventT:
     if _IMMUTABLE.issuperset(map(type, vars(event).values())):
         return event
     try:
-        snapshot: EventT = _snapshot(event)
+        snapshot: EventT = _snapshot(event, {})
     except RecursionError:  # cyclic or too deep: the serializer rejects it and names the field
         return event
     return snapshot
 
 
-def _snapshot(value: object) -> Any:  # noqa: ANN401  # same type as the argument
+def _snapshot(value: object, memo: _Memo) -> Any:  # noqa: ANN401  # same type as the argument
     kind: type = type(value)
-    return value if kind in _IMMUTABLE else _copier(kind)(value)
+    if kind in _IMMUTABLE or (copier := _copier(kind)) is None:
+        return value
+    key = id(value)
+    if key not in memo:
+        memo[key] = copier(value, memo), value  # keeps the original alive, and its id unique
+    return memo[key][0]
 
 
 @functools.lru_cache(maxsize=1024)
-def _copier(kind: type[Any]) -> Callable[[Any], object]:  # noqa: PLR0911  # one per kind
-    if kind in (list, set):
-        return lambda items: kind(map(_snapshot, items))
-    if kind in (tuple, frozenset):
-        return _copy_frozen_items
+def _copier(kind: type[Any]) -> _Copier | None:
+    if kind in (list, set, tuple, frozenset):
+        return _copy_items
     if kind is dict:
-        return lambda entries: dict(zip(entries, map(_snapshot, entries.values()), strict=True))
+        return lambda entries, memo: {key: _snapshot(item, memo) for key, item in entries.items()}
     if not _overrides(kind, "__eq__") or issubclass(kind, Entity | enum.Enum):
-        return lambda value: value
+        return None
     is_hashable = issubclass(kind, Hashable)
     is_frozen = is_hashable and _overrides(kind, "__setattr__")
     if attrs.has(kind):
         return _fields_copier(list(attrs.fields_dict(kind)), is_frozen=is_frozen)
     if dataclasses.is_dataclass(kind):
         return _fields_copier([each.name for each in dataclasses.fields(kind)], is_frozen=is_frozen)
-    return (lambda value: value) if is_hashable else _copy_other
+    return None if is_hashable else _copy_other
 
 
 def _overrides(kind: type, method: str) -> bool:
     return getattr(kind, method) is not getattr(object, method)
 
 
-def _copy_frozen_items(items: tuple[object, ...] | frozenset[object]) -> object:
-    copies = list(map(_snapshot, items))
-    return items if all(map(operator.is_, items, copies)) else type(items)(copies)
+def _copy_items(items: Any, memo: _Memo) -> object:  # noqa: ANN401  # a built-in collection
+    copies = [_snapshot(item, memo) for item in items]
+    if isinstance(items, tuple | frozenset) and all(map(operator.is_, items, copies)):
+        return items
+    return type(items)(copies)
 
 
-def _fields_copier(names: list[str], *, is_frozen: bool) -> Callable[[object], object]:
-    def copy_fields(value: object) -> object:
+def _fields_copier(names: list[str], *, is_frozen: bool) -> _Copier:
+    def copy_fields(value: object, memo: _Memo) -> object:
         # Not the constructor: converters and validators must not run a second time.
         result = value if is_frozen else copy.copy(value)
         for name in names:
             field = getattr(value, name, None)
-            if type(field) not in _IMMUTABLE and (copied := _snapshot(field)) is not field:
+            if type(field) not in _IMMUTABLE and (copied := _snapshot(field, memo)) is not field:
                 if result is value:
                     result = copy.copy(value)
                 if name in getattr(result, "__dict__", ()):
@@ -86,7 +95,7 @@ def _fields_copier(names: list[str], *, is_frozen: bool) -> Callable[[object], o
     return copy_fields
 
 
-def _copy_other(value: object) -> object:
+def _copy_other(value: object, _: _Memo) -> object:
     try:
         return copy.deepcopy(value)
     except TypeError:  # holds a resource such as a lock or a socket

@@ -1,0 +1,123 @@
+"""Size and nesting limits of events, and the memory that it takes to reject one."""
+
+import functools
+import resource
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import attrs
+import pytest
+
+from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.domain.event_snapshot import snapshot_of
+from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, TextFormat, ValueCodecs
+
+MIB = 1024 * 1024
+
+
+@attrs.frozen
+class Node:
+    child: "Node | None" = None
+
+
+class Noted(DomainEvent, name="test.noted"):
+    plain: Any = None
+    numbers: list[int] | None = None
+    counts: dict[str, int] | None = None
+    nodes: tuple[Node, ...] = ()
+
+
+SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(Noted))
+
+
+def read(payload, serializer=SERIALIZER):
+    return serializer.deserialize(payload, event_type="test.noted", event_version=1)
+
+
+def nested(wrap, depth):
+    return functools.reduce(lambda value, _: wrap(value), range(depth), None)
+
+
+@pytest.mark.parametrize("wrap", [lambda value: [value], lambda value: {"k": value}])
+def test_json_of_254_levels_is_written_and_read_and_deeper_json_is_rejected(wrap):
+    event = Noted(aggregate_id="1", plain=nested(wrap, 253))
+
+    assert read(SERIALIZER.serialize(event)) == event
+    with pytest.raises(EventSerializationError, match="field plain: nested too deeply"):
+        SERIALIZER.serialize(Noted(aggregate_id="1", plain=nested(wrap, 256)))
+
+
+def test_every_depth_of_a_recursive_class_that_is_written_can_be_read():
+    for depth in range(100, 300):
+        try:
+            payload = SERIALIZER.serialize(Noted(aggregate_id="1", nodes=(nested(Node, depth),)))
+        except EventSerializationError:
+            break
+
+    assert read(payload).nodes
+
+
+def test_the_read_limit_is_exact_and_off_by_default():
+    event = Noted(aggregate_id="1", plain="x" * 5 * MIB)
+    payload = SERIALIZER.serialize(event)
+    limited = attrs.evolve(SERIALIZER, max_read_bytes=len(payload))
+
+    assert read(payload) == read(payload, limited) == event
+    with pytest.raises(EventDeserializationError, match="increase max_read_bytes"):
+        read(payload + b" ", limited)
+
+
+@pytest.mark.parametrize("formats", [{}, {Node: TextFormat(lambda _: "", lambda _: Node())}])
+@pytest.mark.parametrize(
+    "plain", ["x" * 9000, [0] * 9000, [[]] * 9000, [{"": ""}] * 9000], ids=range(4)
+)
+def test_the_size_estimate_never_rejects_an_event_that_fits(plain, formats):
+    serializer = OrjsonEventSerializer(EventTypeRegistry(codecs=ValueCodecs(text_formats=formats)))
+    event = Noted(aggregate_id="1", plain=plain, nodes=(Node(Node()),) * 100)
+
+    assert not serializer.exceeds_size(event, len(serializer.serialize(event)))
+    assert serializer.exceeds_size(event, 9000)
+
+
+def reject_under_memory_cap():
+    """Run in a child process, which may grow by 100 MiB once its inputs exist."""
+    count = 240_000
+    members = {
+        r"numbers\[0\]": b'"numbers":[' + b"1.5," * count + b"1]",
+        r"nodes\[0\].child": b'"nodes":[' + b'{"child":1},' * (count // 2) + b"{}]",
+        r"counts\['0'\]": b'"counts":{%s}' % b",".join(b'"%d":1.5' % n for n in range(count // 2)),
+        "nested too deeply": b'"nodes":[' + b'{"child":' * 1000 + b"null" + b"}" * 1000 + b"]",
+        "no JSON": b'"plain":' + b"[" * count + b"]" * count,
+    }
+    wrong = [{"numbers": [1.5] * 10**6}, {"nodes": (Node(1),) * 10**6}, {"plain": [b""] * 10**6}]
+    large = [
+        Noted(aggregate_id="1", plain=value) for value in ("x" * 120 * MIB, [[0] * 10**4] * 10**4)
+    ]
+    used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+    resource.setrlimit(resource.RLIMIT_AS, (used + 100 * MIB,) * 2)
+
+    for message, member in members.items():
+        with pytest.raises(EventDeserializationError, match=message):
+            read(b'{"aggregate_id":"1",%s}' % member)
+    for fields in wrong:
+        with pytest.raises(EventSerializationError, match=r"\[0\]"):
+            SERIALIZER.serialize(Noted(aggregate_id="1", **fields))
+    for event in large:
+        assert SERIALIZER.exceeds_size(snapshot_of(event), 4 * MIB)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and RLIMIT_AS")
+def test_invalid_and_oversized_events_are_rejected_under_a_memory_cap():
+    code = f"import {__name__} as tests; tests.reject_under_memory_cap()"
+    child = subprocess.run(
+        [sys.executable, "-c", code],
+        cwd=Path(__file__).parents[3],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert child.returncode == 0, child.stderr[-2000:]
