@@ -22,6 +22,7 @@ from attrs import validators
 from pragmatic_ddd.application.arguments import check_port, check_type, checked_ids, of_type, shown
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.configuration.listing import keys_of, origin_of
+from pragmatic_ddd.application.configuration.unknown_keys import warn_of_unknown_keys
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.feature_toggle import ToggleState
@@ -141,6 +142,7 @@ def _config(source: IConfigurationSource, prefix: str) -> FeatureConfig:
         key.startswith(start) for key in keys_of(source)
     ):
         return bind(FeatureConfig, source, prefix=prefix)
+    warn_of_unknown_keys(source, prefix, keys)
     return FeatureConfig(state=ToggleState.OFF)
 
 

@@ -1,7 +1,10 @@
 """Binding: from settings under a prefix to a config class, with every problem named at once."""
 
 import contextlib
+import datetime as dt
 import difflib
+import logging
+import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, TypeVar, cast, get_type_hints
 
@@ -15,12 +18,16 @@ from pragmatic_ddd.application.configuration.setting_types import (
     reader_of,
     without_none,
 )
+from pragmatic_ddd.application.configuration.unknown_keys import warn_of_unknown_keys
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
 ConfigT = TypeVar("ConfigT", bound=attrs.AttrsInstance)
 
+_logger = logging.getLogger(__name__)
+
 _UNSET = object()
+_MINUTES_OR_MONTHS = re.compile(r"[\d.\s]+M\s*")
 
 
 def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: str) -> ConfigT:
@@ -29,7 +36,8 @@ def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: st
     A field that is a config class itself is read from the keys below its own:
     ``shop.mail.host`` is the ``host`` of ``mail``. An optional one stays ``None`` while nothing
     is set below. Where the source can list its keys (it has a method ``keys``), one that looks
-    like a setting of this config, but is none, is a mistake, too.
+    like a setting of this config, but is none, is a mistake, too. Other near misses, including
+    environment variables, are logged as warnings.
 
     Args:
         config_type: A frozen attrs class; ``poll_interval`` is read from ``prefix.poll-interval``.
@@ -47,6 +55,7 @@ def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: st
     _refuse_shared_variables(config_type, prefix)
     reading = _Reading(source)
     config = reading.config(config_type, prefix, None)
+    warn_of_unknown_keys(source, prefix, list(_keys(config_type, prefix)), reported=reading.unknown)
     if reading.problems:
         raise ConfigurationError(reading.problems)
     return cast(ConfigT, config)  # without problems it is there, and of that type
@@ -58,6 +67,7 @@ class _Reading:
 
     source: IConfigurationSource
     problems: list[str] = attrs.field(factory=list, init=False)
+    unknown: set[str] = attrs.field(factory=set, init=False)
 
     def config(
         self, kind: type[attrs.AttrsInstance], prefix: str, default: object
@@ -95,7 +105,7 @@ class _Reading:
             if default is attrs.NOTHING:
                 self.problems.append(f"{key} must be set")
             return _UNSET
-        is_secret = field.repr is False
+        is_secret = field.repr is not True
         shown = "" if is_secret else f" = {setting!r}"
         try:
             value = read(setting)
@@ -109,6 +119,12 @@ class _Reading:
             said = " is refused; its value is not shown" if is_secret else f": {_rule(error)}"
             self.problems.append(f"{key}{shown}{self._origin(key)}{said}")
             return _UNSET
+        if isinstance(value, dt.timedelta) and _MINUTES_OR_MONTHS.fullmatch(str(setting)):
+            _logger.warning(
+                "setting %s%s: M is read as minutes, not months; write min, or days such as 30d",
+                key,
+                self._origin(key),
+            )
         return value
 
     def _is_any_set(self, kind: type[attrs.AttrsInstance], prefix: str) -> bool:
@@ -126,8 +142,10 @@ class _Reading:
         for key in map(str, keys_of(self.source)):
             start = key.rpartition(".")[0]
             if start in settings:
+                self.unknown.add(key)
                 yield f"{key}{self._origin(key)}: no such setting; {start} is one, and no table"
             elif start == prefix and key not in settings:
+                self.unknown.add(key)
                 hint = _hint(key, prefix, fields)
                 yield f"{key}{self._origin(key)}: no such setting; {hint}"
 
@@ -204,7 +222,9 @@ def _validate(field: "attrs.Attribute[Any]", value: object) -> None:
 def _refusal(error: Exception, fields: Mapping[str, "_Field"], values: Mapping[str, object]) -> str:
     rule = _rule(error)
     secrets = (
-        str(values.get(_argument(field), "")) for field, _ in fields.values() if field.repr is False
+        str(values.get(_argument(field), ""))
+        for field, _ in fields.values()
+        if field.repr is not True
     )
     if any(secret and secret in rule for secret in secrets):
         return " is refused; why is not shown, for it names a secret"

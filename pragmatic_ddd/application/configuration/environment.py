@@ -22,7 +22,14 @@ class EnvironmentConfigurationSource:
 
     def get(self, key: str) -> str | None:
         """Return the text of the key's variable."""
-        return os.environ.get(self.prefix + variable_of(key))
+        text = os.environ.get(self.prefix + variable_of(key))
+        # A shell that sources a file with CRLF line endings leaves the CR in every value.
+        return None if text is None else text.removesuffix("\r")
+
+    def list_variables(self) -> list[tuple[str, str]]:
+        """Return (prefix, rest of name) of each variable, so ``bind`` can warn of misspellings."""
+        names = sorted(name for name in os.environ if name.startswith(self.prefix))
+        return [(self.prefix, name.removeprefix(self.prefix)) for name in names]
 
     def origin(self, key: str) -> str:
         """Say where a setting stands, for messages."""

@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 import attrs
 
 from pragmatic_ddd.application.arguments import check_port, check_type
-from pragmatic_ddd.application.configuration.listing import keys_of, origin_of
+from pragmatic_ddd.application.configuration.listing import keys_of, origin_of, variables_of
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
 
@@ -33,6 +33,10 @@ class LayeredConfigurationSource:
     def keys(self) -> Collection[str]:
         """Return the keys of those sources that can list them."""
         return dict.fromkeys(key for source in self.sources for key in keys_of(source))
+
+    def list_variables(self) -> Collection[tuple[str, str]]:
+        """Return the variables of the environment sources, each as (prefix, rest of name)."""
+        return dict.fromkeys(each for source in self.sources for each in variables_of(source))
 
     def origin(self, key: str) -> str:
         """Say where a setting stands, for messages."""

@@ -16,3 +16,9 @@ def origin_of(source: IConfigurationSource, key: str) -> str:
     origin: Callable[[str], str] = getattr(source, "origin", lambda _: "")
     where = origin(key)
     return f" {where}" if where else ""
+
+
+def variables_of(source: IConfigurationSource) -> Collection[tuple[str, str]]:
+    """Return the environment variables that a source can see, each as (prefix, rest of name)."""
+    variables: Callable[[], Collection[tuple[str, str]]] = getattr(source, "list_variables", tuple)
+    return variables()

@@ -5,11 +5,15 @@ event.topic.shop.order.paid      = shop-payments     the events of that name
 event.topic.subscriber.invoicing = shop-invoicing    what is meant for that subscriber alone
 """
 
+import difflib
 from collections.abc import Callable, Iterable
 
 import attrs
 
 from pragmatic_ddd.application.arguments import can_be_called, implements
+from pragmatic_ddd.application.configuration.environment import variable_of
+from pragmatic_ddd.application.configuration.listing import keys_of, origin_of, variables_of
+from pragmatic_ddd.application.configuration.unknown_keys import warn_of_unknown_key
 from pragmatic_ddd.domain.callables import (
     synchronous_result,
 )
@@ -21,6 +25,7 @@ _PREFIX = "event.topic"
 _DEFAULT = f"{_PREFIX}.default"
 _RULE = "a topic is printable ASCII text without spaces, at most 249 characters"
 _LONGEST_TOPIC = 249
+_NEAR = 0.94  # a letter or two: keys of other services' events are similar, too
 
 
 def _any_topic(_: str) -> None: ...
@@ -64,6 +69,8 @@ class ConfigurableTopicResolver:
             ConfigurationError: One or more have none, or one that is no topic; names them all.
         """
         problems: list[str] = []
+        event_types = list(event_types)
+        self._warn_of_near_misses([f"{_PREFIX}.{each.event_type}" for each in event_types])
         for event_type in event_types:
             try:
                 self.resolve(event_type.event_type)
@@ -71,6 +78,16 @@ class ConfigurableTopicResolver:
                 problems.extend(error.problems)
         if problems:
             raise ConfigurationError(list(dict.fromkeys(problems)))
+
+    def _warn_of_near_misses(self, valid: list[str]) -> None:
+        """Log a misspelt key that leaves its event on the default topic."""
+        unset = {variable_of(key): key for key in valid if self.source.get(key) is None}
+        known = {*valid, *map(variable_of, valid)}
+        names = {key: key + origin_of(self.source, key) for key in map(str, keys_of(self.source))}
+        names |= {name: start + name for start, name in variables_of(self.source)}
+        for name in sorted(names.keys() - known):
+            for near in difflib.get_close_matches(variable_of(name), unset, 1, _NEAR):
+                warn_of_unknown_key(names[name], unset[near])
 
     def _topic(self, key: str) -> str | None:
         if key not in self._topics:

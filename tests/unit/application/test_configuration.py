@@ -634,7 +634,7 @@ def test_tables_of_a_file_become_dotted_keys_and_keep_their_types(tmp_path: Path
 
 
 @pytest.mark.parametrize(
-    ("content", "problem"), [(b"[outbox", "no TOML: "), (b"a = '\xff'", "no TOML: ")]
+    ("content", "problem"), [(b"[outbox", "no TOML: "), (b"a = '\xff'", "not valid UTF-8")]
 )
 def test_a_file_that_is_no_toml_is_named(content: bytes, problem: str, tmp_path: Path) -> None:
     file = tmp_path / "shop.toml"

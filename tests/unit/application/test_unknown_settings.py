@@ -1,0 +1,159 @@
+"""No setting is silently ignored or misread, and valid settings cause no warning."""
+
+import datetime as dt
+
+import attrs
+import pytest
+
+from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.configuration import (
+    EnvironmentConfigurationSource,
+    LayeredConfigurationSource,
+    MappingConfigurationSource,
+    TomlConfigurationSource,
+    bind,
+)
+from pragmatic_ddd.application.events.topics import ConfigurableTopicResolver
+from pragmatic_ddd.application.feature_toggle import ConfigurableFeatureToggle
+from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig
+from pragmatic_ddd.errors import ConfigurationError
+
+
+@attrs.frozen
+class BrokerConfig:
+    consumer_group: str = ""
+    secret_key: str = attrs.field(default="", repr=lambda _: "***")
+
+
+class Paid(DomainEvent, name="shop.order.paid"):
+    pass
+
+
+def bind_all(source):
+    source = LayeredConfigurationSource(
+        [source, MappingConfigurationSource({"event.topic.default": "shop"})]
+    )
+    OutboxRelayConfig.bind(source)
+    EagerPoolConfig.bind(source)
+    for prefix in ("kafka", "kafka.eu", "rocketmq", "rocketmq-grpc", "shop"):
+        bind(BrokerConfig, source, prefix=prefix)
+    ConfigurableFeatureToggle.bind(source, ["cart", "cart-v2"])
+    ConfigurableTopicResolver(source).check([Paid])
+
+
+def toml(tmp_path, text, encoding="utf-8"):
+    (tmp_path / "shop.toml").write_bytes(text.encode(encoding))
+    return TomlConfigurationSource(tmp_path / "shop.toml")
+
+
+@pytest.mark.parametrize(
+    ("key", "nearest"),
+    [
+        ("outbox.batch.size", "outbox.batch-size"),
+        ("Outbox.batch-size", "outbox.batch-size"),
+        ("outbx.batch-size", "outbox.batch-size"),
+        ("outbox.relay.batch-size", "outbox.batch-size"),
+        ("outbox.Eager.workers", "outbox.eager.workers"),
+        ("kafka.consumer.group", "kafka.consumer-group"),
+        ("rocketmq_grpc.secret-key", "rocketmq-grpc.secret-key"),
+        ("shop.secret.key", "shop.secret-key"),
+        ("Feature.cart.state", "feature.cart.state"),
+        ("event.topic.shop.order.payed", "event.topic.shop.order.paid"),
+    ],
+)
+def test_an_unknown_key_is_logged_with_the_nearest_valid_key(tmp_path, caplog, key, nearest):
+    source = toml(tmp_path, f"{key} = 'hunter2'")
+    bind_all(source)
+
+    assert caplog.messages == [
+        f"unknown setting {key} in {source.path} is ignored; the nearest valid key is {nearest}"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("name", "nearest"),
+    [
+        ("OUTBOX_BATCH", "APP_OUTBOX_BATCH_SIZE"),
+        ("outbox_batch_size", "APP_OUTBOX_BATCH_SIZE"),
+        ("OUTBOX__BATCH_SIZE", "APP_OUTBOX_BATCH_SIZE"),
+        ("OUTBOX_EAGER_WORKER", "APP_OUTBOX_EAGER_WORKERS"),
+        ("ROCKETMQ_GRPC_SECRETKEY", "APP_ROCKETMQ_GRPC_SECRET_KEY"),
+        ("FEATURE_CART_STAT", "APP_FEATURE_CART_STATE"),
+        ("EVENT_TOPICS_SHOP_ORDER_PAID", "event.topic.shop.order.paid"),
+    ],
+)
+def test_an_unknown_variable_is_logged_without_its_value(monkeypatch, caplog, name, nearest):
+    monkeypatch.setenv(f"APP_{name}", "hunter2")
+    bind_all(EnvironmentConfigurationSource(prefix="APP_"))
+
+    [message] = caplog.messages
+    assert f"APP_{name} is ignored; the nearest valid key is {nearest}" in message
+    assert "hunter2" not in message
+
+
+def test_nested_and_shared_prefixes_cause_no_warning(monkeypatch, caplog):
+    keys = [
+        "outbox.batch-size",
+        "outbox.eager.workers",
+        "outbox2.batch-size",
+        "eu.outbox.batch-size",
+        "inbox.retention",
+        "kafka.eu.consumer-group",
+        "kafka.heap.opts",
+        "rocketmq.secret-key",
+        "rocketmq-grpc.secret-key",
+        "shop.mail.host",
+        "event.topic.shop.order.placed",
+    ]
+    settings = dict.fromkeys(keys, "5") | {"feature.cart-v2.state": "on"}
+    for key, value in (settings | {"outbox-relay.service.host": "relay"}).items():
+        monkeypatch.setenv("APP_" + key.upper().replace(".", "_").replace("-", "_"), value)
+
+    bind_all(MappingConfigurationSource(settings))
+    bind_all(EnvironmentConfigurationSource(prefix="APP_"))
+
+    assert caplog.messages == []
+
+
+def test_an_array_of_tables_is_logged(tmp_path, caplog):
+    bind_all(toml(tmp_path, "[[kafka]]\nsecret-key = 'hunter2'"))
+
+    assert "expected a table, got a list; in TOML write [kafka]" in caplog.text
+    assert "hunter2" not in caplog.text
+
+
+@pytest.mark.parametrize("text", ["6M", "6m", "PT6M"])
+def test_only_a_duration_that_could_mean_months_is_logged(caplog, text):
+    config = OutboxRelayConfig.bind(MappingConfigurationSource({"outbox.retention": text}))
+
+    assert config.retention == dt.timedelta(minutes=6)
+    assert ("outbox.retention: M is read as minutes" in caplog.text) == (text == "6M")
+
+
+def test_a_field_with_a_custom_repr_is_not_quoted():
+    with pytest.raises(ConfigurationError, match=r"shop\.secret-key: text"):
+        bind_all(MappingConfigurationSource({"shop.secret-key": 123456}))
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_file_with_a_byte_order_mark_reads_like_a_clean_one(tmp_path, encoding, newline):
+    assert (
+        toml(tmp_path, f"\ufeff[shop]{newline}name = 'Café'", encoding).get("shop.name") == "Café"
+    )
+
+
+def test_a_file_in_a_legacy_encoding_is_rejected_with_the_line(tmp_path):
+    with pytest.raises(ConfigurationError, match="in line 2; save the file as UTF-8"):
+        toml(tmp_path, "[shop]\nname = 'Café'", "cp1252")
+
+
+def test_a_variable_from_a_file_with_crlf_has_no_carriage_return(monkeypatch):
+    monkeypatch.setenv("KAFKA_CONSUMER_GROUP", "shipping\r")
+
+    assert EnvironmentConfigurationSource().get("kafka.consumer-group") == "shipping"
+
+
+def test_a_pasted_no_break_space_is_named(tmp_path):
+    with pytest.raises(ConfigurationError, match=r"line 2.*no-break space"):
+        toml(tmp_path, "[shop]\nport =\xa025")
