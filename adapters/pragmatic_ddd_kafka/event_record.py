@@ -18,6 +18,7 @@ from pragmatic_ddd.application.events import (
 from pragmatic_ddd.application.events.wire_attributes import (
     ATTRIBUTES,
     DATACONTENTTYPE,
+    DEAD_LETTER_AT,
     DEFAULT_SOURCE,
     TYPE,
 )
@@ -66,7 +67,7 @@ def outgoing(
 
 
 def event_type_of(record: ReceivedRecord) -> str:
-    """Return the stable name of the event in a record; empty where it is no event.
+    """Return the stable name of the event in a record; empty if no header has it.
 
     Raises:
         EventDeserializationError: Whether it is one cannot be read, ever.
@@ -85,12 +86,19 @@ def received(record: ReceivedRecord) -> ReceivedEvent:
         EventDeserializationError: A header does not say what it should, or there is no value.
     """
     attributes: dict[str, str] = {}
+    redriven = False
     for header, value in record.headers:
         name = _ATTRIBUTE_OF.get(header)
         if name is not None and value is not None:
             attributes[name] = _text(record, header, value)
+        elif header == DEAD_LETTER_AT:
+            redriven = True
     return received_event(
-        attributes, record.value or b"", where=f"record {record.where}", topic=record.topic
+        attributes,
+        record.value or b"",
+        where=f"record {record.where}",
+        topic=record.topic,
+        redriven=redriven,
     )
 
 

@@ -13,8 +13,10 @@ import attrs
 
 from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.application.inbox import Verdict, place_of, verdict_on
+from pragmatic_ddd.application.inbox.skipped_range import SkippedRange, admits, skipped_by
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import Arrival, EventGap, EventPlace, Handling
+from pragmatic_ddd.ports.event_place import BEFORE_ALL
 from pragmatic_ddd_local.transactions import InMemoryTransactionOperations
 from pragmatic_ddd_local.turns import Turns
 
@@ -51,12 +53,17 @@ class InMemoryInbox:
 class InMemoryWatermarkInbox:
     """Drops what comes again, and what comes after a later event of its aggregate; sees gaps.
 
+    A redriven dead letter that the watermark skipped is handled, once.
+
     Attributes:
         transactions: Handlers work in one of these.
     """
 
     transactions: InMemoryTransactionOperations = attrs.field(
         factory=InMemoryTransactionOperations, validator=of_type(InMemoryTransactionOperations)
+    )
+    _skipped: dict[tuple[str, str, str], list[SkippedRange]] = attrs.field(
+        factory=dict, init=False, repr=False
     )
     _last: dict[tuple[str, str, str], EventPlace] = attrs.field(
         factory=dict, init=False, repr=False
@@ -72,12 +79,24 @@ class InMemoryWatermarkInbox:
             last = self._last.get(key)
             verdict = verdict_on(arrival, last, past_gap=past_gap)
             if verdict is Verdict.REPEATED:
-                return Handling.REPEATED
+                return self._handle_late(arrival, handler, self._skipped[key])
             if verdict is Verdict.GAP:
                 return EventGap(arrival=arrival, last=last)
             _execute(self.transactions, handler)
             self._last[key] = place
+            self._skipped.setdefault(key, []).extend(skipped_by(arrival, last or BEFORE_ALL))
             return Handling.HANDLED
+
+    def _handle_late(
+        self, arrival: Arrival, handler: Handler, ranges: list[SkippedRange]
+    ) -> Handling:
+        skipped = next((each for each in ranges if place_of(arrival) in each), None)
+        if not admits(skipped, arrival):
+            return Handling.REPEATED
+        _execute(self.transactions, handler)
+        ranges.remove(skipped)
+        ranges.extend(skipped.without(arrival))
+        return Handling.HANDLED
 
 
 def _execute(transactions: InMemoryTransactionOperations, handler: Handler) -> None:

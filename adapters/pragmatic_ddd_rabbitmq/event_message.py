@@ -5,6 +5,7 @@ routing key     the event's type: what bindings choose by
 message_id      the event's id          type        the event's type
 timestamp       when it occurred        content_type    application/json
 headers         CloudEvents 1.0 in binary mode: cloudEvents_id, cloudEvents_type, …
+                and again as ce-id, ce-type, … for the official SDK's RabbitMQ binding
 """
 
 import datetime as dt
@@ -25,10 +26,13 @@ from pragmatic_ddd.application.events.wire_attributes import (
 )
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rabbitmq.outgoing_message import PREFIX, OutgoingMessage
-from pragmatic_ddd_rabbitmq.received_message import ReceivedMessage
+from pragmatic_ddd_rabbitmq.received_message import SDK_PREFIX, ReceivedMessage
 
 # The content type is a property of its own.
 _HEADERS: Final = {name: PREFIX + name for name in ATTRIBUTES if name != DATACONTENTTYPE}
+_SDK_HEADERS: Final = {name: SDK_PREFIX + name for name in _HEADERS}
+# All headers must fit into one frame, so a long value is not sent twice.
+_MAX_COPIED_LENGTH: Final = 1024
 
 
 def outgoing(
@@ -48,13 +52,18 @@ def outgoing(
     """
     attributes = attributes_of(message, addressee, source=source)
     del attributes[DATACONTENTTYPE]
+    headers = {}
+    for name, value in attributes.items():
+        headers[_HEADERS[name]] = value
+        if len(value) <= _MAX_COPIED_LENGTH:
+            headers[_SDK_HEADERS[name]] = value
     return OutgoingMessage(
         exchange=exchange,
         routing_key=message.event_type,
         body=message.payload,
         message_id=message.message_id,
         type=message.event_type,
-        headers={_HEADERS[name]: value for name, value in attributes.items()},
+        headers=headers,
         timestamp=_seconds(attributes.get(TIME)),
     )
 
@@ -66,7 +75,11 @@ def event_of(message: ReceivedMessage) -> ReceivedEvent:
         EventDeserializationError: An attribute does not say what it should.
     """
     return received_event(
-        message.attributes, message.body, where=str(message), topic=message.exchange
+        message.attributes,
+        message.body,
+        where=str(message),
+        topic=message.exchange,
+        redriven=message.is_redriven,
     )
 
 

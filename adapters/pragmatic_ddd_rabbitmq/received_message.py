@@ -1,6 +1,7 @@
 """A message as it came out of a queue, and what it says by the names of CloudEvents."""
 
 import datetime as dt
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -9,14 +10,21 @@ import attrs
 from pragmatic_ddd.application.events.wire_attributes import (
     CONSUMERGROUP,
     DATACONTENTTYPE,
+    DEAD_LETTER_AT,
     ID,
     SUBJECT,
     SUBSCRIBER,
+    TIME,
     TYPE,
 )
 from pragmatic_ddd_rabbitmq.outgoing_message import PREFIX
 from pragmatic_ddd_rabbitmq.unreadable_properties import UNREADABLE
 
+SDK_PREFIX: Final = "ce-"  # of the official SDK's RabbitMQ binding
+
+_DELAY_QUEUE: Final = re.compile(r"-delay-[0-9]+$")
+_MILLISECONDS: Final = re.compile(r"-?[0-9]{1,13}")
+_EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _PREFIXES: Final = (PREFIX, "cloudEvents:")  # the specification allows both
 _DELIVERY_COUNT: Final = "x-delivery-count"  # of quorum queues
 
@@ -62,6 +70,18 @@ class ReceivedMessage:
     def event_type(self) -> str:
         """The attribute ``type``; empty where it has none."""
         return self.attributes.get(TYPE, "")
+
+    @property
+    def is_redriven(self) -> bool:
+        """Whether a consumer or RabbitMQ dead-lettered it. Leaving a delay queue does not count."""
+        deaths = self.headers.get("x-death")
+        return DEAD_LETTER_AT in self.headers or (
+            isinstance(deaths, list)
+            and any(
+                isinstance(death, dict) and not _DELAY_QUEUE.search(text_of(death.get("queue")))
+                for death in deaths
+            )
+        )
 
     @property
     def key(self) -> str:
@@ -127,9 +147,15 @@ def text_of(value: object) -> str:
 def _attributes(headers: Mapping[str, object], content_type: str) -> dict[str, str]:
     attributes: dict[str, str] = {}
     for name, value in headers.items():
-        for prefix in _PREFIXES:
-            if name.startswith(prefix) and value is not None:
-                attributes[name.removeprefix(prefix)] = text_of(value)
+        if value is None:
+            continue
+        if name.startswith(_PREFIXES):
+            attributes[name[len(PREFIX) :]] = text_of(value)
+        elif name.startswith(SDK_PREFIX) and name[len(SDK_PREFIX) :] not in attributes:
+            attributes[name[len(SDK_PREFIX) :]] = text_of(value)
+    # The SDK's AMQP binding sends milliseconds since 1970. A dead letter has them as text.
+    if _MILLISECONDS.fullmatch(attributes.get(TIME, "")):
+        attributes[TIME] = (_EPOCH + dt.timedelta(milliseconds=int(attributes[TIME]))).isoformat()
     if content_type:
         attributes[DATACONTENTTYPE] = content_type
     return attributes

@@ -10,7 +10,7 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
-from pragmatic_ddd.application.events.wire_attributes import ATTRIBUTES, TYPE
+from pragmatic_ddd.application.events.wire_attributes import ATTRIBUTES, DEAD_LETTER_AT, TYPE
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_redis.errors import RefusedEventError
 
@@ -50,7 +50,13 @@ class StreamEntry:
         """
         fields = self.fields or {}
         attributes = {name: self._text(field) for name, field in _FIELDS.items() if field in fields}
-        return received_event(attributes, fields.get(DATA, b""), where=str(self), topic=topic)
+        return received_event(
+            attributes,
+            fields.get(DATA, b""),
+            where=str(self),
+            topic=topic,
+            redriven=DEAD_LETTER_AT.encode() in fields,
+        )
 
     def _text(self, field: bytes) -> str:
         return (self.fields or {}).get(field, b"").decode(errors="replace")

@@ -16,9 +16,10 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.inbox import Verdict, place_of, verdict_on
-from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
+from pragmatic_ddd.application.inbox.skipped_range import admits, skipped_by
+from pragmatic_ddd.ports.event_place import BEFORE_ALL
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IInbox
-from pragmatic_ddd_sqlalchemy.dialects.watermark_sql import Row, WatermarkSql
+from pragmatic_ddd_sqlalchemy.dialects.watermark_sql import Row, WatermarkSql, place_columns
 from pragmatic_ddd_sqlalchemy.handler_transaction import HandlerTransactions, WorkT
 from pragmatic_ddd_sqlalchemy.inbox_table import watermark_table
 from pragmatic_ddd_sqlalchemy.row_limits import checked_text
@@ -32,6 +33,9 @@ class SqlAlchemyWatermarkInbox(Generic[WorkT]):
 
     Its subscriber is to be given every event of an aggregate, under one name, without a
     condition and without a delay: what it is not given is missing. Rows are never purged.
+
+    Each range of events that a watermark skips takes one more row, so that a redriven dead letter
+    in that range is handled, once.
 
     Attributes:
         begin: Makes what handlers work in: a sessionmaker, with an outbox or without, or a
@@ -64,40 +68,41 @@ class SqlAlchemyWatermarkInbox(Generic[WorkT]):
             return self.unplaced.handle(arrival, handler)
         place = place_of(arrival)
         row: Row = {name: checked_text(name, getattr(arrival, name)) for name in _KEYS}
-        row |= _columns(place)
+        row |= place_columns(place)
 
         def mark(connection: sa.Connection) -> Handling | EventGap | None:
-            if past_gap or arrival.previous in (None, BEFORE_ALL):  # nothing can be missing
-                return None if self._sql.raise_to(connection, row) else Handling.REPEATED
-            return self._advance(connection, arrival, row)
+            if not past_gap and self._advance(connection, arrival, row):
+                return None
+            return self._lock_and_mark(connection, arrival, row, past_gap=past_gap)
 
         answer = cast("Handling | EventGap | None", self._transactions.run(mark, handler))
         return Handling.HANDLED if answer is None else answer
 
-    def _advance(
-        self, connection: sa.Connection, arrival: Arrival, row: Row
-    ) -> Handling | EventGap | None:
-        """Move a place from one event to the next; or return why its handler is not to be called.
+    def _advance(self, connection: sa.Connection, arrival: Arrival, row: Row) -> bool:
+        """Move the watermark without reading it, if the event directly follows it."""
+        if not skipped_by(arrival, BEFORE_ALL):  # the aggregate's first event
+            return self._sql.raise_to(connection, row)
+        if arrival.previous is None:
+            return self._sql.advance_version(connection, row)
+        return self._sql.advance(connection, row, place_columns(arrival.previous))
 
-        Mostly that is one statement. Where it is not, the row is locked and looked at.
-        """
-        if arrival.previous is not None and self._sql.advance(
-            connection, row, _columns(arrival.previous)
-        ):
-            return None
+    def _lock_and_mark(
+        self, connection: sa.Connection, arrival: Arrival, row: Row, *, past_gap: bool
+    ) -> Handling | EventGap | None:
+        """Mark any other event, or return why its handler must not be called."""
+        if past_gap or arrival.previous is None:  # accepted even if there is no row to lock yet
+            self._sql.open(connection, row)
         last = self._sql.look(connection, row)
-        verdict = verdict_on(arrival, last, past_gap=False)
-        if verdict is Verdict.REPEATED:
-            return Handling.REPEATED
+        verdict = verdict_on(arrival, last, past_gap=past_gap)
         if verdict is Verdict.GAP:
             return EventGap(arrival=arrival, last=last)
-        self._sql.move(connection, row)
+        if verdict is Verdict.NEXT:
+            self._sql.move(connection, row)
+            self._sql.add_skipped(connection, row, skipped_by(arrival, last or BEFORE_ALL))
+            return None
+        skipped = self._sql.find_skipped(connection, row, place_of(arrival))
+        if not admits(skipped, arrival):
+            return Handling.REPEATED
+        self._sql.delete_skipped(connection, row, skipped)
+        self._sql.add_skipped(connection, row, skipped.without(arrival))
         return None
-
-
-def _columns(place: EventPlace) -> Row:
-    return {
-        "epoch": place.epoch,
-        "aggregate_version": place.version,
-        "event_index": place.index,
-    }

@@ -3,16 +3,20 @@
     message = origin_of(event)                  # None where no message has brought it
     trace = message.headers.get("traceparent")
 
-The event remembers it outside its fields: it is equal to one without, and written like one. Only
-an ``IntegrationEvent`` has fields that the message fills.
+The event remembers it outside its fields: it is equal to one without, and written like one.
+
+The message's id always becomes ``event_id``. Its other attributes override the body of an
+``IntegrationEvent``, and fill in what the body of any other event leaves out.
 """
 
 import datetime as dt
+import logging
 from typing import TypeVar
 
 import attrs
 
 from pragmatic_ddd.application.integration_event import IntegrationEvent
+from pragmatic_ddd.application.json_members import members_of
 from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError
@@ -21,6 +25,8 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 EventT = TypeVar("EventT", bound=DomainEvent)
 
+_logger = logging.getLogger(__name__)
+
 _KEPT_AS = "message of origin"  # with spaces: no field of an event has that name
 
 
@@ -28,12 +34,14 @@ def with_origin(event: EventT, message: OutboxMessage) -> EventT:
     """Return a copy that knows its message; whoever decodes received messages calls it.
 
     Raises:
-        EventDeserializationError: What the message says of an integration event is none.
+        EventDeserializationError: An attribute of the message is invalid for the event.
     """
     brought = object.__new__(type(event))
     brought.__dict__.update(event.__dict__)
     if isinstance(event, IntegrationEvent):
         _fill(brought, message)
+    else:
+        _complete(brought, message)
     brought.__dict__[_KEPT_AS] = message
     return brought
 
@@ -79,3 +87,35 @@ def _fill(event: DomainEvent, message: OutboxMessage) -> None:
         attrs.validate(event)  # type: ignore[arg-type]  # FrozenModel made it an attrs class
     except (TypeError, ValueError) as error:
         raise EventDeserializationError(message.event_type, "", str(error)) from error
+
+
+def _complete(event: DomainEvent, message: OutboxMessage) -> None:
+    fields = event.__dict__
+    if event.event_id != message.message_id:
+        fields["event_id"] = message.message_id
+        try:
+            attrs.validate(event)  # type: ignore[arg-type]  # FrozenModel made it an attrs class
+        except ValueError as error:
+            raise EventDeserializationError(event.event_type, "event_id", str(error)) from error
+    if not event.aggregate_version:
+        fields["aggregate_version"] = message.aggregate_version or 0
+    if not event.event_index:
+        fields["event_index"] = message.event_index
+    if event.operation_code is None:
+        fields["operation_code"] = message.headers.get(message_headers.OPERATION_CODE)
+    if message_headers.OCCURRED_AT in message.headers and not _has_time(message.payload):
+        try:
+            fields["occurred_at"] = occurred_at_of(message)
+        except EventDeserializationError as error:
+            _logger.warning(
+                "event %s has an invalid time, so occurred_at is the time of reading: %s",
+                message.message_id,
+                error.reason,
+            )
+
+
+def _has_time(payload: bytes) -> bool:
+    try:
+        return b'"occurred_at"' in payload and "occurred_at" in members_of(payload)
+    except ValueError:  # the serializer could read it, so keep its result
+        return True

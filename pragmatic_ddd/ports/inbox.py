@@ -33,6 +33,7 @@ class Arrival:
         previous: The place of the aggregate's event before it, ``BEFORE_ALL`` where there is none;
             ``None`` where nobody says.
         unplaced_because: Why it has no place, for people.
+        redriven: Whether it is a dead letter that is being delivered again.
     """
 
     subscriber: str
@@ -42,6 +43,7 @@ class Arrival:
     place: EventPlace | None = None
     previous: EventPlace | None = None
     unplaced_because: str = ""
+    redriven: bool = False
 
 
 class Handling(enum.Enum):
@@ -90,7 +92,7 @@ class IInbox(Protocol[WorkT_co]):
             arrival: Which event, to which subscriber.
             handler: Given the transaction, which is neither its to commit nor to roll back.
             past_gap: Call it also where events before this one are missing; they will count as
-                handled. Only where the inbox can tell.
+                handled, unless they are redriven. Only where the inbox can tell.
 
         Returns:
             What was done; or, from an inbox that can tell, what is missing.

@@ -15,3 +15,4 @@ PREVIOUS_PLACE: Final = "previousplace"  # "version.index" of the aggregate's ev
 AGGREGATE_EPOCH: Final = "aggregateepoch"  # how often the id was deleted and created anew
 OCCURRED_AT: Final = "occurred-at"  # when it happened, as RFC 3339, where the body does not say it
 DATA_SCHEMA: Final = "dataschema"  # URI of the schema that the body has
+REDRIVEN: Final = "redriven"  # "true" on a received message that was a dead letter

@@ -11,6 +11,7 @@ succeeded is not called again because another one failed, as long as the message
 in this process.
 """
 
+import functools
 import logging
 import threading
 from collections import OrderedDict
@@ -29,6 +30,8 @@ from pragmatic_ddd.application.events.consumption_errors import (
 from pragmatic_ddd.application.events.dispatch import Dispatcher, Outcome, SubscriberOutcome
 from pragmatic_ddd.application.events.received_event import ReceivedEvent
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
+from pragmatic_ddd.application.events.wire_attributes import DEAD_LETTER_SUFFIX
+from pragmatic_ddd.application.events.wire_envelope import ENVELOPE
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.metrics import IEventMetrics
@@ -90,7 +93,8 @@ class EventConsumption:
 
         Args:
             event_type: The attribute ``type``; empty where the message has none.
-            read: Reads the message; called only if it has subscribers here.
+            read: Reads the message; called only if it has subscribers here, or to find the type
+                of a message in structured mode.
             key: What identifies the message over its tries in this process.
             final: Whether this is its last try.
             where: Which message this is, for people: its id, topic and place.
@@ -101,13 +105,16 @@ class EventConsumption:
             UnknownEventTypeError: This code does not know the event, or its version, yet.
             Exception: What ``delay`` raised; the message must come again.
         """
+        if not event_type:
+            read = functools.cache(read)
+            event_type = _type_in_envelope(read)
         name = self.names.get(event_type)
         if name is None:
             self._note_unwanted(event_type, where)
             return
         try:
             received = read()
-            if not self._is_addressed(received.addressee, name):
+            if not self._is_addressed(received, name):
                 return
             event = self._decoded(received)
         except Exception as error:
@@ -153,7 +160,11 @@ class EventConsumption:
             return self.serializer.knows(event_type)
         return True
 
-    def _is_addressed(self, addressee: Addressee, name: str) -> bool:
+    def _is_addressed(self, received: ReceivedEvent, name: str) -> bool:
+        addressee = received.addressee
+        if received.topic == f"{addressee.consumer_group}{DEAD_LETTER_SUFFIX}":
+            # A group that reads another group's dead letters acts on its behalf.
+            addressee = attrs.evolve(addressee, consumer_group=None)
         if addressee.consumer_group not in (None, self.group):
             return False
         return addressee.subscriber is None or addressee.subscriber in self.registry.of(name)
@@ -163,8 +174,6 @@ class EventConsumption:
         event = self.serializer.deserialize(
             message.payload, event_type=message.event_type, event_version=message.event_version
         )
-        if event.event_id != message.message_id:
-            event = _named(event, message.message_id)
         return with_origin(event, message)
 
     def _dispatch(
@@ -236,12 +245,13 @@ def _is_hopeless(outcome: SubscriberOutcome, event: DomainEvent) -> bool:
     return is_unplaced(outcome.error, event.event_id)
 
 
-def _named(event: DomainEvent, event_id: str) -> DomainEvent:
-    """Return an event with the id of its message: a body without one has another in each try."""
-    named = object.__new__(type(event))
-    named.__dict__.update(event.__dict__, event_id=event_id)
+def _type_in_envelope(read: Callable[[], ReceivedEvent]) -> str:
+    """Return the type of an event in structured mode; empty if the message is not an event."""
     try:
-        attrs.validate(named)  # type: ignore[arg-type]  # its base made it an attrs class
-    except ValueError as error:
-        raise EventDeserializationError(event.event_type, "event_id", str(error)) from error
-    return named
+        return read().message.event_type
+    except EventDeserializationError as error:
+        if error.field == ENVELOPE:  # a subscriber may want it, so it must not be ignored
+            raise
+        return error.event_type
+    except (LookupError, TypeError, ValueError):  # from a custom adapter that only reads events
+        return ""

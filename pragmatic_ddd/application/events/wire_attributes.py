@@ -60,6 +60,10 @@ ATTRIBUTES: Final = (
     CONSUMERGROUP,
 )
 
+# Not an attribute, and never prefixed: the header that every adapter adds to a dead letter.
+DEAD_LETTER_AT: Final = "dead_letter_at"
+DEAD_LETTER_SUFFIX: Final = "-dead-letter"  # of a consumer group's dead-letter topic
+
 DEFAULT_SOURCE: Final = "/"
 
 _IS_SOURCE = re.compile(r"[A-Za-z0-9._~:/?#@!$&'()*+,;=%\[\]-]+")

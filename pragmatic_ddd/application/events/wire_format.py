@@ -7,6 +7,7 @@ An adapter adds the prefix of its broker's binding to each name and brings the a
 without it. An attribute without a value is left out; none is ever empty.
 """
 
+import contextlib
 import json
 import re
 from collections.abc import Mapping
@@ -25,6 +26,7 @@ from pragmatic_ddd.application.events.wire_attributes import (
     CORRELATIONID,
     DATACONTENTTYPE,
     DATASCHEMA,
+    DEAD_LETTER_SUFFIX,
     DEFAULT_SOURCE,
     EVENTINDEX,
     EVENTVERSION,
@@ -42,6 +44,8 @@ from pragmatic_ddd.application.events.wire_attributes import (
     TRACESTATE,
     TYPE,
 )
+from pragmatic_ddd.application.events.wire_envelope import in_binary_mode
+from pragmatic_ddd.application.json_members import members_of
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -51,7 +55,8 @@ _JSON: Final = "application/json"
 _TRUE: Final = "true"
 _FALSE: Final = "false"
 _LARGEST_NUMBER: Final = 2**63 - 1
-_IS_JSON = re.compile(r"application/(?:[\w.+-]+\+)?json\s*(?:;.*)?", re.IGNORECASE)
+_MAX_HEADERS_LENGTH: Final = 1024 * 1024
+_IS_JSON = re.compile(r"(?:application|text)/(?:[\w.+-]+\+)?json\s*(?:;.*)?", re.IGNORECASE)
 _STRUCTURED: Final = "application/cloudevents"
 
 # Headers that are attributes of their own; the other ones travel together in ``headers``.
@@ -113,24 +118,34 @@ def attributes_of(
 
 
 def received_event(
-    attributes: Mapping[str, str], body: bytes, *, where: str, topic: str = ""
+    attributes: Mapping[str, str],
+    body: bytes,
+    *,
+    where: str,
+    topic: str = "",
+    redriven: bool = False,
 ) -> ReceivedEvent:
     """Return what a received message says of the event in it; unknown attributes are passed over.
 
     Args:
         attributes: What came beside the body, names without a prefix. An empty value is none.
-        body: The event's JSON.
+        body: The event's JSON, or a CloudEvents envelope in structured mode.
         where: Which message this is, for errors: its id, topic and place.
         topic: Where it came from.
+        redriven: Whether the message was a dead letter; implied by a dead-letter topic.
 
     Raises:
         EventDeserializationError: An attribute is missing or does not say what it should, or the
             body is no event's; names ``where``, the attribute and the rule.
     """
+    redriven = redriven or topic.endswith(DEAD_LETTER_SUFFIX)
+    attributes, body = in_binary_mode(attributes, body, where=where)
     try:
         _check_format(attributes)
         return ReceivedEvent(
-            message=_message(attributes, body), addressee=_addressee(attributes), topic=topic
+            message=_message(attributes, body, redriven=redriven),
+            addressee=_addressee(attributes),
+            topic=topic,
         )
     except ValueError as error:
         field = f"attributes[{error.name!r}]" if isinstance(error, _UnfitError) else ""
@@ -164,22 +179,40 @@ def _check_format(attributes: Mapping[str, str]) -> None:
         raise _UnfitError(SPECVERSION, f"{shown(version)}: {_VERSION} is understood")
     content_type = attributes.get(DATACONTENTTYPE) or _JSON  # the broker's own may have told
     if content_type.lower().startswith(_STRUCTURED):
-        raise _UnfitError(DATACONTENTTYPE, f"{shown(content_type)}: binary mode is understood")
+        raise _UnfitError(
+            DATACONTENTTYPE,
+            f"expected binary mode or one JSON envelope with a specversion, "
+            f"got {shown(content_type)}",
+        )
     if not _IS_JSON.fullmatch(content_type):
         raise _UnfitError(DATACONTENTTYPE, f"{shown(content_type)}: {_JSON} is understood")
 
 
-def _message(attributes: Mapping[str, str], body: bytes) -> OutboxMessage:
+def _message(attributes: Mapping[str, str], body: bytes, *, redriven: bool) -> OutboxMessage:
+    headers = _headers(attributes, body)
+    if redriven:  # as a header, it also reaches a delayed subscriber's copy
+        headers[message_headers.REDRIVEN] = _TRUE
     return OutboxMessage(
         message_id=_needed(attributes, ID),
         aggregate_type=attributes.get(AGGREGATETYPE, ""),
-        aggregate_id=_needed(attributes, SUBJECT),
+        aggregate_id=attributes.get(SUBJECT) or _aggregate_id_in(body),
         aggregate_version=_whole_number(attributes, AGGREGATEVERSION, at_least=0),
         event_index=_whole_number(attributes, EVENTINDEX, at_least=0) or 0,
         event_type=_needed(attributes, TYPE),
         event_version=_whole_number(attributes, EVENTVERSION, at_least=1) or 1,
         payload=body,
-        headers=_headers(attributes, body),
+        headers=headers,
+    )
+
+
+def _aggregate_id_in(body: bytes) -> str:
+    """Stand in for ``subject``, which is optional in CloudEvents."""
+    with contextlib.suppress(ValueError):
+        aggregate_id = members_of(body).get("aggregate_id")
+        if aggregate_id and isinstance(aggregate_id, str):
+            return aggregate_id
+    raise _UnfitError(
+        SUBJECT, "missing; set it, or aggregate_id in the body, to the aggregate's id"
     )
 
 
@@ -226,6 +259,10 @@ def _headers(attributes: Mapping[str, str], body: bytes) -> dict[str, str]:
 def _other_headers(text: str | None) -> dict[str, str]:
     if not text:
         return {}
+    if len(text) > _MAX_HEADERS_LENGTH:
+        raise _UnfitError(
+            HEADERS, f"expected at most {_MAX_HEADERS_LENGTH} characters, got {len(text)}"
+        )
     try:
         headers: object = json.loads(text)
     except (ValueError, RecursionError) as error:

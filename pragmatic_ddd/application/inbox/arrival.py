@@ -4,6 +4,7 @@ import attrs
 
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.mapped_key import is_part_of_key
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.inbox import Arrival, EventGap
@@ -41,7 +42,14 @@ def arrival_of(event: DomainEvent, subscriber: str) -> Arrival:
         aggregate_id=message.aggregate_id,
         place=place,
         previous=previous,
+        redriven=is_redriven(event),
     )
+
+
+def is_redriven(event: DomainEvent) -> bool:
+    """Return whether the event is a dead letter that is being delivered again."""
+    message = origin_of(event)
+    return message is not None and message.headers.get(message_headers.REDRIVEN) == "true"
 
 
 def fetched_arrival_of(event: DomainEvent, gap: EventGap) -> Arrival:
@@ -56,11 +64,12 @@ def fetched_arrival_of(event: DomainEvent, gap: EventGap) -> Arrival:
         return _unplaced(event, subscriber, known.aggregate_type, _NO_VERSION)
     version, index = event.aggregate_version, event.event_index
     place = EventPlace(epoch=_epoch_of_missing(version, index, gap), version=version, index=index)
+    is_same = is_part_of_key(event.aggregate_id, known.aggregate_id)
     return Arrival(
         subscriber=subscriber,
         message_id=event.event_id,
         aggregate_type=known.aggregate_type,
-        aggregate_id=event.aggregate_id,
+        aggregate_id=known.aggregate_id if is_same else event.aggregate_id,
         place=place,
         previous=_within_version(place),
     )
@@ -83,6 +92,7 @@ def _unplaced(
         aggregate_type=aggregate_type,
         aggregate_id=event.aggregate_id,
         unplaced_because=unplaced_because,
+        redriven=is_redriven(event),
     )
 
 

@@ -8,6 +8,7 @@ No table, and nothing to purge. It takes an aggregate with a version, and a stat
 left for one that no longer shows the event.
 """
 
+import logging
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
@@ -15,6 +16,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import can_be_called, check_class
 from pragmatic_ddd.application.events.dispatch import refuse_unfinished
+from pragmatic_ddd.application.inbox.arrival import is_redriven
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
@@ -22,6 +24,8 @@ from pragmatic_ddd.ports.unit_of_work import IUnitOfWork
 
 EventT = TypeVar("EventT", bound=DomainEvent)
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
+
+_logger = logging.getLogger(__name__)
 
 
 def _own_aggregate(event: DomainEvent) -> object:
@@ -66,6 +70,15 @@ class StateSubscriber(Generic[EventT, AggregateT]):
                 name = aggregate.aggregate_name
                 raise ConfigurationError([f"{name} has no version, by which only one can apply it"])
             if self.is_applied(aggregate, event):
+                if is_redriven(event):
+                    _logger.warning(
+                        "event %s, a redriven dead letter, was dropped because is_applied() is "
+                        "true for %s %r: either it was applied before, or the state has moved "
+                        "past it. Check whether its effect is missing",
+                        event.event_id,
+                        aggregate.aggregate_name,
+                        self.id_of(event),
+                    )
                 return
             refuse_unfinished(self.apply(aggregate, event))
             work.add(aggregate)

@@ -49,7 +49,8 @@ class CachedInbox(Generic[WorkT]):
         self, arrival: Arrival, handler: Callable[[WorkT], object], *, past_gap: bool = False
     ) -> Handling | EventGap:
         """Handle an event unless cache or inbox knows that it was; see ``IInbox``."""
-        if self._is_known(arrival):
+        # The cache also holds events that a watermark dropped as late without handling them.
+        if not arrival.redriven and self._is_known(arrival):
             return Handling.REPEATED
         answer = self.inbox.handle(arrival, handler, past_gap=past_gap)
         if not isinstance(answer, EventGap):

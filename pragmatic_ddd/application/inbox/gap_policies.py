@@ -7,7 +7,8 @@
     StartAnywhere    the first event that a subscriber ever sees of an aggregate is accepted; after
                      that another policy decides
 
-Where missing events count as handled, they are dropped when they do come.
+Where missing events count as handled, they are dropped with a warning if they arrive late.
+Redriven dead letters are handled.
 """
 
 from collections.abc import Callable, Sequence

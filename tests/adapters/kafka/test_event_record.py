@@ -136,7 +136,7 @@ def test_the_last_of_two_headers_counts() -> None:
     ("header", "value", "reason"),
     [
         ("ce_id", None, "missing"),
-        ("ce_subject", b"", "missing"),
+        ("ce_specversion", b"", "missing"),
         ("ce_aggregateversion", b"three", "whole number"),
         ("ce_eventversion", b"0", "whole number"),
         ("ce_headers", b"[]", "no JSON object"),

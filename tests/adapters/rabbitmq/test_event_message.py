@@ -68,6 +68,16 @@ def test_its_properties_say_what_it_is() -> None:
             "cloudEvents_aggregateversion": "3",
             "cloudEvents_eventindex": "1",
             "cloudEvents_eventversion": "1",
+            "ce-specversion": "1.0",
+            "ce-id": "event-1",
+            "ce-source": "/shop",
+            "ce-type": "shop.order.paid",
+            "ce-subject": "order-1",
+            "ce-time": "2026-11-30T10:00:00.5Z",
+            "ce-aggregatetype": "shop.order",
+            "ce-aggregateversion": "3",
+            "ce-eventindex": "1",
+            "ce-eventversion": "1",
         },
     }
 
@@ -119,7 +129,7 @@ def test_values_of_other_clients_are_text(value: object, text: str) -> None:
 
 def test_a_missing_attribute_is_named_with_the_message() -> None:
     message = outgoing(a_stored_event(message_id="event-1"), "e")
-    headers = {name: value for name, value in message.headers.items() if "subject" not in name}
+    headers = {name: value for name, value in message.headers.items() if "specversion" not in name}
 
     with pytest.raises(EventDeserializationError, match=r"event-1 from queue warehouse.*missing"):
         event_of(came(attrs.evolve(message, headers=headers)))
@@ -150,3 +160,9 @@ def test_an_exchange_has_a_name_that_is_allowed(name: str) -> None:
 
 def test_an_exchange_may_be_called_almost_anything() -> None:
     assert checked_exchange("shop.events/eu ü") == "shop.events/eu ü"
+
+
+def test_a_long_attribute_is_not_sent_twice():
+    message = outgoing(a_stored_event(headers={"note": "x" * 1024}), "e")
+
+    assert [name for name in message.headers if "headers" in name] == ["cloudEvents_headers"]

@@ -50,8 +50,24 @@ def test_where_nothing_can_be_missing_it_takes_one_or_two(database: InboxDatabas
 
     assert _statements(database, an_arrival(of="warm")) >= most  # a connection says more at first
     assert _statements(database, an_arrival(1)) == most
-    assert _statements(database, an_arrival(4, previous=None)) == most
-    assert _statements(database, an_arrival(1)) == most
+    assert _statements(database, an_arrival(2, previous=None)) == most
+
+
+def test_a_duplicate_takes_two_more_statements(database: InboxDatabase) -> None:
+    for arrival in (an_arrival(1), an_arrival(2, previous=a_place(1))):
+        _statements(database, arrival)
+
+    assert _statements(database, arrival) == 3
+
+
+def test_a_skipped_range_takes_a_row_until_it_is_redriven(database: InboxDatabase) -> None:
+    inbox = database.watermark_inbox()
+    inbox.handle(an_arrival(2, previous=a_place(1)), _do_nothing, past_gap=True)
+    assert database.count(database.watermarks) == 2
+
+    inbox.handle(attrs.evolve(an_arrival(1), redriven=True), _do_nothing)
+    inbox.handle(an_arrival(3, previous=None), _do_nothing)
+    assert database.count(database.watermarks) == 1
 
 
 def test_there_is_one_row_for_each_aggregate(database: InboxDatabase) -> None:

@@ -338,7 +338,8 @@ def test_what_nobody_wants_is_not_read_and_said_once(
 
     with caplog.at_level(logging.INFO):
         for name in ("shop.order.sent", "shop.order.sent", "shop.unknown", "shop.unknown", "", ""):
-            consumer.consumption.handle(name, unread, key="7", final=False, where=WHERE)
+            read = unread if name else _raise(KeyError("type"))  # it may be in structured mode
+            consumer.consumption.handle(name, read, key="7", final=False, where=WHERE)
 
     nobody = f"{WHERE}: group shop has no subscriber for"
     renamed = (
@@ -457,3 +458,14 @@ def test_where_no_copy_can_be_ordered_the_message_comes_again() -> None:
     consumer.fails.clear()
     assert consumer.handle() == []
     assert len(consumer.later) == 1
+
+
+@pytest.mark.parametrize(
+    ("topic", "called"), [("depot-dead-letter", ["mail"]), ("other-dead-letter", []), ("shop", [])]
+)
+def test_a_repair_group_handles_the_delayed_copies_among_the_dead_letters(topic, called):
+    consumer = Consumer(delays=True)
+    consumer.add("mail", delivery=Delivery.DELAYED)
+    addressee = Addressee(subscriber="mail", consumer_group="depot")
+
+    assert consumer.handle(consumer.received(addressee=addressee, topic=topic)) == called

@@ -1,9 +1,11 @@
 """Events of orders, and the messages that bring them."""
 
+import attrs
+
 from pragmatic_ddd import DomainEvent
-from pragmatic_ddd.application.event_origin import with_origin
+from pragmatic_ddd.application.event_origin import origin_of, with_origin
 from pragmatic_ddd.ports import OutboxMessage
-from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH, PREVIOUS_PLACE
+from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH, PREVIOUS_PLACE, REDRIVEN
 
 
 class OrderPaid(DomainEvent, name="test.inbox.order.paid"):
@@ -50,3 +52,8 @@ def history(length: int, *, of: str = "1") -> list[OrderPaid]:
         brought(paid(version, of=of), previous=f"{version - 1}.0")
         for version in range(1, length + 1)
     ]
+
+
+def redriven(event):
+    message = origin_of(event)
+    return with_origin(event, attrs.evolve(message, headers={**message.headers, REDRIVEN: "true"}))

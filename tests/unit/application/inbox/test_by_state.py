@@ -9,7 +9,7 @@ from pragmatic_ddd.application.outbox import EventEncoding, OutboxUnitOfWork
 from pragmatic_ddd.errors import AggregateNotFoundError
 from pragmatic_ddd_local import InMemoryOutboxStore, InMemoryRepository
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from tests.unit.application.inbox.stories import OrderPaid, paid
+from tests.unit.application.inbox.stories import OrderPaid, brought, paid, redriven
 
 
 class Shipment(AggregateRoot, name="test.inbox.shipment"):
@@ -123,3 +123,15 @@ def test_what_is_left_to_later_is_refused(units_of_work: Callable[[], IUnitOfWor
 def test_a_wrong_part_is_named(units_of_work: Callable[[], IUnitOfWork], wrong: str) -> None:
     with pytest.raises(TypeError, match=wrong):
         _subscriber(units_of_work, **{wrong: 1})
+
+
+def test_a_redriven_event_is_applied_or_dropped_with_a_warning(units_of_work, caplog):
+    subscriber, event = _subscriber(units_of_work), brought(paid())
+
+    subscriber(redriven(event))
+    subscriber(event)
+    assert caplog.messages == []
+
+    subscriber(redriven(event))
+    assert "event 1-1.0, a redriven dead letter, was dropped" in caplog.text
+    assert _shipment(units_of_work).cents == 5

@@ -344,3 +344,11 @@ def test_subscribers_of_one_name_are_the_event_managers_business(handler: Handle
 
     with pytest.raises(SubscriptionError):
         manager.register_subscriber("ship", OrderPaid, subscriber)
+
+
+def test_a_fetched_event_may_name_one_part_of_a_composite_key(handler):
+    subscriber = _watermark_subscriber(handler, Fetch(lambda _: [paid(1, of="1")]))
+
+    subscriber(history(2, of="acme/1")[1])
+
+    assert handler.handled == ["1-1.0", "acme/1-2.0"]
