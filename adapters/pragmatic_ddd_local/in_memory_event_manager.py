@@ -12,6 +12,7 @@ from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, Lifecycle, SubscriberRegistry
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd.ports import (
     Delivery,
@@ -136,6 +137,7 @@ class InMemoryEventManager:
         self, event: DomainEvent, *, subscriber: str | None, only_this: bool, final: bool
     ) -> Receipt:
         self._check_running(event.event_id)
+        event = snapshot_of(event)
         outcomes = self._dispatcher.dispatch(
             event, subscriber=subscriber, only_this=only_this, final=final
         )

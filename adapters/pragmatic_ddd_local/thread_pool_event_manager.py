@@ -22,6 +22,7 @@ from pragmatic_ddd.application.events import Dispatcher, Lifecycle, SubscriberRe
 from pragmatic_ddd.application.exiting import call_at_exit
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import BrokerUnavailableError
 from pragmatic_ddd.ports import (
     Delivery,
@@ -95,6 +96,7 @@ class ThreadPoolEventManager:
         self, event: DomainEvent, *, subscriber: str | None = None, only_this: bool = False
     ) -> Receipt:
         self._check_running(event.event_id)
+        event = snapshot_of(event)
         course = self._dispatcher.begin(event, subscriber=subscriber, only_this=only_this)
         self.metrics.published(event.event_type, PublishPath.DIRECT)
         return Receipt(f"{TOPIC}: handed to {self._calls.go_on(course, event)} subscribers")

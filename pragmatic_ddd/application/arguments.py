@@ -73,12 +73,13 @@ def can_be_called() -> Validator:
     """Return a validator: the value is a function, or can be called like one.
 
     Raises:
-        TypeError: It cannot be called.
+        TypeError: It cannot be called, or is an ``async def``.
     """
 
     def check(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
         if not callable(value):
             raise TypeError(f"{attribute.name} = {shown(value)}: give a function")
+        check_synchronous(attribute.name, value, allow_generator=True)
 
     return check
 

@@ -19,6 +19,8 @@ import attrs
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
 from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.domain.callables import is_true
+from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.subscribers import Subscriber
@@ -177,7 +179,9 @@ class Dispatcher:
             is_useless: Says of its error whether it is not called again, though it is not final.
         """
         try:
-            if subscriber.condition is not None and not subscriber.condition(event):
+            event = snapshot_of(event)  # changes must not reach other subscribers or a retry
+            condition = subscriber.condition
+            if condition is not None and not is_true("condition", condition(event)):
                 return SubscriberOutcome(subscriber, Outcome.NOT_WANTED)
             handler: Callable[[DomainEvent], object] = subscriber.handler
             refuse_unfinished(handler(event))

@@ -1,6 +1,5 @@
 """Who wants which event: the registry that every event manager has one of."""
 
-import inspect
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -154,9 +153,3 @@ def _check_functions(code: str, handler: object, condition: object) -> None:
         check_synchronous("condition", condition)
     except TypeError as error:
         raise SubscriptionError(f"subscriber {code!r}: {error}") from None
-
-
-def is_asynchronous(handler: Callable[..., object]) -> bool:
-    """Say whether calling a handler would only make a coroutine."""
-    called = getattr(handler, "__call__", None)  # noqa: B004  # an object's own, if it has one
-    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(called)

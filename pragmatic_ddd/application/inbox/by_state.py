@@ -18,6 +18,7 @@ from pragmatic_ddd.application.arguments import can_be_called, check_class
 from pragmatic_ddd.application.events.dispatch import refuse_unfinished
 from pragmatic_ddd.application.inbox.arrival import is_redriven
 from pragmatic_ddd.domain.aggregate import AggregateRoot
+from pragmatic_ddd.domain.callables import is_true, synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.unit_of_work import IUnitOfWork
@@ -65,11 +66,13 @@ class StateSubscriber(Generic[EventT, AggregateT]):
             Exception: Of the unit of work, or of what is called; nothing was stored.
         """
         with self.units_of_work() as work:
-            aggregate = work.get(self.aggregate_type, self.id_of(event))
+            aggregate = work.get(
+                self.aggregate_type, synchronous_result("id_of", self.id_of(event))
+            )
             if not aggregate.new_version:
                 name = aggregate.aggregate_name
                 raise ConfigurationError([f"{name} has no version, by which only one can apply it"])
-            if self.is_applied(aggregate, event):
+            if is_true("is_applied", self.is_applied(aggregate, event)):
                 if is_redriven(event):
                     _logger.warning(
                         "event %s, a redriven dead letter, was dropped because is_applied() is "

@@ -17,6 +17,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import can_be_called, implements
 from pragmatic_ddd.application.inbox.arrival import fetched_arrival_of
+from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.inbox import EventGap, GapDecision, IGapPolicy
@@ -64,7 +65,7 @@ class Alert:
 
     def decide(self, gap: EventGap) -> GapDecision:
         """Tell, and return that the gap is passed over."""
-        self.tell(gap)
+        synchronous_result("tell", self.tell(gap))
         return _GOES_ON
 
 

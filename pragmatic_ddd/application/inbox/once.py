@@ -13,7 +13,6 @@ import attrs
 
 from pragmatic_ddd.application.arguments import can_be_called, implements, in_words
 from pragmatic_ddd.application.events.dispatch import refuse_unfinished
-from pragmatic_ddd.application.events.subscribers import is_asynchronous
 from pragmatic_ddd.application.inbox.arrival import arrival_of, fetched_arrival_of
 from pragmatic_ddd.application.inbox.gap_policies import Wait
 from pragmatic_ddd.domain.events import DomainEvent
@@ -43,12 +42,6 @@ class OnceSubscriber(Generic[EventT, WorkT]):
     subscriber: str = attrs.field(validator=in_words())
     handler: Callable[[EventT, WorkT], object] = attrs.field(validator=can_be_called())
     on_gap: IGapPolicy = attrs.field(default=_WAIT, validator=implements(IGapPolicy))
-
-    def __attrs_post_init__(self) -> None:
-        if is_asynchronous(self.handler):
-            raise TypeError(
-                f"handler of {self.subscriber!r}: a coroutine, which nobody would await"
-            )
 
     def __call__(self, event: EventT) -> None:
         """Handle an event unless it was handled; see ``IInbox.handle``.

@@ -135,3 +135,11 @@ def test_a_redriven_event_is_applied_or_dropped_with_a_warning(units_of_work, ca
     subscriber(redriven(event))
     assert "event 1-1.0, a redriven dead letter, was dropped" in caplog.text
     assert _shipment(units_of_work).cents == 5
+
+
+def test_a_wrapped_async_is_applied_does_not_skip_the_event(units_of_work):
+    async def is_applied():
+        return False
+
+    with pytest.raises(TypeError, match="is_applied must be a synchronous function"):
+        _subscriber(units_of_work, is_applied=lambda *_: is_applied())(paid())

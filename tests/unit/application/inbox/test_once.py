@@ -317,7 +317,7 @@ def test_work_that_is_left_to_later_is_refused(handler: Handler) -> None:
 def test_a_coroutine_function_is_refused_at_once() -> None:
     async def handle(event: OrderPaid, work: object) -> None: ...
 
-    with pytest.raises(TypeError, match="handler of 'ship'"):
+    with pytest.raises(TypeError, match="handler must be a synchronous function"):
         once(InMemoryInbox(), "ship", handle)
 
 
