@@ -7,8 +7,10 @@ consumer, and publish it again from there.
 """
 
 import datetime as dt
+import logging
 import re
 import traceback
+from contextlib import suppress
 from typing import Final
 
 import attrs
@@ -17,7 +19,9 @@ from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd_kafka.errors import RefusedMessageError
 from pragmatic_ddd_kafka.group_topics import dead_letter_topic
 from pragmatic_ddd_kafka.kafka_producer import KafkaProducer
-from pragmatic_ddd_kafka.record import OutgoingRecord, ReceivedRecord
+from pragmatic_ddd_kafka.record import Delivery, OutgoingRecord, ReceivedRecord
+
+_logger = logging.getLogger(__name__)
 
 ORIGINAL_TOPIC: Final = "dead_letter_topic"
 ORIGINAL_PARTITION: Final = "dead_letter_partition"
@@ -29,6 +33,7 @@ DIED_AT: Final = "dead_letter_at"
 _OURS: Final = frozenset(
     {ORIGINAL_TOPIC, ORIGINAL_PARTITION, ORIGINAL_OFFSET, ATTEMPTS, ERROR, DIED_AT}
 )
+_COMPRESSION: Final = ("compression.type", "compression.codec")  # aliases
 _LONGEST_ERROR: Final = 2000
 _SHORTEST_ERROR: Final = 200
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
@@ -50,15 +55,36 @@ class DeadLetters:
         """Send a record to the dead letters; return when the broker has confirmed it.
 
         Raises:
-            RefusedMessageError: It is too large there, even with little of the error.
+            RefusedMessageError: It is too large there, even compressed or unchanged.
             RefusedTopicError: There is no topic for them, or none that we may write to.
             UnreachableError: It was not sent.
             NotConfirmedError: It may or may not have been sent.
         """
-        try:
+        with suppress(RefusedMessageError):
             self.producer.send(self._letter(record, failure, longest_error=_LONGEST_ERROR))
-        except RefusedMessageError:
-            self.producer.send(self._letter(record, failure, longest_error=_SHORTEST_ERROR))
+            return
+        short = self._letter(record, failure, longest_error=_SHORTEST_ERROR)
+        for send in (self.producer.send, self._send_compressed):
+            with suppress(RefusedMessageError):
+                send(short)
+                return
+        self.producer.send(attrs.evolve(short, headers=record.headers))
+        _logger.warning(
+            "record %s was dead-lettered without the dead_letter_* headers, which did not fit; "
+            "raise max.message.bytes of topic %s",
+            record.where,
+            short.topic,
+        )
+
+    def _send_compressed(self, letter: OutgoingRecord) -> Delivery:
+        """Kafka limits the compressed size, so a record can far exceed its topic's limit."""
+        properties = self.producer.properties | dict.fromkeys(_COMPRESSION, "gzip")
+        producer = attrs.evolve(self.producer, properties=properties)
+        producer.start()
+        try:
+            return producer.send(letter)
+        finally:
+            producer.close(within=dt.timedelta())
 
     def _letter(
         self, record: ReceivedRecord, failure: Failure, *, longest_error: int

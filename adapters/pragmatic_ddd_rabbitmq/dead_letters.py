@@ -6,7 +6,9 @@ A dead letter is an ordinary message. Published again to the exchange ``<group>`
 this group, and to no other one.
 """
 
+import contextlib
 import datetime as dt
+import math
 import re
 import traceback
 from collections.abc import Callable
@@ -16,7 +18,12 @@ import attrs
 
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd_rabbitmq.errors import RefusedMessageError
-from pragmatic_ddd_rabbitmq.outgoing_message import JSON, OutgoingMessage
+from pragmatic_ddd_rabbitmq.outgoing_message import (
+    DEAD_LETTER_AT,
+    JSON,
+    LONGEST_NAME_BYTES,
+    OutgoingMessage,
+)
 from pragmatic_ddd_rabbitmq.received_message import ReceivedMessage, text_of
 
 ORIGINAL_EXCHANGE: Final = "dead_letter_exchange"
@@ -24,8 +31,15 @@ ORIGINAL_ROUTING_KEY: Final = "dead_letter_routing_key"
 ORIGINAL_QUEUE: Final = "dead_letter_queue"
 ATTEMPTS: Final = "dead_letter_attempts"
 ERROR: Final = "dead_letter_error"
-DIED_AT: Final = "dead_letter_at"
+DIED_AT: Final = DEAD_LETTER_AT
+DROPPED_HEADERS: Final = "dead_letter_dropped_headers"
 
+# RabbitMQ routes by these two and rejects a message in which they are text.
+_RENAMED: Final = {"CC": "dead_letter_cc", "BCC": "dead_letter_bcc"}
+_EVENT_PREFIXES: Final = ("cloudEvents", "ce-")
+_HEADER_OVERHEAD_BYTES: Final = 6
+_HEADER_BUDGETS_BYTES: Final = (math.inf, 120_000)  # the default frame is 128 KiB
+_SMALLEST_BUDGET_BYTES: Final = 1500  # the smallest frame is 4 KiB
 _LONGEST_ERROR: Final = 2000
 _SHORTEST_ERROR: Final = 200
 _UNPRINTABLE: Final = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
@@ -52,29 +66,50 @@ class DeadLetters:
             NotConfirmedError: It may or may not have been sent.
             RefusedMessageError: It cannot be sent, whatever is left out of it.
         """
-        try:
-            self.publish(self._letter(message, failure, longest_error=_LONGEST_ERROR))
-        except RefusedMessageError:  # perhaps there is no room for so many words
-            self.publish(self._letter(message, failure, longest_error=_SHORTEST_ERROR))
+        for header_bytes in _HEADER_BUDGETS_BYTES:
+            with contextlib.suppress(RefusedMessageError):  # the headers must fit into one frame
+                self.publish(self._letter(message, failure, _LONGEST_ERROR, header_bytes))
+                return
+        self.publish(self._letter(message, failure, _SHORTEST_ERROR, _SMALLEST_BUDGET_BYTES))
 
     def _letter(
-        self, message: ReceivedMessage, failure: Failure, *, longest_error: int
+        self, message: ReceivedMessage, failure: Failure, longest_error: int, header_bytes: float
     ) -> OutgoingMessage:
         text = "".join(traceback.format_exception_only(failure.error)).strip()
         return OutgoingMessage(
             exchange=self.exchange,
-            routing_key=message.routing_key,
+            routing_key=_short(message.routing_key),
             body=message.body,
-            message_id=message.message_id or message.key,
-            type=message.event_type,
-            content_type=message.content_type or JSON,
+            message_id=_short(message.message_id or message.key),
+            type=_short(message.event_type),
+            content_type=_short(message.content_type or JSON),
             headers={
-                **{name: text_of(value) for name, value in message.headers.items()},
+                **_copied_headers(message, header_bytes),
                 ORIGINAL_EXCHANGE: message.exchange,
-                ORIGINAL_ROUTING_KEY: message.routing_key,
+                ORIGINAL_ROUTING_KEY: _short(message.routing_key),
                 ORIGINAL_QUEUE: message.queue,
                 ATTEMPTS: str(failure.attempts),
                 ERROR: _UNPRINTABLE.sub(" ", text)[:longest_error],
                 DIED_AT: dt.datetime.now(dt.UTC).isoformat(),
             },
         )
+
+
+def _copied_headers(message: ReceivedMessage, budget_bytes: float) -> dict[str, str]:
+    """Return as text the headers that fit the budget; CloudEvents attributes have priority."""
+    headers: dict[str, str] = {}
+    for name in sorted(message.headers, key=lambda name: not name.startswith(_EVENT_PREFIXES)):
+        new_name = _RENAMED.get(name) or _short(name)
+        value = text_of(message.headers[name]).encode(errors="replace")
+        size = len(new_name.encode()) + len(value) + _HEADER_OVERHEAD_BYTES
+        if size <= budget_bytes:
+            budget_bytes -= size
+            headers[new_name] = value.decode()
+    if dropped := len(message.headers) - len(headers):
+        headers[DROPPED_HEADERS] = str(dropped)
+    return headers
+
+
+def _short(text: str) -> str:
+    """Return the text as a valid AMQP short string."""
+    return text.encode(errors="replace")[:LONGEST_NAME_BYTES].decode(errors="ignore")

@@ -9,6 +9,7 @@ from pragmatic_ddd.application.events.wire_attributes import SUBSCRIBER
 
 PREFIX: Final = "cloudEvents_"  # of CloudEvents' attributes among the headers
 SUBSCRIBER_HEADER: Final = PREFIX + SUBSCRIBER
+DEAD_LETTER_AT: Final = "dead_letter_at"
 
 JSON: Final = "application/json"
 LONGEST_NAME_BYTES: Final = 255  # of exchanges, queues, routing keys and message ids
@@ -60,7 +61,9 @@ def identity_of(
     exchange: str, routing_key: str, message_id: str, headers: Mapping[str, object]
 ) -> Identity:
     """Return what tells a message from all others; see ``OutgoingMessage``."""
-    return exchange, routing_key, message_id, headers.get(SUBSCRIBER_HEADER)
+    # A dead letter keeps the id that its producer chose, which need not be unique.
+    copy = headers.get(DEAD_LETTER_AT) or headers.get(SUBSCRIBER_HEADER)
+    return exchange, routing_key, message_id, copy
 
 
 def checked_exchange(name: str) -> str:

@@ -25,6 +25,7 @@ DECODING_ERRORS: Final = (
     FrameSyntaxError,
     LookupError,
     OSError,
+    RecursionError,
     ValueError,
     struct.error,
 )

@@ -28,6 +28,7 @@ ATTEMPTS: Final = b"dead_letter_attempts"
 ERROR: Final = b"dead_letter_error"
 DIED_AT: Final = b"dead_letter_at"
 
+_MOST_SCRIPT_ARGUMENTS = 7000  # Lua's unpack fails near 8000
 _LONGEST_ERROR = 2000
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
 
@@ -54,6 +55,8 @@ class DeadLetters:
     def bury(self, entry: StreamEntry, failure: Failure, lease: StreamLease) -> bool:
         """Add a dead letter and acknowledge the entry, in one step, as long as the lease is held.
 
+        An entry with too many fields for a script takes two steps, so its letter may be duplicated.
+
         Returns:
             Whether the lease was held; if not, nothing was done.
 
@@ -62,10 +65,16 @@ class DeadLetters:
             NoAnswerError: Unknown whether it was done; doing it again adds no second letter.
             RefusedCommandError: The server refuses; nothing was done.
         """
-        burying: list[bytes | str | int] = ["EVAL", BURY, 3, lease.key, entry.stream, self.stream]
-        burying += [lease.token, self.group, entry.id]
-        burying += _fields(entry, failure)
-        commands: list[Command] = [burying]
+        fields = _fields(entry, failure)
+        if len(fields) <= _MOST_SCRIPT_ARGUMENTS:
+            keys = (lease.key, entry.stream, self.stream)
+            return self._add(["EVAL", BURY, 3, *keys, lease.token, self.group, entry.id, *fields])
+        self._add(["XADD", self.stream, "*", *fields])
+        self.connections.ask("XACK", entry.stream, self.group, entry.id)
+        return True
+
+    def _add(self, command: Command) -> bool:
+        commands = [command]
         confirmation = self.confirmation.command
         if confirmation is not None:
             commands.append(confirmation)

@@ -10,6 +10,7 @@ import pytest
 from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
 from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager, an_order_paid
 from tests.adapters.rabbitmq.space import a_space
+from tests.adapters.rabbitmq.test_dead_letters import MESSAGES, assert_dead_lettered
 from tests.adapters.rabbitmq.waiting import wait_until
 from tests.services.disposable import disposable
 
@@ -121,6 +122,11 @@ def test_crashes_do_not_dead_letter_healthy_events(space, existing, crashes, dea
     letters = space.client.messages(f"{space.group}-dead-letter")
     assert [letter.headers["cloudEvents_subject"] for letter in letters] == dead
     assert dead + handled == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("name", MESSAGES)
+def test_any_message_is_dead_lettered(space, name):
+    assert_dead_lettered(space, *MESSAGES[name])
 
 
 @pytest.mark.parametrize("mode", TopologyMode)

@@ -1,0 +1,47 @@
+"""Any record that a topic accepted can be dead-lettered to a topic with the same size limit."""
+
+import bisect
+import random
+
+import pytest
+from confluent_kafka import Producer
+
+from tests.adapters.kafka.shop import unique, wait_until
+
+pytestmark = pytest.mark.service("kafka")
+
+LIMIT = 20_000
+HEADERS = [("ce_type", b"shop.order.paid"), ("", None), ("odd", b"\0\xff"), ("odd", b"")]
+KEY = b"\0\xff"
+
+
+def is_accepted(producer, topic, value):
+    errors = []
+    producer.produce(topic, value, KEY, headers=HEADERS, on_delivery=lambda e, _: errors.append(e))
+    producer.flush(30)
+    return errors[0] is None
+
+
+def test_records_at_the_size_limit_are_dead_lettered_whole(stage):
+    stage.topic, stage.group, probe = unique("events"), unique("shop"), unique("probe")
+    letters = f"{stage.group}-dead-letter"
+    stage.topics.create(stage.topic, letters, probe, partitions=1, max_message_bytes=str(LIMIT))
+    plain = Producer({"bootstrap.servers": stage.topics.servers})
+    zipping = Producer({"bootstrap.servers": stage.topics.servers, "compression.type": "lz4"})
+    noise = random.Random(0).randbytes(LIMIT)
+    too_large = bisect.bisect_left(
+        range(LIMIT), 1, key=lambda size: not is_accepted(plain, probe, noise[:size])
+    )
+    values = [noise[: too_large - 1], bytes(too_large - 1), bytes(10 * LIMIT)]
+    for producer, value in zip([plain, plain, zipping], values, strict=True):
+        assert is_accepted(producer, stage.topic, value)
+
+    stage.join()
+
+    wait_until(lambda: stage.committed() == 3, seconds=90)
+    found = {letter.value(): letter for letter in stage.topics.read(letters)}
+    assert list(found) == values
+    for letter in found.values():
+        assert (letter.key(), letter.headers()[: len(HEADERS)]) == (KEY, HEADERS)
+    explained = ["dead_letter_error" in dict(letter.headers()) for letter in found.values()]
+    assert explained == [False, True, True]
