@@ -6,6 +6,7 @@ from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
 
 from pragmatic_ddd_kafka.client_properties import Properties
+from pragmatic_ddd_kafka.connection_trouble import ConnectionTrouble
 from pragmatic_ddd_kafka.errors import KafkaStartError
 
 _TIMEOUT_SECONDS = 5.0
@@ -18,10 +19,17 @@ def check_cluster(properties: Properties, topics: Iterable[str]) -> None:
         KafkaStartError: No broker answers, or topics are missing; names them.
     """
     servers = properties["bootstrap.servers"]
+    trouble = ConnectionTrouble(f"Kafka at {servers}")
     try:
-        found = AdminClient(properties).list_topics(timeout=_TIMEOUT_SECONDS).topics
+        client = AdminClient(properties | {"error_cb": trouble.note})
+        client.poll(0)  # older clients call the OAuth callback only when polled
+        try:
+            found = client.list_topics(timeout=_TIMEOUT_SECONDS).topics
+        finally:
+            client.poll(0)  # delivers the cause, such as a rejected login
     except KafkaException as error:
-        raise KafkaStartError(f"Kafka at {servers}: {error.args[0].str()}") from error
+        reasons = "; ".join(filter(None, [error.args[0].str(), trouble.since(0)]))
+        raise KafkaStartError(f"Kafka at {servers}: {reasons}") from error
     missing = [topic for topic in topics if topic not in found]
     if missing:
         raise KafkaStartError(

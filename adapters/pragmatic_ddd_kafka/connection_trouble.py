@@ -11,6 +11,14 @@ _logger = logging.getLogger(__name__)
 
 _ALL_DOWN = KafkaError._ALL_BROKERS_DOWN  # noqa: SLF001 - so the client names its own codes
 _FATAL = KafkaError._FATAL  # noqa: SLF001
+_ACCESS_DENIED = frozenset(
+    {
+        KafkaError._AUTHENTICATION,  # noqa: SLF001
+        KafkaError.SASL_AUTHENTICATION_FAILED,
+        KafkaError.GROUP_AUTHORIZATION_FAILED,
+        KafkaError.TOPIC_AUTHORIZATION_FAILED,
+    }
+)
 _TELL_AGAIN_SECONDS = 300.0
 _MOST_TOLD = 100
 _VARYING = re.compile(r"\s*\(after .*\)$")
@@ -49,7 +57,10 @@ class ConnectionTrouble:
         if len(self._told_at) >= _MOST_TOLD:
             self._told_at.clear()
         self._told_at[text] = now
-        _logger.warning("%s: %s", self.owner, text)
+        if error.code() in _ACCESS_DENIED:
+            _logger.error("%s: %s; check the credentials and permissions", self.owner, text)
+        else:
+            _logger.warning("%s: %s", self.owner, text)
 
     def over(self) -> None:
         """Note that the cluster answers."""

@@ -20,8 +20,16 @@ from amqp.exceptions import AMQPError
 
 from pragmatic_ddd_rabbitmq.amqp_client import AmqpChannel, AmqpConnection
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
-from pragmatic_ddd_rabbitmq.errors import LinkLostError, link_lost
+from pragmatic_ddd_rabbitmq.errors import (
+    ACCESS_REFUSED,
+    NOT_ALLOWED,
+    LinkLostError,
+    LoginRejectedError,
+    link_lost,
+)
 from pragmatic_ddd_rabbitmq.frame_transport import FrameTransport
+
+_LOGIN_CODES: Final = (ACCESS_REFUSED, NOT_ALLOWED)
 
 # What py-amqp raises, also for what it cannot read.
 _CLIENT_ERRORS: Final = (
@@ -84,7 +92,9 @@ class BrokerLink:
             channel = connection.channel()
         except _CLIENT_ERRORS as error:
             transport.abort()
-            raise LinkLostError(f"{address}: {link_lost(error)}") from error
+            lost = link_lost(error)
+            kind = LoginRejectedError if lost.code in _LOGIN_CODES else LinkLostError
+            raise kind(f"{address}: {lost}") from error
         except BaseException:
             transport.abort()
             raise

@@ -1,6 +1,7 @@
 """Making connections: to the first node of a cluster that answers, encrypted where asked for."""
 
 import itertools
+import logging
 import os
 import ssl
 import time
@@ -13,7 +14,9 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
 from pragmatic_ddd_rabbitmq.broker_link import BrokerLink
 from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
-from pragmatic_ddd_rabbitmq.errors import LinkLostError
+from pragmatic_ddd_rabbitmq.errors import LinkLostError, LoginRejectedError
+
+_logger = logging.getLogger(__name__)
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -41,6 +44,12 @@ class Connector:
         Raises:
             ConfigurationError: A file for TLS cannot be read.
         """
+        plain = [str(address) for address in config.addresses if not address.is_encrypted]
+        if plain and (config.tls_ca_file or config.tls_certificate_file):
+            _logger.warning(
+                "rabbitmq.tls-* is set, but connections to %s are not encrypted; use amqps://",
+                ", ".join(plain),
+            )
         return cls(
             addresses=config.addresses,
             name=config.connection_name,
@@ -61,7 +70,7 @@ class Connector:
             LinkLostError: None answers as it should; says what each says.
         """
         name = f"{self.name} {os.getpid()} {purpose} {next(self._numbers)}"
-        failures: list[str] = []
+        failures: list[LinkLostError] = []
         for _ in self.addresses:
             address = self.addresses[self._next_address % len(self.addresses)]
             try:
@@ -73,11 +82,13 @@ class Connector:
                     deadline=deadline,
                 )
             except LinkLostError as lost:
-                failures.append(str(lost))
+                failures.append(lost)
                 self._next_address += 1
             if time.monotonic() >= deadline:
                 break
-        raise LinkLostError("; ".join(failures))
+        is_rejected = any(isinstance(failure, LoginRejectedError) for failure in failures)
+        kind = LoginRejectedError if is_rejected else LinkLostError
+        raise kind("; ".join(map(str, failures)))
 
 
 def _encryption(config: RabbitMqConfig) -> ssl.SSLContext:

@@ -26,7 +26,7 @@ from typing import Any, Final
 import attrs
 
 from pragmatic_ddd_rabbitmq.broker_link import BrokerLink
-from pragmatic_ddd_rabbitmq.errors import LinkLostError
+from pragmatic_ddd_rabbitmq.errors import ACCESS_REFUSED, LinkLostError, LoginRejectedError
 from pragmatic_ddd_rabbitmq.handling import Handling
 from pragmatic_ddd_rabbitmq.lanes import Lanes
 from pragmatic_ddd_rabbitmq.received_message import ReceivedMessage, received
@@ -138,12 +138,20 @@ class Consumer:
                 pause = _FIRST_PAUSE_SECONDS
                 self._consume()
             except LinkLostError as lost:
-                _logger.warning("consumer of %s: %s; it connects again", self.group, lost)
+                self._report(lost)
             except Exception:
                 _logger.exception("consumer of %s failed; it connects again", self.group)
             self._end_session()
             self._end.wait(pause * random.uniform(0.5, 1.0))  # noqa: S311  # no secret
             pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
+
+    def _report(self, lost: LinkLostError) -> None:
+        if isinstance(lost, LoginRejectedError) or lost.code == ACCESS_REFUSED:
+            _logger.error(
+                "consumer of %s: %s; check the credentials and permissions", self.group, lost
+            )
+        else:
+            _logger.warning("consumer of %s: %s; it connects again", self.group, lost)
 
     def _begin_session(self) -> None:
         """Connect and ask for messages.

@@ -27,6 +27,7 @@ CONNECTION_FORCED: Final = 320
 ACCESS_REFUSED: Final = 403
 NOT_FOUND: Final = 404
 PRECONDITION_FAILED: Final = 406
+NOT_ALLOWED: Final = 530
 INTERNAL_ERROR: Final = 541
 
 # Codes by which the broker refuses what was sent, not the whole client.
@@ -94,6 +95,10 @@ class LinkLostError(Exception):
     def is_about_exchange(self) -> bool:
         """Whether the exchange is another one than we want, whatever is published to it."""
         return self.method == _DECLARE_EXCHANGE
+
+
+class LoginRejectedError(LinkLostError):
+    """The broker rejected the user, the password or the virtual host."""
 
 
 def link_lost(error: Exception) -> LinkLostError:

@@ -89,6 +89,13 @@ def said(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"
 
 
+def is_access_denied(error: Exception) -> bool:
+    """Return whether an error of this adapter was caused by wrong credentials or permissions."""
+    cause = error.__cause__
+    denials = (exceptions.AuthenticationError, exceptions.NoPermissionError)
+    return isinstance(cause, denials) or str(cause).startswith(("WRONGPASS", "NOAUTH"))
+
+
 def is_of_the_server(error: Exception) -> bool:
     """Say whether a reply means that the server takes nothing now, whatever it is sent."""
     if isinstance(error, _OF_THE_SERVER):

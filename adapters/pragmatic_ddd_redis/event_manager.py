@@ -30,6 +30,7 @@ from pragmatic_ddd_redis.errors import (
     NotSentError,
     RedisStartError,
     RefusedCommandError,
+    is_access_denied,
 )
 from pragmatic_ddd_redis.group_consumer import GroupConsumer
 from pragmatic_ddd_redis.lease import StreamLease
@@ -168,7 +169,14 @@ class RedisStreamsEventManager(BrokerEventManager):
         except (NotSentError, NoAnswerError, RefusedCommandError) as error:
             if self.config.check_at_start:
                 raise RedisStartError(f"Redis at {self.config.address}: {error}") from error
-            _logger.warning("Redis at %s is not ready yet: %s", self.config.address, error)
+            self._report_not_ready(error)
+
+    def _report_not_ready(self, error: Exception) -> None:
+        address = self.config.address
+        if is_access_denied(error):
+            _logger.error("Redis at %s: %s; check the credentials and permissions", address, error)
+        else:
+            _logger.warning("Redis at %s is not ready yet: %s", address, error)
 
     def _new_consumer(
         self, connections: RedisConnections, group: str, topics: Sequence[str]
