@@ -9,6 +9,7 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import (
     Validator,
+    check_port,
     check_type,
     check_words,
     of_type,
@@ -19,7 +20,7 @@ from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.durability import Durability
 from pragmatic_ddd_kafka.durability import ALL, DURABILITIES
-from pragmatic_ddd_kafka.extra_settings import extra_settings
+from pragmatic_ddd_kafka.extra_settings import ClientSettingsSource, extra_settings
 from pragmatic_ddd_kafka.group_topics import dead_letter_topic, delay_topic
 from pragmatic_ddd_kafka.security import KafkaSecurity
 from pragmatic_ddd_kafka.topic_name import checked_topic
@@ -177,7 +178,8 @@ class KafkaConfig(KafkaSecurity):
         Raises:
             ConfigurationError: A setting is wrong; names key, value and rule.
         """
-        return bind(cls, source, prefix="kafka")
+        check_port("source", source, IConfigurationSource)
+        return bind(cls, ClientSettingsSource(source), prefix="kafka")
 
     @property
     def durability_profile(self) -> Durability:

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.arguments import can_be_called, implements, of_type
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
@@ -23,6 +23,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.topics import ITopicResolver
 from pragmatic_ddd_kafka.client_properties import (
+    Properties,
     admin_properties,
     consumer_properties,
     producer_properties,
@@ -33,8 +34,10 @@ from pragmatic_ddd_kafka.dead_letters import DeadLetters
 from pragmatic_ddd_kafka.delayed_copies import DelayedCopies
 from pragmatic_ddd_kafka.errors import RefusedMessageError, SendError, translated
 from pragmatic_ddd_kafka.event_record import event_type_of, outgoing, received
+from pragmatic_ddd_kafka.extra_settings import warn_of_unused
 from pragmatic_ddd_kafka.kafka_consumer import KafkaConsumer
 from pragmatic_ddd_kafka.kafka_producer import KafkaProducer, longest_send
+from pragmatic_ddd_kafka.oauth import OAuthCallback, oauth_properties
 from pragmatic_ddd_kafka.record import Delivery, OutgoingRecord, ReceivedRecord
 from pragmatic_ddd_kafka.settlement import Settlement, at_once
 from pragmatic_ddd_kafka.topic_name import checked_topic
@@ -58,6 +61,9 @@ class KafkaEventManager(BrokerEventManager):
         config: How to reach the brokers.
         serializer: Writes and reads events.
         topics: Which event goes where.
+        oauth_callback: Supplies tokens for the SASL mechanism ``OAUTHBEARER``. Takes the value of
+            ``sasl.oauthbearer.config`` and returns ``(token, expiry in seconds since 1970)``,
+            optionally followed by a principal and a dict of extensions. Must be thread-safe.
     """
 
     config_prefix: ClassVar[str] = "kafka"
@@ -65,6 +71,9 @@ class KafkaEventManager(BrokerEventManager):
     config: KafkaConfig = attrs.field(validator=of_type(KafkaConfig))
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     topics: ITopicResolver = attrs.field(validator=implements(ITopicResolver))
+    oauth_callback: OAuthCallback | None = attrs.field(
+        default=None, validator=attrs.validators.optional(can_be_called()), kw_only=True, repr=False
+    )
     _producer: KafkaProducer | None = attrs.field(default=None, init=False)
     _consumers: list[KafkaConsumer] = attrs.field(factory=list, init=False)
 
@@ -118,17 +127,20 @@ class KafkaEventManager(BrokerEventManager):
     def _connect(self, consumed_topics: Sequence[str]) -> None:
         """Start producer and consumers, or none of them."""
         reject_gevent(type(self).__name__)
+        warn_of_unused(self.config.client_settings)
+        oauth = oauth_properties(self.config, self.oauth_callback)
         topics = list(consumed_topics)
         if self.config.check_at_start:
             needed = [*topics, *self.config.topics_of_the_group] if topics else []
-            check_cluster(admin_properties(self.config), needed)
+            check_cluster(admin_properties(self.config) | oauth, needed)
         producer = KafkaProducer(
-            properties=producer_properties(self.config), send_timeout=self.config.send_timeout
+            properties=producer_properties(self.config) | oauth,
+            send_timeout=self.config.send_timeout,
         )
         producer.start()
         self._producer = producer  # handlers may publish at once
         try:
-            self._start_consumers(topics, producer)
+            self._start_consumers(topics, producer, oauth)
         except BaseException:
             self._disconnect()
             self._producer = None
@@ -161,7 +173,9 @@ class KafkaEventManager(BrokerEventManager):
         except RefusedMessageError as error:
             raise translated(error, message.message_id, topic) from error
 
-    def _start_consumers(self, topics: Sequence[str], producer: KafkaProducer) -> None:
+    def _start_consumers(
+        self, topics: Sequence[str], producer: KafkaProducer, oauth: Properties
+    ) -> None:
         group = self.config.consumer_group
         if not topics or group is None:
             return
@@ -174,7 +188,7 @@ class KafkaEventManager(BrokerEventManager):
         settlement = self._settlement(group, producer, copies)
         for member in range(1, self.config.consumer_threads + 1):
             consumer = KafkaConsumer(
-                properties=consumer_properties(self.config, group, member=member),
+                properties=consumer_properties(self.config, group, member=member) | oauth,
                 name=f"Kafka consumer {member} of {group}",
                 topics=topics,
                 settlement=settlement,

@@ -1,7 +1,25 @@
 """Properties of librdkafka that a user adds: all but those on which a promise rests."""
 
+import logging
+import re
 from collections.abc import Iterable
 from typing import Final
+
+import attrs
+
+from pragmatic_ddd.ports.configuration import IConfigurationSource
+
+_logger = logging.getLogger(__name__)
+
+# A comma before whitespace or before a property name; all names but these few contain a dot.
+_SEPARATOR: Final = re.compile(
+    r",(?=\s|$|(?:\w+\.[\w.]+|\w+_cb|acks|debug|log_level|logger|partitioner|retries)\s*=)"
+)
+
+# The adapter installs its own callbacks, commits offsets itself and reads no statistics.
+_UNUSED: Final = frozenset(
+    {"auto.commit.enable", "auto.commit.interval.ms", "error_cb", "statistics.interval.ms"}
+)
 
 # Set by the adapter, from other settings of its own or because order and confirmation need them.
 _OWN: Final = frozenset(
@@ -77,3 +95,25 @@ def extra_settings(lines: Iterable[str]) -> dict[str, str]:
             )
         settings[name] = value.strip()
     return settings
+
+
+def warn_of_unused(lines: Iterable[str]) -> None:
+    """Log a warning for each property that has no effect with this adapter."""
+    for name in sorted(_UNUSED.intersection(extra_settings(lines))):
+        _logger.warning("kafka.client-settings: %s has no effect here; remove it", name)
+
+
+@attrs.frozen(eq=False)
+class ClientSettingsSource:
+    """Wraps a source so that ``kafka.client-settings`` is not split at commas inside a value."""
+
+    source: IConfigurationSource
+
+    def get(self, key: str) -> object:
+        value = self.source.get(key)
+        if key == "kafka.client-settings" and isinstance(value, str) and value.strip():
+            return [line.strip() for line in _SEPARATOR.split(value)]
+        return value
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self.source, name)  # the optional methods, such as keys and origin

@@ -37,7 +37,10 @@ listeners=PLAINTEXT://{plain},SASL_PLAINTEXT://{sasl},CONTROLLER://{controller}
 controller.listener.names=CONTROLLER
 listener.security.protocol.map=\
 PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT
-sasl.enabled.mechanisms=PLAIN
+sasl.enabled.mechanisms=PLAIN,OAUTHBEARER
+listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config=\
+org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
+unsecuredLoginStringClaim_sub="test";
 listener.name.sasl_plaintext.plain.sasl.jaas.config=\
 org.apache.kafka.common.security.plain.PlainLoginModule required \
 user_test="test" user_restricted="restricted";
@@ -61,7 +64,7 @@ class Kafka:
     """One node; who comes without a name may do anything, and so may the user ``test``.
 
     Users come by SASL PLAIN on port + 2, with their name as password. ``restricted`` may only
-    connect.
+    connect. That port also accepts OAUTHBEARER with unsigned tokens.
     """
 
     name = "kafka"
