@@ -40,6 +40,11 @@ def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | 
     vars(aggregate)[OBSERVER] = observer
 
 
+def observe_by_default(observer: CollectionObserver) -> None:
+    """Use ``observer`` for every aggregate that was not passed to ``observe_collection``."""
+    setattr(AggregateRoot, OBSERVER, staticmethod(observer))
+
+
 def pull_broken_rules(aggregate: AggregateRoot) -> tuple[BrokenRule, ...]:
     """Return the broken rules and forget them: who checks the aggregate deals with them."""
     found: list[BrokenRule] = vars(aggregate).pop(BROKEN_RULES, [])
