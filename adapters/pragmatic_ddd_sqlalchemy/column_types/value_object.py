@@ -126,7 +126,7 @@ def _problems(written: object, *, in_jsonb: bool) -> Iterator[str]:
         yield from _problems_of_text(written, in_jsonb=in_jsonb)
     elif isinstance(written, float):
         if not abs(written) < (_WITHOUT_POINT if in_jsonb else float("inf")):
-            yield f"{written!r} would come back as another number"
+            yield "a float that is too large or not finite would come back as another number"
     elif isinstance(written, list | tuple):
         for item in written:
             yield from _problems(item, in_jsonb=in_jsonb)
@@ -141,7 +141,8 @@ def _problems(written: object, *, in_jsonb: bool) -> Iterator[str]:
 
 
 def _problems_of_text(text: str, *, in_jsonb: bool) -> Iterator[str]:
+    # The text is not quoted: it may belong to a field with repr=False.
     if in_jsonb and "\0" in text:
-        yield f"{text!r:.60} has a NUL, which JSONB does not hold"
+        yield "a string has a NUL, which JSONB does not hold"
     if not text.isascii() and any("\ud800" <= each <= "\udfff" for each in text):
-        yield f"{text!a:.60} has half of a surrogate pair"
+        yield "a string has half of a surrogate pair"

@@ -172,8 +172,8 @@ def test_a_literal_is_no_float(dialect: str, large: str, tiny: str) -> None:
 @pytest.mark.parametrize(
     ("text", "weight", "message"),
     [
-        ("a\0b", 0.0, "has a NUL, which JSONB does not hold"),
-        ("", 1e16, "1e.16 would come back as another number"),
+        ("a\0b", 0.0, ": a string has a NUL, which JSONB does not hold"),
+        ("", 1e16, "too large or not finite would come back as another number"),
         ("", -1e300, "would come back as another number"),
     ],
 )
@@ -195,7 +195,7 @@ def test_what_jsonb_would_change_is_refused_on_postgresql(
         ([b"a"], "b'a' is nothing that JSON has"),
         ("\udc00", "has half of a surrogate pair"),
         ({"\udc00": 1}, "has half of a surrogate pair"),
-        ([math.nan], "nan would come back as another number"),
+        ([math.nan], "not finite would come back as another number"),
     ],
 )
 @pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
