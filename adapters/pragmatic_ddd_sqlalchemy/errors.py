@@ -21,6 +21,7 @@ from sqlalchemy.exc import (
     DontWrapMixin,
     OperationalError,
     SQLAlchemyError,
+    StatementError,
 )
 from sqlalchemy.orm.exc import ObjectDeletedError, StaleDataError
 
@@ -132,6 +133,8 @@ def translation(
     error: SQLAlchemyError, connection: sa.Connection | None, table: sa.Table | None
 ) -> OutboxStoreError:
     """Return what ``translated`` raises instead of an error, and do what it does."""
+    if table is not None and isinstance(error, StatementError):
+        error.hide_parameters = True  # keeps payloads out of tracebacks
     if not isinstance(error, DBAPIError):
         return OutboxStoreError(f"{type(error).__name__}: {error}")
     if connection is not None:

@@ -8,6 +8,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 
+from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.driver_errors import is_commit_outcome_unknown
 from pragmatic_ddd_sqlalchemy.engine import refuse_unprepared
@@ -58,7 +59,7 @@ class SqlAlchemyTransactionOperations:
 
     def _join(self, current: _Open, work: Callable[[], T]) -> T:
         try:
-            return work()
+            return synchronous_result("work", work())
         except BaseException:
             current.rollback_only = True
             raise
@@ -79,7 +80,7 @@ class SqlAlchemyTransactionOperations:
             raise UnitOfWorkError("the engine's driver is in AUTOCOMMIT: nothing would be atomic")
         self._thread.current = opened
         try:
-            result = work()
+            result = synchronous_result("work", work())
         except BaseException:
             _roll_back(connection, transaction)
             raise

@@ -102,6 +102,7 @@ def test_errors_are_classified_by_the_code_of_the_server(shop, driver):
                     session.commit()
             assert isinstance(raised.value, ConcurrencyError) is (code in races), code
             assert isinstance(raised.value, RefusedByDatabaseError) is (code in permanent), code
+            assert "test.order.paid" not in str(raised.value.__cause__), "parameters are hidden"
             assert raised.value.retryable is (code not in permanent), code
 
     run(shop.engine.url, driver, scenario)
