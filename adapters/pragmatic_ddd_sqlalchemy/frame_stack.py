@@ -35,6 +35,7 @@ class FrameStack:
         commits_begun: For each commit begun with savepoints open, and not ended: frames then.
         is_committed: Whether the innermost transaction has just been committed or released.
         is_touched: Whether the flush that is about to begin will write whatever is unwritten.
+        is_inserting: Whether the INSERT of its events has begun and was not rejected.
         is_sealed: Whether its events have been written to the outbox.
         refusal: Why it can only be rolled back: its aggregates have noted broken rules.
         stored: The rows written to the outbox.
@@ -52,6 +53,7 @@ class FrameStack:
     commits_begun: list[int] = attrs.field(factory=list)
     is_committed: bool = False
     is_touched: bool = False
+    is_inserting: bool = False
     is_sealed: bool = False
     refusal: DomainError | None = None
     stored: list[StoredMessage] = attrs.field(factory=list)

@@ -18,7 +18,7 @@ from sqlalchemy.orm import SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connection_commits import notice_connection, notice_end
 from pragmatic_ddd_sqlalchemy.errors import InsertDisconnectedError
 from pragmatic_ddd_sqlalchemy.frame_stack import FrameStack
@@ -75,9 +75,15 @@ class SessionHook:
     def _store_events(self, session: OutboxSession, stack: FrameStack) -> None:
         if stack.is_sealed:  # commit() is called again after a later listener has failed
             return
+        if stack.is_inserting:
+            raise UnitOfWorkError(
+                "an earlier commit() was interrupted while inserting the events, so they could "
+                "be stored twice: roll back and repeat the transaction"
+            )
         try:
             self.writer.write(session, stack)
         except OutboxStoreError as error:
+            stack.is_inserting = False
             cause = error.__cause__
             if (
                 error.retryable

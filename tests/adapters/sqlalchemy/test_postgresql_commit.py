@@ -267,3 +267,21 @@ def test_ctrl_c_while_the_server_works_leaves_a_connection_that_goes_on_or_is_cl
     with shop.sessions.begin() as session:
         session.get_one(Order, "o1").pay()
     assert shop.rows() == ["order.placed", "order.paid"]
+
+
+def test_commit_can_be_called_again_after_a_later_listener_has_failed(shop):
+    failures = [LookupError()]
+
+    def fail_once(_):
+        if failures:
+            raise failures.pop()
+
+    with shop.sessions() as session:
+        sa.event.listen(session, "before_commit", fail_once)
+        session.get_one(Order, "o1").pay()
+        with pytest.raises(LookupError):
+            session.commit()
+        session.commit()
+
+    assert shop.rows() == ["order.placed", "order.paid"]
+    assert shop.eager.announced_types == ["test.order.paid"]
