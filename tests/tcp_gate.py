@@ -10,6 +10,7 @@ import contextlib
 import selectors
 import socket
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Self
@@ -35,6 +36,8 @@ class TcpGate:
     _passing: threading.Event = attrs.field(factory=threading.Event, init=False)
     _answer_bytes: int | None = attrs.field(default=None, init=False)
     _pairs: set[tuple[socket.socket, socket.socket]] = attrs.field(factory=set, init=False)
+    _dropped: set[tuple[socket.socket, socket.socket]] = attrs.field(factory=set, init=False)
+    _drop_at: bytes | None = attrs.field(default=None, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -82,6 +85,22 @@ class TcpGate:
             yield
         finally:
             self._answer_bytes = None
+
+    def drop_open_connections(self, *, at_request: bytes | None = None) -> None:
+        """Silence the open connections permanently, as a firewall does; new ones work.
+
+        Neither end learns that the other has closed. With ``at_request``, this happens when a
+        client next sends those bytes, and that request is the last to reach the server.
+        """
+        with self._lock:
+            self._drop_at = at_request
+            if at_request is None:
+                self._dropped |= self._pairs
+
+    @property
+    def dropped(self) -> int:
+        """How many connections were silenced by ``drop_open_connections``."""
+        return len(self._dropped)
 
     def cut(self) -> None:
         """Cut every connection; new ones are welcome."""
@@ -136,11 +155,17 @@ class TcpGate:
             while True:
                 for key, _ in selector.select(_GLANCE_SECONDS):
                     self._passing.wait()
+                    if (client, server) in self._dropped:
+                        while (client, server) in self._pairs:
+                            time.sleep(_GLANCE_SECONDS)
+                        return
                     source = key.fileobj
                     assert isinstance(source, socket.socket)
                     piece = source.recv(_PIECE_BYTES)
                     if not piece:
                         return
+                    if source is client and (marker := self._drop_at) and marker in piece:
+                        self.drop_open_connections()
                     allowed = self._allowed(piece) if source is server else piece
                     key.data.sendall(allowed)
                     if len(allowed) < len(piece):

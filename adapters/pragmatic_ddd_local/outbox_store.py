@@ -30,6 +30,7 @@ from pragmatic_ddd.ports import (
     Reservation,
     StoredMessage,
 )
+from pragmatic_ddd.ports.outbox_call import batch_cutoff
 from pragmatic_ddd_local.outbox_dead_letters import dead_letters, replay, skip
 from pragmatic_ddd_local.outbox_row import OutboxRow, storable
 from pragmatic_ddd_local.outbox_rows import OutboxRows, StagedRows
@@ -76,7 +77,8 @@ class InMemoryOutboxStore:
         with self.transactions.lock:
             due = self._rows.due(self.clock.now())
             taken = self._rows.takeable(due, batch_size, confirmed_token)
-            return self._give(taken, lease)
+            cutoff = batch_cutoff(len(row.message.payload) for row in taken)
+            return self._give(taken[:cutoff], lease)
 
     def claim(self, ids: Sequence[int], *, lease: dt.timedelta) -> list[ClaimedMessage]:
         with self.transactions.lock:

@@ -9,6 +9,7 @@ register_core_services(container)
 relay: OutboxRelay = container.resolve(OutboxRelay)
 """
 
+import logging
 import threading
 from collections.abc import Callable
 from typing import Generic, TypeVar
@@ -38,6 +39,8 @@ from pragmatic_ddd.ports import (
 )
 from pragmatic_ddd_punq.registrations import Registrations
 
+_logger = logging.getLogger(__name__)
+
 ServiceT = TypeVar("ServiceT")
 
 _PORTS = (IOutboxStore, IEventManager, IEventSerializer)
@@ -62,7 +65,8 @@ def register_core_services(
 
     Args:
         container: The application's container.
-        headers: Called for each stored event: correlation ids, trace context, tenant.
+        headers: Called for each stored event: correlation ids, trace context, tenant. Not used
+            if the application registers its own ``EventEncoding``.
 
     Raises:
         ConfigurationError: Not here, but when a service is first asked for: a port is missing
@@ -81,6 +85,11 @@ def register_core_services(
     }
     lock = threading.RLock()
     registrations = Registrations(container)
+    if headers is not None and registrations.has(EventEncoding):
+        _logger.warning(
+            "register_core_services() ignores headers= because an EventEncoding is already "
+            "registered; pass them to EventEncoding(headers=...) instead"
+        )
     for service, make in factories.items():
         if not registrations.has(service):
             once = _Once(make, lock)

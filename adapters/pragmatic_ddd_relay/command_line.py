@@ -127,7 +127,7 @@ def _describe_run(command: argparse.ArgumentParser) -> None:
     command.set_defaults(ask=None)
     command.description = "Runs a relay until SIGTERM or SIGINT."
     command.add_argument(
-        "--once", action="store_true", help="run rounds until nothing is due, then exit"
+        "--once", action="store_true", help="send what is due, apply retention, then exit"
     )
     command.add_argument(
         "--log-level", choices=_LEVELS, default="info", type=str.lower, help="default: info"

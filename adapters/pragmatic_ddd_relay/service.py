@@ -63,12 +63,12 @@ class RelayService:
         return self._run(self._relay_until_stopped)
 
     def run_once(self) -> int:
-        """Run rounds until nothing is due, or a signal; return the exit code.
+        """Run rounds until nothing is due, or a signal, and apply retention; return the exit code.
 
         The exit code is 1 where something that is due could not be sent: the broker or the
         database is away.
         """
-        return self._run(self._relay_what_is_due)
+        return self._run(self._relay_and_maintain)
 
     def _run(self, relay: Callable[[], int]) -> int:
         worker = threading.Thread(
@@ -135,6 +135,12 @@ class RelayService:
     def _relay_until_stopped(self) -> int:
         self.application.relay.run()
         return SUCCESS
+
+    def _relay_and_maintain(self) -> int:
+        exit_code = self._relay_what_is_due()
+        if self._signal is None:
+            self.application.relay.run_maintenance()
+        return exit_code
 
     def _relay_what_is_due(self) -> int:
         relay = self.application.relay

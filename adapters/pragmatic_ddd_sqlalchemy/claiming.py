@@ -17,11 +17,12 @@ import logging
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.ports.outbox_call import batch_cutoff
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 from pragmatic_ddd_sqlalchemy.dead_letters import bury
 from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect
@@ -38,12 +39,15 @@ _logger = logging.getLogger(__name__)
 _ROUNDS = 3
 
 
-@attrs.frozen
+@attrs.define(eq=False)
 class Claiming:
     """Takes rows of one table."""
 
     dialect: IOutboxDialect
     transactions: OwnTransactions
+    # After how many rows the last batch reached its byte limit. The next claim looks at twice as
+    # many at most: MySQL and SQLite have to read a payload to know its size.
+    _cutoff: int | None = attrs.field(default=None, init=False)
 
     def claim_pending(
         self, batch_size: int, lease_seconds: float, confirmed_token: str | None
@@ -54,12 +58,14 @@ class Claiming:
         time on. Rows with the confirmed token count as SENT: their marks are under way.
         """
         confirmed = confirmed_token or NOBODY
+        limit = min(batch_size, 2 * (self._cutoff or batch_size))
 
         def claim(connection: sa.Connection) -> tuple[list[ClaimedMessage], int]:
             started = time.monotonic()
-            parameters = {"limit": batch_size, "confirmed": confirmed}
-            rows = _lock(connection, self.dialect.statements.lock_due, parameters)
-            locked = Locked(_of_one_kind(rows))
+            parameters = {"limit": limit, "confirmed": confirmed}
+            rows = _of_one_kind(_lock(connection, self.dialect.statements.lock_due, parameters))
+            cutoff = self._cutoff = batch_cutoff(map(_payload_bytes, rows))
+            locked = Locked(rows[:cutoff])
             taken, buried = self._take(connection, locked, started, lease_seconds, confirmed)
             moved = buried
             if len(taken) < len(locked.rows):
@@ -180,7 +186,7 @@ def _lock(
     rows = statement.execute(connection, parameters).all()
     if not rows or len(rows[0]) == len(LockedRow._fields) - 1:  # the marking statement returns them
         return [LockedRow(*row) for row in rows]
-    return [LockedRow._make((*row[:6], row[6:])) for row in rows]
+    return [LockedRow._make((*row[:7], row[7:])) for row in rows]
 
 
 def _of_one_kind(rows: Sequence[LockedRow]) -> Sequence[LockedRow]:
@@ -200,3 +206,4 @@ def _is_suspect(row: LockedRow) -> bool:
 
 
 _id = itemgetter(0)
+_payload_bytes = attrgetter("payload_bytes")

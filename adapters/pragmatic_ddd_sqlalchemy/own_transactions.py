@@ -13,13 +13,11 @@ from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.connection_capacity import refuse_narrow
 from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.driver_errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.engine import READ_ONLY
-from pragmatic_ddd_sqlalchemy.errors import (
-    is_conflict,
-    is_read_only,
-    replace_useless_connections,
-    translated,
-)
+from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.failover import replace_useless_connections
+from pragmatic_ddd_sqlalchemy.interruptible_connections import InterruptibleConnections
 from pragmatic_ddd_sqlalchemy.same_database import commits_each_statement
 
 T = TypeVar("T")
@@ -40,6 +38,10 @@ class OwnTransactions:
     engine: sa.Engine
     dialect: IOutboxDialect
     table: sa.Table
+    _connections: InterruptibleConnections = attrs.field(
+        default=attrs.Factory(lambda self: InterruptibleConnections(self.engine), takes_self=True),
+        init=False,
+    )
 
     def __attrs_post_init__(self) -> None:
         replace_useless_connections(self.engine)
@@ -79,7 +81,7 @@ class OwnTransactions:
         level = self.dialect.isolation_level
         if level is not None:
             options = {**options, "isolation_level": level}
-        with self.engine.connect() as connection:
+        with self._connections.connect() as connection:
             self._check_server(connection)
             self._refuse_autocommit(connection)
             connection.execution_options(**options)

@@ -32,7 +32,7 @@ from pragmatic_ddd_sqlalchemy.storing import Storing
 from pragmatic_ddd_sqlalchemy.table import LONGEST_RECEIPT, outbox_message
 from pragmatic_ddd_sqlalchemy.table_location import TableLocation
 from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations
-from pragmatic_ddd_sqlalchemy.undone import notice_undone
+from pragmatic_ddd_sqlalchemy.undone import watch_errors
 
 _SMALLEST_WAIT = dt.timedelta(microseconds=1)
 # The first would commit the marks and half a claim at once, the second refuses who comes second.
@@ -74,7 +74,7 @@ class SqlAlchemyOutboxStore:
 
     def __attrs_post_init__(self) -> None:
         refuse_unprepared(self.engine)
-        notice_undone()
+        watch_errors(self.engine.dialect)
         self._dialect = outbox_dialect(self.table, self.engine.dialect)
         self._storing = Storing(
             self.table, self.horizon, self._dialect, TableLocation(self.engine, self.table)

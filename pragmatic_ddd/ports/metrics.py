@@ -60,7 +60,7 @@ class IEventMetrics(Protocol):
 
     @abstractmethod
     def relay_failed(self) -> None:
-        """A round of the relay, or a chore beside it, ended with an error."""
+        """A relay round, a maintenance step or a store call of either path failed or timed out."""
 
     @abstractmethod
     def backlog(self, backlog: Backlog) -> None:

@@ -38,6 +38,8 @@ class IOutboxStore(IOutboxOperations, Protocol):
     Implementations must pass ``OutboxStoreContract``. Only ``store`` takes part in the caller's
     transaction; every other method runs in a short one of its own, and holds nothing when it
     returns. Results are fenced: a row changes only for the claim token that owns it.
+
+    The relay and the eager publisher pass a timeout and a byte limit in ``current_store_call``.
     """
 
     @property

@@ -16,6 +16,9 @@ LONGEST_CALL = dt.timedelta(seconds=3)
 CONFIG = OutboxRelayConfig(
     grace=dt.timedelta(seconds=30),
     lease=dt.timedelta(seconds=60),
+    # These run on real time, outside the model's scheduler.
+    send_timeout=dt.timedelta(hours=1),
+    store_timeout=dt.timedelta(hours=1),
     batch_size=3,
     max_attempts=3,
     backoff_base=dt.timedelta(seconds=2),

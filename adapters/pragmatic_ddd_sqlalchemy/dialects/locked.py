@@ -18,6 +18,7 @@ class LockedRow(NamedTuple):
         due_at: When it was due, as the database has said it.
         lapsed: Whether its owner has let its lease end.
         tried: Whether an attempt of it has been counted before.
+        payload_bytes: Its size; 0 where rows are claimed by id, which has no byte limit.
         claimed: ``CLAIMED_COLUMNS``, where the marking statement cannot return them.
     """
 
@@ -27,6 +28,7 @@ class LockedRow(NamedTuple):
     due_at: Any
     lapsed: bool
     tried: bool
+    payload_bytes: int
     claimed: Row = ()
 
 

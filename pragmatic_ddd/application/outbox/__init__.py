@@ -10,6 +10,7 @@
     OutboxRelay                brings the rest; sleeps as RelayPace says
     ├── RelayRounds            ClaimsAhead claims, LaneDelivery or WaveDelivery sends, Settling
     │                          writes; a RelayRound says what one of them did
+    ├── StandIn                records and claims while a Batch is slow; started by the Watchdog
     ├── OutboxMaintenance      tidies, purges, and measures the backlog
     └── RelayErrors            tells of rounds that failed
 

@@ -138,6 +138,10 @@ class Coordinator:
             self.leave_to_relay(len(given_up))
 
     def _report(self, error: BaseException, errors: int) -> None:
+        try:
+            self.metrics.relay_failed()
+        except Exception:  # must not end the thread
+            _logger.exception("the metrics failed")
         known = isinstance(error, PragmaticError)
         if known and errors > 1:
             _logger.debug("eager publisher failed %d times in a row: %s", errors, error)

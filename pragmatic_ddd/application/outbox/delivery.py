@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 import attrs
 
 from pragmatic_ddd.application.outbox.answers import Answers, is_of_a_person
+from pragmatic_ddd.application.outbox.batch import Batch, Sender
 from pragmatic_ddd.application.outbox.settlement import Settlement
 from pragmatic_ddd.application.outbox.task import StartTask, Task, start_task
 from pragmatic_ddd.ports.events import IStoredEventPublisher
@@ -55,51 +56,67 @@ class LaneDelivery:
     def _longest_call_of_the_publisher(self) -> float:
         return self.publisher.longest_call.total_seconds()
 
-    def deliver(self, lane: Sequence[ClaimedMessage], *, stopped: Callable[[], bool]) -> Settlement:
+    def deliver(
+        self,
+        lane: Sequence[ClaimedMessage],
+        *,
+        stopped: Callable[[], bool],
+        sender: Sender | None = None,
+    ) -> Settlement:
         """Send the messages of one aggregate in order and return what became of each.
 
         Stops, giving back the rest untried, at the first failure, when ``stopped`` says so,
         before a send that might end after the lease, and at Ctrl-C, which it notes.
         """
-        outcome = Settlement()
-        self._deliver(lane, outcome, stopped)
-        return outcome
+        sender = sender or Sender()
+        self._deliver(lane, sender, stopped)
+        return sender.results
 
-    def deliver_all(
-        self, claimed: Sequence[ClaimedMessage], *, stopped: Callable[[], bool]
-    ) -> Settlement:
+    def batch_of(self, claimed: Sequence[ClaimedMessage], stopped: Callable[[], bool]) -> Batch:
+        """Return a batch in which each aggregate may go to a different thread."""
+        return Batch(claimed, deque(lanes(claimed)), max(1, self._side_by_side()), stopped)
+
+    def deliver_batch(self, batch: Batch) -> Settlement:
         """Send many aggregates, as many side by side as the publisher can take.
 
         Returns when every message has an outcome. Never raises for one aggregate's sake. Ctrl-C
         stops every aggregate, and is noted in the outcome; a second one goes on at once.
         """
-        outcome = Settlement()
-        waiting = deque(lanes(claimed))
-
-        def is_stopped() -> bool:
-            return outcome.interrupt is not None or stopped()
+        outcome, claimed = batch.outcome, batch.claimed
 
         def work() -> None:
-            own = Settlement()
+            sender = batch.add_sender()
             try:
-                while (lane := _next_of(waiting)) is not None:
-                    self._deliver(lane, own, is_stopped)
-                    if own.interrupt is not None:
-                        outcome.interrupt = own.interrupt
+                self.work_on(batch, sender)
             finally:
-                outcome.add(own)
+                outcome.add(sender.results)
 
         tasks: list[Task] = []
         try:
-            self._begin(tasks, work, most=min(self._side_by_side(), len(waiting)))
+            self._begin(tasks, work, most=min(batch.concurrency, len(batch.waiting)))
             work()
         except KeyboardInterrupt as interrupt:  # between two aggregates: the others are to stop
             outcome.interrupt = interrupt
         for task in tasks:
-            _join(task, outcome)
+            join(task, outcome)
         if len(outcome) < len(claimed):
             outcome.untried += outcome.missing(claimed)
         return outcome
+
+    def work_on(self, batch: Batch, sender: Sender) -> None:
+        """Send waiting aggregates of a batch in this thread until there are none left."""
+        outcome, stopped, own = batch.outcome, batch.stopped, sender.results
+
+        def is_stopped() -> bool:
+            return outcome.interrupt is not None or stopped()
+
+        try:
+            while (lane := batch.take()) is not None:
+                self._deliver(lane, sender, is_stopped)
+                if own.interrupt is not None:
+                    outcome.interrupt = own.interrupt
+        finally:
+            sender.is_done = True
 
     def _begin(self, tasks: list[Task], work: Callable[[], None], *, most: int) -> None:
         """Have the work done beside this thread, by as many others as there are to be had."""
@@ -128,16 +145,17 @@ class LaneDelivery:
         return 1
 
     def _deliver(
-        self, lane: Sequence[ClaimedMessage], outcome: Settlement, stopped: Callable[[], bool]
+        self, lane: Sequence[ClaimedMessage], sender: Sender, stopped: Callable[[], bool]
     ) -> None:
         """Add what becomes of one aggregate to an outcome that this thread alone fills."""
-        tried = 0
+        outcome, tried = sender.results, 0
         try:
             for claimed in lane:
                 if stopped():
                     break
                 if not ends_in_lease(claimed, self._longest_call_seconds, self.monotonic()):
                     break
+                sender.call = claimed, time.monotonic()
                 is_sent = self._send(claimed, outcome)
                 tried += 1
                 if not is_sent:
@@ -172,14 +190,7 @@ class LaneDelivery:
         return self.answers.note(claimed, answer, outcome)
 
 
-def _next_of(waiting: deque[list[ClaimedMessage]]) -> list[ClaimedMessage] | None:
-    try:
-        return waiting.popleft()
-    except IndexError:  # others were faster
-        return None
-
-
-def _join(task: Task, outcome: Settlement) -> None:
+def join(task: Task, outcome: Settlement) -> None:
     """Wait for another thread's sends, also after Ctrl-C: the one in hand may be confirmed."""
     while task.is_alive():
         try:

@@ -30,6 +30,8 @@ from pragmatic_ddd.application.outbox.delivery import LaneDelivery
 from pragmatic_ddd.application.outbox.eager_worker import EagerWorker
 from pragmatic_ddd.application.outbox.health import BrokerHealth
 from pragmatic_ddd.application.outbox.lane_board import LaneBoard
+from pragmatic_ddd.application.outbox.limited_store import limited
+from pragmatic_ddd.application.outbox.slow_sends import MAX_EXTRA_THREADS
 from pragmatic_ddd.application.outbox.threads import end_within, start_thread
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
@@ -77,6 +79,7 @@ class EagerOutboxPublisher:
     metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
     wake_relay: Callable[[], None] = attrs.field(default=_nobody_to_wake, validator=can_be_called())
     monotonic: Callable[[], float] = time.monotonic
+    _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
     _delivery: LaneDelivery = attrs.field(init=False)
     _board: LaneBoard = attrs.field(init=False)
     _starting: threading.Lock = attrs.field(init=False)
@@ -84,6 +87,7 @@ class EagerOutboxPublisher:
 
     def __attrs_post_init__(self) -> None:
         self.config.check_against(self.publisher.longest_call)
+        self._limited_store = limited(self.store, self.config, self.metrics, PublishPath.EAGER)
         self._delivery = LaneDelivery(
             publisher=self.publisher,
             answers=Answers(
@@ -99,7 +103,7 @@ class EagerOutboxPublisher:
         reset_in_child(self._begin_empty)
 
     def _begin_empty(self) -> None:
-        self._board = LaneBoard(self.pool.queue_size, self.monotonic)
+        self._board = LaneBoard(self.pool.queue_size, self.monotonic, self.pool.queue_bytes)
         self._starting = threading.Lock()
         self._threads = []
 
@@ -198,7 +202,7 @@ class EagerOutboxPublisher:
         if owned:
             # Refused only while closing or after their grace: no coordinator could try again in
             # time. If they cannot be given back, they come back when that grace is over.
-            self.store.release(owned)
+            self._limited_store.release(owned)
         self._leave_to_relay(len(stored))
 
     def _leave_to_relay(self, count: int) -> None:
@@ -219,13 +223,23 @@ class EagerOutboxPublisher:
             while len(self._threads) <= self.pool.workers:
                 self._start(f"outbox-eager-{len(self._threads)}", self._worker(self._board).run)
 
+    def _replace_worker(self) -> bool:
+        """Start a worker in place of one whose send is overdue; return whether it did."""
+        with self._starting:
+            alive = [one for one in self._threads if one.is_alive()]
+            if self._board.is_aborted or len(alive) > self.pool.workers + MAX_EXTRA_THREADS:
+                return False
+            self._threads = alive
+            self._start(f"outbox-eager-{len(alive)}", self._worker(self._board).run)
+            return True
+
     def _start(self, name: str, target: Callable[[], None]) -> None:
         self._threads.append(start_thread(name, target))
 
     def _coordinator(self, board: LaneBoard) -> Coordinator:
         return Coordinator(
             board=board,
-            store=self.store,
+            store=self._limited_store,
             config=self.config,
             health=self.health,
             metrics=self.metrics,
@@ -236,6 +250,8 @@ class EagerOutboxPublisher:
         return EagerWorker(
             board=board,
             delivery=self._delivery,
+            send_timeout=self.config.send_timeout,
+            replace=self._replace_worker,
             health=self.health,
             leave_to_relay=self._leave_to_relay,
         )

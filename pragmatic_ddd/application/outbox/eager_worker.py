@@ -1,17 +1,22 @@
 """A thread of the eager publisher that sends: one aggregate at a time, whatever is ready."""
 
+import datetime as dt
 from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd.application.outbox.batch import Sender
 from pragmatic_ddd.application.outbox.delivery import LaneDelivery
 from pragmatic_ddd.application.outbox.health import BrokerHealth
 from pragmatic_ddd.application.outbox.lane_board import LaneBoard
 from pragmatic_ddd.application.outbox.settlement import Settlement
+from pragmatic_ddd.application.outbox.slow_sends import log_slow_send
+from pragmatic_ddd.application.outbox.watchdog import watchdog
+from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 
 
-@attrs.frozen(kw_only=True, eq=False)
+@attrs.define(kw_only=True, eq=False)
 class EagerWorker:
     """Takes lanes from the board, sends what they have, and puts down what became of it.
 
@@ -20,17 +25,25 @@ class EagerWorker:
         delivery: Sends.
         health: Whether anything may be sent, and whether it is a probe.
         leave_to_relay: Wakes the relay when the broker is back; never raises.
+        send_timeout: When a send is overdue.
+        replace: Starts another worker, and returns whether it did; this one then ends.
     """
 
     board: LaneBoard
     delivery: LaneDelivery
     health: BrokerHealth
     leave_to_relay: Callable[[int], None]
+    send_timeout: dt.timedelta
+    replace: Callable[[], bool]
+    _is_replaced: bool = attrs.field(default=False, init=False)
+    # How many confirmations of the current lane the coordinator already has.
+    _recorded: int = attrs.field(default=0, init=False)
+    _reported: object = attrs.field(default=None, init=False)
 
     def run(self) -> None:
         """Work until the board is closed and empty, or aborted."""
         board = self.board
-        while (run := board.next_run()) is not None:
+        while not self._is_replaced and (run := board.next_run()) is not None:
             lane, claims = run
             board.finish(lane, self._deliver(claims, board))
 
@@ -42,10 +55,30 @@ class EagerWorker:
         def stopped() -> bool:
             return not may_send or board.is_aborted or self.health.setbacks != setbacks
 
-        outcome = self.delivery.deliver(claims, stopped=stopped)
+        sender, self._recorded, self._reported = Sender(), 0, None
+        with watchdog().watching(self.send_timeout.total_seconds(), lambda: self._on_slow(sender)):
+            outcome = self.delivery.deliver(claims, stopped=stopped, sender=sender)
         if is_probe and may_send:
             self._end_probe(outcome)
+        del outcome.sent[: self._recorded]
         return outcome
+
+    def _on_slow(self, sender: Sender) -> float:
+        """In the watchdog's thread: record what is confirmed, and let other lanes proceed."""
+        confirmed = Settlement()
+        confirmed.sent += sender.results.sent[self._recorded :]
+        if confirmed:
+            self._recorded += len(confirmed)
+            self.board.record(confirmed)
+        call, timeout = sender.call, self.send_timeout.total_seconds()
+        remaining = timeout - sender.call_seconds
+        if call is None or remaining > 0:
+            return remaining
+        if call is not self._reported and not self.health.is_away:
+            self._reported = call
+            log_slow_send(PublishPath.EAGER, call[0], self.send_timeout)
+        self._is_replaced = self._is_replaced or self.replace()
+        return timeout
 
     def _end_probe(self, outcome: Settlement) -> None:
         if outcome.sent:

@@ -11,11 +11,11 @@ class FinishedLane:
     """A lane whose messages have been sent, or not, and wait to be settled.
 
     Attributes:
-        lane: The lane.
+        lane: The lane; ``None`` for early results of a lane that is still being sent.
         outcome: What became of the messages.
         all_sent: Whether every one of them was confirmed.
     """
 
-    lane: Lane
+    lane: Lane | None
     outcome: Settlement
     all_sent: bool

@@ -31,6 +31,7 @@ class Lane:
         claim_at: Monotonic seconds of the next try to claim what is unowned.
         sending: How many of its messages are being sent or settled.
         claim_ticket: Its valid place in the queue of claims, if it waits there.
+        size_bytes: The payloads of its messages, including those being sent; kept by ``Lanes``.
     """
 
     aggregate: tuple[str, str]
@@ -39,6 +40,7 @@ class Lane:
     claim_at: float = 0.0
     sending: int = 0
     claim_ticket: int | None = None
+    size_bytes: int = 0
     _claim_tries: int = 0
     _newest_give_up_at: float = 0.0
 

@@ -1,6 +1,7 @@
 """The shared state of the eager publisher: its lanes, under a lock. No input, no output."""
 
 import queue
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -23,10 +24,12 @@ class LaneBoard:
     Attributes:
         capacity: Most messages held and reserved together.
         monotonic: The clock of the claims, in seconds.
+        capacity_bytes: Payload size at which only messages with a reservation are still taken.
     """
 
     capacity: int
     monotonic: Callable[[], float] = time.monotonic
+    capacity_bytes: int = sys.maxsize
     _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False)
     # A ticket for each ready lane, and one that goes round among the workers when all is over. A
     # queue in C wakes a thread in half the time of a condition, and one only.
@@ -66,7 +69,11 @@ class LaneBoard:
     def reserve(self, token: str, count: int, lapse: float) -> bool:
         """Keep room for ``count`` messages until ``lapse``; return whether there was any."""
         with self._lock:
-            return not self._closing and self._room.reserve(token, count, lapse)
+            return (
+                not self._closing
+                and self._has_bytes_left()
+                and self._room.reserve(token, count, lapse)
+            )
 
     def redeem(self, token: str) -> bool:
         """Give up the room kept under that token; return whether there was any."""
@@ -77,7 +84,8 @@ class LaneBoard:
         """Queue messages; return whether they were taken, which is all or none of them."""
         with self._lock:
             kept = token is not None and self._room.redeem(token)
-            if self._closing or not (kept or self._room.is_left_for(len(stored))):
+            fits = kept or (self._has_bytes_left() and self._room.is_left_for(len(stored)))
+            if self._closing or not fits:
                 return False
             self._room.held += len(stored)
             for one in stored:
@@ -115,6 +123,12 @@ class LaneBoard:
             self._finished.append(FinishedLane(lane=lane, outcome=outcome, all_sent=all_sent))
             self._for_coordinator.notify()
 
+    def record(self, confirmed: Settlement) -> None:
+        """Hand over confirmations of a lane that is still being sent."""
+        with self._lock:
+            self._finished.append(FinishedLane(lane=None, outcome=confirmed, all_sent=True))
+            self._for_coordinator.notify()
+
     def take_finished(self, *, wait: bool = True) -> list[FinishedLane] | None:
         """Wait for lanes to settle or to claim; ``None`` when all is over.
 
@@ -136,6 +150,8 @@ class LaneBoard:
         """
         with self._lock:
             lane = done.lane
+            if lane is None:
+                return []
             self.let_go(lane.sending)
             lane.sending = 0
             if not done.all_sent:
@@ -201,6 +217,9 @@ class LaneBoard:
             self._closing = True
             self._aborted = self._aborted or abort
             self._wake_everybody()
+
+    def _has_bytes_left(self) -> bool:
+        return self._lanes.size_bytes < self.capacity_bytes
 
     def _wake_a_worker(self) -> None:
         self._for_workers.put(None)

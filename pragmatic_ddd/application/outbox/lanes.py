@@ -22,11 +22,13 @@ class Lanes:
         on_ready: Called for each lane that may be sent from now on.
         on_waiting: Called for each lane that is to be claimed from now on.
         let_go: Called with how many messages take no room any more.
+        size_bytes: The payloads in all lanes.
     """
 
     on_ready: Callable[[], None]
     on_waiting: Callable[[], None]
     let_go: Callable[[int], None]
+    size_bytes: int = attrs.field(default=0, init=False)
     _by_aggregate: dict[tuple[str, str], Lane] = attrs.field(factory=dict, init=False)
     _ready: deque[Lane] = attrs.field(factory=deque, init=False)
     _claims: LaneClaims = attrs.field(factory=LaneClaims, init=False)
@@ -41,6 +43,7 @@ class Lanes:
             lane = self._by_aggregate[aggregate] = Lane.of(one, give_up_at)
             self.place(lane)
             return
+        self._resize(lane, lane.size_bytes + len(one.message.payload))
         self._let_go_settled(lane, lane.add(one, give_up_at))
         if lane.claim_ticket is not None and lane.is_owned:
             self.place(lane)
@@ -48,6 +51,7 @@ class Lanes:
     def place(self, lane: Lane) -> None:
         """Put a lane that nobody holds where its next message belongs."""
         lane.claim_ticket = None
+        self._resize(lane, sum(len(one.message.payload) for one in lane.waiting))
         if not lane.waiting:
             self._end(lane)
         elif lane.is_owned:
@@ -106,7 +110,12 @@ class Lanes:
         passed, self._passed = self._passed, False
         return passed
 
+    def _resize(self, lane: Lane, size_bytes: int) -> None:
+        self.size_bytes += size_bytes - lane.size_bytes
+        lane.size_bytes = size_bytes
+
     def _end(self, lane: Lane) -> None:
+        self._resize(lane, 0)
         self._by_aggregate.pop(lane.aggregate, None)
         if lane.aggregate in self._left_behind:
             self._left_behind.remove(lane.aggregate)

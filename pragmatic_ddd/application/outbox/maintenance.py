@@ -65,6 +65,17 @@ class OutboxMaintenance:
         self._do(_PURGE, self._purge)
         self._do(_MEASURING, self._measure)
 
+    def catch_up(self, *, stopped: Callable[[], bool]) -> None:
+        """Do everything that is due, and purge until no row is past retention. Never raises."""
+
+        def purge_all() -> dt.timedelta:
+            while not stopped() and self._purge_one_batch():
+                pass
+            return self.purge_every
+
+        self._do(_PURGE, purge_all)
+        self.step(round_was_full=False)
+
     def due_in(self) -> dt.timedelta:
         """Return the time until the purge or the measurement is due."""
         due = min(self._next.get(chore, 0.0) for chore in (_PURGE, _MEASURING))
@@ -88,8 +99,12 @@ class OutboxMaintenance:
         return _NOTHING if self._has_more_to_tidy else _SHORTEST_TIDY_PAUSE
 
     def _purge(self) -> dt.timedelta:
+        return _NEXT_PURGE_BATCH if self._purge_one_batch() else self.purge_every
+
+    def _purge_one_batch(self) -> bool:
+        """Return whether more rows may be past retention."""
         deleted = self.store.purge(older_than=self.retention, batch_size=self.purge_batch)
-        return _NEXT_PURGE_BATCH if deleted >= self.purge_batch else self.purge_every
+        return deleted >= self.purge_batch
 
     def _measure(self) -> dt.timedelta:
         self.metrics.backlog(self.store.backlog())

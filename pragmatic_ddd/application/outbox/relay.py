@@ -25,6 +25,7 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.answers import Answers
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.health import BrokerHealth
+from pragmatic_ddd.application.outbox.limited_store import limited
 from pragmatic_ddd.application.outbox.maintenance import OutboxMaintenance
 from pragmatic_ddd.application.outbox.relay_errors import RelayErrors
 from pragmatic_ddd.application.outbox.relay_pace import RelayPace
@@ -68,6 +69,7 @@ class OutboxRelay:
     health: BrokerHealth = attrs.field(factory=BrokerHealth, validator=of_type(BrokerHealth))
     metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
     monotonic: Callable[[], float] = time.monotonic
+    _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
     _maintenance: OutboxMaintenance = attrs.field(init=False)
     _pace: RelayPace = attrs.field(init=False)
     _calls: WakeUp = attrs.field(init=False)
@@ -80,15 +82,16 @@ class OutboxRelay:
 
     def __attrs_post_init__(self) -> None:
         self.config.check_against(self.publisher.longest_call)
+        self._limited_store = limited(self.store, self.config, self.metrics, PublishPath.RELAY)
         self._maintenance = OutboxMaintenance(
-            store=self.store,
+            store=self._limited_store,
             metrics=self.metrics,
             retention=self.config.retention,
             monotonic=self.monotonic,
         )
         self._pace = RelayPace(
             poll_interval=self.config.poll_interval,
-            store=self.store,
+            store=self._limited_store,
             health=self.health,
             maintenance=self._maintenance,
         )
@@ -102,13 +105,15 @@ class OutboxRelay:
         self._thread = None
         threads = ReusedThreads()
         self._rounds = RelayRounds(
-            store=self.store,
+            store=self._limited_store,
             delivery=self._new_delivery(threads),
             threads=threads,
             metrics=self.metrics,
             health=self.health,
             config=self.config,
             is_stopping=lambda: self._stopping,
+            after_round=self._after_round,
+            wake_up=self._calls,
             monotonic=self.monotonic,
         )
 
@@ -138,6 +143,14 @@ class OutboxRelay:
             return self._rounds.once()
         finally:
             self._running.release()
+
+    def run_maintenance(self) -> None:
+        """Delete all rows past retention, reschedule blocked rows and report the backlog.
+
+        For callers of ``run_once``; ``start`` and ``run`` do this themselves. Errors are logged
+        and counted, not raised. ``stop`` ends it after the current batch of rows.
+        """
+        attrs.evolve(self._maintenance).catch_up(stopped=lambda: self._stopping)
 
     def start(self) -> None:
         """Run rounds in a thread until ``shutdown``, or the end of the interpreter.
@@ -233,15 +246,17 @@ class OutboxRelay:
         while not self._stopping:
             self._calls.forget()
             try:
-                done = self._rounds.next()
-                self._maintenance.step(round_was_full=done.full)
-                pause = self._pace.pause_after(done)
+                pause = self._after_round(self._rounds.next())
                 errors.forget()
             except BaseException as error:  # the thread's outermost frame
                 if not isinstance(error, Exception) and is_of_the_main_thread():
                     raise  # a person's, or a signal handler's
                 pause = errors.note(error)
             self._sleep(pause, may_be_woken=not errors.in_a_row)
+
+    def _after_round(self, done: RelayRound) -> dt.timedelta:
+        self._maintenance.step(round_was_full=done.full)
+        return self._pace.pause_after(done)
 
     def _sleep(self, pause: dt.timedelta, *, may_be_woken: bool) -> None:
         end = time.monotonic() + pause.total_seconds()

@@ -5,19 +5,28 @@ next()    claim ── send ─┬─ settle         what the broker has confirm
                          └─ claim ── send  next claims, which may run beside a send, too
 """
 
+import contextvars
+import datetime as dt
 import time
 from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd.application.outbox.batch import Batch
 from pragmatic_ddd.application.outbox.claims_ahead import ClaimsAhead
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
+from pragmatic_ddd.application.outbox.delivery import join
 from pragmatic_ddd.application.outbox.health import BrokerHealth
+from pragmatic_ddd.application.outbox.relay_errors import RelayErrors
 from pragmatic_ddd.application.outbox.relay_round import RelayRound
 from pragmatic_ddd.application.outbox.reused_threads import ReusedThreads
 from pragmatic_ddd.application.outbox.settlement import Settlement
 from pragmatic_ddd.application.outbox.settling import Settling
+from pragmatic_ddd.application.outbox.slow_sends import SLOW_BATCH_SECONDS, StandIn
+from pragmatic_ddd.application.outbox.task import Task
+from pragmatic_ddd.application.outbox.watchdog import watchdog
 from pragmatic_ddd.application.outbox.wave_delivery import Delivery
+from pragmatic_ddd.application.wake_up import WakeUp
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
@@ -39,6 +48,8 @@ class RelayRounds:
         health: How much may be sent.
         config: Batch size and lease.
         is_stopping: Asked before each send: whether the rest of the batch is to be given back.
+        after_round: Does maintenance, and returns the delay until the next round.
+        wake_up: Signalled when something may be due.
         monotonic: In seconds.
         settling: Writes the results.
     """
@@ -50,6 +61,8 @@ class RelayRounds:
     health: BrokerHealth
     config: OutboxRelayConfig
     is_stopping: Callable[[], bool]
+    after_round: Callable[[RelayRound], dt.timedelta]
+    wake_up: WakeUp
     monotonic: Callable[[], float] = time.monotonic
     settling: Settling = attrs.field(init=False)
     _ahead: ClaimsAhead = attrs.field(init=False)
@@ -74,10 +87,9 @@ class RelayRounds:
         if not claimed:
             return RelayRound()
         try:
-            outcome = self._send(claimed, setbacks)
+            done, outcome = self._send(claimed, size, setbacks, may_claim=False)
         finally:
             self.threads.end()
-        done = RelayRound.of(outcome, full=_is_full(claimed, size))
         self._settle(outcome, self.settling.write)
         return attrs.evolve(done, lost=outcome.lost)
 
@@ -102,8 +114,7 @@ class RelayRounds:
             self.settling.finish()
             return RelayRound()
         self._make_ready_for(claimed)
-        outcome = self._send(claimed, setbacks)
-        done = RelayRound.of(outcome, full=_is_full(claimed, size))
+        done, outcome = self._send(claimed, size, setbacks, may_claim=True)
         beside = outcome.interrupt is None
         self._settle(outcome, self.settling.write_beside if beside else self.settling.write)
         self._give_back_in_an_outage()
@@ -190,22 +201,84 @@ class RelayRounds:
         """Say whether the next batch will be there in time, and one more only in the way."""
         return self._last_batch_took > self._last_claim_took * _CLAIMS_PER_BATCH
 
-    def _send(self, claimed: list[ClaimedMessage], setbacks: int) -> Settlement:
-        """Send, unless the broker has gone away since ``setbacks`` was read, before the claim."""
-        begun = self.monotonic()
+    def _send(
+        self, claimed: list[ClaimedMessage], size: int, setbacks: int, *, may_claim: bool
+    ) -> tuple[RelayRound, Settlement]:
+        """Send a batch; return what happened, and the results that are still to be written."""
+        begun, partition_failures = self.monotonic(), self.health.partition_failures
+        batch = self.delivery.batch_of(claimed, self._stopped_since(setbacks))
+        unwritten = self._deliver(batch, may_claim=may_claim)
+        self._last_batch_took = self.monotonic() - begun
+        done = RelayRound.of(batch.outcome, full=self._is_full(claimed, size))
+        if 0 < done.failed <= self.health.partition_failures - partition_failures:
+            self.health.batch_went_well(self.config.batch_size)  # as well as it can for now
+        return done, unwritten
+
+    def _stopped_since(self, setbacks: int) -> Callable[[], bool]:
+        """Stop also if the broker has gone away since ``setbacks`` was read, before the claim."""
 
         def stopped() -> bool:
             return self.is_stopping() or self.health.setbacks != setbacks
 
-        partition_failures = self.health.partition_failures
-        outcome = self.delivery.deliver_all(claimed, stopped=stopped)
-        if 0 < len(outcome.failed) <= self.health.partition_failures - partition_failures:
-            self.health.batch_went_well(self.config.batch_size)  # as well as it can for now
-        self._last_batch_took = self.monotonic() - begun
-        return outcome
+        return stopped
+
+    def _deliver(self, batch: Batch, *, may_claim: bool) -> Settlement:
+        """Send, with a stand-in if it takes long; return the results that are not yet written."""
+        slow_after = self.config.send_timeout.total_seconds()
+        if batch.concurrency > 1:
+            slow_after = min(slow_after, SLOW_BATCH_SECONDS)
+        elif not (may_claim or self.store.settles_beside_claims):
+            # run_once() supports stores that share one connection with the handlers.
+            return self.delivery.deliver_batch(batch)
+        started: list[tuple[StandIn, Task]] = []
+        context = contextvars.copy_context()
+
+        def start_stand_in() -> None:
+            stand_in = self._stand_in(batch, context, may_claim=may_claim)
+            task = Task("outbox-relay-stand-in", stand_in.run)
+            if task.begin(self.threads.start):
+                started.append((stand_in, task))
+
+        try:
+            with watchdog().watching(slow_after, start_stand_in):
+                outcome = self.delivery.deliver_batch(batch)
+            if not started:
+                return outcome
+            stand_in, task = started[0]
+            stand_in.relay_returned()
+            join(task, outcome)
+        except BaseException:  # a second Ctrl-C: only one thread may use the store afterwards
+            for stand_in, task in started:
+                stand_in.abort()
+                task.join()
+            raise
+        rest = Settlement()
+        rest.lost, rest.interrupt = stand_in.lost, outcome.interrupt
+        return rest
+
+    def _stand_in(self, batch: Batch, context: contextvars.Context, *, may_claim: bool) -> StandIn:
+        return StandIn(
+            first=batch,
+            context=context,
+            delivery=self.delivery,
+            start=self.threads.start,
+            send_timeout=self.config.send_timeout,
+            record=lambda results: self._settle(results, self.settling.write),
+            claim=self._claim_for_stand_in if may_claim else None,
+            after_claim=lambda count: self.after_round(RelayRound(claimed=count)),
+            is_stopping=self.is_stopping,
+            wake_up=self.wake_up,
+            errors=RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics),
+        )
+
+    def _claim_for_stand_in(self) -> tuple[list[ClaimedMessage], Callable[[], bool]]:
+        stopped = self._stopped_since(self.health.setbacks)
+        # Prefetched batches have aged, and predate the results that were recorded since.
+        self._give_back_what_is_ahead()
+        return self._claim()[0], stopped
 
     def _settle(self, outcome: Settlement, write: Callable[[Settlement], None]) -> None:
-        confirmed, untried = outcome.is_confirmed, len(outcome.untried) == len(outcome)
+        confirmed, untried = outcome.is_confirmed, 0 < len(outcome.untried) == len(outcome)
         try:
             write(outcome)
         finally:  # where it cannot be written, too: the person is not to ask twice
@@ -226,6 +299,7 @@ class RelayRounds:
         if self.settling.left:
             self.settling.finish()
 
-
-def _is_full(claimed: list[ClaimedMessage], size: int) -> bool:
-    return len(claimed) >= size or claimed[0].taken_over
+    def _is_full(self, claimed: list[ClaimedMessage], size: int) -> bool:
+        if len(claimed) >= size or claimed[0].taken_over:
+            return True
+        return sum(len(one.message.payload) for one in claimed) >= self.config.batch_bytes

@@ -14,6 +14,7 @@ from typing import TypeGuard
 import attrs
 
 from pragmatic_ddd.application.outbox.answers import Answers, is_of_a_person
+from pragmatic_ddd.application.outbox.batch import Batch, Sender
 from pragmatic_ddd.application.outbox.delivery import LaneDelivery, ends_in_lease, lanes
 from pragmatic_ddd.application.outbox.settlement import Settlement
 from pragmatic_ddd.application.outbox.task import StartTask
@@ -50,18 +51,36 @@ class WaveDelivery:
     def _longest_call_of_the_publisher(self) -> float:
         return self.publisher.longest_call.total_seconds()
 
-    def deliver_all(
-        self, claimed: Sequence[ClaimedMessage], *, stopped: Callable[[], bool]
-    ) -> Settlement:
+    def batch_of(self, claimed: Sequence[ClaimedMessage], stopped: Callable[[], bool]) -> Batch:
+        """Return a batch that one thread sends as a whole."""
+        return Batch(claimed, deque([list(claimed)]), 1, stopped)
+
+    def deliver_batch(self, batch: Batch) -> Settlement:
         """Send them and return what became of each. Never raises for one aggregate's sake.
 
         Stops before a wave when ``stopped`` says so, and at Ctrl-C, which it notes: what is not
         answered by then goes back untried, as does what might end after its lease.
         """
-        outcome = Settlement()
+        sender = batch.add_sender()
+        self.work_on(batch, sender)
+        batch.outcome.add(sender.results)
+        return batch.outcome
+
+    def work_on(self, batch: Batch, sender: Sender) -> None:
+        """Send a batch in this thread, unless another thread has taken it."""
+        try:
+            self._deliver(batch.take() or [], sender, batch.stopped)
+        finally:
+            sender.is_done = True
+
+    def _deliver(
+        self, claimed: Sequence[ClaimedMessage], sender: Sender, stopped: Callable[[], bool]
+    ) -> None:
+        outcome = sender.results
         waiting = [deque(lane) for lane in lanes(claimed)]
         try:
             while waiting and not stopped():
+                sender.call = waiting[0][0], time.monotonic()
                 waiting = self._send_wave(waiting, outcome)
         except Exception as error:  # what breaks its contract must not undo what was sent
             _logger.exception("outbox %s failed: the rest goes back", self.answers.path)
@@ -73,7 +92,6 @@ class WaveDelivery:
         except KeyboardInterrupt as interrupt:  # a person's: what was sent is to be marked first
             outcome.interrupt = interrupt
         outcome.untried += outcome.missing(claimed)
-        return outcome
 
     def _send_wave(self, waiting: Sequence[_Lane], outcome: Settlement) -> list[_Lane]:
         """Send the first message of each aggregate; return the aggregates that go on."""

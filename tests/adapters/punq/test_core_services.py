@@ -176,6 +176,16 @@ def test_what_the_application_has_registered_itself_is_used(*, before: bool) -> 
     assert relay.config is config
 
 
+def test_headers_that_cannot_be_used_are_reported(caplog) -> None:
+    container = punq.Container()
+    encoding = EventEncoding(serializer=OrjsonEventSerializer(EventTypeRegistry()))
+    container.register(EventEncoding, instance=encoding)
+
+    register_core_services(container, headers=dict)
+
+    assert "ignores headers=" in caplog.text
+
+
 def test_headers_are_called_for_each_event() -> None:
     container = punq.Container()
     register_ports(container)

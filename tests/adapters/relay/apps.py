@@ -10,7 +10,12 @@ from pathlib import Path
 import attrs
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, OutboxStoreError
+from pragmatic_ddd.errors import (
+    BrokerUnavailableError,
+    ConfigurationError,
+    OutboxStoreError,
+    PartitionUnavailableError,
+)
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, Receipt
 from pragmatic_ddd_local import InMemoryOutboxStore
 from pragmatic_ddd_relay import RelayApplication
@@ -121,6 +126,22 @@ def idle() -> RelayApplication:
 
 def broker_away() -> OutboxRelay:
     return a_relay(AwayPublisher())
+
+
+def one_broker_away_and_no_retention() -> RelayApplication:
+    class Publisher(TalkingPublisher):
+        def publish_stored(self, message: OutboxMessage) -> Receipt:
+            if message.message_id == "m0":
+                raise PartitionUnavailableError("m0", "topic", "connection refused")
+            return Receipt("")
+
+    class Report(TalkingLifecycle):
+        def shutdown(self) -> None:
+            say(f"rows: {[one.message_id for one in relay.store.messages()]}")
+
+    config = OutboxRelayConfig(retention=dt.timedelta(microseconds=1))
+    relay = attrs.evolve(a_relay(Publisher()), config=config)
+    return RelayApplication(relay=relay, lifecycles=[Report("a")])
 
 
 def database_away() -> OutboxRelay:

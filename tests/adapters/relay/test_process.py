@@ -148,6 +148,13 @@ def test_once_fails_where_something_due_cannot_be_sent(start: Start) -> None:
     assert "the broker is away: what is due stays in the outbox" in process.logged()
 
 
+def test_once_applies_retention_and_reports_a_partial_outage(start: Start) -> None:
+    process = run(start, "one_broker_away_and_no_retention", "--once")
+
+    assert process.exit_code() == 1
+    assert process.said() == ["start a", "rows: ['m0']"]
+
+
 def test_once_says_in_one_sentence_that_the_database_is_away(start: Start) -> None:
     process = run(start, "database_away", "--once")
 

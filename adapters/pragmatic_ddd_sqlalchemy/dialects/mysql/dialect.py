@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.dialects.mysql.insert import MySqlInsert
 from pragmatic_ddd_sqlalchemy.dialects.mysql.statements import FRAGMENTS, STATEMENTS
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.dialects.statements import Statements, named, names_of, prepared
-from pragmatic_ddd_sqlalchemy.rows import Row, as_json
+from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json
 
 _OPENING = Sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
 
@@ -45,6 +45,9 @@ SET o.attempts = o.attempts + (o.status = 'PROCESSING' OR o.claim_token IS NOT N
     o.claim_token = :claim_token, o.claimed_at = UTC_TIMESTAMP(6),
     o.due_at = UTC_TIMESTAMP(6) + INTERVAL :lease SECOND, o.status = 'PROCESSING'
 """
+
+_READ = "SELECT {claimed_columns} FROM {ids} {by_id}"
+_PAYLOAD = CLAIMED_COLUMNS.index("payload")
 
 _LOCK_TAILS = """
 SELECT o.id
@@ -70,6 +73,7 @@ class MySqlDialect:
     _insert: MySqlInsert
     _gaps: Sql
     _mark: Sql
+    _read: Sql
     _lock_tails: Sql
 
     @classmethod
@@ -81,6 +85,7 @@ class MySqlDialect:
             insert=MySqlInsert.for_table(table, dialect),
             gaps=named(_GAPS, names),
             mark=named(_MARK, names),
+            read=named(_READ, names),
             lock_tails=named(_LOCK_TAILS, names),
         )
 
@@ -128,7 +133,11 @@ class MySqlDialect:
                     "lease": lease_seconds,
                 },
             )
-        return [_as_marked(row) for row in taken]
+        rows = [_as_marked(row) for row in taken if row.claimed[_PAYLOAD] is not None]
+        if len(rows) < len(taken):
+            large = [row.id for row in taken if row.claimed[_PAYLOAD] is None]
+            rows += self._read.execute(connection, {"batch": as_json(large)}).all()
+        return rows
 
     def park_tails(self, connection: sa.Connection, ids: Sequence[int]) -> None:
         tail = self._lock_tails.execute(connection, {"batch": as_json(ids)}).scalars().all()

@@ -4,9 +4,17 @@ Times and forced indexes: see the dialect.
 """
 
 from pragmatic_ddd_sqlalchemy.dialects.statements import Statements
+from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS
+
+# The locking statement returns at most 8 MiB of payloads. Larger ones are read afterwards, and
+# only for the rows that fit into the batch.
+_SMALL_PAYLOAD = "IF(LENGTH(o.payload) * :limit <= 8388608, o.payload, NULL) AS payload"
 
 # What stands in several statements in the same words; later ones may stand in earlier ones.
 FRAGMENTS = {
+    "small_claimed_columns": ", ".join(
+        _SMALL_PAYLOAD if column == "payload" else f"o.{column}" for column in CLAIMED_COLUMNS
+    ),
     "by_id": "STRAIGHT_JOIN {outbox} AS o FORCE INDEX (PRIMARY) ON o.id = b.id",
     "ids": "JSON_TABLE(:batch, '$[*]' COLUMNS (id BIGINT PATH '$')) AS b",
     "texts": "JSON_TABLE(:batch, '$[*]' COLUMNS (value {key} PATH '$')) AS b",
@@ -47,7 +55,7 @@ STATEMENTS = Statements(
     lock_due="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
     o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS lapsed,
-    o.attempts > 0 AS tried, {claimed_columns}
+    o.attempts > 0 AS tried, LENGTH(o.payload) AS payload_bytes, {small_claimed_columns}
 FROM {outbox} AS o FORCE INDEX ({due})
 WHERE o.due_sort <= UTC_TIMESTAMP(6) AND NOT (o.claim_token <=> :confirmed)
     AND COALESCE((
@@ -68,7 +76,7 @@ FOR UPDATE {of_o} SKIP LOCKED
 """,
     lock_ids="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS lapsed, 0 AS tried,
-    {claimed_columns}
+    0 AS payload_bytes, {claimed_columns}
 FROM {ids} {by_id}
 WHERE {waits}
 FOR UPDATE {of_o} SKIP LOCKED

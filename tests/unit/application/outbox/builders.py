@@ -145,6 +145,10 @@ def ctrl_c_at_wait(number: int = 1) -> Iterator[None]:
         thread.join()
 
 
+def deliver_all(delivery, claimed, *, stopped):
+    return delivery.deliver_batch(delivery.batch_of(claimed, stopped))
+
+
 def push(eager: EagerOutboxPublisher, *messages: OutboxMessage) -> list[StoredMessage]:
     """Do what a unit of work does: reserve, store, commit, announce."""
     reservation = eager.reserve(len(messages))

@@ -1,14 +1,13 @@
 import logging
 import sys
 import threading
-from collections import deque
 from collections.abc import Callable
 
 import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth
-from pragmatic_ddd.application.outbox import delivery as delivery_module
 from pragmatic_ddd.application.outbox.answers import Answers
+from pragmatic_ddd.application.outbox.batch import Batch
 from pragmatic_ddd.application.outbox.delivery import LaneDelivery, lanes
 from pragmatic_ddd.application.outbox.retry import Backoff
 from pragmatic_ddd.application.outbox.settlement import Settlement
@@ -30,6 +29,7 @@ from tests.unit.application.outbox.builders import (
     DEADLINE,
     a_claim,
     a_person,
+    deliver_all,
     eventually,
     seconds,
 )
@@ -244,7 +244,7 @@ def test_code_that_breaks_the_contract_fails_its_own_message_only(
 ) -> None:
     publisher.on("m1", step)
 
-    outcome = delivery.deliver_all([a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
+    outcome = deliver_all(delivery, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
 
     assert [one.claimed.id for one in outcome.failed] == [1]
     assert sent(outcome) == [2]
@@ -283,7 +283,7 @@ def test_ctrl_c_stops_every_aggregate_and_is_noted_beside_what_was_sent(
     publisher.on("m2", interrupts)
     claims = [a_claim(1, of="a"), a_claim(2, of="a"), a_claim(3, of="a"), a_claim(4, of="b")]
 
-    outcome = delivery.deliver_all(claims, stopped=never)
+    outcome = deliver_all(delivery, claims, stopped=never)
 
     assert isinstance(outcome.interrupt, KeyboardInterrupt)
     assert sent(outcome) == [1]
@@ -307,7 +307,7 @@ def test_ctrl_c_waits_for_the_send_in_another_thread(
         return confirm()
 
     with publisher.always(step):
-        outcome = delivery.deliver_all([a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
+        outcome = deliver_all(delivery, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
 
     assert outcome.interrupt is not None
     assert (len(outcome.sent), len(outcome.untried)) == (1, 1)
@@ -327,7 +327,7 @@ def test_ctrl_c_while_it_waits_for_another_thread_has_it_wait_again(
         return confirm()
 
     with a_person() as person, publisher.always(step):
-        outcome = delivery.deliver_all([a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
+        outcome = deliver_all(delivery, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
 
     assert outcome.interrupt is not None
     assert (len(outcome.sent), len(outcome.untried)) == (2, 0)
@@ -344,8 +344,8 @@ def test_aggregates_are_sent_side_by_side_as_the_publisher_says(
         return confirm()
 
     with publisher.always(meets):
-        outcome = delivery.deliver_all(
-            [a_claim(row, of=str(row)) for row in range(6)], stopped=never
+        outcome = deliver_all(
+            delivery, [a_claim(row, of=str(row)) for row in range(6)], stopped=never
         )
 
     assert sorted(sent(outcome)) == list(range(6))
@@ -360,7 +360,7 @@ def test_no_more_are_sent_side_by_side_than_the_publisher_says(
 
     def run() -> None:
         claims = [a_claim(row, of=str(row)) for row in range(5)]
-        results.append(delivery.deliver_all(claims, stopped=never))
+        results.append(deliver_all(delivery, claims, stopped=never))
 
     with publisher.always(waits_for(gate)):
         thread = threading.Thread(target=run)
@@ -382,8 +382,8 @@ def test_metrics_that_break_their_contract_lose_no_message(
     monkeypatch.setattr(CountingMetrics, "publish_failed", broken)
     publisher.on("m2", fails())
 
-    outcome = delivery.deliver_all(
-        [a_claim(1, of="a"), a_claim(2, of="a"), a_claim(3, of="b")], stopped=never
+    outcome = deliver_all(
+        delivery, [a_claim(1, of="a"), a_claim(2, of="a"), a_claim(3, of="b")], stopped=never
     )
 
     assert sent(outcome) == [1, 3]
@@ -402,7 +402,7 @@ def test_it_goes_on_with_fewer_threads_where_no_more_can_be_started(
     publisher.side_by_side = 4
     monkeypatch.setattr(threading.Thread, "start", refuse)
 
-    outcome = delivery.deliver_all([a_claim(row, of=str(row)) for row in range(5)], stopped=never)
+    outcome = deliver_all(delivery, [a_claim(row, of=str(row)) for row in range(5)], stopped=never)
 
     assert len(outcome.sent) == 5
     assert "no more can be started" in caplog.text
@@ -462,18 +462,18 @@ def test_an_interrupt_raised_in_a_thread_does_not_end_it(
 def test_ctrl_c_between_two_aggregates_leaves_none_out(
     delivery: LaneDelivery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    take = delivery_module._next_of
+    take = Batch.take
     left = iter([False, True])
 
-    def interrupted(waiting: deque[list[ClaimedMessage]]) -> list[ClaimedMessage] | None:
+    def interrupted(batch: Batch) -> list[ClaimedMessage] | None:
         if next(left):
             raise KeyboardInterrupt
-        return take(waiting)
+        return take(batch)
 
-    monkeypatch.setattr(delivery_module, "_next_of", interrupted)
+    monkeypatch.setattr(Batch, "take", interrupted)
     claims = [a_claim(row, of=str(row)) for row in (1, 2, 3)]
 
-    outcome = delivery.deliver_all(claims, stopped=never)
+    outcome = deliver_all(delivery, claims, stopped=never)
 
     assert outcome.interrupt is not None
     assert sent(outcome) == [1]

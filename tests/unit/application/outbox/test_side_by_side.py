@@ -12,7 +12,7 @@ from pragmatic_ddd.application.outbox.delivery import LaneDelivery
 from pragmatic_ddd.application.outbox.retry import Backoff
 from pragmatic_ddd.ports import OutboxMessage, PublishPath, Receipt
 from pragmatic_ddd_local import CountingMetrics
-from tests.unit.application.outbox.builders import a_claim, seconds
+from tests.unit.application.outbox.builders import a_claim, deliver_all, seconds
 
 
 @attrs.define
@@ -47,7 +47,7 @@ def test_what_was_claimed_is_sent_all_the_same(
     )
     claims = [a_claim(number, of=str(number)) for number in (1, 2, 3)]
 
-    outcome = delivery.deliver_all(claims, stopped=lambda: False)
+    outcome = deliver_all(delivery, claims, stopped=lambda: False)
 
     assert len(outcome.sent) == 3
     errors = [record for record in caplog.records if record.levelno == logging.ERROR]

@@ -24,7 +24,7 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
-from tests.unit.application.outbox.builders import a_claim, seconds
+from tests.unit.application.outbox.builders import a_claim, deliver_all, seconds
 
 
 @attrs.define
@@ -99,7 +99,7 @@ def id_of(row: int) -> str:
 def test_each_call_has_the_next_message_of_each_aggregate(
     delivery: WaveDelivery, publisher: Waves
 ) -> None:
-    outcome = delivery.deliver_all(two_aggregates(), stopped=never)
+    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
     assert publisher.waves == [[id_of(1), id_of(4)], [id_of(2), id_of(5)], [id_of(3)]]
     assert rows(outcome) == ([1, 2, 3, 4, 5], [], [], [])
@@ -111,7 +111,7 @@ def test_a_failure_gives_back_its_aggregate_and_no_other(
 ) -> None:
     publisher.answers[id_of(1)] = EventPublishError(id_of(1), "topic", "not now")
 
-    outcome = delivery.deliver_all(two_aggregates(), stopped=never)
+    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([4, 5], [1], [], [2, 3])
 
@@ -119,7 +119,7 @@ def test_a_failure_gives_back_its_aggregate_and_no_other(
 def test_what_is_refused_for_good_is_dead(delivery: WaveDelivery, publisher: Waves) -> None:
     publisher.answers[id_of(5)] = EventRejectedError(id_of(5), "topic", "too large")
 
-    outcome = delivery.deliver_all(two_aggregates(), stopped=never)
+    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([1, 2, 3, 4], [], [5], [])
 
@@ -130,7 +130,7 @@ def test_anything_but_a_receipt_is_no_confirmation(
 ) -> None:
     publisher.answers[id_of(4)] = answer
 
-    assert rows(delivery.deliver_all(two_aggregates(), stopped=never)) == ([1, 2, 3], [4], [], [5])
+    assert rows(deliver_all(delivery, two_aggregates(), stopped=never)) == ([1, 2, 3], [4], [], [5])
 
 
 def test_answers_that_cannot_be_told_apart_confirm_nothing(
@@ -138,7 +138,7 @@ def test_answers_that_cannot_be_told_apart_confirm_nothing(
 ) -> None:
     publisher.forgets = 1
 
-    outcome = delivery.deliver_all(two_aggregates(), stopped=never)
+    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([], [1, 4], [], [2, 3, 5])
     assert EventUnconfirmedError.__name__ in outcome.failed[0].error
@@ -160,7 +160,7 @@ def test_a_call_that_raises_is_no_confirmation_and_nobodys_fault(
 
     monkeypatch.setattr(Waves, "publish_many", breaks)
 
-    outcome = delivery.deliver_all(two_aggregates(), stopped=never)
+    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([], [1, 4], [], [2, 3, 5])
     assert not any(one.counted for one in outcome.failed)
@@ -171,14 +171,14 @@ def test_ctrl_c_keeps_what_was_confirmed_and_gives_back_the_rest(
 ) -> None:
     publisher.answers[id_of(2)] = KeyboardInterrupt()
 
-    outcome = delivery.deliver_all(two_aggregates(), stopped=never)
+    outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([1, 4], [], [], [2, 3, 5])
     assert outcome.interrupt is not None
 
 
 def test_no_wave_begins_once_it_is_to_stop(delivery: WaveDelivery, publisher: Waves) -> None:
-    outcome = delivery.deliver_all(two_aggregates(), stopped=lambda: len(publisher.waves) == 1)
+    outcome = deliver_all(delivery, two_aggregates(), stopped=lambda: len(publisher.waves) == 1)
 
     assert rows(outcome) == ([1, 4], [], [], [2, 3, 5])
 
@@ -186,7 +186,7 @@ def test_no_wave_begins_once_it_is_to_stop(delivery: WaveDelivery, publisher: Wa
 def test_what_might_end_after_its_lease_goes_back(delivery: WaveDelivery, publisher: Waves) -> None:
     late = [attrs.evolve(one, deadline=103.0) for one in two_aggregates()[:3]]
 
-    outcome = delivery.deliver_all([*late, *two_aggregates()[3:]], stopped=never)
+    outcome = deliver_all(delivery, [*late, *two_aggregates()[3:]], stopped=never)
 
     assert publisher.waves == [[id_of(4)], [id_of(5)]]
     assert rows(outcome) == ([4, 5], [], [], [1, 2, 3])
@@ -197,7 +197,7 @@ def test_what_has_lapsed_too_often_is_buried_unsent(
 ) -> None:
     spent = attrs.evolve(a_claim(1, of="a"), taken_over=True, attempts=10)
 
-    outcome = delivery.deliver_all([spent, *two_aggregates()[1:]], stopped=never)
+    outcome = deliver_all(delivery, [spent, *two_aggregates()[1:]], stopped=never)
 
     assert publisher.waves == [[id_of(4)], [id_of(5)]]
     assert rows(outcome) == ([4, 5], [], [1], [2, 3])
@@ -213,7 +213,7 @@ def test_metrics_that_fail_lose_nothing(
     broken = attrs.evolve(delivery, answers=attrs.evolve(delivery.answers, metrics=Broken()))
     publisher.answers[id_of(1)] = EventPublishError(id_of(1), "topic", "not now")
 
-    outcome = broken.deliver_all(two_aggregates(), stopped=never)
+    outcome = deliver_all(broken, two_aggregates(), stopped=never)
 
     assert rows(outcome) == ([4, 5], [1], [], [2, 3])
     assert [record.levelno for record in caplog.records].count(logging.ERROR) == 1
@@ -237,7 +237,7 @@ def test_a_clock_that_cannot_be_read_loses_nothing(
 
     blind = attrs.evolve(delivery, monotonic=breaks)
 
-    assert rows(blind.deliver_all(two_aggregates(), stopped=never)) == (
+    assert rows(deliver_all(blind, two_aggregates(), stopped=never)) == (
         [],
         [1, 4],
         [],

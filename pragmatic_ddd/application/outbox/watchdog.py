@@ -1,0 +1,103 @@
+"""A background thread that notices calls which take too long.
+
+The watched call stays in its own thread, and starting or ending a watch wakes no other thread, so
+a call that returns in time costs a few microseconds.
+"""
+
+import contextlib
+import functools
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+import attrs
+
+from pragmatic_ddd.application.forking import reset_in_child
+
+_logger = logging.getLogger(__name__)
+
+_TICK_SECONDS = 0.1
+_IDLE_SECONDS = 2.0
+
+# Returns the seconds until it is to be called again, or None. Must not block.
+OnOverdue = Callable[[], float | None]
+
+
+@attrs.define(eq=False)
+class _Watch:
+    due_at: float | None
+    on_overdue: OnOverdue
+    lock: threading.Lock = attrs.field(factory=threading.Lock)
+
+    def check(self, now: float) -> None:
+        with self.lock:
+            if self.due_at is None or now < self.due_at:
+                return
+            self.due_at = None
+            again_in = self.on_overdue()
+            if again_in is not None:
+                self.due_at = now + again_in
+
+
+@attrs.define(eq=False)
+class Watchdog:
+    """Calls back when a block of code is overdue. Thread-safe; its thread ends when idle."""
+
+    _watches: set[_Watch] = attrs.field(init=False)
+    _is_running: bool = attrs.field(init=False)
+    _last_used: float = attrs.field(default=0.0, init=False)
+    # Reentrant: a signal handler may call the store.
+    _lock: threading.RLock = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._reset()
+        reset_in_child(self._reset)
+
+    def _reset(self) -> None:
+        self._watches, self._is_running, self._lock = set(), False, threading.RLock()
+
+    @contextlib.contextmanager
+    def watching(self, seconds: float, on_overdue: OnOverdue) -> Iterator[None]:
+        """Call ``on_overdue`` if the block takes longer than that; never after it has ended."""
+        now = self._last_used = time.monotonic()
+        watch = _Watch(now + seconds, on_overdue)
+        try:
+            self._watches.add(watch)
+            if not self._is_running:
+                self._start()
+            yield
+        finally:
+            self._watches.discard(watch)
+            with watch.lock:
+                watch.due_at = None
+
+    def _start(self) -> None:
+        # If no thread can be started, the call runs unwatched and the next one tries again.
+        with self._lock, contextlib.suppress(RuntimeError):
+            if not self._is_running:
+                threading.Thread(target=self._run, name="watchdog-outbox", daemon=True).start()
+                self._is_running = True
+
+    def _run(self) -> None:
+        while self._is_needed():
+            time.sleep(_TICK_SECONDS)
+            for watch in self._watches.copy():
+                try:
+                    watch.check(time.monotonic())
+                except BaseException:  # the thread's outermost frame
+                    _logger.exception("the outbox watchdog failed to handle an overdue call")
+
+    def _is_needed(self) -> bool:
+        with self._lock:
+            # Cleared first: a new watch is either seen below, or starts a thread.
+            self._is_running = False
+            if self._watches or time.monotonic() < self._last_used + _IDLE_SECONDS:
+                self._is_running = True
+            return self._is_running
+
+
+@functools.cache
+def watchdog() -> Watchdog:
+    """Return the watchdog of this process, which may run hundreds of relays."""
+    return Watchdog()

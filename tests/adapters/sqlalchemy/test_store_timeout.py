@@ -1,0 +1,92 @@
+"""Store calls of the relay and the eager publisher on connections that have gone silent."""
+
+import attrs
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.testing.faults import ScriptedPublisher
+from pragmatic_ddd_sqlalchemy.interruptible_connections import _session_of, _terminate
+from tests import servers
+from tests.acceptance.faults.silent_database import MOMENTS, behind_a_gate, play
+from tests.databases import mariadb_engine, outbox_database
+from tests.unit.application.outbox.builders import a_message, eventually, seconds
+
+_CONFIG = OutboxRelayConfig(
+    store_timeout=seconds(0.5), lease=seconds(20), poll_interval=seconds(0.1)
+)
+
+
+def on(driver, *values):
+    service = "mariadb" if driver == "pymysql" else "postgresql"
+    return pytest.param(driver, *values, marks=pytest.mark.service(service))
+
+
+@pytest.fixture
+def outbox(driver):
+    if driver == "pymysql":
+        engine = mariadb_engine()
+    else:
+        url = sa.make_url(servers.postgresql_url())
+        engine = sa.create_engine(url.set(drivername=f"postgresql+{driver}"))
+    with outbox_database(engine) as database:
+        yield database
+
+
+@pytest.mark.parametrize(
+    ("driver", "moment"),
+    [
+        *(on(driver, moment) for driver in ("psycopg", "pymysql") for moment in MOMENTS),
+        on("psycopg2", "claim"),
+        on("pg8000", "claim"),
+    ],
+)
+def test_sending_resumes_after_the_whole_pool_goes_silent(outbox, moment, caplog):
+    assert play(outbox, moment, _CONFIG)["problems"] == []
+    assert "(outbox.store-timeout); reconnecting" in caplog.text
+
+
+@pytest.mark.parametrize("driver", [on("psycopg"), on("pymysql")])
+def test_a_single_round_that_times_out_leaves_no_rows_locked(outbox):
+    direct = outbox.store()
+    direct.store([a_message()])
+    with behind_a_gate(outbox) as (gate, store):
+        gate.drop_open_connections(at_request=MOMENTS["claim"])
+        config = attrs.evolve(_CONFIG, store_timeout=seconds(2))
+
+        with pytest.raises(OutboxStoreError):
+            OutboxRelay(store=store, publisher=ScriptedPublisher(), config=config).run_once()
+
+        eventually(lambda: direct.claim_pending(batch_size=1, lease=config.lease))
+
+
+@pytest.mark.parametrize("driver", [on("psycopg"), on("pymysql"), on("pg8000")])
+def test_connecting_to_a_server_that_never_responds_times_out(outbox):
+    with behind_a_gate(outbox) as (gate, store):
+        store.engine.dispose()
+        relay = OutboxRelay(store=store, publisher=ScriptedPublisher(), config=_CONFIG)
+
+        with gate.silent(), pytest.raises(OutboxStoreError):
+            relay.run_once()
+
+        assert store.engine.pool.checkedout() == 0
+
+
+@pytest.mark.parametrize("driver", [on("pymysql"), on("pg8000")])
+def test_the_application_has_no_timeout_on_a_connection_that_the_relay_opened(outbox, driver):
+    outbox.engine.dispose()
+    config = attrs.evolve(_CONFIG, store_timeout=seconds(2))
+    OutboxRelay(store=outbox.store(), publisher=ScriptedPublisher(), config=config).run_once()
+
+    with outbox.engine.connect() as connection:
+        sleep = "SLEEP" if driver == "pymysql" else "pg_sleep"
+        assert connection.exec_driver_sql(f"SELECT 7, {sleep}(2.3)").scalar() == 7
+
+
+@pytest.mark.parametrize("driver", [on("psycopg"), on("pymysql"), on("psycopg2"), on("pg8000")])
+def test_a_session_that_has_reused_the_id_of_a_lost_one_is_not_terminated(outbox):
+    with outbox.engine.connect() as other, outbox.engine.connect() as own:
+        _terminate(own, attrs.evolve(_session_of(other), marker="before the failover"))
+
+        assert other.exec_driver_sql("SELECT 7").scalar() == 7
