@@ -8,7 +8,13 @@ import amqp
 
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
 from pragmatic_ddd_rabbitmq.frame_transport import FrameTransport
-from pragmatic_ddd_rabbitmq.unreadable_properties import DECODING_ERRORS, HEADER_FRAME, readable
+from pragmatic_ddd_rabbitmq.unreadable_properties import (
+    DECODING_ERRORS,
+    HEADER_FRAME,
+    METHOD_FRAME,
+    readable,
+    with_readable_routing_key,
+)
 
 _NEGOTIATED: Final = {
     "connection.blocked": True,
@@ -84,6 +90,8 @@ class AmqpConnection(amqp.Connection):  # type: ignore[misc]  # the library has 
         The transport's deadline ends it, whatever ``timeout`` says.
         """
         kind, channel, payload = self.frame_transport.read_frame()
+        if kind == METHOD_FRAME:
+            payload = with_readable_routing_key(payload)
         try:
             return self.on_inbound_frame((kind, channel, payload))
         except DECODING_ERRORS:

@@ -78,7 +78,7 @@ class DeadLetters:
         text = "".join(traceback.format_exception_only(failure.error)).strip()
         return OutgoingMessage(
             exchange=self.exchange,
-            routing_key=_short(message.routing_key),
+            routing_key=message.routing_key,
             body=message.body,
             message_id=_short(message.message_id or message.key),
             type=_short(message.event_type),
@@ -86,7 +86,7 @@ class DeadLetters:
             headers={
                 **_copied_headers(message, header_bytes),
                 ORIGINAL_EXCHANGE: message.exchange,
-                ORIGINAL_ROUTING_KEY: _short(message.routing_key),
+                ORIGINAL_ROUTING_KEY: message.routing_key,
                 ORIGINAL_QUEUE: message.queue,
                 ATTEMPTS: str(failure.attempts),
                 ERROR: _UNPRINTABLE.sub(" ", text)[:longest_error],

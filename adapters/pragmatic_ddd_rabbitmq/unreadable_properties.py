@@ -15,7 +15,10 @@ from amqp.serialization import decode_properties_basic, dumps
 
 UNREADABLE: Final = "unreadable_properties"  # name of the header that says why
 
+METHOD_FRAME: Final = 1
 HEADER_FRAME: Final = 2
+_DELIVER: Final = struct.pack(">HH", 60, 60)  # basic.deliver
+_TAG_AND_FLAG_BYTES: Final = 9  # delivery tag and redelivered
 _PROPERTIES_BEGIN: Final = 12  # behind the class and the size of the body
 _HEADERS_ALONE: Final = struct.pack(">H", 1 << 13)
 
@@ -44,3 +47,16 @@ def readable(payload: bytes) -> bytes | None:
         headers: bytes = dumps("F", [{UNREADABLE: reason}])
         return payload[:_PROPERTIES_BEGIN] + _HEADERS_ALONE + headers
     return None
+
+
+def with_readable_routing_key(payload: bytes) -> bytes:
+    """Return a method frame; in a delivery, bytes of the routing key that are not UTF-8 become "?".
+
+    RabbitMQ accepts any bytes there, and py-amqp would fail on each redelivery.
+    """
+    if not payload.startswith(_DELIVER):
+        return payload
+    consumer_tag = len(_DELIVER)
+    exchange = consumer_tag + 1 + payload[consumer_tag] + _TAG_AND_FLAG_BYTES
+    key = exchange + 1 + payload[exchange] + 1  # the last field, after its length
+    return payload[:key] + payload[key:].decode(errors="surrogateescape").encode(errors="replace")

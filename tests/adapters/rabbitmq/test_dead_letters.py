@@ -73,3 +73,11 @@ def test_messages_with_the_same_message_id_are_all_dead_lettered(space):
     letters = dead_letters(space, lambda: None, count=len(bodies))
 
     assert {letter.body for letter in letters} == bodies
+
+
+def test_a_routing_key_that_is_not_utf8_is_dead_lettered(space):
+    key = "ü".encode() + b"\xff\0"
+
+    letter, *_ = dead_letters(space, lambda: space.client.publish(space.group, key, b"?", PAID))
+
+    assert letter.routing_key == "ü?\0"
