@@ -1,6 +1,7 @@
 """The event manager over RocketMQ's remoting protocol (4.x and 5.x brokers)."""
 
 import datetime as dt
+import logging
 from collections.abc import Sequence
 from typing import ClassVar
 
@@ -15,6 +16,8 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
     is_final,
 )
+from pragmatic_ddd.application.events.cluster_health import ClusterHealth
+from pragmatic_ddd.errors import PartitionUnavailableError
 from pragmatic_ddd.ports.durability import Durability
 from pragmatic_ddd.ports.events import Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -22,6 +25,7 @@ from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.subscribers import Subscriber
 from pragmatic_ddd.ports.topics import ITopicResolver
 from pragmatic_ddd_rocketmq.config import RocketMqConfig
+from pragmatic_ddd_rocketmq.consumer_access import ConsumerAccess
 from pragmatic_ddd_rocketmq.dead_letters import DeadLetters
 from pragmatic_ddd_rocketmq.errors import (
     NotConfirmedError,
@@ -37,6 +41,9 @@ from pragmatic_ddd_rocketmq.native_producer import NativeProducer
 from pragmatic_ddd_rocketmq.outgoing_message import checked_topic
 from pragmatic_ddd_rocketmq.process_end import refuse_after_fork
 from pragmatic_ddd_rocketmq.received_message import ReceivedMessage
+from pragmatic_ddd_rocketmq.routes import Routes
+
+_logger = logging.getLogger(__name__)
 
 _CHECK_TIMEOUT_SECONDS = 3.0
 
@@ -86,6 +93,9 @@ class RocketMqEventManager(BrokerEventManager):
     topics: ITopicResolver = attrs.field(validator=implements(ITopicResolver))
     _producer: NativeProducer | None = attrs.field(default=None, init=False)
     _consumer: NativeConsumer | None = attrs.field(default=None, init=False)
+    _access: ConsumerAccess | None = attrs.field(default=None, init=False)
+    _routes: Routes | None = attrs.field(default=None, init=False)
+    _health: ClusterHealth = attrs.field(factory=ClusterHealth, init=False)
 
     @property
     def longest_call(self) -> dt.timedelta:
@@ -112,8 +122,8 @@ class RocketMqEventManager(BrokerEventManager):
             ConfigurationError: There are subscribers and no consumer group, or a topic of
                 theirs is not set or not allowed.
             NativeLibraryError: The client or its library cannot be loaded; says what to install.
-            RocketMqStartError: It cannot connect now, or RocketMQ was started before this
-                process was forked.
+            RocketMqStartError: It cannot connect now, the brokers deny the consumer access, or
+                RocketMQ was started before this process was forked.
             SubscriptionError: A subscriber depends on one that does not exist.
         """
         refuse_after_fork()
@@ -127,13 +137,23 @@ class RocketMqEventManager(BrokerEventManager):
         return checked_topic(topic)
 
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
-        if self._producer is None:
+        if self._producer is None or self._routes is None:
             raise self._unavailable(message, topic)
+        broker = self._routes.broker_of(topic, message.aggregate_id)
+        if not self._health.allows_send(broker, topic):
+            reason = f"not sent, because broker {broker} has not confirmed recent messages"
+            raise PartitionUnavailableError(message.message_id, topic, reason)
         try:
             sent = outgoing(message, topic, addressee, source=self.source)
             receipt = self._producer.send(sent)
         except (RefusedMessageError, NotSentError, NotConfirmedError) as error:
+            # The route may have arrived during the send.
+            broker = self._routes.broker_of(topic, message.aggregate_id)
+            if isinstance(error, NotConfirmedError) and self._health.record_failure(broker, topic):
+                reason = f"broker {broker}: {error}"
+                raise PartitionUnavailableError(message.message_id, topic, reason) from error
             raise translated(error, message.message_id, topic) from error
+        self._health.record_confirmation(broker)
         return Receipt(f"{receipt.message_id} at offset {receipt.queue_offset} on {topic}")
 
     def _connect(self, consumed_topics: Sequence[str]) -> None:
@@ -150,16 +170,30 @@ class RocketMqEventManager(BrokerEventManager):
             credentials=self.config.credentials,
         )
         producer.start()
+        self._routes = Routes(name_servers, self.config.credentials, self._health)
         self._producer = producer  # handlers may publish at once
         try:
+            self._check_log_folder()
             self._consumer = self._started_consumer(library, producer, consumed_topics)
         except BaseException:
             self._producer = None
             producer.close(within=self.longest_call)
             raise
 
+    def _check_log_folder(self) -> None:
+        folder = self.config.log_folder_path
+        if folder is not None and not any(folder.glob("*")):
+            _logger.warning(
+                "rocketmq.log-folder has no effect: librocketmq created no log file in %s. It "
+                "uses the first folder set in a process, and release 2.2.0 always writes to "
+                "~/logs/rocketmq-cpp",
+                folder,
+            )
+
     def _disconnect(self) -> None:
         """Let handlers finish, and publish while they do; then disconnect."""
+        if self._access is not None:
+            self._access.stop()
         if self._consumer is not None:
             self._consumer.close(within=self.config.shutdown_timeout)
         if self._producer is not None:
@@ -199,8 +233,20 @@ class RocketMqEventManager(BrokerEventManager):
             properties=PROPERTIES,
             threads=self.config.consumer_threads,
             credentials=self.config.credentials,
+            shutdown_timeout=self.config.shutdown_timeout,
         )
-        consumer.start()
+        self._access = ConsumerAccess(
+            name_servers=self.config.name_servers,
+            group=group,
+            topics=topics,
+            credentials=self.config.credentials,
+        )
+        self._access.start()
+        try:
+            consumer.start()
+        except BaseException:
+            self._access.stop()
+            raise
         return consumer
 
     def _consumption_of(self, group: str, producer: NativeProducer) -> EventConsumption:

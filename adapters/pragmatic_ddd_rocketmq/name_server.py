@@ -5,24 +5,19 @@ not resolve ends the whole process (an exception that nobody catches, on a threa
 within 30 s). So names are resolved here, and the client is given numbers.
 """
 
-import contextlib
-import json
 import re
 import socket
-import struct
-import time
-from collections.abc import Iterator
 
 import attrs
 
 from pragmatic_ddd.application.arguments import shown_address
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
+from pragmatic_ddd_rocketmq.remoting import request
 
 _GET_BROKER_CLUSTER_INFO = 106
 _ADDRESS = re.compile(r"([A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?):(\d{1,5})")
 _BROKER_ADDRESS = re.compile(rb'"?\d+"?\s*:\s*"([^"]+:\d+)"')
 _HIGHEST_PORT = 65535
-_LARGEST_ANSWER_BYTES = 16 * 1024 * 1024
 
 
 @attrs.frozen
@@ -98,51 +93,12 @@ class NameServers:
                 if brokers := _ask_for_brokers(host, port, timeout_seconds):
                     return brokers
                 problems.append(f"{host}:{port} knows no broker")
-            except (OSError, ValueError, struct.error) as error:
+            except (OSError, ValueError) as error:
                 problems.append(f"{host}:{port}: {str(error) or type(error).__name__}")
         raise RocketMqStartError(f"no name server has a broker ({'; '.join(problems)})")
 
 
 def _ask_for_brokers(host: str, port: int, timeout_seconds: float) -> list[str]:
-    header = json.dumps(
-        {
-            "code": _GET_BROKER_CLUSTER_INFO,
-            "language": "PYTHON",
-            "version": 0,
-            "opaque": 1,
-            "flag": 0,
-        }
-    ).encode()
-    with _connection(host, port, timeout_seconds) as (connection, deadline):
-        connection.sendall(struct.pack(">II", 4 + len(header), len(header)) + header)
-        (size,) = struct.unpack(">I", _receive(connection, 4, deadline))
-        if size > _LARGEST_ANSWER_BYTES:
-            raise ValueError("this is not a name server")
-        answer = _receive(connection, size, deadline)
-    (header_size,) = struct.unpack(">I", answer[:4])
-    body = answer[4 + (header_size & 0xFFFFFF) :]
+    body = request((host, port), _GET_BROKER_CLUSTER_INFO, {}, timeout_seconds=timeout_seconds).body
     table = body[body.find(b'"brokerAddrTable"') :]
     return sorted({address.decode(errors="replace") for address in _BROKER_ADDRESS.findall(table)})
-
-
-@contextlib.contextmanager
-def _connection(
-    host: str, port: int, timeout_seconds: float
-) -> Iterator[tuple[socket.socket, float]]:
-    deadline = time.monotonic() + timeout_seconds
-    with socket.create_connection((host, port), timeout_seconds) as connection:
-        yield connection, deadline
-
-
-def _receive(connection: socket.socket, size: int, deadline: float) -> bytes:
-    received = bytearray()
-    while len(received) < size:
-        remaining = deadline - time.monotonic()
-        if remaining <= 0:
-            raise TimeoutError("no answer in time")
-        connection.settimeout(remaining)
-        chunk = connection.recv(size - len(received))
-        if not chunk:
-            raise ConnectionResetError("closed within an answer")
-        received += chunk
-    return bytes(received)

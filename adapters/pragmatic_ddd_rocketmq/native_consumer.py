@@ -78,6 +78,7 @@ class NativeConsumer:
         properties: Names of the properties that the handler wants.
         threads: How many messages may be handled at once, each of another queue.
         credentials: The account, where the brokers ask for one.
+        shutdown_timeout: How long to wait for running handlers when the process exits.
     """
 
     library: NativeLibrary
@@ -91,6 +92,7 @@ class NativeConsumer:
     properties: Sequence[str] = ()
     threads: int = attrs.field(default=8, validator=validators.ge(1))
     credentials: Credentials | None = None
+    shutdown_timeout: dt.timedelta = _END_BOUND
     _settlement: Settlement = attrs.field(init=False, repr=False)
     _state: _State = attrs.field(default=_State.NEW, init=False)
     _handle: int | None = attrs.field(default=None, init=False, repr=False)
@@ -174,7 +176,7 @@ class NativeConsumer:
 
     def end(self) -> None:
         """Close it, because the process ends, and keep native threads out of Python."""
-        if not self.close(within=_END_BOUND) and not self._parked:
+        if not self.close(within=self.shutdown_timeout) and not self._parked:
             self._gate.acquire()
             self._parked = True
 

@@ -2,6 +2,7 @@
 
 import ctypes
 import datetime as dt
+import functools
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -83,14 +84,18 @@ class _CppString(ctypes.Structure):
     _fields_ = (("data", ctypes.c_void_p), ("size", ctypes.c_size_t))
 
 
-_GetBody = ctypes.PYFUNCTYPE(ctypes.POINTER(_CppString), ctypes.c_void_p)
+@functools.cache
+def _body_accessor(native: Any) -> Any:  # noqa: ANN401 - ctypes
+    try:
+        return ctypes.PYFUNCTYPE(ctypes.POINTER(_CppString), ctypes.c_void_p)((_GET_BODY, native))
+    except AttributeError:
+        return None
 
 
 def _body(native: Any, handle: int) -> bytes:  # noqa: ANN401 - ctypes.CDLL
     """Return the whole body through the C++ API, or else up to its first NUL through the C API."""
-    try:
-        get_body = _GetBody((_GET_BODY, native))
-    except AttributeError:
+    get_body = _body_accessor(native)
+    if get_body is None:
         return native.GetMessageBody(handle) or b""
     body = get_body(handle).contents
     return ctypes.string_at(body.data, body.size)

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from pragmatic_ddd_rocketmq_grpc.errors import (
+    AccessDeniedError,
+    NoRouteError,
     NotAvailableError,
     NotConfirmedError,
     RefusedForNowError,
@@ -60,6 +62,13 @@ _FOR_NOW: Final[Mapping[str, str]] = {
     "VERSION_UNSUPPORTED": "look at the versions of client and proxy",
 }
 
+# What a proxy responds while a topic's broker is down: the code, and part of the message.
+_NO_ROUTE: Final[Mapping[str, str]] = {
+    "FORBIDDEN": "no writable queue",
+    "MESSAGE_PROPERTY_CONFLICT_WITH_TYPE": "expected type is UNSPECIFIED",
+    "TOPIC_NOT_FOUND": "",
+}
+
 # No single event's fault.
 _AWAY: Final[Mapping[str, str]] = {
     "TOO_MANY_REQUESTS": "the broker is busy",
@@ -95,10 +104,13 @@ def refusal(code: str, text: str, where: str) -> SendError:
     said = f"{code} ({where}): {' '.join(text.split())}"
     if code in _FINAL:
         return RefusedMessageError(said)
+    if code in _NO_ROUTE and _NO_ROUTE[code] in text:
+        return NoRouteError(f"{said}; if the topic's broker is running: {_FOR_NOW[code]}")
     if code in _FOR_NOW:
         return RefusedForNowError(f"{said}; {_FOR_NOW[code]}")
     if code in _AWAY:
-        return NotAvailableError(f"{said}; {_AWAY[code]}")
+        kind = AccessDeniedError if code == "UNAUTHORIZED" else NotAvailableError
+        return kind(f"{said}; {_AWAY[code]}")
     return NotConfirmedError(said)
 
 
@@ -121,7 +133,8 @@ def failure(error: Exception, where: str) -> SendError:
     if code in _GRPC_FOR_NOW:
         return RefusedForNowError(f"{said}; {_GRPC_FOR_NOW[code]}")
     if code in _GRPC_AWAY:
-        return NotAvailableError(f"{said}; {_GRPC_AWAY[code]}")
+        kind = AccessDeniedError if code == "UNAUTHENTICATED" else NotAvailableError
+        return kind(f"{said}; {_GRPC_AWAY[code]}")
     return NotConfirmedError(said)
 
 

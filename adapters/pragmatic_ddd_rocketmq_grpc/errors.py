@@ -1,7 +1,8 @@
 """What can go wrong between this process and the proxy, and what the ports call it.
 
     RefusedMessageError   EventRejectedError       it can never be sent, or is refused for good
-    RefusedForNowError    EventPublishError        an operator can mend it: topic, type, permission
+    RefusedForNowError    EventPublishError        an operator can mend it: type, permission
+      NoRouteError        PartitionUnavailableError  the topic is missing or its broker is down
     NotAvailableError     BrokerUnavailableError   no connection, no account, or a busy broker
     NotConfirmedError     EventUnconfirmedError    it may or may not have been stored
 
@@ -15,6 +16,7 @@ from pragmatic_ddd.errors import (
     EventUnconfirmedError,
     InfrastructureError,
     MissingDependencyError,
+    PartitionUnavailableError,
 )
 
 
@@ -36,8 +38,16 @@ class RefusedForNowError(Exception):
     """The proxy does not take this message now; an operator can mend that."""
 
 
+class NoRouteError(RefusedForNowError):
+    """No live broker has the topic. A proxy reports a stopped broker like a missing topic."""
+
+
 class NotAvailableError(Exception):
     """The proxy cannot be used now, whatever the message is."""
+
+
+class AccessDeniedError(NotAvailableError):
+    """The proxy rejects the account, or the account lacks a permission."""
 
 
 class NotConfirmedError(Exception):
@@ -59,6 +69,8 @@ def translated(error: SendError, event_id: str, topic: str) -> EventPublishError
     kind: type[EventPublishError]
     if isinstance(error, RefusedMessageError):
         kind = EventRejectedError
+    elif isinstance(error, NoRouteError):
+        kind = PartitionUnavailableError
     elif isinstance(error, RefusedForNowError):
         kind = EventPublishError
     elif isinstance(error, NotAvailableError):

@@ -1,6 +1,7 @@
 """The event manager over RocketMQ 5's gRPC proxy."""
 
 import datetime as dt
+import logging
 from collections.abc import Sequence
 from typing import ClassVar
 
@@ -16,6 +17,7 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
     is_final,
 )
+from pragmatic_ddd.application.green_threads import reject_gevent
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError
 from pragmatic_ddd.ports.durability import Durability
 from pragmatic_ddd.ports.events import Receipt
@@ -30,6 +32,7 @@ from pragmatic_ddd_rocketmq_grpc.consumer import Consumer
 from pragmatic_ddd_rocketmq_grpc.dead_letters import DeadLetters
 from pragmatic_ddd_rocketmq_grpc.errors import (
     SEND_ERRORS,
+    AccessDeniedError,
     RefusedMessageError,
     RocketMqGrpcStartError,
     SendError,
@@ -41,6 +44,8 @@ from pragmatic_ddd_rocketmq_grpc.producer import Producer, longest_call
 from pragmatic_ddd_rocketmq_grpc.received_message import ReceivedMessage
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
 from pragmatic_ddd_rocketmq_grpc.sending import SendReceipt
+
+_logger = logging.getLogger(__name__)
 
 _WAIT_FOR_SETTINGS = dt.timedelta(seconds=3)
 
@@ -135,6 +140,12 @@ class RocketMqGrpcEventManager(BrokerEventManager):
 
     def _connect(self, consumed_topics: Sequence[str]) -> None:
         """Start producer and consumer, or neither."""
+        reject_gevent(type(self).__name__)
+        if self.config.delay_topic is not None and not self.config.delay:
+            _logger.warning(
+                "rocketmq-grpc.delay-topic has no effect while rocketmq-grpc.delay is 0; set a "
+                "delay or remove the topic"
+            )
         connection = Connection(
             library=load_client_library(),
             endpoints=self.config.parsed_endpoints,
@@ -204,6 +215,7 @@ class RocketMqGrpcEventManager(BrokerEventManager):
         )
         receiver.start()
         try:
+            self._check_access(receiver)
             self._check_order(receiver, group)
             consumer = self._consumer_of(group, receiver, producer)
             consumer.start()
@@ -211,6 +223,19 @@ class RocketMqGrpcEventManager(BrokerEventManager):
             receiver.close()
             raise
         return consumer
+
+    def _check_access(self, receiver: Receiver) -> None:
+        """Raise if the proxy denies access to every topic. The consumer logs other failures."""
+        denials = []
+        for topic in receiver.topics:
+            try:
+                receiver.sources(topic)
+            except AccessDeniedError as error:
+                denials.append(error)
+            except SEND_ERRORS:
+                return
+        if len(denials) == len(receiver.topics):
+            raise RocketMqGrpcStartError(str(denials[0])) from denials[0]
 
     def _check_order(self, receiver: Receiver, group: str) -> None:
         """Refuse a group to which the proxy gives events that are behind a failed one."""

@@ -101,6 +101,7 @@ class Producer:
                 connection=self.connection,
                 client=self._client,
                 channels=ChannelRenewal(connection=self.connection, client=self._client),
+                health=self._routes.health,
                 window=self.window,
             )
             self._pid = os.getpid()
@@ -204,7 +205,8 @@ class Producer:
     def _addressed_one(self, routes: Routes, message: OutgoingMessage, deadline: float) -> Send:
         address = routes.address(message.topic, message.message_group, deadline=deadline)
         library = self.connection.library
-        return Send(message, address, send_request(library, message, self.connection.namespace))
+        request = send_request(library, message, self.connection.namespace)
+        return Send(message, address, request, routes.broker(message.topic))
 
     def _answers_to(
         self, sends: Sequence[Send], deadline: float

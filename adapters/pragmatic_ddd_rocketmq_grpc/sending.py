@@ -10,10 +10,16 @@ from typing import Any
 
 import attrs
 
+from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq_grpc.answers import OK, failure, name_of, refusal
 from pragmatic_ddd_rocketmq_grpc.channel_renewal import ChannelRenewal
 from pragmatic_ddd_rocketmq_grpc.connection import Connection
-from pragmatic_ddd_rocketmq_grpc.errors import NotAvailableError, NotConfirmedError, SendError
+from pragmatic_ddd_rocketmq_grpc.errors import (
+    NoRouteError,
+    NotAvailableError,
+    NotConfirmedError,
+    SendError,
+)
 from pragmatic_ddd_rocketmq_grpc.outgoing_message import OutgoingMessage
 
 _SHORTEST_SEND_SECONDS = 0.05
@@ -40,11 +46,13 @@ class Send:
         message: The message.
         address: Where it is sent, as the client writes it.
         request: What is sent, in the form of the protocol.
+        broker: The name of the topic's broker.
     """
 
     message: OutgoingMessage
     address: Any
     request: Any
+    broker: str
 
 
 @attrs.frozen(kw_only=True)
@@ -55,12 +63,14 @@ class Sending:
         connection: How the client reaches the proxy.
         client: The client.
         channels: What is known of its connections.
+        health: The recent send results of each broker.
         window: How many messages of one call are under way at once.
     """
 
     connection: Connection
     client: Any
     channels: ChannelRenewal
+    health: ClusterHealth
     window: int
 
     async def send_all(
@@ -76,9 +86,22 @@ class Sending:
 
         async def sent(send: Send) -> SendReceipt | SendError:
             async with window:
-                return await self._send_one(send, deadline)
+                return await self._send_if_available(send, deadline)
 
         return list(await asyncio.gather(*map(sent, sends)))
+
+    async def _send_if_available(self, send: Send, deadline: float) -> SendReceipt | SendError:
+        broker, topic = send.broker, send.message.topic
+        if not self.health.allows_send(broker, topic):
+            return NoRouteError(
+                f"not sent, because broker {broker} has not confirmed recent messages"
+            )
+        result = await self._send_one(send, deadline)
+        if isinstance(result, SendReceipt):
+            self.health.record_confirmation(broker)
+        elif isinstance(result, NotConfirmedError) and self.health.record_failure(broker, topic):
+            return NoRouteError(f"broker {broker}: {result}")
+        return result
 
     async def _send_one(self, send: Send, deadline: float) -> SendReceipt | SendError:
         seconds = min(self.connection.timeout.total_seconds(), deadline - time.monotonic())

@@ -8,6 +8,7 @@ import json
 from enum import StrEnum
 
 from tests.services import remoting
+from tests.services.port import Port
 from tests.services.process import holds
 from tests.services.remoting import RemotingError, RequestCode, ResponseCode
 from tests.services.rocketmq import broker_port, name_server_port
@@ -35,8 +36,15 @@ def create_topic(
         OSError: The broker or the name server is not there.
         TimeoutError: The name server does not give out a route.
     """
+    update_topic(broker_port(), name, queues, message_type)
+    if not holds(lambda: has_route(name), _ROUTE_LIMIT):
+        raise TimeoutError(f"topic {name} has no route after {_ROUTE_LIMIT}")
+
+
+def update_topic(broker: Port, name: str, queues: int, message_type: MessageType) -> None:
+    """Create or change a topic on one broker, without waiting for its route."""
     remoting.request(
-        broker_port(),
+        broker,
         RequestCode.UPDATE_AND_CREATE_TOPIC,
         {
             "topic": name,
@@ -50,17 +58,18 @@ def create_topic(
             "attributes": f"+message.type={message_type}",
         },
     )
-    if not holds(lambda: has_route(name), _ROUTE_LIMIT):
-        raise TimeoutError(f"topic {name} has no route after {_ROUTE_LIMIT}")
 
 
-def create_consumer_group(name: str, *, orderly: bool = False, max_retries: int = 16) -> None:
+def create_consumer_group(
+    name: str, *, orderly: bool = False, max_retries: int = 16, broker: Port | None = None
+) -> None:
     """Create a consumer group, or change it.
 
     Args:
         name: What consumers call it.
         orderly: Whether gRPC consumers get the messages of a message group one after another.
         max_retries: Deliveries after the first that the broker tries before its dead letter.
+        broker: The broker to use instead of the shared one.
 
     Raises:
         RemotingError: The broker refused.
@@ -79,7 +88,7 @@ def create_consumer_group(name: str, *, orderly: bool = False, max_retries: int 
         "whichBrokerWhenConsumeSlowly": 1,
     }
     remoting.request(
-        broker_port(),
+        broker or broker_port(),
         RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,
         body=json.dumps(group).encode(),
     )

@@ -27,7 +27,7 @@ _SHARED = STATE / "rocketmq"
 _JARS = _SHARED / f"jars-{VERSION}"
 PACKAGES = {"java": "default-jre-headless", "mvn": "maven"}
 
-_BROKER_SETTINGS = f"""\
+BROKER_SETTINGS = f"""\
 brokerClusterName={CLUSTER}
 brokerName=broker-a
 brokerId=0
@@ -66,9 +66,9 @@ class RocketMqNameServer:
     name = "rocketmq-namesrv"
     stop_signal = signal.SIGTERM
 
-    def __init__(self) -> None:
-        self._port = name_server_port()
-        self.folder = STATE / self.name
+    def __init__(self, folder: Path | None = None, port: Port | None = None) -> None:
+        self._port = port or name_server_port()
+        self.folder = folder or STATE / self.name
         self._settings = self.folder / "namesrv.conf"
 
     @property
@@ -85,7 +85,9 @@ class RocketMqNameServer:
 
     def prepare(self) -> None:
         fetch_jars()
-        self._settings.write_text(f"bindAddress={HOST}\nlistenPort={self._port.number}\n")
+        self._settings.write_text(
+            f"bindAddress={HOST}\nlistenPort={self._port.number}\norderMessageEnable=true\n"
+        )
 
     def command(self) -> Sequence[str]:
         heap = ["-Xms32m", "-Xmx128m", "-XX:TieredStopAtLevel=1"]
@@ -141,7 +143,7 @@ class RocketMqBroker:
             "storePathCommitLog": data / "commitlog",
         }
         lines = "".join(f"{key}={value}\n" for key, value in own.items())
-        self._settings.write_text(_BROKER_SETTINGS + lines)
+        self._settings.write_text(BROKER_SETTINGS + lines)
         proxy = {
             "rocketMQClusterName": CLUSTER,
             "localServeAddr": HOST,

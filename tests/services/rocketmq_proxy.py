@@ -21,7 +21,11 @@ class RocketMqProxy:
     stop_signal = signal.SIGTERM
 
     def __init__(
-        self, folder: Path, port: Port, settings: Mapping[str, object] | None = None
+        self,
+        folder: Path,
+        port: Port,
+        settings: Mapping[str, object] | None = None,
+        name_server: Port | None = None,
     ) -> None:
         """Use this folder and this port, and the one behind it.
 
@@ -29,9 +33,11 @@ class RocketMqProxy:
             folder: Where its state and its log are.
             port: Where gRPC clients find it.
             settings: What it is set to beyond what each of these has.
+            name_server: The name server to use instead of the shared one.
         """
         self.folder = folder
         self._further = settings or {}
+        self._name_server = name_server or name_server_port()
         self.grpc = port
         self._remoting = port.beside(1)
         self._settings = folder / "proxy.json"
@@ -53,7 +59,7 @@ class RocketMqProxy:
         settings = {
             "rocketMQClusterName": CLUSTER,
             "proxyMode": "cluster",
-            "namesrvAddr": name_server_port().address,
+            "namesrvAddr": self._name_server.address,
             "localServeAddr": HOST,
             "grpcServerPort": self.grpc.number,
             "useEndpointPortFromRequest": True,
@@ -69,7 +75,7 @@ class RocketMqProxy:
     def command(self) -> Sequence[str]:
         heap = ["-Xms64m", "-Xmx192m", "-XX:MaxDirectMemorySize=256m", "-XX:TieredStopAtLevel=1"]
         main = "org.apache.rocketmq.proxy.ProxyStartup"
-        proxy = ["-pm", "cluster", "-n", name_server_port().address, "-pc", str(self._settings)]
+        proxy = ["-pm", "cluster", "-n", self._name_server.address, "-pc", str(self._settings)]
         return [*rocketmq_java(self.folder, "proxy", heap), main, *proxy]
 
     def environment(self) -> Mapping[str, str]:

@@ -19,11 +19,15 @@ from tests.adapters.rocketmq.shop import *
 
 
 def run(
-    script: str, *, timeout: float = 30, environment: Mapping[str, str] | None = None
+    script: str,
+    *,
+    timeout: float = 30,
+    environment: Mapping[str, str] | None = None,
+    before_imports: str = "",
 ) -> subprocess.CompletedProcess[str]:
     """Run a script to its end; one that takes longer than the timeout hangs: that is a failure."""
     return subprocess.run(
-        [sys.executable, "-c", _PREAMBLE + textwrap.dedent(script)],
+        [sys.executable, "-c", before_imports + _PREAMBLE + textwrap.dedent(script)],
         cwd=ROOT,
         env=child_environment(**(environment or {})),
         capture_output=True,

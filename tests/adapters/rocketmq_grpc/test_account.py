@@ -1,12 +1,19 @@
 """A proxy that asks for an account: a wrong one is an outage, told in clear words."""
 
+import datetime as dt
 import logging
 
 import pytest
 
 from pragmatic_ddd.errors import BrokerUnavailableError
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcStartError
-from tests.adapters.rocketmq_grpc.shop import a_stored_event, a_topic, an_event_manager
+from tests.adapters.rocketmq_grpc.shop import (
+    OrderPaid,
+    a_group,
+    a_stored_event,
+    a_topic,
+    an_event_manager,
+)
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 
@@ -33,4 +40,19 @@ def test_no_account_is_refused_at_a_checked_start(guarded_endpoint: str) -> None
     manager = an_event_manager(a_topic(), endpoints=guarded_endpoint, check_at_start=True)
 
     with pytest.raises(RocketMqGrpcStartError, match=r"look at rocketmq-grpc\.access-key"):
+        manager.start()
+
+
+def test_a_consumer_with_invalid_credentials_does_not_start(guarded_endpoint):
+    manager = an_event_manager(
+        a_topic(),
+        endpoints=guarded_endpoint,
+        consumer_group=a_group(),
+        access_key="unknown",
+        secret_key="wrong-secret",
+        send_timeout=dt.timedelta(seconds=30),
+    )
+    manager.register_subscriber("show", OrderPaid, print)
+
+    with pytest.raises(RocketMqGrpcStartError, match=r"rocketmq-grpc\.access-key"):
         manager.start()

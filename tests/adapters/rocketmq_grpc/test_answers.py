@@ -9,6 +9,7 @@ from pragmatic_ddd.errors import (
     EventPublishError,
     EventRejectedError,
     EventUnconfirmedError,
+    PartitionUnavailableError,
 )
 from pragmatic_ddd_rocketmq_grpc.answers import failure, name_of, refusal, without_blame
 from pragmatic_ddd_rocketmq_grpc.client_library import load_client_library
@@ -23,7 +24,7 @@ _FINAL = (
 _FOR_NOW = (
     "CLIENT_ID_REQUIRED FORBIDDEN ILLEGAL_ACCESS_POINT ILLEGAL_TOPIC "
     "MESSAGE_PROPERTY_CONFLICT_WITH_TYPE NOT_FOUND NOT_IMPLEMENTED PAYMENT_REQUIRED "
-    "PRECONDITION_FAILED TOPIC_NOT_FOUND UNRECOGNIZED_CLIENT_TYPE UNSUPPORTED "
+    "PRECONDITION_FAILED UNRECOGNIZED_CLIENT_TYPE UNSUPPORTED "
     "REQUEST_HEADER_FIELDS_TOO_LARGE VERSION_UNSUPPORTED"
 )
 _AWAY = "TOO_MANY_REQUESTS UNAUTHORIZED"
@@ -37,6 +38,7 @@ _MEANINGS: dict[str, type[EventPublishError]] = {
     **dict.fromkeys(_FOR_NOW.split(), EventPublishError),
     **dict.fromkeys(_AWAY.split(), BrokerUnavailableError),
     **dict.fromkeys(_UNKNOWN.split(), EventUnconfirmedError),
+    "TOPIC_NOT_FOUND": PartitionUnavailableError,
 }
 
 
@@ -120,3 +122,14 @@ def _grpc_error(code: str) -> Exception:
         getattr(grpc.StatusCode, code), nothing, nothing, details="in the words of gRPC"
     )
     return error
+
+
+@pytest.mark.parametrize(
+    ("code", "text"),
+    [
+        ("FORBIDDEN", "no writable queue"),
+        ("MESSAGE_PROPERTY_CONFLICT_WITH_TYPE", "the expected type is UNSPECIFIED"),
+    ],
+)
+def test_responses_caused_by_a_stopped_broker_are_a_partial_outage(code, text):
+    assert type(translated(refusal(code, text, "topic t"), "e", "t")) is PartitionUnavailableError

@@ -13,7 +13,11 @@ from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
+from pragmatic_ddd.errors import (
+    BrokerUnavailableError,
+    EventPublishError,
+    PartitionUnavailableError,
+)
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, ContractOutbox
 from pragmatic_ddd.testing.event_manager import EventManagerContract
@@ -133,7 +137,7 @@ class TestRocketMqGrpc(EventManagerContract, BrokerContract):
     delay: ClassVar[dt.timedelta | None] = _DELAY
     largest_body_bytes: ClassVar[int | None] = 4 * 1024 * 1024
     misnamed_topic: ClassVar[str | None] = "shop.events"
-    error_of_missing_topic: ClassVar[type[EventPublishError] | None] = EventPublishError
+    error_of_missing_topic: ClassVar[type[EventPublishError] | None] = PartitionUnavailableError
     error_of_unauthorised: ClassVar[type[EventPublishError]] = BrokerUnavailableError
     keeps_for_new_groups: ClassVar[bool] = False
 

@@ -13,6 +13,7 @@ import pytest
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcStartError
 from pragmatic_ddd_rocketmq_grpc.endpoints import Endpoints
 from pragmatic_ddd_rocketmq_grpc.errors import (
+    NoRouteError,
     NotAvailableError,
     NotConfirmedError,
     RefusedForNowError,
@@ -88,7 +89,7 @@ def test_many_messages_are_under_way_at_once_and_each_has_its_answer() -> None:
         answers = producer.send_many(messages)
 
     kinds = [type(answer) for answer in answers]
-    assert kinds.pop(7) is RefusedForNowError
+    assert kinds.pop(7) is NoRouteError
     assert kinds == [SendReceipt] * 299
     ids = {each.properties["UNIQ_KEY"]: each.properties["KEYS"] for each in stored_messages(topic)}
     for message, answer in zip(messages, answers, strict=True):

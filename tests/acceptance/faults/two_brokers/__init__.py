@@ -1,0 +1,1 @@
+"""One of two RocketMQ brokers fails while the consumer is behind."""

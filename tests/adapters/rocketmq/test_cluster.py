@@ -1,0 +1,162 @@
+"""A cluster of two brokers that require an account."""
+
+import datetime as dt
+from contextlib import suppress
+
+import pytest
+
+from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.errors import EventPublishError
+from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd_rocketmq import RocketMqStartError, consumer_access
+from pragmatic_ddd_rocketmq.queue_selection import java_hash_code, jump_consistent_hash
+from tests.adapters.rocketmq import child
+from tests.adapters.rocketmq.shop import (
+    OrderPaid,
+    a_config,
+    a_stored_event,
+    an_event_manager,
+    unique,
+)
+from tests.databases import outbox_database, sqlite_engine
+from tests.services.process import holds
+from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, acl_settings, disposable_cluster
+
+pytestmark = pytest.mark.service("rocketmq")
+
+_BROKERS = ("broker-a", "broker-b")
+_ACCOUNT = {"access_key": "shop", "secret_key": "right-secret"}
+_DEADLINE = dt.timedelta(seconds=120)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with disposable_cluster(tmp_path_factory.mktemp("rocketmq-cluster")) as cluster:
+        for name in _BROKERS:
+            cluster.add_broker(name, acl_settings(**_ACCOUNT))
+        yield cluster
+
+
+@pytest.fixture
+def settings(cluster):
+    return {"name_server": cluster.name_server.address, **_ACCOUNT}
+
+
+@pytest.fixture
+def topic(cluster):
+    topic = unique("pinned")
+    cluster.create_topic(topic, *_BROKERS, pinned=True)
+    return topic
+
+
+@pytest.mark.parametrize(
+    "account",
+    [{"secret_key": "wrong-secret"}, {"access_key": "unknown"}, dict.fromkeys(_ACCOUNT)],
+    ids=["wrong-secret", "unknown-account", "no-account"],
+)
+def test_a_consumer_with_invalid_credentials_does_not_start(topic, settings, account):
+    manager = an_event_manager(topic, consumer_group=unique("shop"), **settings | account)
+    manager.register_subscriber("show", OrderPaid, print)
+
+    with pytest.raises(RocketMqStartError, match=r"denied .* rocketmq\.secret-key") as caught:
+        manager.start()
+
+    assert "-secret" not in str(caught.value)
+
+
+def test_a_consumer_with_valid_credentials_consumes(cluster, settings):
+    topic = unique("events")
+    cluster.create_topic(topic, "broker-b")
+    script = f"""
+        events = an_event_manager({topic!r}, consumer_group=unique("shop"), **{settings!r})
+        events.register_subscriber("show", OrderPaid, lambda event: print("total", event.total))
+        events.start()
+        warm_up(events)
+        events.publish(OrderPaid(aggregate_id="order-1", total=7))
+        sys.stdin.readline()
+    """
+    with child.started(script) as consumer:
+        consumer.wait_for_line("total 7")
+
+    assert "denied" not in "".join(consumer.output)
+
+
+def test_a_denial_after_the_start_is_logged(cluster, settings, caplog, monkeypatch):
+    monkeypatch.setattr(consumer_access, "_INTERVAL_SECONDS", 0.1)
+    topic, config = unique("late"), a_config(**settings | {"secret_key": "wrong-secret"})
+    access = consumer_access.ConsumerAccess(
+        name_servers=config.name_servers,
+        group="shop",
+        topics=[topic],
+        credentials=config.credentials,
+    )
+    access.start()
+    try:
+        assert f"no route for topic {topic}" in caplog.text
+        cluster.create_topic(topic, "broker-a")
+        assert holds(lambda: "denied consumer group shop" in caplog.text, _DEADLINE)
+    finally:
+        access.stop()
+
+
+def test_an_unpinned_topic_is_reported_with_the_command_that_pins_it(cluster, settings, caplog):
+    topic = unique("unpinned")
+    cluster.create_topic(topic, *_BROKERS)
+    command = (
+        f"mqadmin updateOrderConf -n '{cluster.name_server.address}' -m put -t {topic} "
+        f"-v 'broker-a:4;broker-b:4'"
+    )
+
+    def warns():
+        with suppress(EventPublishError):
+            manager.publish_stored(a_stored_event())
+        return command in caplog.text
+
+    with an_event_manager(topic, **settings) as manager:
+        assert holds(warns, _DEADLINE)
+
+
+def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
+    cluster, topic, settings, tmp_path, caplog
+):
+    on_a, on_b = [], []
+    for aggregate in map(str, range(20)):
+        queue = jump_consistent_hash(java_hash_code(aggregate), 2 * QUEUES_PER_BROKER)
+        (on_a if queue < QUEUES_PER_BROKER else on_b).append(aggregate)
+    waiting = [a_stored_event(aggregate_id=each) for each in on_a]
+    cluster.brokers["broker-a"].kill()
+    assert holds(lambda: cluster.live_brokers(topic) == 1, _DEADLINE)
+
+    def relay_until_sent(messages):
+        def are_sent():
+            database.pass_time(dt.timedelta(minutes=1))
+            relay.run_once()
+            return all(store.find(each.message_id).status is OutboxStatus.SENT for each in messages)
+
+        assert holds(are_sent, _DEADLINE)
+
+    with (
+        outbox_database(sqlite_engine(tmp_path)) as database,
+        an_event_manager(topic, **settings) as manager,
+    ):
+        store = database.store()
+        relay = OutboxRelay(
+            store=store, publisher=manager, config=OutboxRelayConfig(max_attempts=2)
+        )
+        store.store(waiting)
+        try:
+            for version in range(1, 5):
+                flowing = [
+                    a_stored_event(aggregate_id=each, aggregate_version=version) for each in on_b
+                ]
+                store.store(flowing)
+                relay_until_sent(flowing)
+            for message in waiting:
+                entry = store.find(message.message_id)
+                assert (entry.status, entry.attempts) == (OutboxStatus.PENDING, 0)
+                assert "broker-a" in entry.last_error
+        finally:
+            cluster.brokers["broker-a"].start()
+        relay_until_sent(waiting)
+
+    assert "not pinned" not in caplog.text

@@ -1,0 +1,20 @@
+"""The start reports an unsupported runtime and settings without effect."""
+
+from tests.adapters.rocketmq_grpc import child
+from tests.adapters.rocketmq_grpc.shop import an_event_manager
+
+
+def test_the_start_raises_under_gevent():
+    script = """
+        from tests.adapters.rocketmq_grpc.shop import an_event_manager
+        an_event_manager("events").start()
+    """
+
+    done = child.run(script, preamble="from gevent import monkey; monkey.patch_all()")
+
+    assert "RocketMqGrpcEventManager needs native threads, but gevent" in done.stderr
+
+
+def test_a_delay_topic_without_a_delay_is_reported(caplog):
+    with an_event_manager("events", delay_topic="later"):
+        assert "rocketmq-grpc.delay-topic has no effect" in caplog.text

@@ -1,0 +1,158 @@
+"""A disposable RocketMQ cluster on free ports: a name server, brokers and proxies."""
+
+import datetime as dt
+import json
+import signal
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.services import remoting
+from tests.services.admin import MessageType, create_consumer_group, update_topic
+from tests.services.port import Port
+from tests.services.process import holds
+from tests.services.remoting import RemotingError, RequestCode
+from tests.services.rocketmq import BROKER_SETTINGS, PACKAGES, RocketMqNameServer, rocketmq_java
+from tests.services.rocketmq_proxy import RocketMqProxy
+from tests.services.server import IServer
+from tests.services.service import Service
+
+QUEUES_PER_BROKER = 4
+
+_ROUTE_LIMIT = dt.timedelta(seconds=60)
+
+
+def acl_settings(access_key: str, secret_key: str) -> dict[str, str]:
+    """Return broker settings that require this account, except for the set-up requests."""
+    providers = "org.apache.rocketmq.auth.authentication.provider"
+    set_up = (
+        RequestCode.UPDATE_BROKER_CONFIG,
+        RequestCode.UPDATE_AND_CREATE_TOPIC,
+        RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP,
+    )
+    return {
+        "authenticationEnabled": "true",
+        "authenticationProvider": f"{providers}.DefaultAuthenticationProvider",
+        "authenticationMetadataProvider": f"{providers}.LocalAuthenticationMetadataProvider",
+        "authenticationWhitelist": ",".join(map(str, set_up)),
+        "initAuthenticationUser": json.dumps({"username": access_key, "password": secret_key}),
+    }
+
+
+@dataclass
+class _Broker:
+    name: str
+    folder: Path
+    port: Port
+    name_server: Port
+    settings: Mapping[str, str]
+
+    stop_signal = signal.SIGTERM
+    packages = PACKAGES
+
+    @property
+    def url(self) -> str:
+        return self.port.address
+
+    @property
+    def ports(self) -> Sequence[Port]:
+        return [self.port, self.port.beside(-2), self.port.beside(1)]
+
+    def prepare(self) -> None:
+        settings = {
+            "brokerName": self.name,
+            "namesrvAddr": self.name_server.address,
+            "listenPort": self.port.number,
+            "autoCreateTopicEnable": "false",
+            "waitTimeMillsInSendQueue": 5000,
+            **self.settings,
+        }
+        lines = "".join(f"{key}={value}\n" for key, value in settings.items())
+        (self.folder / "broker.conf").write_text(BROKER_SETTINGS + lines)
+
+    def command(self) -> Sequence[str]:
+        heap = ["-Xmx256m", "-XX:MaxDirectMemorySize=512m", "-XX:TieredStopAtLevel=1"]
+        main = "org.apache.rocketmq.broker.BrokerStartup"
+        settings = str(self.folder / "broker.conf")
+        return [*rocketmq_java(self.folder, "broker", heap), main, "-c", settings]
+
+    def environment(self) -> Mapping[str, str]:
+        return {"ROCKETMQ_HOME": str(self.folder)}
+
+    def answers(self) -> bool:
+        try:
+            # Setting the permission makes the broker register immediately.
+            remoting.request(
+                self.port, RequestCode.UPDATE_BROKER_CONFIG, body=b"brokerPermission=6"
+            )
+            brokers = remoting.request(self.name_server, RequestCode.GET_BROKER_CLUSTER_INFO)
+        except RemotingError:
+            return False
+        return self.url in brokers.body.decode()
+
+    def clean_up(self) -> None:
+        return
+
+
+@dataclass
+class Cluster:
+    """A running name server and the brokers that were added to it."""
+
+    folder: Path
+    name_server: Port
+    _stack: ExitStack
+    brokers: dict[str, Service] = field(default_factory=dict)
+
+    def add_broker(self, name: str, settings: Mapping[str, str] | None = None) -> None:
+        port = self._stack.enter_context(Port.kept(4)).beside(2)
+        broker = _Broker(name, self.folder / name, port, self.name_server, settings or {})
+        self.brokers[name] = _start(broker, self._stack)
+
+    def add_proxy(self, settings: Mapping[str, object] | None = None) -> str:
+        """Start a proxy in cluster mode and return its gRPC endpoint."""
+        port = self._stack.enter_context(Port.kept(RocketMqProxy.ports_in_a_row))
+        _start(RocketMqProxy(self.folder / "proxy", port, settings, self.name_server), self._stack)
+        return port.address
+
+    def create_topic(self, topic: str, *brokers: str, pinned: bool = False) -> None:
+        """Create a FIFO topic on the given brokers and wait for its route."""
+        for name in brokers:
+            port = self.brokers[name].server.ports[0]
+            update_topic(port, topic, QUEUES_PER_BROKER, MessageType.FIFO)
+        if pinned:
+            value = ";".join(f"{name}:{QUEUES_PER_BROKER}" for name in brokers)
+            fields = {"namespace": "ORDER_TOPIC_CONFIG", "key": topic, "value": value}
+            remoting.request(self.name_server, RequestCode.PUT_KV_CONFIG, fields)
+        if not holds(lambda: self.live_brokers(topic) == len(brokers), _ROUTE_LIMIT):
+            raise TimeoutError(f"topic {topic} has no complete route after {_ROUTE_LIMIT}")
+
+    def create_group(self, group: str) -> None:
+        for broker in self.brokers.values():
+            create_consumer_group(group, orderly=True, broker=broker.server.ports[0])
+
+    def live_brokers(self, topic: str) -> int:
+        """Return the number of brokers in the topic's route."""
+        try:
+            route = remoting.request(
+                self.name_server, RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": topic}
+            )
+        except RemotingError:
+            return 0
+        return len(json.loads(route.body)["queueDatas"])
+
+
+@contextmanager
+def disposable_cluster(folder: Path) -> Iterator[Cluster]:
+    """Start a name server. On exit, kill it and every server that was added."""
+    with ExitStack() as stack:
+        port = stack.enter_context(Port.kept())
+        _start(RocketMqNameServer(folder / "name-server", port), stack)
+        yield Cluster(folder, port, stack)
+
+
+def _start(server: IServer, stack: ExitStack) -> Service:
+    service = Service(server)
+    stack.callback(service.kill)
+    service.start()
+    return service
