@@ -17,15 +17,20 @@ from pragmatic_ddd.application.events import (
     attributes_of,
     received_event,
 )
-from pragmatic_ddd.application.events.wire_attributes import ATTRIBUTES, DEFAULT_SOURCE, TYPE
+from pragmatic_ddd.application.events.wire_attributes import (
+    ATTRIBUTES,
+    DEAD_LETTER_AT,
+    DEFAULT_SOURCE,
+    TYPE,
+)
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq.outgoing_message import OutgoingMessage
 from pragmatic_ddd_rocketmq.received_message import ReceivedMessage
 
 PREFIX = "ce_"
-PROPERTIES = tuple(PREFIX + name for name in ATTRIBUTES)
+PROPERTIES = (*(PREFIX + name for name in ATTRIBUTES), DEAD_LETTER_AT)
 
-_PROPERTY_OF = dict(zip(ATTRIBUTES, PROPERTIES, strict=True))
+_PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
 _NOT_IN_TAGS = re.compile(r"[\s|]+")
 
 
@@ -79,7 +84,13 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
         if prefixed in message.properties
     }
     body = message.body.partition(b"\0")[0]  # a producer in C may include the terminator
-    return received_event(attributes, body, where=message.where, topic=message.topic)
+    return received_event(
+        attributes,
+        body,
+        where=message.where,
+        topic=message.topic,
+        redriven=DEAD_LETTER_AT in message.properties,
+    )
 
 
 @functools.lru_cache(maxsize=1024)

@@ -19,7 +19,12 @@ from pragmatic_ddd.application.events import (
     attributes_of,
     received_event,
 )
-from pragmatic_ddd.application.events.wire_attributes import ATTRIBUTES, DEFAULT_SOURCE, TYPE
+from pragmatic_ddd.application.events.wire_attributes import (
+    ATTRIBUTES,
+    DEAD_LETTER_AT,
+    DEFAULT_SOURCE,
+    TYPE,
+)
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq_grpc.message_group import message_group
@@ -91,7 +96,13 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
         for name, prefixed in _PROPERTY_OF.items()
         if prefixed in message.properties
     }
-    return received_event(attributes, message.body, where=message.where, topic=message.topic)
+    return received_event(
+        attributes,
+        message.body,
+        where=message.where,
+        topic=message.topic,
+        redriven=DEAD_LETTER_AT in message.properties,
+    )
 
 
 @functools.lru_cache(maxsize=1024)
