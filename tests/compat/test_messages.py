@@ -15,6 +15,7 @@ def test_released_messages_are_consumed(broker, broker_name):
     wait_until(lambda: len(handled) >= 4)
     assert handled == wire_events() * 2
     assert [origin_of(event) for event in handled[:2]] == wire_messages()
+    assert [origin_of(event).headers.get("redriven") for event in handled[2:]] == ["true"] * 2
 
 
 def test_current_messages_contain_everything_that_released_ones_did(broker, broker_name):
