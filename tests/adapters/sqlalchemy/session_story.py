@@ -190,8 +190,8 @@ class SessionStory(SessionGround):
             for id_ in [id_ for id_, member in view.members.items() if not member.is_new]:
                 view.expire(id_)
         elif found is not None and found not in self._session.new:
+            view.expire(found.id)  # first: reading an expired id would autoflush
             getattr(self._session, how)(found)
-            view.expire(found.id)
             if how == "refresh" and self._session.autoflush:
                 view.flush()
 
