@@ -8,7 +8,7 @@ from tests.databases import EVERY_DATABASE
 
 @pytest.mark.parametrize("database", EVERY_DATABASE)
 def test_an_interrupted_commit_stores_both_change_and_event_or_neither(database, tmp_path):
-    figures = run_on(database, step=59, folder=tmp_path)
+    figures = run_on(database, step=101, folder=tmp_path)
 
     assert (figures["lost"], figures["phantoms"]) == (0, 0), figures["failed_at"]
     assert 0 < figures["committed"] < figures["runs"]

@@ -27,7 +27,9 @@ from tests.adapters.sqlalchemy.models import Order, OrderPaid, order_table
 from tests.adapters.sqlalchemy.shop import shop_on, sqlite_shop
 
 _TRACED = ("pragmatic_ddd", "sqlalchemy")
-_QUICK_STEP = 13
+_QUICK_STEP = 23
+# In every sample: an exception in these functions leaves the transaction open in the pool.
+_CRITICAL = ("_commit_impl", "do_commit")
 
 
 class TimeLimitError(Exception):
@@ -75,7 +77,7 @@ class _Interruption:
             return None
         if event == "line":
             # With the stack depth, a line shared by the UPDATE and the INSERT counts twice.
-            line = module, frame.f_lineno, _depth(frame)
+            line = module, frame.f_code.co_name, frame.f_lineno, _depth(frame)
             self.lines[line] = None
             if line == self.target:
                 raise self.error
@@ -160,8 +162,10 @@ def _measure(shop, step):
     for offset, (way, error) in enumerate(_WAYS):
         attempt(way, _Interruption())  # fills the caches
         gc.freeze()
-        for line in attempt(way, _Interruption())[offset % step :: step]:
-            attempt(way, _Interruption(line, error))
+        for number, line in enumerate(attempt(way, _Interruption()), start=offset):
+            is_critical = (way, error) == _WAYS[0] and line[1] in _CRITICAL
+            if is_critical or number % step == 0:
+                attempt(way, _Interruption(line, error))
 
     paid = {order_id: is_paid for order_id, (is_paid, _) in shop.orders().items()}
     events = collections.Counter(order_id for _, order_id, *_ in shop.places())

@@ -95,17 +95,18 @@ def test_errors_are_classified_by_the_code_of_the_server(shop, driver):
         permanent = ["22001", "23505", "23514", "42501", "0A000", "P0001"]
 
     def scenario(engine):
-        for code in races + transient + permanent:
-            with failing_inserts(shop.engine, code), shop.sessions(bind=engine) as session:
-                session.get_one(Order, "o1").pay()
-                with pytest.raises(OutboxStoreError) as raised:
-                    session.commit()
-            assert isinstance(raised.value, ConcurrencyError) is (code in races), code
-            assert isinstance(raised.value, RefusedByDatabaseError) is (code in permanent), code
-            assert "test.order.paid" not in str(raised.value.__cause__), "parameters are hidden"
-            assert raised.value.retryable is (code not in permanent), code
+        with shop.sessions(bind=engine) as session:
+            session.get_one(Order, "o1").pay()
+            session.commit()
 
-    run(shop.engine.url, driver, scenario)
+    for code in races + transient + permanent:
+        with failing_inserts(shop.engine, code), pytest.raises(OutboxStoreError) as raised:
+            run(shop.engine.url, driver, scenario)
+        assert isinstance(raised.value, ConcurrencyError) is (code in races), code
+        assert isinstance(raised.value, RefusedByDatabaseError) is (code in permanent), code
+        assert "test.order.paid" not in str(raised.value.__cause__), "parameters are hidden"
+        assert raised.value.retryable is (code not in permanent), code
+
     assert shop.orders() == {"o1": (False, 1)}
 
 
