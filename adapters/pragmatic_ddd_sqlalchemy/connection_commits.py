@@ -16,18 +16,27 @@ each transaction of each engine in the process, with an outbox or without, that 
 
 import contextlib
 from collections.abc import Callable
-from weakref import ref
+from weakref import WeakKeyDictionary, ref
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy import PoolProxiedConnection
+from sqlalchemy.engine.interfaces import ExecutionContext
 
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.frame_stack import FrameStack
 from pragmatic_ddd_sqlalchemy.session_frames import Debt
 from pragmatic_ddd_sqlalchemy.undone import refuse_empty_commit, watch_errors
+from pragmatic_ddd_sqlalchemy.unstored_events import (
+    is_commit_statement,
+    report_unstored,
+    strictness_of,
+)
 
 _KEY = "pragmatic_ddd.debts"  # in the info of a pooled connection, which outlives transactions
+_CHECKED = "pragmatic_ddd.checked"  # likewise: a weak reference to a key of _checks
+
+_checks: "WeakKeyDictionary[sa.RootTransaction, list[Callable[[], None]]]" = WeakKeyDictionary()
 
 
 @attrs.frozen(eq=False)
@@ -86,6 +95,7 @@ class _GuardedCommit:
         self.do_commit(connection)
 
     def _prepare(self, connection: PoolProxiedConnection) -> None:
+        _run_checks(connection)
         known = connection.info.get(_KEY, ())
         debtors = [one for one in known if not one.is_over]
         for debtor in debtors:
@@ -120,9 +130,43 @@ def notice_end(stack: FrameStack) -> None:
     stack.debt.is_settled = True
 
 
+def check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
+    """Call ``check`` just before a transaction commits. If it raises, nothing is committed."""
+    _guard(root.connection.dialect)
+    _checks.setdefault(root, []).append(check)
+    root.connection.info[_CHECKED] = ref(root)
+
+
+def _run_checks(connection: PoolProxiedConnection) -> None:
+    reference = connection.info.get(_CHECKED)
+    if reference is not None and (root := reference()) and root.is_active:
+        for check in _checks[root]:
+            check()
+
+
 def _guard(dialect: sa.Dialect) -> None:
     """Have the commits of all engines with this dialect checked from now on; once is enough."""
     if not isinstance(dialect.do_commit, _GuardedCommit):
         watch_errors(dialect)
+        sa.event.listen(dialect, "do_execute", _check_statement)
         guarded = _GuardedCommit(dialect, dialect.do_commit)
         dialect.do_commit = guarded  # type: ignore[method-assign,assignment]
+
+
+def _check_statement(
+    _cursor: object, statement: str, _parameters: object, context: ExecutionContext | None
+) -> None:
+    """Report a statement that commits flushed aggregates before their events are inserted."""
+    if context is None or not is_commit_statement(statement, context.dialect):
+        return
+    connection = context.root_connection
+    _run_checks(connection.connection)
+    for debtor in connection.info.get(_KEY, ()):
+        stack = debtor.stack()
+        if stack is not None and not debtor.is_over and debtor.owes:
+            report_unstored(
+                [pin.aggregate for state, pin in stack.pins_with_events() if stack.write_of(state)],
+                "a SQL statement (COMMIT, or DDL on MySQL) ends the session's transaction. Call "
+                "Session.commit() first",
+                strict=bool(strictness_of(connection.engine)),
+            )

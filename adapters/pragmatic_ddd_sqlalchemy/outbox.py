@@ -21,11 +21,10 @@ Whatever the session does, an outbox row exists if and only if its transaction w
 
 A two-phase session, AUTOCOMMIT, and an aggregate on another engine than the outbox are refused
 before anything is written: aggregate and events would be two facts. So is, for the same reason,
-a commit of the connection that leaves out the session which has written on it. A COMMIT sent as
-SQL goes unnoticed: send none.
+a commit of the connection that leaves out the session which has written on it.
 
-A plain session, made by a sessionmaker without an outbox, leaves events where they are: on the
-aggregate, unstored.
+A session without an outbox, or a COMMIT sent as SQL, commits aggregates without their events.
+Both log a warning, or raise with ``strict=True``.
 """
 
 from typing import Any, Protocol
@@ -47,6 +46,8 @@ from pragmatic_ddd_sqlalchemy.outbox_session import OutboxSession
 from pragmatic_ddd_sqlalchemy.outbox_writer import OutboxWriter
 from pragmatic_ddd_sqlalchemy.session_hook import SessionHook
 from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.unattached_sessions import watch_unattached_sessions
+from pragmatic_ddd_sqlalchemy.unstored_events import register_outbox
 
 
 class IAsyncSessions(Protocol):
@@ -75,6 +76,8 @@ class SqlAlchemyOutbox:
         eager: Pushes what has been committed; ``None``: everything is the relay's.
         places: Has the messages of some aggregates say which event was before theirs, for
             consumers that look for gaps; ``None``: nobody pays for that.
+        strict: Raise ``UnitOfWorkError`` instead of logging a warning when a commit on this
+            database would leave out an aggregate's events, as a session without an outbox does.
 
     Raises:
         ConfigurationError: With ``eager``, the store's engine is one that another thread must
@@ -86,10 +89,13 @@ class SqlAlchemyOutbox:
     encoding: EventEncoding = attrs.field(validator=of_type(EventEncoding))
     eager: IEagerPath | None = attrs.field(default=None, validator=optional(implements(IEagerPath)))
     places: EventPlaces | None = attrs.field(default=None, validator=optional(of_type(EventPlaces)))
+    strict: bool = attrs.field(default=False, validator=of_type(bool))
 
     def __attrs_post_init__(self) -> None:
         if self.eager is not None:
             refuse_unsafe(self.store.engine)
+        register_outbox(self.store.engine, strict=self.strict)
+        watch_unattached_sessions()
 
     def attach(self, sessions: sessionmaker[Any] | IAsyncSessions) -> None:
         """Hook the sessions that a sessionmaker makes from now on.
@@ -110,6 +116,11 @@ class SqlAlchemyOutbox:
             raise TypeError(
                 f"{shown(sessions)}: attach the outbox to a sessionmaker or an async_sessionmaker"
             )
+        # Its URL may differ from the store's, for example behind a connection pooler.
+        bind = sessions.kw.get("bind")
+        engine = getattr(bind, "sync_engine", bind)
+        if isinstance(engine, sa.Engine):
+            register_outbox(engine, strict=self.strict)
 
     def recorder(self, target: Session | IAsyncSession | sa.Connection) -> OutboxRecorder:
         """Return what records events in the transaction of a session or a connection.

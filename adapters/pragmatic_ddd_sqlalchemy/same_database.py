@@ -25,7 +25,7 @@ def refuse_other_database(engine: sa.Engine, of_store: sa.Engine) -> None:
             f"{engine.url!r} would begin transactions too late: call make_sqlite_safe(engine) "
             f"first, for an AsyncEngine with its sync_engine"
         )
-    if engine.pool is not of_store.pool and _address(engine.url) != _address(of_store.url):
+    if engine.pool is not of_store.pool and database_of(engine.url) != database_of(of_store.url):
         raise UnitOfWorkError(
             f"events are written to {engine.url!r}, and the outbox is read from "
             f"{of_store.url!r}: no event would ever be sent"
@@ -53,7 +53,8 @@ def _driver_commits(connection: sa.Connection) -> bool:
     return getattr(pooled.dbapi_connection, "autocommit", False) is True
 
 
-def _address(url: sa.URL) -> tuple[str, object]:
+def database_of(url: sa.URL) -> tuple[str, object]:
+    """Return the backend and database of a URL, independently of driver and host."""
     backend = url.get_backend_name()
     if backend != "sqlite":
         return _FAMILY.get(backend, backend), url.database

@@ -15,6 +15,7 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_sqlalchemy.frame_stack import FrameStack
 from pragmatic_ddd_sqlalchemy.session_frames import State, Write
+from pragmatic_ddd_sqlalchemy.unattached_sessions import note_collection
 
 
 @attrs.define(eq=False)
@@ -212,6 +213,8 @@ def _collecting(aggregate: AggregateRoot) -> None:
     work = getattr(session, "outbox_work", None)
     if session is not None and isinstance(work, SessionWork):
         work.pin(session, aggregate, mark=len(aggregate.triggered_events))
+    else:
+        note_collection(aggregate)
 
 
 def _has_hook(aggregate: AggregateRoot) -> bool:

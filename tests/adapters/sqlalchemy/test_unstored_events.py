@@ -1,0 +1,306 @@
+"""A commit that leaves out events logs a warning, or raises if the outbox is strict."""
+
+import asyncio
+import contextlib
+import gc
+import weakref
+
+import attrs
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from pragmatic_ddd.errors import UnitOfWorkError
+from tests.adapters.sqlalchemy.databases import any_shop, shop
+from tests.adapters.sqlalchemy.models import PREFIX, Order, metadata
+from tests.adapters.sqlalchemy.shop import shop_on
+
+__all__ = ["any_shop", "shop"]
+
+
+def warnings_in(caplog):
+    return [one.getMessage() for one in caplog.records if one.name.endswith("unstored_events")]
+
+
+@contextlib.contextmanager
+def reported(shop, caplog, *, strict, remedy="attach()"):
+    attrs.evolve(shop.outbox, strict=strict)
+    before = shop.orders()
+    if strict:
+        with pytest.raises(UnitOfWorkError) as raised:
+            yield
+        message = str(raised.value)
+        with shop.engine.begin():  # the connection's next user commits nothing either
+            pass
+        assert shop.orders() == before
+    else:
+        yield
+        (message,) = warnings_in(caplog)
+    assert "test.order 'o" in message
+    assert remedy in message
+
+
+def insert(session):
+    session.add(Order.place("o2"))
+
+
+def update(session):
+    session.get_one(Order, "o1").pay()
+
+
+def change_a_child(session):
+    session.get_one(Order, "o1").change_quantity(2)
+
+
+def collect_without_a_change(session):
+    session.get_one(Order, "o1").say_paid()
+
+
+def delete(session):
+    order = session.get_one(Order, "o1")
+    order.say_paid()
+    session.delete(order)
+
+
+def merge(session):
+    session.merge(Order.place("o2"))
+
+
+def merge_all(session):
+    if not hasattr(session, "merge_all"):
+        pytest.skip("needs SQLAlchemy 2.1")
+    session.merge_all(iter([Order.place("o2")]))
+
+
+def bulk_save(session):
+    session.bulk_save_objects(iter([Order.place("o2")]))
+
+
+def expunge_after_flush(session):
+    update(session)
+    session.flush()
+    session.expunge_all()
+
+
+def release_a_savepoint(session):
+    with session.begin_nested():
+        update(session)
+    session.begin_nested().rollback()
+
+
+def commit_as_sql(session):
+    update(session)
+    session.flush()
+    session.execute(sa.text("/* traced */ commit"))
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize(
+    "route",
+    [
+        insert,
+        update,
+        change_a_child,
+        collect_without_a_change,
+        delete,
+        merge,
+        merge_all,
+        bulk_save,
+        expunge_after_flush,
+        release_a_savepoint,
+        commit_as_sql,
+    ],
+)
+def test_a_session_without_an_outbox_is_reported(shop, caplog, route, strict):
+    shop.place("o1")
+    with reported(shop, caplog, strict=strict), Session(shop.engine) as session:
+        route(session)
+        session.commit()
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("ending", [Session.flush, Session.commit])
+def test_a_connection_that_commits_for_such_a_session_is_reported(any_shop, caplog, ending, strict):
+    with (
+        reported(any_shop, caplog, strict=strict),
+        any_shop.engine.begin() as connection,
+        Session(connection) as session,
+    ):
+        insert(session)
+        ending(session)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_an_async_session_on_another_engine_is_reported(shop, caplog, strict):
+    async def save():
+        engine = create_async_engine(
+            shop.engine.url.set(drivername="sqlite+aiosqlite"), poolclass=sa.NullPool
+        )
+        async with AsyncSession(engine) as session, session.begin():
+            insert(session)
+
+    with reported(shop, caplog, strict=strict):
+        asyncio.run(save())
+
+
+def test_an_aggregate_loaded_by_an_attached_session_is_reported(shop, caplog):
+    shop.place("o1")
+    with shop.sessions() as session:
+        order = session.get_one(Order, "o1")
+    with reported(shop, caplog, strict=False), Session(shop.engine) as session, session.begin():
+        session.add(order)
+        order.pay()
+
+
+@pytest.mark.service("postgresql")
+def test_a_flush_in_autocommit_is_reported(caplog):
+    with shop_on("postgresql") as shop, reported(shop, caplog, strict=False):
+        engine = shop.engine.execution_options(isolation_level="AUTOCOMMIT")
+        with Session(engine) as session:
+            insert(session)
+            session.flush()
+            session.rollback()
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_commit_as_sql_in_an_attached_session_is_reported(any_shop, caplog, strict):
+    any_shop.place("o1")
+    with (
+        reported(any_shop, caplog, strict=strict, remedy="Session.commit()"),
+        any_shop.sessions() as session,
+    ):
+        commit_as_sql(session)
+
+
+@pytest.mark.service("mariadb")
+def test_an_implicit_commit_on_mysql_is_reported(caplog):
+    with (
+        shop_on("mariadb") as shop,
+        reported(shop, caplog, strict=False, remedy="DDL"),
+        shop.sessions() as session,
+    ):
+        insert(session)
+        session.flush()
+        session.execute(sa.text("CREATE TEMPORARY TABLE scratch (id int)"))
+        assert shop.orders() == {}
+        session.execute(sa.text(f"DROP TABLE IF EXISTS {PREFIX}_missing"))
+        assert "o2" in shop.orders()
+
+
+def drain_after_flush(session):
+    order = session.get_one(Order, "o1")
+    order.pay()
+    session.flush()
+    order.triggered_events.drain()
+
+
+def roll_back(session):
+    update(session)
+    session.flush()
+    session.rollback()
+
+
+def roll_back_a_savepoint(session):
+    savepoint = session.begin_nested()
+    with session.begin_nested():
+        update(session)
+    savepoint.rollback()
+
+
+def fail_in_a_savepoint(session):
+    with pytest.raises(sa.exc.IntegrityError), session.begin_nested():
+        session.add(Order.place("o1"))
+
+
+def expunge_before_flush(session):
+    update(session)
+    session.expunge_all()
+
+
+def opt_out(session):
+    session.info["pragmatic_ddd.handles_events"] = True
+    update(session)
+
+
+def drain_before_the_connection_commits(session):
+    order = Order.place("o2")
+    with Session(session.connection()) as inner, inner.begin():
+        inner.merge(order)
+    order.triggered_events.drain()
+
+
+def close_a_session_with_its_own_savepoint(session):
+    with Session(session.connection(), join_transaction_mode="create_savepoint") as inner:
+        update(inner)
+        inner.flush()
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize(
+    "route",
+    [
+        drain_after_flush,
+        roll_back,
+        roll_back_a_savepoint,
+        fail_in_a_savepoint,
+        expunge_before_flush,
+        opt_out,
+        drain_before_the_connection_commits,
+        close_a_session_with_its_own_savepoint,
+    ],
+)
+def test_a_commit_that_loses_nothing_is_not_reported(shop, caplog, route, strict):
+    attrs.evolve(shop.outbox, strict=strict)
+    shop.place("o1")
+    with Session(shop.engine) as session:
+        route(session)
+        session.add(Order(id="without events", lines=[]))
+        session.commit()
+
+    assert warnings_in(caplog) == []
+    assert "without events" in shop.orders()
+
+
+def test_events_drained_by_an_after_commit_listener_are_not_reported(shop, caplog):
+    order = Order.place("o1")
+    with Session(shop.engine) as session, session.begin():
+        sa.event.listen(session, "after_commit", lambda _: order.triggered_events.drain())
+        session.add(order)
+
+    assert warnings_in(caplog) == []
+
+
+def test_a_database_without_an_outbox_is_left_alone(shop, caplog):
+    attrs.evolve(shop.outbox, strict=True)
+    engine = sa.create_engine("sqlite://")
+    metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        insert(session)
+    engine.dispose()
+
+    assert warnings_in(caplog) == []
+    assert not engine.dialect.dispatch.handle_error
+
+
+def test_an_abandoned_session_releases_its_connection(shop):
+    session = Session(shop.engine)
+    insert(session)
+    session.flush()
+    reference = weakref.ref(session)
+    del session
+    gc.collect()
+
+    assert reference() is None
+    assert shop.engine.pool.checkedout() == 0
+
+
+@pytest.mark.service("mariadb")
+def test_a_two_phase_session_is_reported(caplog):
+    with (
+        shop_on("mariadb") as shop,
+        reported(shop, caplog, strict=False),
+        Session(shop.engine, twophase=True) as session,
+    ):
+        insert(session)
+        session.commit()
