@@ -118,3 +118,16 @@ def test_an_event_manager_warns_if_gevent_patched_after_the_import():
 
     assert done.returncode == 0, done.stderr
     assert "RabbitMqEventManager: gevent monkey-patched threading after" in done.stderr
+
+
+def test_the_relay_raises_if_gevent_patched_after_the_import(tmp_path):
+    setup = (
+        "from pragmatic_ddd_local import InMemoryEventManager\n"
+        "from tests.adapters.rabbitmq.shop import OrderPaid, a_serializer\n"
+        "events = InMemoryEventManager(a_serializer())\n"
+    )
+    variables = {"DATABASE": f"sqlite:///{tmp_path}/shop.db"}
+
+    done = run_script(setup + PATCH, SERVICE, timeout_seconds=100, variables=variables)
+
+    assert "ConfigurationError: outbox-relay: gevent monkey-patched" in done.stderr

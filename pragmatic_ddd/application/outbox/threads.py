@@ -6,6 +6,8 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
+from pragmatic_ddd.application.green_threads import reject_late_patching
+
 
 class OneThread(threading.Thread):
     """A daemon thread that can be waited for again, after Ctrl-C has ended a wait.
@@ -15,6 +17,7 @@ class OneThread(threading.Thread):
     """
 
     def __init__(self, name: str, work: Callable[[], object]) -> None:
+        reject_late_patching(name)
         super().__init__(name=name, daemon=True)
         self._work = work
         self._is_over = threading.Event()
