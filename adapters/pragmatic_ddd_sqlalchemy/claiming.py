@@ -109,7 +109,7 @@ class Claiming:
             lease_seconds=lease_seconds,
             confirmed_token=confirmed,
         )
-        taken_over = any(row.lapsed for row in locked.rows)  # or none of them
+        taken_over = any(map(_lapsed, locked.rows))  # or none of them
         deadline = started + lease_seconds
         taken: list[ClaimedMessage] = []
         unreadable: dict[int, ValueError] = {}
@@ -196,7 +196,9 @@ def _of_one_kind(rows: Sequence[LockedRow]) -> Sequence[LockedRow]:
     may have any reason, and is as a rule of many rows at once: they come back together. From the
     second on each is a suspect, and comes alone.
     """
-    if rows and _is_suspect(rows[0]):
+    if not any(map(_lapsed, rows)):
+        return rows
+    if _is_suspect(rows[0]):
         return rows[:1]
     return [row for row in rows if row.lapsed == rows[0].lapsed and not _is_suspect(row)]
 
@@ -206,4 +208,5 @@ def _is_suspect(row: LockedRow) -> bool:
 
 
 _id = itemgetter(0)
+_lapsed = attrgetter("lapsed")
 _payload_bytes = attrgetter("payload_bytes")

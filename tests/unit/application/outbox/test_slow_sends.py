@@ -162,6 +162,7 @@ def test_extra_threads_see_the_context_variables_of_the_caller(store, gate):
     relay.run()
 
     assert seen == ["acme"]
+    assert sorted(sent_by(relay.publisher)) == ["a.1", "b.1"]
 
 
 def test_ctrl_c_waits_for_the_send_of_an_extra_thread_and_releases_the_rest(store, gate):
