@@ -106,6 +106,8 @@ def refusal(code: str, text: str, where: str) -> SendError:
         return RefusedMessageError(said)
     if code in _NO_ROUTE and _NO_ROUTE[code] in text:
         return NoRouteError(f"{said}; if the topic's broker is running: {_FOR_NOW[code]}")
+    if code == DEAF and "getMasterAddr" in text:
+        return NoRouteError(f"{said}; a broker that the topic is pinned to is down")
     if code in _FOR_NOW:
         return RefusedForNowError(f"{said}; {_FOR_NOW[code]}")
     if code in _AWAY:

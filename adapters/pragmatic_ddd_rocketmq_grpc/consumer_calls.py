@@ -50,6 +50,11 @@ class ReceivingError(Exception):
         return self.code == DEAF
 
     @property
+    def is_broker_down(self) -> bool:
+        """Whether the proxy works but cannot connect to the broker."""
+        return self.code == DEAF and "RemotingConnectException" in self.text
+
+    @property
     def is_too_late(self) -> bool:
         """Whether the message is no longer this process's, so that asking again is useless."""
         return self.code == NO_LONGER_OURS

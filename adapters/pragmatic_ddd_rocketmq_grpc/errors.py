@@ -39,7 +39,7 @@ class RefusedForNowError(Exception):
 
 
 class NoRouteError(RefusedForNowError):
-    """No live broker has the topic. A proxy reports a stopped broker like a missing topic."""
+    """The message's broker is down or its topic is missing, which a proxy reports alike."""
 
 
 class NotAvailableError(Exception):

@@ -18,6 +18,8 @@ from typing import Final
 LONGEST_BYTES: Final = 63
 
 _32_BITS: Final = (1 << 32) - 1
+_64_BITS: Final = (1 << 64) - 1
+_JUMP_MULTIPLIER: Final = 2862933555777941757
 _BASE: Final = 31  # of Java's hash code, so that each of its digits can be one character
 _DIGITS: Final = 7  # 31 ** 7 > 2 ** 32: they reach every hash code
 _FIRST: Final = ord("A")  # from here to "_" there are 31 characters, all of them printable
@@ -37,6 +39,18 @@ def message_group(aggregate_id: str) -> str:
     if is_short and (not aggregate_id or aggregate_id.strip()):
         return aggregate_id
     return _shortened(aggregate_id)
+
+
+def queue_index(group: str, queues: int) -> int:
+    """Return the queue that a proxy chooses: the jump consistent hash of the group's hash code."""
+    code = _hash_code(group)
+    state = code - (1 << 32) if code >> 31 else code
+    index = candidate = 0
+    while candidate < queues:
+        index = candidate
+        state = (state * _JUMP_MULTIPLIER + 1) & _64_BITS
+        candidate = int((index + 1) / (((state >> 33) + 1) / (1 << 31)))
+    return index
 
 
 @functools.lru_cache(maxsize=1024)

@@ -206,7 +206,8 @@ class Producer:
         address = routes.address(message.topic, message.message_group, deadline=deadline)
         library = self.connection.library
         request = send_request(library, message, self.connection.namespace)
-        return Send(message, address, request, routes.broker(message.topic))
+        broker = routes.broker(message.topic, message.message_group, address)
+        return Send(message, address, request, broker)
 
     def _answers_to(
         self, sends: Sequence[Send], deadline: float

@@ -7,7 +7,8 @@ topic and a dead proxy by the same text, so that the question is asked once more
 import logging
 import math
 import time
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any
 
@@ -22,6 +23,7 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
     NotConfirmedError,
     SendError,
 )
+from pragmatic_ddd_rocketmq_grpc.message_group import queue_index
 
 _logger = logging.getLogger(__name__)
 
@@ -35,13 +37,14 @@ class Routes:
     Attributes:
         connection: How it reaches the proxy.
         client: The client.
-        health: Receives the broker of each topic that is sent to.
+        health: Receives the brokers of each topic that is sent to.
     """
 
     connection: Connection
     client: Any
     health: ClusterHealth = attrs.field(factory=ClusterHealth)
-    _brokers: dict[str, list[str]] = attrs.field(factory=dict, init=False)
+    # By topic and proxy address: the broker name of each writable queue, in the proxy's order.
+    _brokers: dict[tuple[str, Any], list[str]] = attrs.field(factory=dict, init=False)
     _missing: dict[str, tuple[float, str]] = attrs.field(factory=dict, init=False)
     _warned: set[str] = attrs.field(factory=set, init=False)
     _selectors: dict[str, tuple[object, Any]] = attrs.field(factory=dict, init=False)
@@ -63,15 +66,14 @@ class Routes:
         selector = self._selector(topic, deadline)
         if message_group is None:
             return selector.select_next_queue().endpoints
-        self._warn_if_spread(topic)
         return selector.select_queue_by_hash_key(message_group).endpoints
 
-    def broker(self, topic: str) -> str:
-        """Return the name of a topic's broker, after ``address``.
-
-        Several brokers count as one, because the proxy does not report which one it chose.
-        """
-        return ", ".join(self._brokers[topic])
+    def broker(self, topic: str, message_group: str | None, address: Any) -> str:  # noqa: ANN401
+        """Return the broker that the proxy at ``address`` will choose; empty if it may be any."""
+        brokers = self._brokers[topic, address]
+        if brokers[0] == brokers[-1]:
+            return brokers[0]
+        return "" if message_group is None else brokers[queue_index(message_group, len(brokers))]
 
     def readable(self, topic: str) -> Mapping[str, Any]:
         """Return one queue for each broker that has messages of a topic, by the broker's name.
@@ -89,38 +91,39 @@ class Routes:
             raise NoRouteError(f"topic {topic}: no queue of it can be read")
         return found
 
-    def _warn_if_spread(self, topic: str) -> None:
-        """Warn once. A proxy hashes over the live brokers only, even for a pinned topic."""
-        if len(self._brokers[topic]) > 1 and topic not in self._warned:
-            self._warned.add(topic)
-            _logger.warning(
-                "topic %s spans several brokers (%s): if one stops, the proxy moves aggregates to "
-                "other queues, even on a pinned topic, and their events can be consumed out of "
-                "order. Keep the topic writable on one broker: stop publishing, let consumers "
-                "catch up, delete the topic's pin if it has one, then run for each other broker: "
-                "mqadmin updateTopic -n <name server> -b <broker address> -t %s -p 4",
-                topic,
-                self.broker(topic),
-                topic,
-            )
-
     def _selector(self, topic: str, deadline: float) -> Any:  # noqa: ANN401 - the client ships no types
         route = self._route(topic, deadline)
         known = self._selectors.get(topic)
         if known is not None and known[0] is route:
             return known[1]
-        brokers = {
-            queue.message_queue0().broker.name
-            for queue in _queues(route)
-            if queue.is_writable() and queue.is_master_broker()
-        }
-        if not brokers:
+        queues = [each for each in _queues(route) if each.is_writable() and each.is_master_broker()]
+        if not queues:
             raise NoRouteError(f"topic {topic}: no queue of it can be written to")
-        self._brokers[topic] = sorted(brokers)
-        self.health.add([self.broker(topic)])
+        self._record_brokers(topic, queues)
         selector = self.connection.library.queue_selector.producer_queue_selector(route)
         self._selectors[topic] = (route, selector)
         return selector
+
+    def _record_brokers(self, topic: str, queues: Sequence[Any]) -> None:
+        located = [(each.endpoints, each.message_queue0().broker.name) for each in queues]
+        for address in {address for address, _ in located}:
+            self._brokers[topic, address] = sorted(name for at, name in located if at == address)
+        counts = Counter(sorted(name for _, name in located))
+        self.health.add(counts)
+        delay_only = {self.connection.library.protocol.MessageType.DELAY}
+        needs_order = queues[0].accept_message_types != delay_only
+        if len(counts) > 1 and needs_order and topic not in self._warned:
+            self._warned.add(topic)
+            _logger.warning(
+                "topic %s spans several brokers, and the proxy does not report whether it is "
+                "pinned. If it is not and a broker stops, events can be consumed out of order. "
+                "Keep the topic on one broker or, with a cluster-mode proxy and brokers without "
+                "replicas, set orderMessageEnable=true on every name server and run: "
+                "mqadmin updateOrderConf -n <name servers> -m put -t %s -v '%s'",
+                topic,
+                topic,
+                ";".join(f"{name}:{count}" for name, count in counts.items()),
+            )
 
     def _route(self, topic: str, deadline: float) -> Any:  # noqa: ANN401 - as above
         if topic not in self._known:

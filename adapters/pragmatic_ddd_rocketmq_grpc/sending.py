@@ -46,7 +46,7 @@ class Send:
         message: The message.
         address: Where it is sent, as the client writes it.
         request: What is sent, in the form of the protocol.
-        broker: The name of the topic's broker.
+        broker: The name of the broker that will store it; empty if unknown.
     """
 
     message: OutgoingMessage

@@ -11,6 +11,7 @@ that fails, or that ends its process, the others come one by one, and are not co
 import datetime as dt
 import logging
 import threading
+import time
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future
 from concurrent.futures import wait as wait_for
 from typing import Final
@@ -53,6 +54,7 @@ class TopicReceiving:
     lanes: Lanes
     stop: threading.Event
     _under_way: "dict[str, Future[Batch]]" = attrs.field(factory=dict, init=False)
+    _down_until: dict[str, float] = attrs.field(factory=dict, init=False)
     _batch: int = attrs.field(default=1, init=False)
     _pause_seconds: float = attrs.field(default=0.0, init=False)
     _failures_in_a_row: int = attrs.field(default=0, init=False)
@@ -121,8 +123,11 @@ class TopicReceiving:
         if not self.lanes.wait_for_room(within=_NOTHING if self._under_way else _GLANCE):
             return
         for broker, queue in self.receiver.sources(self.topic).items():
-            if broker not in self._under_way:
+            is_due = time.monotonic() >= self._down_until.get(broker, 0.0)
+            if is_due and broker not in self._under_way:
                 self._under_way[broker] = self.receiver.receive(self.topic, queue, self._batch)
+        if not self._under_way:  # every broker is down
+            self.stop.wait(_GLANCE.total_seconds())
 
     def _take(self) -> None:
         done = wait_for(
@@ -136,7 +141,19 @@ class TopicReceiving:
                 if self.stop.is_set():
                     return
                 raise ReceivingError("CANCELLED", "the connection was closed") from error
-            self._arrived(batch)
+            except ReceivingError as error:
+                if not error.is_broker_down:
+                    raise
+                self._back_off(broker, error)
+            else:
+                self._down_until.pop(broker, None)
+                self._arrived(batch)
+
+    def _back_off(self, broker: str, error: ReceivingError) -> None:
+        """Retry one broker later, without slowing the others or replacing the client."""
+        if broker not in self._down_until:
+            _logger.warning("cannot receive topic %s from broker %s: %s", self.topic, broker, error)
+        self._down_until[broker] = time.monotonic() + _LONGEST_PAUSE_SECONDS
 
     def _arrived(self, batch: Batch) -> None:
         self.receiver.heard()

@@ -1,16 +1,16 @@
 """A proxy in front of two brokers."""
 
 import datetime as dt
+import itertools
 
 import pytest
 
-from pragmatic_ddd.application.configuration import MappingConfigurationSource
-from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.errors import PartitionUnavailableError
 from pragmatic_ddd.ports.events import Receipt
-from tests.adapters.rocketmq_grpc.shop import OrderPlaced, a_stored_event, an_event_manager
+from pragmatic_ddd_rocketmq.queue_selection import java_hash_code, jump_consistent_hash
+from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_stored_event, an_event_manager
 from tests.services.process import holds
-from tests.services.rocketmq_cluster import disposable_cluster
+from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, disposable_cluster
 
 pytestmark = pytest.mark.service("rocketmq-grpc")
 
@@ -21,35 +21,43 @@ def _confirms(manager, message):
     return holds(lambda: isinstance(manager.publish_many([message])[0], Receipt), _DEADLINE)
 
 
-def test_a_spread_topic_is_reported_and_a_dead_broker_affects_only_its_own_topics(tmp_path, caplog):
-    topics = {"event.topic.default": "on-a", f"event.topic.{OrderPlaced.event_type}": "on-b"}
-    to_a, to_b = a_stored_event(), a_stored_event(event_type=OrderPlaced.event_type)
-
-    def topic_has_disappeared():
-        (error,) = manager.publish_many([to_a])
+def _fails_with(manager, message, text):
+    def has_text():
+        (error,) = manager.publish_many([message])
         assert isinstance(error, PartitionUnavailableError)
-        assert _confirms(manager, to_b)
-        return "TOPIC_NOT_FOUND" in str(error) or "UNSPECIFIED" in str(error)
+        return text in str(error)
+
+    return holds(has_text, _DEADLINE)
+
+
+def test_a_dead_broker_affects_only_its_own_aggregates(tmp_path, caplog):
+    to_a, to_b, handled = [], [], set()
+    for aggregate in (f"order-{number}" for number in range(20)):
+        queue = jump_consistent_hash(java_hash_code(aggregate), 2 * QUEUES_PER_BROKER)
+        (to_a if queue < QUEUES_PER_BROKER else to_b).append(a_stored_event(aggregate_id=aggregate))
 
     with disposable_cluster(tmp_path) as cluster:
-        for name in "ab":
-            cluster.add_broker(f"broker-{name}")
-            cluster.create_topic(f"on-{name}", f"broker-{name}")
-        cluster.create_topic("spread", "broker-a", "broker-b", pinned=True)
-        endpoint = cluster.add_proxy()
-        with an_event_manager("spread", endpoints=endpoint) as manager:
-            assert _confirms(manager, to_a)
-            assert _confirms(manager, to_b)
-        manager = an_event_manager(
-            "on-a", endpoints=endpoint, send_timeout=dt.timedelta(seconds=20)
-        )
-        manager.topics = ConfigurableTopicResolver(MappingConfigurationSource(topics))
+        cluster.add_broker("broker-a")
+        cluster.add_broker("broker-b")
+        cluster.create_group("shop")
+        cluster.create_topic("on-a", "broker-a")
+        for topic in ("pinned", "uncached"):
+            cluster.create_topic(topic, "broker-a", "broker-b", pinned=True)
+        settings = {"endpoints": cluster.add_proxy(), "send_timeout": dt.timedelta(seconds=20)}
+        manager = an_event_manager("pinned", consumer_group="shop", **settings)
+        manager.register_subscriber("note", OrderPaid, lambda event: handled.add(event.event_id))
         with manager:
-            assert _confirms(manager, to_a)
-            assert _confirms(manager, to_b)
+            assert _confirms(manager, to_a[0])
             cluster.brokers["broker-a"].kill()
-            assert holds(topic_has_disappeared, _DEADLINE)
+            assert holds(lambda: cluster.live_brokers("pinned") == 1, _DEADLINE)
+            for waiting, flowing in zip(itertools.cycle(to_a), to_b):
+                assert _fails_with(manager, waiting, "broker-a")
+                assert _confirms(manager, flowing)
+            assert holds(lambda: handled >= {each.message_id for each in to_b}, _DEADLINE)
+            assert holds(lambda: "topic pinned from broker broker-a" in caplog.text, _DEADLINE)
+        for topic, text in (("on-a", "TOPIC_NOT_FOUND"), ("uncached", "pinned to is down")):
+            with an_event_manager(topic, **settings) as manager:
+                assert _fails_with(manager, to_a[0], text)
 
     (warning,) = (each for each in caplog.messages if "spans several brokers" in each)
-    assert "(broker-a, broker-b)" in warning
-    assert warning.endswith("-t spread -p 4")
+    assert warning.endswith("-m put -t pinned -v 'broker-a:4;broker-b:4'")

@@ -31,9 +31,10 @@ _MUST_BE_ZERO = ("lost", "overtaken", "failed", "attempts_used")
 def run(*, quick: bool, folder: Path) -> dict[str, Any]:
     """Freeze, kill and restart one of two brokers, under the documented set-up of each channel.
 
-    Remoting uses one topic pinned to both brokers; gRPC uses one topic per broker. The consumers
-    start after the kill, so an aggregate that moved to the live broker would overtake its earlier
-    events. The relays are restarted during the outage, so that they lose their cached routes.
+    ``remoting`` and ``grpc_pinned`` use a topic pinned to both brokers; ``grpc`` uses one topic
+    per broker. The consumers start after the kill, so an aggregate that moved to the live broker
+    would overtake its earlier events. The relays are restarted during the outage, so that they
+    lose their cached routes.
 
     Args:
         quick: Whether each phase lasts 5 s, instead of outlasting the clients' route refresh.
@@ -77,9 +78,11 @@ def _set_up(cluster, folder):
     for name in "ab":
         cluster.add_broker(f"broker-{name}")
         cluster.create_topic(f"on-{name}", f"broker-{name}")
-    cluster.create_topic("pinned", "broker-a", "broker-b", pinned=True)
-    cluster.create_group("remoting")
+    for name in ("remoting", "grpc_pinned"):
+        cluster.create_topic(name, "broker-a", "broker-b", pinned=True)
+        cluster.create_group(name)
     cluster.create_group("grpc")
+    proxy = cluster.add_proxy()
     hashed_to_b = {
         each
         for each in map(str, _IDS)
@@ -87,7 +90,8 @@ def _set_up(cluster, folder):
     }
     return [
         _Channel("remoting", cluster.name_server.address, folder, hashed_to_b),
-        _Channel("grpc", cluster.add_proxy(), folder, {str(each) for each in _IDS if each % 2}),
+        _Channel("grpc_pinned", proxy, folder, hashed_to_b),
+        _Channel("grpc", proxy, folder, {str(each) for each in _IDS if each % 2}),
     ]
 
 
@@ -102,7 +106,7 @@ def _write_for(seconds, channels):
 def _running(role, channels):
     with ExitStack() as stack:
         for channel in channels:
-            python = servers.grpc_python() if channel.name == "grpc" else servers.remoting_python()
+            python = servers.grpc_python() if "grpc" in channel.name else servers.remoting_python()
             process = subprocess.Popen(
                 [
                     python,

@@ -72,8 +72,10 @@ def main(role, channel, address, folder):
 
 
 def _event_manager(channel, address, folder):
+    topics = _topics({"default": channel})
     if channel == "grpc":
         topics = _topics({"default": "on-a", OddCounted.event_type: "on-b"})
+    if channel != "remoting":
         config = RocketMqGrpcConfig(endpoints=address, consumer_group=channel)
         return RocketMqGrpcEventManager(config, SERIALIZER, topics)
     library = servers.rocketmq_library()
@@ -83,7 +85,7 @@ def _event_manager(channel, address, folder):
         library=library and str(library),
         log_folder=str(folder / "client"),
     )
-    return RocketMqEventManager(config, SERIALIZER, _topics({"default": "pinned"}))
+    return RocketMqEventManager(config, SERIALIZER, topics)
 
 
 def _topics(topics):
