@@ -57,6 +57,7 @@ def test_measuring_the_backlog_reads_no_sent_row(database: OutboxDatabase) -> No
     _fill(database, sent=3000, unsent=100)
     name = database.table.name
     text = outbox_dialect(database.table, database.engine.dialect).statements.backlog.text
+    text = text.replace("{table}", database.quoted_table)
     prefix = {"sqlite": "EXPLAIN QUERY PLAN"}.get(database.engine.dialect.name, "EXPLAIN")
     autocommit = database.engine.execution_options(isolation_level="AUTOCOMMIT")
     with autocommit.connect() as connection:

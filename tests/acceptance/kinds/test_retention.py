@@ -108,6 +108,7 @@ def test_a_purge_finds_what_ended_by_an_index(database: OutboxDatabase) -> None:
     store.mark_sent(delivered(*store.claim_pending(batch_size=2000, lease=A_MINUTE)))
     dialect, name = database.engine.dialect, database.table.name
     text = outbox_dialect(database.table, dialect).statements.lock_ended.text
+    text = text.replace("{table}", database.quoted_table)
     explain = {"sqlite": "EXPLAIN QUERY PLAN", "postgresql": "EXPLAIN"}
     prefix = explain.get(dialect.name, "EXPLAIN FORMAT=TRADITIONAL")
     autocommit = database.engine.execution_options(isolation_level="AUTOCOMMIT")
@@ -182,6 +183,7 @@ def test_each_row_is_written_three_times_and_probed_no_more_beside_an_old_transa
             if held:
                 long_transaction.exec_driver_sql(f"SELECT count(*) FROM {name}")
             store.store([a_message(of=str(number)) for number in range(rows)])
+            store.next_due_in()  # a connection's server session is looked up once
             with statements_of(database.engine) as seen:
                 for _ in range(rows // batch):
                     claimed = store.claim_pending(batch_size=batch, lease=A_MINUTE)
@@ -201,6 +203,7 @@ def test_each_row_is_written_three_times_and_probed_no_more_beside_an_old_transa
 
 def _claim_plan(database: OutboxDatabase, limit: int) -> dict[str, Any]:
     text = outbox_dialect(database.table, database.engine.dialect).statements.lock_due.text
+    text = text.replace("{table}", database.quoted_table)
     with database.engine.connect() as connection:
         explain = sa.text(f"EXPLAIN (ANALYZE, FORMAT JSON) {text}")
         found = connection.execute(explain, {"limit": limit, "confirmed": ""}).scalar_one()

@@ -70,10 +70,10 @@ def test_on_postgresql_newcomers_are_looked_for_once(postgresql: OutboxDatabase)
         )
     _block_many(postgresql)
     dialect = outbox_dialect(postgresql.table, postgresql.engine.dialect)
-    statement = dialect.statements.lock_newcomers
+    text = dialect.statements.lock_newcomers.text.replace("{table}", postgresql.quoted_table)
 
     with postgresql.engine.connect() as connection:
-        explain = sa.text(f"EXPLAIN (ANALYZE, FORMAT JSON) {statement.text}")
+        explain = sa.text(f"EXPLAIN (ANALYZE, FORMAT JSON) {text}")
         ((explained,),) = connection.execute(explain, {"limit": 5000})
 
     (plan,) = explained if isinstance(explained, list) else json.loads(explained)

@@ -170,8 +170,7 @@ def _loops(plan: dict[str, object], index: str) -> int:
 def test_the_claim_sorts_nothing_on_mariadb(mariadb: OutboxDatabase) -> None:
     _fill(mariadb)
     with mariadb.engine.connect() as connection:
-        statement = outbox_dialect(mariadb.table, connection.dialect).statements.lock_due
-        explain = sa.text(f"EXPLAIN FORMAT=TRADITIONAL {statement.text}")
+        explain = sa.text(f"EXPLAIN FORMAT=TRADITIONAL {_lock_due(mariadb)}")
         plan = connection.execute(explain, {"limit": 200, "confirmed": ""}).mappings().all()
 
     assert [row["key"] for row in plan] == [
@@ -201,8 +200,7 @@ def test_the_claim_is_one_range_of_one_partial_index_on_sqlite(sqlite: OutboxDat
     _fill(sqlite, 400)
     name = sqlite.table.name
     with sqlite.engine.connect() as connection:
-        statement = outbox_dialect(sqlite.table, connection.dialect).statements.lock_due
-        explain = sa.text(f"EXPLAIN QUERY PLAN {statement.text}")
+        explain = sa.text(f"EXPLAIN QUERY PLAN {_lock_due(sqlite)}")
         plan = [row[3] for row in connection.execute(explain, {"limit": 200, "confirmed": ""})]
 
     assert any(f"SEARCH o USING INDEX {name}_due (due_at<?)" in line for line in plan), plan
