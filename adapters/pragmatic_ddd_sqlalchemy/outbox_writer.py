@@ -164,6 +164,7 @@ class OutboxWriter:
         connection = stack.connection
         if connection is None or not stack.checked.issuperset(states):
             connection = self._connect(session, stack, states)
+        stack.is_inserting = True
         if self.places is not None:
             messages = self.places.told(connection, messages)
         if self.eager is not None and not stack.is_joined:

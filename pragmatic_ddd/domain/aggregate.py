@@ -227,7 +227,7 @@ class AggregateRoot(Entity):
         self.__dict__.pop(BROKEN_RULES, None)
 
     def _before_collecting(self) -> None:
-        observer: Callable[[AggregateRoot], None] | None = self.__dict__.get(OBSERVER)
+        observer: Callable[[AggregateRoot], None] | None = getattr(self, OBSERVER, None)
         if observer is not None:
             observer(self)
 

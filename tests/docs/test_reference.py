@@ -122,7 +122,7 @@ def test_a_setting_allows_what_the_page_says_and_no_more(key: str) -> None:
     if lowest is None:
         assert allowed in {"text", "`true` or `false`", "`session-timeout` to `1d`"}
         return
-    is_duration = isinstance(_FIELDS[key].default, dt.timedelta)
+    is_duration = _FIELDS[key].type in (dt.timedelta, dt.timedelta | None)
     step = 0.001 if is_duration else 1.0
     assert _accepts(key, lowest, is_duration)
     assert lowest == 0 or not _accepts(key, lowest - step, is_duration)

@@ -109,7 +109,7 @@ def _refuse_what_json_changes(where: str, value: object) -> None:
     """Refuse keys that JSON would turn into text, and numbers that are not exact."""
     match value:
         case float():
-            raise TypeError(f"{where} = {value!r} is a float; write it as text")
+            raise TypeError(f"{where} is a float; write it as text")
         case Mapping():
             for key, item in value.items():
                 if not isinstance(key, str):

@@ -59,13 +59,7 @@ class EventEncoding:
                 text, the one that says when the event occurred says no time, or the payload is
                 too large; names event and field.
         """
-        payload = self.serializer.serialize(event)
-        if len(payload) > self.largest_payload_bytes:
-            raise EventSerializationError(
-                event.event_type,
-                "",
-                f"{len(payload)} bytes of JSON, at most {self.largest_payload_bytes} are sent",
-            )
+        payload = self._payload_of(event)
         return OutboxMessage(
             message_id=event.event_id,
             aggregate_type=checked_name(aggregate_type, "aggregate type"),
@@ -108,6 +102,24 @@ class EventEncoding:
             message.payload, event_type=message.event_type, event_version=message.event_version
         )
         return with_origin(event, message)
+
+    def _payload_of(self, event: DomainEvent) -> bytes:
+        limit = self.largest_payload_bytes
+        # Optional for a serializer: detects an oversized event without building its payload.
+        exceeds_size = getattr(type(self.serializer), "exceeds_size", None)
+        if exceeds_size is not None and exceeds_size(self.serializer, event, limit):
+            size = f"more than {limit}"
+        else:
+            payload = self.serializer.serialize(event)
+            if len(payload) <= limit:
+                return payload
+            size = str(len(payload))
+        raise EventSerializationError(
+            event.event_type,
+            "",
+            f"{size} bytes of JSON, at most {limit} are sent: make the event smaller or increase "
+            f"largest_payload_bytes",
+        )
 
     def _headers_of(self, event: DomainEvent) -> dict[str, str]:
         headers = dict(self.headers())

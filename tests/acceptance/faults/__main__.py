@@ -16,6 +16,7 @@ from tests.acceptance.faults.kill.part import run_kills, run_pauses
 from tests.acceptance.faults.outage.part import run as run_outage
 from tests.acceptance.faults.restart.part import run as run_restarts
 from tests.acceptance.faults.rules import broken_rules, late_recoveries
+from tests.acceptance.faults.silent_database import run as run_silent_database
 from tests.acceptance.faults.stage import DATABASES
 from tests.services.catalogue import services
 
@@ -47,6 +48,7 @@ _PARTS: dict[str, Part] = {
     "restart": lambda quick, folder, port: run_restarts(
         quick=quick, folder=folder, broker_port=port
     ),
+    "silent_database": lambda quick, _folder, _port: run_silent_database(quick=quick),
     "stale_owner": lambda quick, folder, port: run_pauses(
         quick=quick, folder=folder, broker_port=port
     ),

@@ -11,6 +11,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, TextFormat, ValueCodecs
@@ -106,7 +107,8 @@ def reject_under_memory_cap():
         with pytest.raises(EventSerializationError, match=r"\[0\]"):
             SERIALIZER.serialize(Noted(aggregate_id="1", **fields))
     for event in large:
-        assert SERIALIZER.exceeds_size(snapshot_of(event), 4 * MIB)
+        with pytest.raises(EventSerializationError, match="largest_payload_bytes"):
+            EventEncoding(serializer=SERIALIZER).encode(snapshot_of(event), aggregate_type="test")
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and RLIMIT_AS")
