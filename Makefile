@@ -61,7 +61,7 @@ e2e: $(READY) $(GRPC_READY) services ## Start the services and run the end-to-en
 model: $(READY) ## Run the model of the outbox; another run with SEED=7, a longer one with EXAMPLES=2000
 	$(BIN)/pytest tests/model $(if $(SEED),--hypothesis-seed=$(SEED))
 
-faults: $(READY) services ## Kill, stop, crowd and cut off real processes; QUICK=1, PARTS="kill outage"
+faults: $(READY) $(GRPC_READY) services ## Kill, stop, crowd and cut off real processes; QUICK=1, PARTS="kill outage"
 	$(BIN)/python -m tests.acceptance.faults $(if $(QUICK),--quick) $(PARTS)
 
 once: $(READY) services ## Kill consumers that are given duplicates in the wrong order; each effect once; QUICK=1

@@ -36,27 +36,10 @@ from pragmatic_ddd_sqlalchemy.driver_errors import (
     MISSING_TABLE,
     PACKET_TOO_LARGE,
     SERIALIZATION_FAILURE,
-    is_conflict,
     is_permanent,
     is_read_only,
     server_code,
 )
-from pragmatic_ddd_sqlalchemy.failover import replace_useless_connections
-
-__all__ = [
-    "DDL",
-    "ColumnValueError",
-    "InsertDisconnectedError",
-    "RefusedByDatabaseError",
-    "SerializationFailureError",
-    "is_conflict",
-    "is_read_only",
-    "lost_races_told",
-    "replace_useless_connections",
-    "translated",
-    "translation",
-    "unknown_outcome",
-]
 
 # What a table says in its info of the function that has the statements which create it.
 DDL = "pragmatic_ddd.ddl"

@@ -18,12 +18,14 @@ from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.arguments import can_be_called, shown
+from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.driver_errors import is_conflict
 from pragmatic_ddd_sqlalchemy.engine import is_safe
-from pragmatic_ddd_sqlalchemy.errors import is_conflict, lost_races_told, translated
+from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated
 from pragmatic_ddd_sqlalchemy.own_transactions import pause
 from pragmatic_ddd_sqlalchemy.same_database import commits_each_statement
-from pragmatic_ddd_sqlalchemy.undone import notice_undone, refuse_rolling_back, refuse_undone
+from pragmatic_ddd_sqlalchemy.undone import refuse_rolling_back, refuse_undone, watch_errors
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.writes_elsewhere import writes_elsewhere_refused
 
@@ -75,9 +77,6 @@ class HandlerTransactions(Generic[WorkT]):
     begin: Callable[[], WorkT] = attrs.field(validator=can_be_called())
     table: sa.Table
     _write: sa.Update = attrs.field(init=False, repr=False)
-
-    def __attrs_post_init__(self) -> None:
-        notice_undone()
 
     @_write.default
     def _write_to_the_inbox(self) -> sa.Update:
@@ -149,6 +148,7 @@ class HandlerTransactions(Generic[WorkT]):
             raise UnitOfWorkError(f"the session joins its connection's: {_JOINS_NONE}")
         with translated():
             connection = session.connection(bind_arguments={"bind": bind})
+        watch_errors(connection.dialect)
         if commits_each_statement(connection):
             raise UnitOfWorkError(
                 "the session's connection is in AUTOCOMMIT, where the mark and what the handler "
@@ -179,7 +179,7 @@ class HandlerTransactions(Generic[WorkT]):
     ) -> None:
         begun = session.get_transaction(), connection.get_transaction()
         with _commits_guarded(session, connection) as guard:
-            handler(work)
+            synchronous_result("handler", handler(work))
             root = connection.get_transaction()
             is_active = root is not None and root.is_active
             if not is_active or (session.get_transaction(), root) != begun:

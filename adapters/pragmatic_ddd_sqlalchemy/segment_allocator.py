@@ -19,12 +19,9 @@ from pragmatic_ddd.errors import (
     UnknownIdSequenceError,
 )
 from pragmatic_ddd.ports.identifiers import LARGEST_ID, IdSegment
+from pragmatic_ddd_sqlalchemy.driver_errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.engine import refuse_unsafe
-from pragmatic_ddd_sqlalchemy.errors import (
-    is_conflict,
-    is_read_only,
-    replace_useless_connections,
-)
+from pragmatic_ddd_sqlalchemy.failover import replace_useless_connections
 from pragmatic_ddd_sqlalchemy.id_segment_table import id_segment_table
 from pragmatic_ddd_sqlalchemy.own_transactions import pause
 from pragmatic_ddd_sqlalchemy.sqlite_writers import SqliteWriters

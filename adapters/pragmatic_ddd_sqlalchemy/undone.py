@@ -71,12 +71,6 @@ def watch_errors(dialect: sa.Dialect) -> None:
         suspects.dialects.add(dialect)
 
 
-@functools.cache
-def notice_undone() -> None:
-    """Have every engine's errors looked at from now on."""
-    sa.event.listen(sa.Engine, "handle_error", _suspects().note)
-
-
 def refuse_undone(connection: sa.Connection) -> None:
     """Raise where the database has undone what was written in the connection's transaction.
 

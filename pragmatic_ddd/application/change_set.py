@@ -6,7 +6,13 @@ from typing import Any, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_class, check_type, of_type, shown
+from pragmatic_ddd.application.arguments import (
+    check_class,
+    check_synchronous_methods,
+    check_type,
+    of_type,
+    shown,
+)
 from pragmatic_ddd.application.registered_work import RegisteredWork, Registration
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.events import DomainEvent
@@ -175,6 +181,7 @@ class ChangeSet:
     def _repository(self, aggregate_type: type[AggregateRoot]) -> IRepository[Any]:
         for base in aggregate_type.__mro__:
             if base in self.repositories:
+                check_synchronous_methods("repository", self.repositories[base], IRepository)
                 return self.repositories[base]
         raise UnitOfWorkError(f"no repository is wired for {aggregate_type.__qualname__}")
 

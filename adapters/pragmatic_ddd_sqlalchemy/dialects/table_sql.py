@@ -1,6 +1,6 @@
 """One statement about one table, in the words of each kind of database."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 import attrs
 import sqlalchemy as sa
@@ -9,6 +9,7 @@ from sqlalchemy.exc import IntegrityError
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.dialects.statements import named
+from pragmatic_ddd_sqlalchemy.driver_errors import server_code
 
 _KINDS = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
 # Of a transaction that waits for a lock, not of its beginning: see the outbox' own dialects.
@@ -71,5 +72,4 @@ class TableSql:
 
 def is_duplicate(error: IntegrityError) -> bool:
     """Say whether MySQL or MariaDB has refused a key that is there already."""
-    arguments: Sequence[object] = getattr(error.orig, "args", ())
-    return len(arguments) > 0 and arguments[0] == _DUPLICATE_CODE
+    return server_code(error) == _DUPLICATE_CODE

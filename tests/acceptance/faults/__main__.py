@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from tests.acceptance.faults import contention, eager_ordered
+from tests.acceptance.faults import contention, eager_ordered, interrupted_commit
 from tests.acceptance.faults.broker.process import BrokerProcess
 from tests.acceptance.faults.kill.part import run_kills, run_pauses
 from tests.acceptance.faults.outage.part import run as run_outage
@@ -18,6 +18,7 @@ from tests.acceptance.faults.restart.part import run as run_restarts
 from tests.acceptance.faults.rules import broken_rules, late_recoveries
 from tests.acceptance.faults.silent_database import run as run_silent_database
 from tests.acceptance.faults.stage import DATABASES
+from tests.acceptance.faults.two_brokers.part import run as run_two_brokers
 from tests.services.catalogue import services
 
 _REPORT = Path("build/faults.json")
@@ -48,6 +49,10 @@ _PARTS: dict[str, Part] = {
     "restart": lambda quick, folder, port: run_restarts(
         quick=quick, folder=folder, broker_port=port
     ),
+    "interrupted_commit": lambda quick, folder, _: interrupted_commit.run(
+        quick=quick, folder=folder
+    ),
+    "two_brokers": lambda quick, folder, _: run_two_brokers(quick=quick, folder=folder),
     "silent_database": lambda quick, _folder, _port: run_silent_database(quick=quick),
     "stale_owner": lambda quick, folder, port: run_pauses(
         quick=quick, folder=folder, broker_port=port
@@ -57,7 +62,7 @@ _PARTS: dict[str, Part] = {
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.acceptance.faults")
-    parser.add_argument("--quick", action="store_true", help="each kind once, under five minutes")
+    parser.add_argument("--quick", action="store_true", help="each kind once")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(_PARTS)}; or all")
     arguments = parser.parse_args()
     unknown = set(arguments.parts) - _PARTS.keys()

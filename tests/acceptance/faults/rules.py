@@ -52,3 +52,5 @@ def _others(report: Mapping[str, Any]) -> Iterator[str]:
         yield f"outage.sent_after is {outage['sent_after']}, not {outage['rows']}"
     if "stale_owner" in report and not report["stale_owner"]["writes_refused"]:
         yield "stale_owner.writes_refused is 0: nobody tried"
+    if "interrupted_commit" in report and (runs := report["interrupted_commit"]["runs"]) < 300:
+        yield f"interrupted_commit.runs is {runs}, below 300"
