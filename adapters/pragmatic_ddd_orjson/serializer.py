@@ -1,5 +1,6 @@
 """Events as JSON, by orjson and cattrs: exact, checked, and driven by annotations."""
 
+import re
 from typing import Any
 
 import attrs
@@ -15,6 +16,9 @@ from pragmatic_ddd_orjson.event_types import EventTypeRegistry
 from pragmatic_ddd_orjson.hooks import UnfitError
 from pragmatic_ddd_orjson.limits import TOO_DEEP, exceeds_size
 from pragmatic_ddd_orjson.paths import first_refusal
+
+# orjson reports a failed allocation as invalid JSON. The wording depends on its version.
+_OUT_OF_MEMORY = re.compile(r"\bmemory\b")
 
 
 @attrs.frozen
@@ -99,6 +103,8 @@ class OrjsonEventSerializer:
         for older, step in enumerate(steps, version):
             try:
                 raw = step(raw)
+            except MemoryError:
+                raise
             except Exception as error:
                 failed = f"upcaster from version {older} failed"
                 raise UnfitError(
@@ -117,6 +123,8 @@ def _object(payload: bytes, max_bytes: int | None) -> dict[str, Any]:
     try:
         raw = orjson.loads(payload)
     except orjson.JSONDecodeError as error:
+        if _OUT_OF_MEMORY.search(error.msg):
+            raise MemoryError(f"not enough memory to parse {len(payload)} bytes of JSON") from None
         raise UnfitError(f"no JSON: {error}") from error
     if not isinstance(raw, dict):
         raise UnfitError(f"no JSON object, but {type(raw).__name__}")

@@ -83,6 +83,20 @@ def test_the_size_estimate_never_rejects_an_event_that_fits(plain, formats):
     assert serializer.exceeds_size(event, 9000)
 
 
+def test_an_upcaster_that_runs_out_of_memory_does_not_make_the_payload_invalid():
+    class NotedAgain(DomainEvent, name="test.noted", version=2):
+        pass
+
+    def upcast(_):
+        raise MemoryError
+
+    registry = EventTypeRegistry(NotedAgain)
+    registry.register_upcaster(NotedAgain, from_version=1, upcaster=upcast)
+
+    with pytest.raises(MemoryError):
+        read(b'{"aggregate_id":"1"}', OrjsonEventSerializer(registry))
+
+
 def reject_under_memory_cap():
     """Run in a child process, which may grow by 100 MiB once its inputs exist."""
     count = 240_000
@@ -97,12 +111,15 @@ def reject_under_memory_cap():
     large = [
         Noted(aggregate_id="1", plain=value) for value in ("x" * 120 * MIB, [[0] * 10**4] * 10**4)
     ]
+    valid = b'{"aggregate_id":"1","plain":"%s"}' % (b"x" * 30 * MIB)
     used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
     resource.setrlimit(resource.RLIMIT_AS, (used + 100 * MIB,) * 2)
 
     for message, member in members.items():
         with pytest.raises(EventDeserializationError, match=message):
             read(b'{"aggregate_id":"1",%s}' % member)
+    with pytest.raises(MemoryError):  # retried, unlike an EventDeserializationError
+        read(valid)
     for fields in wrong:
         with pytest.raises(EventSerializationError, match=r"\[0\]"):
             SERIALIZER.serialize(Noted(aggregate_id="1", **fields))
