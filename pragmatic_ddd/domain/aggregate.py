@@ -80,7 +80,13 @@ class AggregateRoot(Entity):
     def __getstate__(self) -> Any:  # noqa: ANN401  # a dict, or a pair if a subclass has slots
         """Give a copy its own pending events, operations and broken rules."""
         state: Any = super().__getstate__() or {}
-        fields, slots = state if isinstance(state, tuple) else (state, None)
+        match state:
+            case dict():
+                fields, slots = state, None
+            case (dict(), dict()):
+                fields, slots = state
+            case _:  # a mixin's own format
+                return state
         fields = dict(fields)
         fields.pop(OBSERVER, None)  # the copy is not in the session of the original
         for name in fields.keys() & {EVENTS, OPERATIONS, BROKEN_RULES}:

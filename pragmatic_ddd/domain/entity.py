@@ -13,7 +13,7 @@ MARKS = ("is_deleted", "created_at", "created_by", "updated_at", "updated_by")
 class Entity(MutableModel):
     """Equal to another of exactly its class with the same id; without an id, to itself only.
 
-    Entities that are mapped with a composite primary key must also agree in the whole key.
+    Entities with a composite primary key must also agree in each part that is set in both.
 
     The marks below are no fields: an instance has them once they are set, and until then reads
     the class. Map columns of their names where they are to be stored, or annotate them as fields
@@ -77,7 +77,9 @@ class Entity(MutableModel):
         identity = id_of(self)
         if identity is None or identity != id_of(other):
             return False
-        return composite_key_of(self) == composite_key_of(other)
+        # A foreign key in the primary key is not set until the entity is flushed.
+        parts = zip(composite_key_of(self), composite_key_of(other), strict=True)
+        return all(mine is None or theirs is None or mine == theirs for mine, theirs in parts)
 
     def __hash__(self) -> int:
         """Hash by class and id; by object while the id is not set: put it into sets later."""

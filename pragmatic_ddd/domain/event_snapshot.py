@@ -6,8 +6,10 @@ import datetime as dt
 import enum
 import functools
 import operator
+import pickle
 import uuid
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from decimal import Decimal
 from typing import Any, TypeVar
 
@@ -28,7 +30,7 @@ _IMMUTABLE = frozenset({str, int, float, bool, bytes, type(None), dt.datetime, D
 def snapshot_of(event: EventT) -> EventT:
     """Return an equal event that shares no mutable value, or the same event if it has none.
 
-    Entities and objects that compare by identity are references, not values, and are not copied.
+    Entities, mapped objects and objects that compare by identity are references: not copied.
     """
     if _IMMUTABLE.issuperset(map(type, vars(event).values())):
         return event
@@ -55,7 +57,7 @@ def _copier(kind: type[Any]) -> _Copier | None:
         return _copy_items
     if kind is dict:
         return lambda entries, memo: {key: _snapshot(item, memo) for key, item in entries.items()}
-    if not _overrides(kind, "__eq__") or issubclass(kind, Entity | enum.Enum):
+    if not _overrides(kind, "__eq__") or issubclass(kind, enum.Enum) or _is_entity(kind):
         return None
     is_hashable = issubclass(kind, Hashable)
     is_frozen = is_hashable and _overrides(kind, "__setattr__")
@@ -64,6 +66,11 @@ def _copier(kind: type[Any]) -> _Copier | None:
     if dataclasses.is_dataclass(kind):
         return _fields_copier([each.name for each in dataclasses.fields(kind)], is_frozen=is_frozen)
     return None if is_hashable else _copy_other
+
+
+def _is_entity(kind: type) -> bool:
+    # A copy of a mapped object would lack its expired and generated attributes.
+    return issubclass(kind, Entity) or hasattr(kind, "__mapper__")
 
 
 def _overrides(kind: type, method: str) -> bool:
@@ -96,7 +103,11 @@ def _fields_copier(names: list[str], *, is_frozen: bool) -> _Copier:
 
 
 def _copy_other(value: object, _: _Memo) -> object:
+    if isinstance(value, Mapping | Sequence | AbstractSet):
+        items = value.values() if isinstance(value, Mapping) else value
+        if any(map(_is_entity, set(map(type, items)))):  # such as an ORM relationship
+            return value
     try:
         return copy.deepcopy(value)
-    except TypeError:  # holds a resource such as a lock or a socket
+    except (TypeError, copy.Error, pickle.PicklingError):  # holds a lock, a socket or the like
         return value

@@ -186,6 +186,13 @@ def test_entities_are_equal_only_if_the_whole_key_is(model):
     assert order(tenant="a", id="1") != order(tenant="b", id="1")
 
 
+def test_a_part_of_the_key_that_is_not_set_yet_is_not_compared(model):
+    line = model.declare("lines", order_id=key(), id=key())
+
+    assert line(id="1") == line(order_id="a", id="1")
+    assert line(id="2") != line(order_id="a", id="1")
+
+
 def test_event_places_cover_a_subclass_with_its_own_name(model, caplog):
     order = model.declare(
         "orders", id=key(), kind=sa.Column(sa.String), mapper_args={"polymorphic_on": "kind"}

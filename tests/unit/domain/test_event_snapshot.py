@@ -61,6 +61,25 @@ def test_a_mutable_object_is_copied_even_if_it_is_hashable():
     assert event.value == {Line(1)}
 
 
+@pytest.mark.parametrize("kind", [type("Items", (list,), {}), collections.deque])
+def test_entities_in_any_collection_remain_references(kind):
+    cart = Cart(id="2")
+    event = collected(Noted(aggregate_id="1", value=kind([cart])))
+
+    assert type(event.value) is kind
+    assert event.value[0] is cart
+
+
+def test_a_value_that_rejects_copying_is_kept():
+    class Shared(dict):
+        def __reduce_ex__(self, _):
+            raise pickle.PicklingError
+
+    event = Noted(aggregate_id="1", value=Shared())
+
+    assert collected(event) is event
+
+
 def test_a_deferred_event_is_fixed_when_it_is_built():
     cart, items = Cart(id="1"), [1]
     cart.collect_event_later(lambda: Noted(aggregate_id="1", value=items))
@@ -127,3 +146,18 @@ def test_a_copy_with_a_new_id_cannot_save_the_events_of_its_original():
     with pytest.raises(ForeignEventError):
         list(changes.save())
     assert len(original.triggered_events) == 1
+
+
+@pytest.mark.parametrize("state", ["1", ("1",), ("1", 0)])
+def test_a_mixin_may_define_its_own_pickle_state(state):
+    class Compact:
+        def __getstate__(self):
+            return state
+
+        def __setstate__(self, given):
+            self.id = given[0]
+
+    class CompactCart(Cart, Compact):
+        pass
+
+    assert copy.copy(CompactCart(id="1")).id == "1"
