@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.arguments import can_be_called, shown
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.connection_events import add_listener, remove_listener
 from pragmatic_ddd_sqlalchemy.driver_errors import is_conflict
 from pragmatic_ddd_sqlalchemy.engine import is_safe
 from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated
@@ -210,12 +211,12 @@ class _LostRaceError(Exception):
 def _commits_guarded(session: Session, connection: sa.Connection) -> Iterator[_CommitGuard]:
     """Guard them until the end: both may be used again."""
     guard = _CommitGuard()
-    sa.event.listen(connection, "commit", guard.check)
+    add_listener(connection, "commit", guard.check)
     try:
         with writes_elsewhere_refused(session, connection):
             yield guard
     finally:
-        sa.event.remove(connection, "commit", guard.check)
+        remove_listener(connection, "commit", guard.check)
 
 
 def _session_of(work: object) -> Session:

@@ -84,7 +84,7 @@ class _Transaction:
             state = instance_state(one.saved_as)
             if not (only_unmodified and state.modified):
                 del self.unflushed[key]
-                if state.session is not None:
+                if state.session is not None and not _is_attached(state.session):
                     self.flushed.setdefault(key, one)
 
     def watch_connections(self) -> None:

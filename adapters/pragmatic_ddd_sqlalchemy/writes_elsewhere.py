@@ -15,6 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.connection_events import add_listener, remove_listener
 
 # As SQLAlchemy compiles it, or as somebody has written it by hand; also behind the comments of a
 # tracer. What is passed over is never tried in another way: many comments would take for ever.
@@ -35,7 +36,7 @@ def writes_elsewhere_refused(session: Session, connection: sa.Connection) -> Ite
     def notice(_: object, __: object, begun: sa.Connection) -> None:
         if begun.engine is not connection.engine and begun not in others:
             others.append(begun)
-            sa.event.listen(begun, "before_cursor_execute", _refuse_write)
+            add_listener(begun, "before_cursor_execute", _refuse_write)
 
     sa.event.listen(session, "after_begin", notice)
     try:
@@ -43,7 +44,7 @@ def writes_elsewhere_refused(session: Session, connection: sa.Connection) -> Ite
     finally:
         sa.event.remove(session, "after_begin", notice)
         for one in others:
-            sa.event.remove(one, "before_cursor_execute", _refuse_write)
+            remove_listener(one, "before_cursor_execute", _refuse_write)
 
 
 def _refuse_write(

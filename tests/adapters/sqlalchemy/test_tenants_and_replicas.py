@@ -147,6 +147,23 @@ def test_one_inbox_follows_the_tenant_of_each_session(engine):
     assert counts(engine, INBOX) == [0, 1, 1]
 
 
+@pytest.mark.parametrize(
+    ("handler", "message"),
+    [
+        (lambda _, session: session.commit(), "commit"),
+        (lambda _, session: session.add(Order(id="1")), "the handler writes to"),
+    ],
+    ids=["commit", "another-engine"],
+)
+def test_a_tenants_handler_cannot_leave_the_inbox_transaction(engine, handler, message):
+    sessions = orm.sessionmaker(of(engine, A), binds={Order: of(of(engine, A), B)})
+
+    with pytest.raises(UnitOfWorkError, match=message):
+        once(db.SqlAlchemyInbox(sessions, INBOX), "s", handler)(Noted(aggregate_id="1"))
+
+    assert counts(engine, INBOX) == counts(engine, Order) == [0, 0, 0]
+
+
 def test_validate_schema_inspects_the_tenants_table(engine):
     table = db.outbox_table(sa.MetaData(), "only_in_default")
     table.create(engine)

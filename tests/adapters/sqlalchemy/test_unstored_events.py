@@ -262,6 +262,18 @@ def test_a_commit_that_loses_nothing_is_not_reported(shop, caplog, route, strict
     assert "without events" in shop.orders()
 
 
+def test_an_aggregate_moved_to_an_attached_session_is_not_reported(shop, caplog):
+    order = Order.place("o1")
+    with shop.sessions.begin() as attached, Session(shop.engine) as session, session.begin():
+        session.connection()
+        session.add(order)
+        session.expunge(order)
+        attached.add(order)
+
+    assert warnings_in(caplog) == []
+    assert len(shop.rows()) == 1
+
+
 def test_events_drained_by_an_after_commit_listener_are_not_reported(shop, caplog):
     order = Order.place("o1")
     with Session(shop.engine) as session, session.begin():
