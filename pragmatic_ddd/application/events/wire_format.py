@@ -55,7 +55,9 @@ _JSON: Final = "application/json"
 _TRUE: Final = "true"
 _FALSE: Final = "false"
 _LARGEST_NUMBER: Final = 2**63 - 1
-_MAX_HEADERS_LENGTH: Final = 1024 * 1024
+# Longer headers are scanned first: parsing nested values takes many times their size in memory.
+_MAX_UNSCANNED_HEADERS_LENGTH: Final = 1024 * 1024
+_HAS_ONLY_STRINGS = re.compile(r'\s*+\{(?:"(?:[^"\\]++|\\.)*+"|[\s:,]++)*+\}\s*+')
 _IS_JSON = re.compile(r"(?:application|text)/(?:[\w.+-]+\+)?json\s*(?:;.*)?", re.IGNORECASE)
 _STRUCTURED: Final = "application/cloudevents"
 
@@ -259,9 +261,9 @@ def _headers(attributes: Mapping[str, str], body: bytes) -> dict[str, str]:
 def _other_headers(text: str | None) -> dict[str, str]:
     if not text:
         return {}
-    if len(text) > _MAX_HEADERS_LENGTH:
+    if len(text) > _MAX_UNSCANNED_HEADERS_LENGTH and not _HAS_ONLY_STRINGS.fullmatch(text):
         raise _UnfitError(
-            HEADERS, f"expected at most {_MAX_HEADERS_LENGTH} characters, got {len(text)}"
+            HEADERS, "expected one JSON object of strings, got other values or invalid JSON"
         )
     try:
         headers: object = json.loads(text)

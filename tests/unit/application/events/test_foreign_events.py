@@ -4,6 +4,7 @@ import datetime as dt
 import json
 import tracemalloc
 
+import attrs
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -144,8 +145,19 @@ def test_size_limits():
     assert read({}, largest).payload == b"{}"
     with pytest.raises(EventDeserializationError, match="at most 8388608 bytes, got 8388609"):
         read({}, largest + b" ")
-    with pytest.raises(EventDeserializationError, match="at most 1048576 characters"):
-        read({**REQUIRED, "headers": "{}".ljust(2**20 + 1)}, b"{}")
+
+
+def test_headers_of_any_size_that_can_be_written_can_be_read():
+    headers = {f"[{number}]": '{"é\\' * 1024 for number in range(300)}
+    message = attrs.evolve(read(REQUIRED, b"{}"), headers=headers)
+
+    assert read(attributes_of(message), b"{}").headers == headers
+
+
+@pytest.mark.parametrize("template", ["[%s0]", '{"a": [%s0]}', '{"a": "b", "c": {"d": [%s0]}}'])
+def test_large_nested_headers_are_rejected_before_they_are_parsed(template):
+    with pytest.raises(EventDeserializationError, match="expected one JSON object of strings"):
+        read({**REQUIRED, "headers": template % ("[]," * 2**19)}, b"{}")
 
 
 @pytest.mark.parametrize("value", [0, "text", {}])
