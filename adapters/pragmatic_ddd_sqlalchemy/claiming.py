@@ -46,7 +46,7 @@ class Claiming:
     dialect: IOutboxDialect
     transactions: OwnTransactions
     # After how many rows the last batch reached its byte limit. The next claim looks at twice as
-    # many at most: MySQL and SQLite have to read a payload to know its size.
+    # many first: MySQL and SQLite have to read a payload to know its size.
     _cutoff: int | None = attrs.field(default=None, init=False)
 
     def claim_pending(
@@ -58,14 +58,10 @@ class Claiming:
         time on. Rows with the confirmed token count as SENT: their marks are under way.
         """
         confirmed = confirmed_token or NOBODY
-        limit = min(batch_size, 2 * (self._cutoff or batch_size))
 
         def claim(connection: sa.Connection) -> tuple[list[ClaimedMessage], int]:
             started = time.monotonic()
-            parameters = {"limit": limit, "confirmed": confirmed}
-            rows = _of_one_kind(_lock(connection, self.dialect.statements.lock_due, parameters))
-            cutoff = self._cutoff = batch_cutoff(map(_payload_bytes, rows))
-            locked = Locked(rows[:cutoff])
+            locked = self._lock_due(connection, batch_size, confirmed)
             taken, buried = self._take(connection, locked, started, lease_seconds, confirmed)
             moved = buried
             if len(taken) < len(locked.rows):
@@ -89,6 +85,17 @@ class Claiming:
             return taken
 
         return self.transactions.write(claim) if ids else []
+
+    def _lock_due(self, connection: sa.Connection, batch_size: int, confirmed: str) -> Locked:
+        """Lock due rows, and return as many as fit the batch size and the byte limit."""
+        limit = min(batch_size, 2 * (self._cutoff or batch_size))
+        while True:
+            parameters = {"limit": limit, "confirmed": confirmed}
+            rows = _of_one_kind(_lock(connection, self.dialect.statements.lock_due, parameters))
+            cutoff = self._cutoff = batch_cutoff(map(_payload_bytes, rows))
+            if cutoff or len(rows) < limit or limit == batch_size:
+                return Locked(rows[:cutoff])
+            limit = batch_size
 
     def _take(
         self,

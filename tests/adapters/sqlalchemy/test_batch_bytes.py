@@ -38,6 +38,13 @@ def test_a_batch_ends_with_the_message_that_reaches_the_limit(store):
     assert relay.publisher.delivered == messages
 
 
+def test_a_large_message_does_not_shorten_the_next_batch(store):
+    store.store([sized(300_000), *(sized(10) for _ in range(9))])
+    relay = relay_over(store)
+
+    assert [relay.run_once().sent for _ in range(2)] == [1, 9]
+
+
 def test_payloads_beyond_the_limit_are_not_loaded(store):
     store.store([sized(100_000) for _ in range(80)])
     relay = relay_over(store)
