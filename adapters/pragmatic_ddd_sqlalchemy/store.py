@@ -118,6 +118,11 @@ class SqlAlchemyOutboxStore:
         return None
 
     @property
+    def has_single_connection(self) -> bool:
+        """Whether the database is reachable over only one connection, which handlers share."""
+        return isinstance(self.engine.pool, _OF_ONE_CONNECTION) or is_in_memory(self.engine)
+
+    @property
     def settles_beside_claims(self) -> bool:
         has_many = not isinstance(self.engine.pool, _OF_ONE_CONNECTION)
         return has_many and self._dialect.settles_beside_claims

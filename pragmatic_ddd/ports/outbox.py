@@ -40,6 +40,8 @@ class IOutboxStore(IOutboxOperations, Protocol):
     returns. Results are fenced: a row changes only for the claim token that owns it.
 
     The relay and the eager publisher pass a timeout and a byte limit in ``current_store_call``.
+    If a store has a true attribute ``has_single_connection``, the relay waits for a slow batch
+    instead of calling the store from another thread.
     """
 
     @property

@@ -224,18 +224,21 @@ class RelayRounds:
 
     def _deliver(self, batch: Batch, *, may_claim: bool) -> Settlement:
         """Send, with a stand-in if it takes long; return the results that are not yet written."""
+        if getattr(self.store, "has_single_connection", False):
+            # A stand-in would end the transaction of a running handler.
+            return self.delivery.deliver_batch(batch)
         slow_after = self.config.send_timeout.total_seconds()
         if batch.concurrency > 1:
             slow_after = min(slow_after, SLOW_BATCH_SECONDS)
         elif not (may_claim or self.store.settles_beside_claims):
-            # run_once() supports stores that share one connection with the handlers.
+            # A custom store may have a single connection without declaring it.
             return self.delivery.deliver_batch(batch)
         started: list[tuple[StandIn, Task]] = []
         context = contextvars.copy_context()
 
         def start_stand_in() -> None:
             stand_in = self._stand_in(batch, context, may_claim=may_claim)
-            task = Task("outbox-relay-stand-in", stand_in.run)
+            task = Task("outbox-relay-stand-in", lambda: context.copy().run(stand_in.run))
             if task.begin(self.threads.start):
                 started.append((stand_in, task))
 
@@ -263,6 +266,7 @@ class RelayRounds:
             delivery=self.delivery,
             start=self.threads.start,
             send_timeout=self.config.send_timeout,
+            lease=self.config.lease,
             record=lambda results: self._settle(results, self.settling.write),
             claim=self._claim_for_stand_in if may_claim else None,
             after_claim=lambda count: self.after_round(RelayRound(claimed=count)),

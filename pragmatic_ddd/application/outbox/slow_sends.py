@@ -69,6 +69,7 @@ class StandIn:
         delivery: Sends.
         start: Runs a task in another thread.
         send_timeout: When a sender stops counting against the event manager's concurrency.
+        lease: How long a claim lasts.
         record: Writes results; keeps what it cannot write for its next call.
         claim: Returns the next messages, and their ``Batch.stopped``. ``None``: only record.
         after_claim: Given how many were claimed, does maintenance and returns the next delay.
@@ -83,6 +84,7 @@ class StandIn:
     delivery: Delivery
     start: StartTask
     send_timeout: dt.timedelta
+    lease: dt.timedelta
     record: Callable[[Settlement], None]
     claim: Callable[[], tuple[list[ClaimedMessage], Callable[[], bool]]] | None
     after_claim: Callable[[int], dt.timedelta]
@@ -94,6 +96,8 @@ class StandIn:
     _seen: dict[Sender, _Seen] = attrs.field(factory=dict, init=False)
     # The latest claim of each row that has no result yet.
     _claims: dict[int, ClaimedMessage] = attrs.field(factory=dict, init=False)
+    # When to claim again each row whose send has outlasted its first lease.
+    _renew_at: dict[int, float] = attrs.field(factory=dict, init=False)
     _claim_at: float = attrs.field(default=0.0, init=False)
     _has_relay_returned: bool = attrs.field(default=False, init=False)
     _is_aborted: bool = attrs.field(default=False, init=False)
@@ -131,7 +135,9 @@ class StandIn:
 
     def _add(self, batch: Batch) -> None:
         self._batches.append(batch)
-        self._claims.update((one.id, one) for one in batch.claimed)
+        for one in batch.claimed:
+            self._claims[one.id] = one
+            self._renew_at.pop(one.id, None)
 
     def _active(self) -> list[tuple[Batch, Sender]]:
         return [(batch, one) for batch in self._batches for one in batch.senders if not one.is_done]
@@ -187,6 +193,7 @@ class StandIn:
     def _claim_if_useful(self) -> None:
         if self.claim is None or not self._may_claim():
             return
+        self._release_for_renewal()
         claimed, stopped = self.claim()
         # A row whose lease expired while it was being sent here: the claim only renews the lease.
         busy = {one.message.aggregate for one in claimed if one.id in self._claims}
@@ -195,6 +202,7 @@ class StandIn:
         for one in claimed:
             if one.id in self._claims:
                 self._claims[one.id] = one
+                self._renew_at[one.id] = time.monotonic() + self.lease.total_seconds() / 2
             elif one.message.aggregate in busy:
                 blocked.untried.append(one)
             else:
@@ -202,7 +210,18 @@ class StandIn:
         if to_send:
             self._add(self.delivery.batch_of(to_send, lambda: stopped() or self._is_stopped()))
         self.record(blocked)
-        self._claim_at = time.monotonic() + self.after_claim(len(claimed)).total_seconds()
+        delay = self.after_claim(len(claimed)).total_seconds()
+        self._claim_at = min([time.monotonic() + delay, *self._renew_at.values()])
+
+    def _release_for_renewal(self) -> None:
+        """Avoid further expiries: each counts an attempt, so one hung send would use them all."""
+        released = Settlement()
+        for row, due_at in list(self._renew_at.items()):
+            if time.monotonic() >= due_at:
+                del self._renew_at[row]
+                if row in self._claims:
+                    released.untried.append(self._claims[row])
+        self.record(released)
 
     def _may_claim(self) -> bool:
         now, active = time.monotonic(), self._active()

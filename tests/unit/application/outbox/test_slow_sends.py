@@ -135,6 +135,47 @@ def test_a_send_that_outlasts_its_lease_is_not_repeated_by_the_same_relay(gate):
     assert relay.metrics.count("lease_lost") == 0
 
 
+def test_a_send_that_hangs_for_several_leases_uses_one_attempt(gate):
+    clock, claimed_at = SettableClock(), []
+
+    class Store(SettlingStore):
+        def claim_pending(self, **options: object):
+            now = clock.now()
+            claimed = super().claim_pending(**options)
+            claimed_at.extend(now for _ in claimed)
+            return claimed
+
+    store, publisher = Store(clock), blocking(gate, "a.1")
+    store.store(messages("a.1"))
+    lease = publisher.longest_call + seconds(2.1)
+    with relay_over(store, publisher, lease=lease):
+        eventually(lambda: publisher.tried)
+        for share in (1, 0.6, 0.6):
+            clock.advance(lease * share)
+            eventually(lambda: clock.now() in claimed_at)
+        gate.set()
+        wait_until_sent(store, "a.1")
+
+    assert (store.find("a.1").attempts, len(publisher.tried)) == (1, 1)
+
+
+def test_the_store_sees_the_context_variables_of_the_caller(gate):
+    tenant, seen = contextvars.ContextVar("tenant"), set()
+
+    class Store(SettlingStore):
+        def mark_sent(self, delivered):
+            seen.add(tenant.get(None))
+            gate.set()
+            return super().mark_sent(delivered)
+
+    store = Store()
+    store.store(messages("a.1", "a.2"))
+    tenant.set("acme")
+    relay_over(store, blocking(gate, "a.2")).run_once()
+
+    assert seen == {"acme"}
+
+
 def test_a_store_error_during_a_slow_send_loses_no_result(store, gate):
     store.store(messages("a.1", "b.1"))
     store.before = failing("mark_sent")
