@@ -19,8 +19,12 @@ from tests import servers
 from tests.script import ROOT
 
 _LOGS = Path("build", "tests")
-# Each of these waits for its broker, nearly all of its time.
-_BROKERS = [f"tests/adapters/{name}" for name in ("kafka", "rabbitmq", "redis", "rocketmq")]
+# Each of these mostly waits for its servers.
+_FOLDERS = {
+    "kafka_redis": ["tests/adapters/kafka", "tests/adapters/redis"],
+    "rabbitmq_rocketmq": ["tests/adapters/rabbitmq", "tests/adapters/rocketmq"],
+    "sqlalchemy": ["tests/adapters/sqlalchemy"],
+}
 
 
 @attrs.frozen
@@ -64,10 +68,11 @@ def main() -> int:
     """Run all tests; returns 0 if they passed."""
     _LOGS.mkdir(parents=True, exist_ok=True)
     python, grpc_python = sys.executable, str(servers.grpc_python())
+    ignored = [f"--ignore={folder}" for folders in _FOLDERS.values() for folder in folders]
     return run(
         _beside("rocketmq_grpc", grpc_python, "tests/adapters/rocketmq_grpc"),
-        _beside("brokers", python, *_BROKERS),
-        Suite("main", [python, "-m", "pytest", *(f"--ignore={folder}" for folder in _BROKERS)]),
+        *(_beside(name, python, *folders) for name, folders in _FOLDERS.items()),
+        Suite("main", [python, "-m", "pytest", *ignored]),
     )
 
 
