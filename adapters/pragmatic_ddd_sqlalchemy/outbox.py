@@ -37,8 +37,9 @@ from sqlalchemy.orm import Session, sessionmaker
 from pragmatic_ddd.application.arguments import implements, of_type, shown
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.outbox.recorder import OutboxRecorder
-from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy import recorder
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.eager_path import IEagerPath
 from pragmatic_ddd_sqlalchemy.engine import refuse_unsafe
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
@@ -94,6 +95,7 @@ class SqlAlchemyOutbox:
     def __attrs_post_init__(self) -> None:
         if self.eager is not None:
             refuse_unsafe(self.store.engine)
+            _check_same_table(self.store, getattr(self.eager, "store", None))
         register_outbox(self.store.engine, strict=self.strict)
         watch_unattached_sessions()
 
@@ -161,3 +163,21 @@ class SqlAlchemyOutbox:
         )
         SessionHook(writer).listen_to(hooked)
         return hooked
+
+
+def _check_same_table(store: SqlAlchemyOutboxStore, of_eager: object) -> None:
+    """Reject an eager publisher that would record its results in another table."""
+    if not isinstance(of_eager, SqlAlchemyOutboxStore):
+        return
+    schemas = [
+        # The default schema is unknown until the engine has connected.
+        schema_of(one.table, one.engine) or getattr(one.engine.dialect, "default_schema_name", None)
+        for one in (store, of_eager)
+    ]
+    if store.table.name != of_eager.table.name or (all(schemas) and schemas[0] != schemas[1]):
+        problem = (
+            f"the outbox writes to {store.table.name} in schema {schemas[0]}, but the store of its "
+            f"eager publisher uses {of_eager.table.name} in schema {schemas[1]}: create an "
+            "EagerOutboxPublisher for each store"
+        )
+        raise ConfigurationError([problem])

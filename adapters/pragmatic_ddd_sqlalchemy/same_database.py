@@ -28,7 +28,8 @@ def refuse_other_database(engine: sa.Engine, of_store: sa.Engine) -> None:
     if engine.pool is not of_store.pool and database_of(engine.url) != database_of(of_store.url):
         raise UnitOfWorkError(
             f"events are written to {engine.url!r}, and the outbox is read from "
-            f"{of_store.url!r}: no event would ever be sent"
+            f"{of_store.url!r}: no event would ever be sent. Use the same database name in "
+            "both URLs, also behind a pooler"
         )
 
 

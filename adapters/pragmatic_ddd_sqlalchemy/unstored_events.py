@@ -13,6 +13,7 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.same_database import database_of
 
 _MOST_NAMED = 5
+_DEFAULT_PORTS = {"postgresql": 5432, "mysql": 3306, "mariadb": 3306}
 _COMMENTS = r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
 _COMMIT = re.compile(rf"{_COMMENTS}(?:COMMIT|END)\b", re.IGNORECASE | re.DOTALL)
 # The common ones among the statements that cause an implicit commit on MySQL and MariaDB.
@@ -74,7 +75,9 @@ def report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict:
 
 
 def _location(url: sa.URL) -> object:
-    return url.host, url.port, database_of(url)
+    host = (url.host or "localhost").lower()
+    port = url.port or _DEFAULT_PORTS.get(url.get_backend_name())
+    return "localhost" if host in {"127.0.0.1", "::1"} else host, port, database_of(url)
 
 
 def _name(aggregate: AggregateRoot) -> str:

@@ -232,6 +232,9 @@ class AggregateRoot(Entity):
         self.__dict__.pop(OPERATIONS, None)
         self.__dict__.pop(BROKEN_RULES, None)
 
+    def __repr__(self) -> str:
+        return f"{Entity.__repr__(self)[:-1]}, version={getattr(self, 'version', None)!r})"
+
     def _before_collecting(self) -> None:
         observer: Callable[[AggregateRoot], None] | None = getattr(self, OBSERVER, None)
         if observer is not None:

@@ -69,6 +69,11 @@ class Entity(MutableModel):
         """Note that it counts as deleted; whoever asks for it has to leave it out."""
         self.is_deleted = True
 
+    def __repr__(self) -> str:
+        # Only declarative classes inherit this; attrs generates the method for the others.
+        name = type(self).__qualname__.rpartition(">.")[2]
+        return f"{name}(id={id_of(self)!r})"
+
     def __eq__(self, other: object) -> bool:
         if self is other:
             return True

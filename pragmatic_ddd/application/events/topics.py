@@ -82,7 +82,9 @@ class ConfigurableTopicResolver:
     def _warn_of_near_misses(self, valid: list[str]) -> None:
         """Log a misspelt key that leaves its event on the default topic."""
         unset = {variable_of(key): key for key in valid if self.source.get(key) is None}
-        known = {*valid, *map(variable_of, valid)}
+        default = f"{_PREFIX}.default"  # a lower layer may set it, and hide the misspelling
+        unset[variable_of(default)] = default
+        known = {*valid, *map(variable_of, valid), default, variable_of(default)}
         names = {key: key + origin_of(self.source, key) for key in map(str, keys_of(self.source))}
         names |= {name: start + name for start, name in variables_of(self.source)}
         for name in sorted(names.keys() - known):

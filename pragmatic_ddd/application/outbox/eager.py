@@ -164,9 +164,8 @@ class EagerOutboxPublisher:
         has_ended = end_within(self.publisher.longest_call + _A_SECOND, list(self._threads))
         if not has_ended and not was_shut_down:
             _logger.warning(
-                "eager publisher ends, but a call of its threads to the event manager or the "
-                "outbox has not: the longest is said to be %s; what it holds comes back when its "
-                "grace is over",
+                "eager publisher is shutting down, but a call to the event manager or the outbox "
+                "has not returned within %s; a relay takes its messages after the grace period",
                 self.publisher.longest_call,
             )
         return has_ended

@@ -241,3 +241,9 @@ def test_an_id_beside_a_surrogate_key_must_be_unique(model, caplog, unique, warn
 
     assert model.places_stored() == [("1", 1, 0)]
     assert caplog.text.count("Orders.id is neither part of the primary key nor unique") == warnings
+
+
+def test_repr_shows_a_key_with_another_name(model):
+    order = model.declare("orders", number=key(sa.Integer))
+
+    assert repr(order(number=1, version=2)) == "Orders(id=1, version=2)"

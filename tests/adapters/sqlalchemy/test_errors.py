@@ -9,10 +9,9 @@ from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.errors import ConcurrencyError, OutboxStoreError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
+from pragmatic_ddd_sqlalchemy.driver_errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.errors import (
     RefusedByDatabaseError,
-    is_conflict,
-    is_read_only,
     lost_races_told,
     translated,
 )

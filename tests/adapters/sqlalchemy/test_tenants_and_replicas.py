@@ -11,8 +11,9 @@ from sqlalchemy import orm
 import pragmatic_ddd_sqlalchemy as db
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd.application.inbox import once
-from pragmatic_ddd.application.outbox import EventEncoding, OutboxRelay
-from pragmatic_ddd.errors import OutboxSchemaError, UnitOfWorkError
+from pragmatic_ddd.application.inbox.arrival import arrival_of
+from pragmatic_ddd.application.outbox import EagerOutboxPublisher, EventEncoding, OutboxRelay
+from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.databases import EVERY_DATABASE, own_database
@@ -304,3 +305,32 @@ def test_the_documented_grants_suffice(engine):
         assert sent == ["1"]
         assert outbox.store.purge(older_than=dt.timedelta(0)) == 1
         assert inbox.purge(older_than=dt.timedelta(0)) == 1
+
+
+def test_the_eager_publisher_of_another_tenant_is_rejected(engine):
+    a, b = wire(of(engine, A))[0], wire(of(engine, B))[0]
+    eager = EagerOutboxPublisher(store=b.store, publisher=InMemoryEventManager(SERIALIZER))
+
+    with pytest.raises(ConfigurationError, match="eager publisher"):
+        db.SqlAlchemyOutbox(store=a.store, encoding=a.encoding, eager=eager)
+    db.SqlAlchemyOutbox(store=wire(of(engine, B))[0].store, encoding=b.encoding, eager=eager)
+    eager.shutdown()
+
+
+def test_a_plain_session_is_reported_however_the_local_host_is_spelled(engine, caplog):
+    wire(engine)
+    host = "localhost" if engine.url.host == "127.0.0.1" else "127.0.0.1"
+
+    commit_order(orm.Session(sa.create_engine(engine.url.set(host=host), poolclass=sa.NullPool)))
+
+    assert "does not store the events of tenants.order '1'" in caplog.text
+
+
+def test_an_inbox_does_not_mark_an_event_whose_handler_is_async(engine):
+    async def handler(_): ...
+
+    inbox = db.SqlAlchemyInbox(orm.sessionmaker(engine), INBOX)
+    with pytest.raises(TypeError, match="handler"):
+        inbox.handle(arrival_of(Noted(aggregate_id="1"), "s"), handler)
+
+    assert counts(engine, INBOX) == [0, 0, 0]

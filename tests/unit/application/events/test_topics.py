@@ -85,3 +85,12 @@ def test_what_is_no_text_is_no_topic() -> None:
 
     with pytest.raises(ConfigurationError, match=r"^event\.topic\.default = 5: a topic is"):
         topics.resolve("shop.order.paid")
+
+
+def test_a_misspelt_default_topic_is_reported(caplog):
+    settings = {"event.topic.default": "a", "event.topic.defualt": "b"}
+
+    ConfigurableTopicResolver(MappingConfigurationSource(settings)).check([])
+
+    [message] = caplog.messages
+    assert "event.topic.defualt is ignored; the nearest valid key is event.topic.default" in message

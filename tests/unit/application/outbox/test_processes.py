@@ -59,7 +59,7 @@ def run(body: str) -> subprocess.CompletedProcess[str]:
     return run_script(_SETUP, body, timeout_seconds=_TIMEOUT_SECONDS)
 
 
-_ENDS_BEFORE_A_CALL = "eager publisher ends, but a call of its threads"
+_ENDS_BEFORE_A_CALL = "eager publisher is shutting down, but a call"
 
 
 def assert_ends_well(done: subprocess.CompletedProcess[str], *, printing: str = "") -> None:
