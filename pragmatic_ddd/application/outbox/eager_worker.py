@@ -11,7 +11,7 @@ from pragmatic_ddd.application.outbox.health import BrokerHealth
 from pragmatic_ddd.application.outbox.lane_board import LaneBoard
 from pragmatic_ddd.application.outbox.settlement import Settlement
 from pragmatic_ddd.application.outbox.slow_sends import log_slow_send
-from pragmatic_ddd.application.outbox.watchdog import watchdog
+from pragmatic_ddd.application.outbox.watchdog import Watch, watchdog
 from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 
@@ -35,6 +35,7 @@ class EagerWorker:
     leave_to_relay: Callable[[int], None]
     send_timeout: dt.timedelta
     replace: Callable[[], bool]
+    _sender: Sender = attrs.field(factory=Sender, init=False)
     _is_replaced: bool = attrs.field(default=False, init=False)
     # How many confirmations of the current lane the coordinator already has.
     _recorded: int = attrs.field(default=0, init=False)
@@ -43,11 +44,14 @@ class EagerWorker:
     def run(self) -> None:
         """Work until the board is closed and empty, or aborted."""
         board = self.board
+        watch = watchdog().watching(self.send_timeout.total_seconds(), self._on_slow)
         while not self._is_replaced and (run := board.next_run()) is not None:
             lane, claims = run
-            board.finish(lane, self._deliver(claims, board))
+            board.finish(lane, self._deliver(claims, board, watch))
+            # Prepared here, so that it does not delay the next send.
+            self._sender, self._recorded, self._reported = Sender(), 0, None
 
-    def _deliver(self, claims: list[ClaimedMessage], board: LaneBoard) -> Settlement:
+    def _deliver(self, claims: list[ClaimedMessage], board: LaneBoard, watch: Watch) -> Settlement:
         setbacks = self.health.setbacks
         is_probe = self.health.is_away
         may_send = self.health.allowance(1)
@@ -55,17 +59,16 @@ class EagerWorker:
         def stopped() -> bool:
             return not may_send or board.is_aborted or self.health.setbacks != setbacks
 
-        sender, self._recorded, self._reported = Sender(), 0, None
-        with watchdog().watching(self.send_timeout.total_seconds(), lambda: self._on_slow(sender)):
-            outcome = self.delivery.deliver(claims, stopped=stopped, sender=sender)
+        with watch:
+            outcome = self.delivery.deliver(claims, stopped=stopped, sender=self._sender)
         if is_probe and may_send:
             self._end_probe(outcome)
         del outcome.sent[: self._recorded]
         return outcome
 
-    def _on_slow(self, sender: Sender) -> float:
+    def _on_slow(self) -> float:
         """In the watchdog's thread: record what is confirmed, and let other lanes proceed."""
-        confirmed = Settlement()
+        sender, confirmed = self._sender, Settlement()
         confirmed.sent += sender.results.sent[self._recorded :]
         if confirmed:
             self._recorded += len(confirmed)

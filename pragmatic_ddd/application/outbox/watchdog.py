@@ -9,7 +9,7 @@ import functools
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import attrs
 
@@ -25,12 +25,31 @@ OnOverdue = Callable[[], float | None]
 
 
 @attrs.define(eq=False)
-class _Watch:
-    due_at: float | None
+class Watch:
+    """Watches the block of a ``with`` statement; never calls back after the block has ended."""
+
+    watchdog: "Watchdog"
+    seconds: float
     on_overdue: OnOverdue
+    due_at: float | None = None
     lock: threading.Lock = attrs.field(factory=threading.Lock)
 
+    def __enter__(self) -> None:
+        now = time.monotonic()
+        self.due_at = now + self.seconds
+        try:
+            self.watchdog.add(self, now)
+        except BaseException:  # Ctrl-C while the thread starts
+            self.__exit__()
+            raise
+
+    def __exit__(self, *_: object) -> None:
+        self.watchdog.discard(self)
+        with self.lock:
+            self.due_at = None
+
     def check(self, now: float) -> None:
+        """Call back if the block is overdue."""
         with self.lock:
             if self.due_at is None or now < self.due_at:
                 return
@@ -44,7 +63,7 @@ class _Watch:
 class Watchdog:
     """Calls back when a block of code is overdue. Thread-safe; its thread ends when idle."""
 
-    _watches: set[_Watch] = attrs.field(init=False)
+    _watches: set[Watch] = attrs.field(init=False)
     _is_running: bool = attrs.field(init=False)
     _last_used: float = attrs.field(default=0.0, init=False)
     # Reentrant: a signal handler may call the store.
@@ -57,20 +76,20 @@ class Watchdog:
     def _reset(self) -> None:
         self._watches, self._is_running, self._lock = set(), False, threading.RLock()
 
-    @contextlib.contextmanager
-    def watching(self, seconds: float, on_overdue: OnOverdue) -> Iterator[None]:
-        """Call ``on_overdue`` if the block takes longer than that; never after it has ended."""
-        now = self._last_used = time.monotonic()
-        watch = _Watch(now + seconds, on_overdue)
-        try:
-            self._watches.add(watch)
-            if not self._is_running:
-                self._start()
-            yield
-        finally:
-            self._watches.discard(watch)
-            with watch.lock:
-                watch.due_at = None
+    def watching(self, seconds: float, on_overdue: OnOverdue) -> Watch:
+        """Return a context manager that calls ``on_overdue`` if its block takes longer."""
+        return Watch(self, seconds, on_overdue)
+
+    def add(self, watch: Watch, now: float) -> None:
+        """Start checking a watch."""
+        self._last_used = now
+        self._watches.add(watch)
+        if not self._is_running:
+            self._start()
+
+    def discard(self, watch: Watch) -> None:
+        """Stop checking a watch."""
+        self._watches.discard(watch)
 
     def _start(self) -> None:
         # If no thread can be started, the call runs unwatched and the next one tries again.
