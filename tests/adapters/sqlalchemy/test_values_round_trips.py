@@ -136,7 +136,8 @@ def _check_awkward(sent: dict[str, OutboxMessage]) -> None:
     for event, message in zip(AWKWARD, _messages(AWKWARD), strict=True):
         assert sent[message.message_id].payload == message.payload
         back = ENCODING.decode(sent[message.message_id])
-        assert shape(back) == shape(event)
+        version = sent[message.message_id].aggregate_version or 0  # fills an event without one
+        assert shape(back) == shape(event.placed_at(version, 0))
 
 
 def test_every_awkward_value_comes_back_by_the_relay_s_way(
