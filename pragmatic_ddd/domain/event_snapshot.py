@@ -32,13 +32,21 @@ def snapshot_of(event: EventT) -> EventT:
 
     Entities, mapped objects and objects that compare by identity are references: not copied.
     """
-    if _IMMUTABLE.issuperset(map(type, vars(event).values())):
+    if _is_flat_and_immutable(event):
         return event
     try:
         snapshot: EventT = _snapshot(event, {})
     except RecursionError:  # cyclic or too deep: the serializer rejects it and names the field
         return event
     return snapshot
+
+
+def _is_flat_and_immutable(event: DomainEvent) -> bool:
+    for value in vars(event).values():
+        kind = type(value)
+        if not (kind in _IMMUTABLE or (kind is tuple and _IMMUTABLE.issuperset(map(type, value)))):
+            return False
+    return True
 
 
 def _snapshot(value: object, memo: _Memo) -> Any:  # noqa: ANN401  # same type as the argument
