@@ -24,9 +24,11 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from pragmatic_ddd.ports.outbox_call import current_store_call
+from pragmatic_ddd_sqlalchemy.driver_errors import server_code
 
 _logger = logging.getLogger(__name__)
 
+_MYSQL_UNKNOWN_THREAD = 1094
 _SESSION_KEY = "pragmatic_ddd.server_session"
 _HOOKED = "_pragmatic_ddd_interruptible"
 
@@ -261,6 +263,8 @@ def _optional(connection: sa.Connection, action: str) -> Iterator[None]:
     except DBAPIError as error:
         if error.connection_invalidated:
             raise
+        if server_code(error) == _MYSQL_UNKNOWN_THREAD:  # another thread has just terminated it
+            return
         _logger.warning(
             "could not %s: %s; outbox rows locked by a lost connection stay locked until the "
             "server ends its session",
