@@ -306,7 +306,16 @@ def test_work_that_is_left_to_later_is_refused(handler: Handler) -> None:
     def handle_later(event: OrderPaid, work: object) -> Any:  # noqa: ANN401  # the point
         yield event
 
-    subscriber = once(InMemoryInbox(), "ship", handle_later)
+    class ResultIgnoringInbox(InMemoryInbox):
+        """Like an application's own inbox, does not check what the handler returns."""
+
+        def handle(self, arrival, handler, **options):
+            def call(work):
+                handler(work)
+
+            return super().handle(arrival, call, **options)
+
+    subscriber = once(ResultIgnoringInbox(), "ship", handle_later)
 
     with pytest.raises(TypeError, match="generator"):
         subscriber(paid(1))
