@@ -96,6 +96,8 @@ def answers(service: str) -> bool:
         KeyError: No service has that name.
     """
     probe = _PROBES[service]
+    if os.environ.get("PRAGMATIC_DDD_SERVICES") == "none" and not service.endswith("-python"):
+        return False
     with contextlib.suppress(OSError):
         return probe()
     return False
