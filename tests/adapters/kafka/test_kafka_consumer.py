@@ -52,7 +52,8 @@ def test_a_commit_says_under_which_leader_its_event_was_stored(stage: Stage) -> 
 
 
 def test_a_shutdown_commits_what_is_handled(stage: Stage) -> None:
-    manager = stage.join(before=lambda _: time.sleep(0.002))
+    # The remaining events take longer than the test may run, so the shutdown comes first.
+    manager = stage.join(before=lambda event: time.sleep(0.5 if event.total >= 100 else 0))
     stage.publish(["order-1"], range(500))
     stage.recorded.wait_for(100)
 
