@@ -7,7 +7,7 @@ from pathlib import Path
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.outbox import EventEncoding, OutboxRelay
 from pragmatic_ddd.ports import OutboxMessage
-from pragmatic_ddd.testing.broker_binding import ContractOutbox
+from pragmatic_ddd.testing.broker.binding import ContractOutbox
 from pragmatic_ddd.testing.event_manager import CONTRACT_EVENTS
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.databases import outbox_database, sqlite_engine

@@ -17,9 +17,9 @@ import attrs
 
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd_kafka.errors import RefusedMessageError
-from pragmatic_ddd_kafka.group_topics import dead_letter_topic
-from pragmatic_ddd_kafka.kafka_producer import KafkaProducer
-from pragmatic_ddd_kafka.record import Delivery, OutgoingRecord, ReceivedRecord
+from pragmatic_ddd_kafka.messages import Delivery, OutgoingRecord, ReceivedRecord
+from pragmatic_ddd_kafka.producer import KafkaProducer
+from pragmatic_ddd_kafka.topology import dead_letter_topic
 
 _logger = logging.getLogger(__name__)
 

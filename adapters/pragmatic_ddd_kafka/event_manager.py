@@ -15,32 +15,35 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
     is_final,
 )
-from pragmatic_ddd.application.green_threads import reject_gevent
+from pragmatic_ddd.application.process import reject_gevent
 from pragmatic_ddd.errors import EventPublishError, EventRejectedError
-from pragmatic_ddd.ports.durability import Durability
-from pragmatic_ddd.ports.events import Receipt
+from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
-from pragmatic_ddd.ports.topics import ITopicResolver
-from pragmatic_ddd_kafka.client_properties import (
+from pragmatic_ddd_kafka.client import (
+    OAuthCallback,
     Properties,
     admin_properties,
+    check_cluster,
     consumer_properties,
+    oauth_properties,
     producer_properties,
 )
-from pragmatic_ddd_kafka.cluster_check import check_cluster
-from pragmatic_ddd_kafka.config import KafkaConfig
+from pragmatic_ddd_kafka.config import KafkaConfig, warn_of_unused
+from pragmatic_ddd_kafka.consumer import KafkaConsumer, Settlement, at_once
 from pragmatic_ddd_kafka.dead_letters import DeadLetters
-from pragmatic_ddd_kafka.delayed_copies import DelayedCopies
+from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
 from pragmatic_ddd_kafka.errors import RefusedMessageError, SendError, translated
-from pragmatic_ddd_kafka.event_record import event_type_of, outgoing, received
-from pragmatic_ddd_kafka.extra_settings import warn_of_unused
-from pragmatic_ddd_kafka.kafka_consumer import KafkaConsumer
-from pragmatic_ddd_kafka.kafka_producer import KafkaProducer, longest_send
-from pragmatic_ddd_kafka.oauth import OAuthCallback, oauth_properties
-from pragmatic_ddd_kafka.record import Delivery, OutgoingRecord, ReceivedRecord
-from pragmatic_ddd_kafka.settlement import Settlement, at_once
-from pragmatic_ddd_kafka.topic_name import checked_topic
+from pragmatic_ddd_kafka.messages import (
+    Delivery,
+    OutgoingRecord,
+    ReceivedRecord,
+    event_type_of,
+    outgoing,
+    received,
+)
+from pragmatic_ddd_kafka.producer import KafkaProducer, longest_send
+from pragmatic_ddd_kafka.topology import checked_topic
 
 
 @attrs.define(eq=False)

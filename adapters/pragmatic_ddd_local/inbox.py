@@ -7,18 +7,42 @@ The handler is given the transactions: repositories and stores that were made wi
 in the one that is open.
 """
 
-from collections.abc import Callable
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
 
 import attrs
 
-from pragmatic_ddd.application.arguments import of_type
+from pragmatic_ddd.application.arguments import check_count, of_type
 from pragmatic_ddd.application.inbox import Verdict, place_of, verdict_on
-from pragmatic_ddd.application.inbox.skipped_range import SkippedRange, admits, skipped_by
+from pragmatic_ddd.application.inbox.watermark import SkippedRange, admits, skipped_by
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import Arrival, EventGap, EventPlace, Handling
 from pragmatic_ddd.ports.event_place import BEFORE_ALL
 from pragmatic_ddd_local.transactions import InMemoryTransactionOperations
-from pragmatic_ddd_local.turns import Turns
+
+
+@attrs.define(eq=False)
+class Turns:
+    """Lets one thread at a time have each key; others wait until it has let go."""
+
+    _taken: set[Hashable] = attrs.field(factory=set, init=False)
+    _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False, repr=False)
+
+    @contextmanager
+    def of(self, key: Hashable) -> Iterator[None]:
+        """Have a key for as long as the context is open."""
+        with self._changed:
+            self._changed.wait_for(lambda: key not in self._taken)
+            self._taken.add(key)
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._taken.discard(key)
+                self._changed.notify_all()
+
 
 Handler = Callable[[InMemoryTransactionOperations], object]
 
@@ -103,3 +127,41 @@ def _execute(transactions: InMemoryTransactionOperations, handler: Handler) -> N
     if transactions.is_active:
         raise UnitOfWorkError("an inbox joins no open transaction: it marks what it has committed")
     transactions.execute(lambda: handler(transactions))
+
+
+@attrs.define(eq=False)
+class InMemoryInboxCache:
+    """Remembers the events that were noted or asked for last; forgets the others.
+
+    Attributes:
+        most: How many it remembers.
+
+    Raises:
+        TypeError: That is no whole number.
+        ValueError: It is below 1.
+    """
+
+    most: int = attrs.field(default=100_000)
+    _known: OrderedDict[tuple[str, str], None] = attrs.field(
+        factory=OrderedDict, init=False, repr=False
+    )
+    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
+
+    @most.validator
+    def _check_most(self, _: object, value: object) -> None:
+        check_count("most", value)
+
+    def is_known(self, subscriber: str, message_id: str) -> bool:
+        key = subscriber, message_id
+        with self._lock:
+            if key not in self._known:
+                return False
+            self._known.move_to_end(key)
+            return True
+
+    def note(self, subscriber: str, message_id: str) -> None:
+        with self._lock:
+            self._known[subscriber, message_id] = None
+            self._known.move_to_end((subscriber, message_id))
+            while len(self._known) > self.most:
+                self._known.popitem(last=False)

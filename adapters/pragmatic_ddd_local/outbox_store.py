@@ -30,12 +30,97 @@ from pragmatic_ddd.ports import (
     Reservation,
     StoredMessage,
 )
-from pragmatic_ddd.ports.outbox_call import batch_cutoff
-from pragmatic_ddd_local.outbox_dead_letters import dead_letters, replay, skip
-from pragmatic_ddd_local.outbox_row import OutboxRow, storable
-from pragmatic_ddd_local.outbox_rows import OutboxRows, StagedRows
-from pragmatic_ddd_local.outbox_tidying import LONGEST_PARKING, bring_back, park
+from pragmatic_ddd.ports.outbox import batch_cutoff
+from pragmatic_ddd_local.outbox_rows import OutboxRow, OutboxRows, StagedRows, storable
 from pragmatic_ddd_local.transactions import InMemoryTransactionOperations
+
+LONGEST_PARKING = dt.timedelta(hours=1)
+_SHORTEST_PARKING = dt.timedelta(seconds=1)
+
+
+def bring_back(rows: OutboxRows, now: dt.datetime, horizon: dt.timedelta) -> int:
+    """Have rows due again that a clock has put into the future; return how many."""
+    latest = now + horizon
+    stranded = [
+        row
+        for row in rows.unsent()
+        if row.is_open and row.due_at > now and (row.due_at > latest or row.is_ahead_of(now))
+    ]
+    for row in stranded:
+        row.bring_back(now)
+    return len(stranded)
+
+
+def park(rows: OutboxRows, now: dt.datetime) -> int:
+    """Put off due rows that wait behind a dead letter; return how many."""
+    moved = 0
+    for row in rows.due(now):
+        if row.is_free and _waits_behind_a_dead_letter(rows, row):
+            waited = max(now - row.created_at, _SHORTEST_PARKING)
+            row.due_at = now + min(waited, LONGEST_PARKING)
+            moved += 1
+    return moved
+
+
+def wake(rows: OutboxRows, aggregate: tuple[str, str], now: dt.datetime) -> None:
+    """Have the free rows of an aggregate due: what they waited behind no longer blocks them."""
+    for row in rows.unsent_of(aggregate):
+        if row.is_free:
+            row.due_at = min(row.due_at, now)
+
+
+def _waits_behind_a_dead_letter(rows: OutboxRows, row: OutboxRow) -> bool:
+    lane = rows.unsent_of(row.message.aggregate)
+    return any(each.status is OutboxStatus.FAILED and each.id < row.id for each in lane)
+
+
+_DEAD = frozenset({OutboxStatus.FAILED})
+_DEAD_OR_SKIPPED = frozenset({OutboxStatus.FAILED, OutboxStatus.SKIPPED})
+
+
+def dead_letters(rows: OutboxRows, *, after_id: int) -> list[OutboxRow]:
+    """Return them in order, from behind an id."""
+    failed = [
+        row for row in rows.unsent() if row.status is OutboxStatus.FAILED and row.id > after_id
+    ]
+    return sorted(failed, key=lambda row: row.id)
+
+
+def replay(
+    rows: OutboxRows, message_ids: Sequence[str], now: dt.datetime, *, also_skipped: bool
+) -> int:
+    """Have them due as if they were new, and what waits behind them; return how many."""
+    found = _in_states(rows, message_ids, _DEAD_OR_SKIPPED if also_skipped else _DEAD)
+    for row in found:
+        row.attempts = row.failures = 0
+        row.sent_at = None
+        row.give_back(now)
+        rows.changed(row)
+        wake(rows, row.message.aggregate, now)
+    return len(found)
+
+
+def skip(
+    rows: OutboxRows, message_ids: Sequence[str], now: dt.datetime, *, by: str, reason: str
+) -> int:
+    """Have them never sent, and what waits behind them due; return how many."""
+    found = _in_states(rows, message_ids, _DEAD)
+    for row in found:
+        row.status = OutboxStatus.SKIPPED
+        row.sent_at = now
+        failure = row.last_error or "no error"
+        row.last_error = storable(f"skipped by {by}: {reason}; it had failed: {failure}")
+        rows.changed(row)
+        wake(rows, row.message.aggregate, now)
+    return len(found)
+
+
+def _in_states(
+    rows: OutboxRows, message_ids: Sequence[str], states: frozenset[OutboxStatus]
+) -> list[OutboxRow]:
+    found = [rows.find_message(message_id) for message_id in dict.fromkeys(message_ids)]
+    return [row for row in found if row is not None and row.status in states]
+
 
 _LONGEST_RECEIPT = 500
 

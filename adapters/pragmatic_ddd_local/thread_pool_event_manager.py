@@ -6,6 +6,14 @@
 
 What waits in a queue or for its delay is in memory only: it is lost with the process. Behind an
 outbox that concerns successors and delayed subscribers, never the root ones.
+
+Calls of subscribers on a pool: each is repeated if it fails, then given up.
+
+    go_on ──▶ call ──succeeded──▶ go_on, to what depends on it
+               ▲ └────failed────▶ pause ──┐
+               └──────────────────────────┘
+
+What has failed for the last time is told, and what depends on it is not called.
 """
 
 import datetime as dt
@@ -15,17 +23,27 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 import attrs
+from attrs import validators
 
 from pragmatic_ddd.application.arguments import check_type, implements, of_type
+from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.event_origin import with_origin
-from pragmatic_ddd.application.events import Dispatcher, Lifecycle, SubscriberRegistry
-from pragmatic_ddd.application.exiting import call_at_exit
+from pragmatic_ddd.application.events import (
+    Course,
+    Dispatcher,
+    Lifecycle,
+    Outcome,
+    SubscriberOutcome,
+    SubscriberRegistry,
+)
 from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.process import call_at_exit
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import BrokerUnavailableError
 from pragmatic_ddd.ports import (
     Delivery,
+    IConfigurationSource,
     IEventMetrics,
     IEventSerializer,
     OutboxMessage,
@@ -33,16 +51,139 @@ from pragmatic_ddd.ports import (
     Receipt,
     Subscriber,
 )
-from pragmatic_ddd_local.config import LocalEventManagerConfig
 from pragmatic_ddd_local.confirmation import TOPIC, confirm, receipt_for
-from pragmatic_ddd_local.delay_scheduler import DelayScheduler
-from pragmatic_ddd_local.pooled_calls import PooledCalls
-from pragmatic_ddd_local.worker_pool import WorkerPool
+from pragmatic_ddd_local.worker_pool import DelayScheduler, Job, WorkerPool
 
 _logger = logging.getLogger(__name__)
+EventT = TypeVar("EventT", bound=DomainEvent)
+
+_ZERO = dt.timedelta()
+
+
+@attrs.frozen(kw_only=True)
+class LocalEventManagerConfig:
+    """Threads, queue, retries and delays of a ``ThreadPoolEventManager``.
+
+    Attributes:
+        workers: Threads that call subscribers, ``event.local.workers``.
+        queue_size: Calls that may wait for a worker; beyond that, whoever publishes makes the
+            call itself.
+        retries: How often a subscriber that failed on a worker is called again.
+        retry_delay: Pause before each of these calls.
+        delay: When a subscriber with ``DELAYED`` delivery is called, counted from the event.
+        longest_call: What the outbox may take as the bound of publishing one stored message:
+            of all its root subscribers together. Handlers must keep it; nothing can stop them.
+        shutdown_timeout: How long ``shutdown`` waits for what is queued, delayed or under way.
+    """
+
+    workers: int = attrs.field(default=4, validator=[of_type(int), validators.ge(1)])
+    queue_size: int = attrs.field(default=1000, validator=[of_type(int), validators.ge(1)])
+    retries: int = attrs.field(default=3, validator=[of_type(int), validators.ge(0)])
+    retry_delay: dt.timedelta = attrs.field(
+        default=dt.timedelta(seconds=1.5), validator=[of_type(dt.timedelta), validators.ge(_ZERO)]
+    )
+    delay: dt.timedelta = attrs.field(
+        default=dt.timedelta(seconds=5), validator=[of_type(dt.timedelta), validators.ge(_ZERO)]
+    )
+    longest_call: dt.timedelta = attrs.field(
+        default=dt.timedelta(seconds=10), validator=[of_type(dt.timedelta), validators.gt(_ZERO)]
+    )
+    shutdown_timeout: dt.timedelta = attrs.field(
+        default=dt.timedelta(seconds=10), validator=[of_type(dt.timedelta), validators.ge(_ZERO)]
+    )
+
+    @classmethod
+    def bind(cls, source: IConfigurationSource) -> Self:
+        """Return the configuration from the keys ``event.local.*``.
+
+        Raises:
+            ConfigurationError: One or more settings are wrong; every one is named.
+        """
+        return bind(cls, source, prefix="event.local")
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class PooledCalls:
+    """Brings events to those subscribers whose time has come.
+
+    Attributes:
+        dispatcher: Calls.
+        registry: Knows who is not called after one that was given up.
+        pool: Where calls are made.
+        scheduler: Where delayed and repeated calls wait.
+        config: Retries and delays.
+    """
+
+    dispatcher: Dispatcher
+    registry: SubscriberRegistry
+    pool: WorkerPool
+    scheduler: DelayScheduler
+    config: LocalEventManagerConfig
+
+    def go_on(self, course: Course, event: DomainEvent) -> int:
+        """Have everybody called whose time has come; return how many."""
+        ready = course.ready()
+        for subscriber in ready:
+            if subscriber.delivery is Delivery.DELAYED:
+                self.postpone(course, subscriber, event)
+            else:
+                self.pool.submit(self._job(course, subscriber, event, repeats=0))
+        return len(ready)
+
+    def postpone(self, course: Course, subscriber: Subscriber, event: DomainEvent) -> None:
+        """Have a delayed subscriber called when its time has come."""
+        self.scheduler.postpone(self._job(course, subscriber, event, repeats=0), self.config.delay)
+
+    def _job(
+        self, course: Course, subscriber: Subscriber, event: DomainEvent, *, repeats: int
+    ) -> Job:
+        return Job(
+            f"{subscriber.code} of {event.event_type} {event.event_id}",
+            lambda: self._call(course, subscriber, event, repeats),
+        )
+
+    def _call(
+        self, course: Course, subscriber: Subscriber, event: DomainEvent, repeats: int
+    ) -> None:
+        is_last = repeats >= self.config.retries
+        outcome = self.dispatcher.call(subscriber, event, final=is_last)
+        if outcome.outcome is Outcome.FAILED and not is_last:
+            self._call_again(course, outcome, event, repeats + 1)
+            return
+        course.record(outcome)
+        if outcome.outcome is Outcome.FAILED:
+            self._report(outcome, event)
+        self.go_on(course, event)
+
+    def _call_again(
+        self, course: Course, failed: SubscriberOutcome, event: DomainEvent, repeats: int
+    ) -> None:
+        _logger.warning(
+            "event %s (%s): subscriber %s failed and is called again in %s: %s",
+            event.event_id,
+            event.event_type,
+            failed.subscriber.code,
+            self.config.retry_delay,
+            failed.error,
+        )
+        again = self._job(course, failed.subscriber, event, repeats=repeats)
+        self.scheduler.postpone(again, self.config.retry_delay)
+
+    def _report(self, failed: SubscriberOutcome, event: DomainEvent) -> None:
+        code = failed.subscriber.code
+        held_back = self.registry.followers(event.event_type, code)
+        _logger.error(
+            "event %s (%s): subscriber %s failed %d times and is given up; not called after it: %s",
+            event.event_id,
+            event.event_type,
+            code,
+            self.config.retries + 1,
+            ", ".join(sorted(held_back)) or "nobody",
+            exc_info=failed.error,
+        )
+
 
 _MOMENT = dt.timedelta(milliseconds=100)
-EventT = TypeVar("EventT", bound=DomainEvent)
 
 
 @attrs.define(eq=False)

@@ -17,15 +17,12 @@ import attrs
 from cattrs import Converter
 
 from pragmatic_ddd.domain.callables import check_synchronous
-from pragmatic_ddd.ports.value_codec import ValueCodec
-from pragmatic_ddd_orjson.choices import enum_hooks, literal_hooks
-from pragmatic_ddd_orjson.classes import class_hooks, has_fields, has_hidden_field
+from pragmatic_ddd.ports.serialization import ValueCodec
+from pragmatic_ddd_orjson.classes import class_hooks, has_fields, has_hidden_field, union_hooks
 from pragmatic_ddd_orjson.containers import CONTAINERS, PLAIN, Key, container_hooks
-from pragmatic_ddd_orjson.hooks import Annotation, Hooks, UnfitError, meant, owner_of
+from pragmatic_ddd_orjson.hooks import Annotation, Hooks, UnfitError, first_refusal, meant, owner_of
 from pragmatic_ddd_orjson.limits import TOO_DEEP
-from pragmatic_ddd_orjson.paths import first_refusal
-from pragmatic_ddd_orjson.scalars import KEYS, SCALARS, text_hooks
-from pragmatic_ddd_orjson.unions import union_hooks
+from pragmatic_ddd_orjson.scalars import KEYS, SCALARS, enum_hooks, literal_hooks, text_hooks
 
 T = TypeVar("T")
 

@@ -13,9 +13,8 @@ from pragmatic_ddd.errors import EventDeserializationError, EventSerializationEr
 from pragmatic_ddd_orjson.classes import fields_of
 from pragmatic_ddd_orjson.converter import reportable
 from pragmatic_ddd_orjson.event_types import EventTypeRegistry
-from pragmatic_ddd_orjson.hooks import UnfitError
+from pragmatic_ddd_orjson.hooks import UnfitError, first_refusal
 from pragmatic_ddd_orjson.limits import TOO_DEEP, exceeds_size
-from pragmatic_ddd_orjson.paths import first_refusal
 
 # orjson reports a failed allocation as invalid JSON. The wording depends on its version.
 _OUT_OF_MEMORY = re.compile(r"\bmemory\b")

@@ -11,7 +11,7 @@ relay: OutboxRelay = container.resolve(OutboxRelay)
 
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 import attrs
@@ -29,6 +29,7 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelayConfig,
 )
 from pragmatic_ddd.application.outbox.encoding import HeaderSource
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (
     IClock,
     IConfigurationSource,
@@ -37,11 +38,57 @@ from pragmatic_ddd.ports import (
     IEventSerializer,
     IOutboxStore,
 )
-from pragmatic_ddd_punq.registrations import Registrations
 
 _logger = logging.getLogger(__name__)
-
 ServiceT = TypeVar("ServiceT")
+
+
+@attrs.frozen
+class Registrations:
+    """Reads a container's registrations without making anything.
+
+    Attributes:
+        container: The application's container.
+    """
+
+    container: punq.Container
+
+    def has(self, service: type) -> bool:
+        """Tell whether somebody has registered that service."""
+        return bool(self._scopes(service))
+
+    def require(self, ports: Sequence[type], *, needed: Sequence[type]) -> None:
+        """Refuse to go on where a needed port is missing, or made anew for each who asks.
+
+        Args:
+            ports: All ports that the application is to register; every fault is named.
+            needed: Those without which the present service cannot be made.
+
+        Raises:
+            ConfigurationError: Names every port that is at fault.
+        """
+        faults = {port: fault for port in ports if (fault := self._fault(port)) is not None}
+        if any(port in faults for port in needed):
+            raise ConfigurationError(list(faults.values()))
+
+    def _fault(self, port: type) -> str | None:
+        scopes = self._scopes(port)
+        if not scopes:
+            return (
+                f"{port.__name__} is not registered: "
+                f"container.register({port.__name__}, instance=...)"
+            )
+        if scopes[-1] is not punq.Scope.singleton:
+            return (
+                f"{port.__name__} is made anew for each who asks, but all must share it: register "
+                f"an instance, or with scope=punq.Scope.singleton"
+            )
+        return None
+
+    def _scopes(self, service: type) -> list[punq.Scope]:
+        context = self.container.registrations.build_context(service)
+        return [one.scope for one in context.all_registrations(service)]
+
 
 _PORTS = (IOutboxStore, IEventManager, IEventSerializer)
 

@@ -1,10 +1,10 @@
 """Events over RabbitMQ."""
 
-from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
-from pragmatic_ddd_rabbitmq.durability import CLASSIC, QUORUM
+from pragmatic_ddd import _moved_modules
+from pragmatic_ddd_rabbitmq.config import CLASSIC, QUORUM, RabbitMqConfig
 from pragmatic_ddd_rabbitmq.errors import RabbitMqStartError
 from pragmatic_ddd_rabbitmq.event_manager import RabbitMqEventManager
-from pragmatic_ddd_rabbitmq.outgoing_message import checked_exchange
+from pragmatic_ddd_rabbitmq.messages import checked_exchange
 from pragmatic_ddd_rabbitmq.topology import TopologyMode
 
 __all__ = [
@@ -16,3 +16,6 @@ __all__ = [
     "TopologyMode",
     "checked_exchange",
 ]
+
+
+_moved_modules.register(__name__, {"outgoing_message": "messages"})

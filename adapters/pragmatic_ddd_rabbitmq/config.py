@@ -1,8 +1,16 @@
-"""Configuration of the RabbitMQ event manager: the keys ``rabbitmq.*``."""
+"""Configuration of the RabbitMQ event manager: the keys ``rabbitmq.*``.
+
+What the confirmation of RabbitMQ is worth: it depends on the kind of the queues.
+
+The publisher does not choose the queues, the consumers do: a confirmation comes when every queue
+that is bound for an event has taken it. These profiles are of the queues declared here.
+"""
 
 import datetime as dt
 import re
+from collections.abc import Mapping
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, Final, Self
 
 import attrs
@@ -11,9 +19,35 @@ from attrs import validators
 from pragmatic_ddd.application.arguments import check_type, of_type, shown
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
+from pragmatic_ddd.ports.events import Durability
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress, parse_addresses
-from pragmatic_ddd_rabbitmq.durability import PROFILES
 from pragmatic_ddd_rabbitmq.topology import TopologyMode
+
+QUORUM: Final = Durability(
+    name="quorum",
+    sent_means=(
+        "every queue that is bound for the event has taken it; of a quorum queue the majority of "
+        "its replicas, up to three in a cluster, has written it to disk"
+    ),
+    survives_process_crash=True,
+    survives_power_loss=True,
+    survives_node_loss=False,  # it does in a cluster of three nodes; a single node has no majority
+)
+CLASSIC: Final = Durability(
+    name="classic",
+    sent_means=(
+        "every queue that is bound for the event has taken it; of a classic queue its one node "
+        "has handed it to the operating system"
+    ),
+    survives_process_crash=True,
+    survives_power_loss=False,
+    survives_node_loss=False,
+)
+
+PROFILES: Final[Mapping[str, Durability]] = MappingProxyType(
+    {profile.name: profile for profile in (QUORUM, CLASSIC)}
+)
+
 
 _NOTHING: Final = dt.timedelta()
 _MILLISECOND: Final = dt.timedelta(milliseconds=1)

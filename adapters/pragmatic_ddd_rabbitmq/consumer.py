@@ -24,16 +24,160 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import attrs
+from amqp.exceptions import NotFound
 
-from pragmatic_ddd_rabbitmq.broker_link import BrokerLink
-from pragmatic_ddd_rabbitmq.errors import ACCESS_REFUSED, LinkLostError, LoginRejectedError
-from pragmatic_ddd_rabbitmq.handling import Handling
+from pragmatic_ddd.application.events import (
+    EventConsumption,
+    Failure,
+    Redeliveries,
+    is_final,
+    report_dead_letter,
+    report_failed_try,
+)
+from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
+from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
+from pragmatic_ddd_rabbitmq.dead_letters import DeadLetters
+from pragmatic_ddd_rabbitmq.errors import (
+    ACCESS_REFUSED,
+    NOT_FOUND,
+    PRECONDITION_FAILED,
+    LinkLostError,
+    LoginRejectedError,
+    NotConfirmedError,
+    NotConnectedError,
+    RabbitMqStartError,
+    UndeliverableError,
+)
 from pragmatic_ddd_rabbitmq.lanes import Lanes
-from pragmatic_ddd_rabbitmq.received_message import ReceivedMessage, received
-
-Connect = Callable[[str, float], BrokerLink]
+from pragmatic_ddd_rabbitmq.messages import ReceivedMessage, event_of, received
+from pragmatic_ddd_rabbitmq.producer import ConfirmingPublisher
+from pragmatic_ddd_rabbitmq.topology import NO_DELIVERY_LIMIT, GroupTopology, TopologyMode
 
 _logger = logging.getLogger(__name__)
+
+Handle = Callable[[ReceivedMessage, bool], None]
+
+_PAUSE_SECONDS: Final = 1.0
+
+
+class ReturnedTooOftenError(Exception):
+    """A message came back again and again without an answer: its process died or hung over it."""
+
+    def __init__(self, returns: int) -> None:
+        super().__init__(returns)
+        self.returns = returns
+
+    def __str__(self) -> str:
+        return (
+            f"it came back {self.returns} times without being settled, at last as the only one in "
+            f"hand: the process that handled it died, or was cut off"
+        )
+
+
+@attrs.define(eq=False, kw_only=True)
+class Handling:
+    """Tries messages. Safe in many threads, for different aggregates.
+
+    A quorum queue counts how often a message came back, because who had it went away. One that
+    came back as often as it may be tried is *suspect*: it is handled beside no other one, and
+    for the last time. If it comes back even so, and first, it has ended its process, and is
+    given up untried. Those that came back with it are suspect, too, and have their try.
+
+    Attributes:
+        handle: Calls the subscribers; its second argument says whether it is the last try.
+        bury: Publishes a dead letter, or raises.
+        is_final: Whether an error makes another try useless.
+        redeliveries: The failures of this process.
+        delivery_limit: How many returns the broker allows before it dead-letters a message.
+    """
+
+    handle: Handle
+    bury: Callable[[ReceivedMessage, Failure], None]
+    is_final: Callable[[BaseException], bool]
+    redeliveries: Redeliveries
+    delivery_limit: int | None = None
+
+    def is_alone(self, message: ReceivedMessage) -> bool:
+        """Say whether a message is to be handled beside no other one.
+
+        One that does not name its aggregate may be of any; so it keeps its place among all.
+        """
+        return not message.lane or self.is_suspect(message)
+
+    def is_suspect(self, message: ReceivedMessage) -> bool:
+        """Say whether a message came back too often to be handled beside others."""
+        return message.returns >= self._max_returns
+
+    def rest_after(self, message: ReceivedMessage) -> float | None:
+        """Try a message; return when it may be taken again, or ``None``: it is done with.
+
+        Never raises: what goes wrong is a failure of the message.
+        """
+        try:
+            return self._rest_after(message)
+        except (NotConnectedError, NotConfirmedError, UndeliverableError) as error:
+            _logger.warning("%s: its copy for later was not sent; it waits: %s", message, error)
+            return time.monotonic() + _PAUSE_SECONDS
+        except BaseException:
+            _logger.exception("%s: handling it failed", message)
+            return time.monotonic() + _PAUSE_SECONDS
+
+    @property
+    def _max_returns(self) -> int:
+        """Stay below the broker's limit, which would also hit the healthy prefetched messages."""
+        attempts = self.redeliveries.max_attempts
+        return attempts if self.delivery_limit is None else min(attempts, self.delivery_limit - 1)
+
+    def _rest_after(self, message: ReceivedMessage) -> float | None:
+        key = message.key
+        failure = self.redeliveries.given_up(key)
+        if failure is None:
+            failure = self._untried(message) or self._tried(message)
+        if failure is not None and not (failure.is_final and self._buried(message, failure)):
+            return failure.not_before
+        self.redeliveries.settled(key)
+        return None
+
+    def _untried(self, message: ReceivedMessage) -> Failure | None:
+        """Return the failure of a message that ends its process."""
+        if not message.is_first or message.returns <= self._max_returns:
+            return None
+        error = ReturnedTooOftenError(message.returns)
+        return self.redeliveries.failed(message.key, error, is_final=True)
+
+    def _tried(self, message: ReceivedMessage) -> Failure | None:
+        is_last = self.is_suspect(message) or self.redeliveries.is_last_try(message.key)
+        try:
+            self.handle(message, is_last)
+        except (NotConnectedError, NotConfirmedError, UndeliverableError):
+            raise  # of a copy that is to come later: the broker's fault, and no try of the message
+        except BaseException as error:  # noqa: BLE001  # also of one that wants to end its thread
+            failure = self.redeliveries.failed(
+                message.key, error, is_final=is_last or self.is_final(error)
+            )
+            if not failure.is_final:
+                report_failed_try(_logger, message, failure, self.redeliveries)
+            return failure
+        return None
+
+    def _buried(self, message: ReceivedMessage, failure: Failure) -> bool:
+        """Make a dead letter of a message that is given up; say whether it is done."""
+        try:
+            self.bury(message, failure)
+        except Exception:
+            self.redeliveries.postpone(failure)
+            _logger.exception(
+                "%s failed for good and could not be made a dead letter; it blocks its aggregate, "
+                "and will be tried again",
+                message,
+            )
+            return False
+        report_dead_letter(_logger, message, failure)
+        return True
+
+
+Connect = Callable[[str, float], BrokerLink]
 
 _FIRST_PAUSE_SECONDS: Final = 0.2
 _LONGEST_PAUSE_SECONDS: Final = 5.0
@@ -220,3 +364,210 @@ class Consumer:
 
 def _cancelled(queue: str, _: str) -> None:
     raise LinkLostError(f"RabbitMQ delivers queue {queue!r} no more: deleted, or its node is away")
+
+
+_FIRST_WITH_SAFE_QUORUM_QUEUES: Final = (3, 10)
+_FIRST_WITH_DELIVERY_LIMIT: Final = (4,)
+_DEFAULT_DELIVERY_LIMIT: Final = 20
+_HINTS: Final = {
+    ACCESS_REFUSED: (
+        "give the user this permission, or have somebody else make the topology and set "
+        "rabbitmq.topology = trust"
+    ),
+    NOT_FOUND: "with rabbitmq.topology = declare it would be made",
+    PRECONDITION_FAILED: (
+        "it is there and is different; delete it, or change the group or the setting"
+    ),
+}
+
+
+@attrs.frozen(kw_only=True)
+class GroupPreparation:
+    """Prepares connections of a group's consumers.
+
+    Attributes:
+        topology: What the group needs.
+        mode: Whether it is declared, checked or trusted.
+    """
+
+    topology: GroupTopology
+    mode: TopologyMode
+
+    def prepare(self, link: BrokerLink, deadline: float) -> int | None:
+        """Declare or check.
+
+        Args:
+            link: A new connection.
+            deadline: Reading of the monotonic clock until which it has to be done.
+
+        Returns:
+            The broker's default delivery limit if it may apply to the consumed queues.
+
+        Raises:
+            LinkLostError: It is not as it should be; says what to do. The connection is lost.
+        """
+        is_quorum = self.topology.queue_type == "quorum"
+        has_limit = is_quorum and link.server_version >= _FIRST_WITH_DELIVERY_LIMIT
+        limit = _DEFAULT_DELIVERY_LIMIT if has_limit else None
+        if self.mode is TopologyMode.TRUST:
+            return limit
+        try:
+            self._check_version(link)
+            with link.asking(deadline) as channel:
+                if self.mode is TopologyMode.CHECK:
+                    self.topology.check(channel)
+                    return limit
+                limited = self.topology.declare(channel, lift_delivery_limit=has_limit)
+        except LinkLostError as lost:
+            raise LinkLostError(f"{lost}{_hint(lost)}", lost.code) from lost
+        if limited:
+            self._warn_of_delivery_limit(limited, link.connection.virtual_host)
+        return limit if set(limited) & set(self.topology.queues) else None
+
+    def refuse_strays(self, link: BrokerLink, deadline: float) -> None:
+        """Look for queues of the same group with another number of queues.
+
+        Args:
+            link: A connection.
+            deadline: Reading of the monotonic clock until which it has to be done.
+
+        Raises:
+            LinkLostError: There is one, or the broker does not answer. The connection is lost.
+        """
+        if self.mode is not TopologyMode.DECLARE:
+            return
+        for queue in self.topology.strays:
+            if _exists(link, queue, deadline):
+                reason = (
+                    f"queue {queue!r} is there, of group {self.topology.group!r} with another "
+                    f"number of queues than {self.topology.queue_count}: events would go there, "
+                    f"and nobody would consume them; consume it to its end and delete it, or "
+                    f"take another group"
+                )
+                link.fail(LinkLostError(reason))
+                raise LinkLostError(reason)
+
+    def _warn_of_delivery_limit(self, queues: list[str], virtual_host: str) -> None:
+        _logger.warning(
+            "queues %s were declared without x-delivery-limit, so RabbitMQ removes a message, "
+            "even a dead letter, that is requeued more than %s times. If they have a policy, "
+            "make sure that it sets delivery-limit. Otherwise run: rabbitmqctl set_policy -p '%s' "
+            "--apply-to queues %s-delivery-limit '^(%s)$' '{\"delivery-limit\": %s}'",
+            ", ".join(queues),
+            _DEFAULT_DELIVERY_LIMIT,
+            virtual_host,
+            self.topology.group,
+            "|".join(queues).replace(".", r"\."),
+            NO_DELIVERY_LIMIT,
+        )
+
+    def _check_version(self, link: BrokerLink) -> None:
+        version = link.server_version
+        if self.topology.queue_type == "quorum" and version < _FIRST_WITH_SAFE_QUORUM_QUEUES:
+            reason = (
+                f"RabbitMQ {'.'.join(map(str, version))} has no quorum queues that keep dead "
+                f"letters safe, 3.10 has; without one choose rabbitmq.durability = classic"
+            )
+            link.fail(LinkLostError(reason))
+            raise LinkLostError(reason)
+
+
+def _exists(link: BrokerLink, queue: str, deadline: float) -> bool:
+    """Ask on a channel of its own, because the answer no closes it."""
+    with link.asking(deadline):
+        channel = link.connection.channel()
+        try:
+            channel.queue_declare(queue, passive=True)
+        except NotFound:
+            return False
+        channel.close()
+    return True
+
+
+def _hint(lost: LinkLostError) -> str:
+    if "x-consistent-hash" in lost.reason:
+        return "; enable the plugin rabbitmq_consistent_hash_exchange"
+    hint = _HINTS.get(lost.code)
+    return f"; {hint}" if hint else ""
+
+
+@attrs.define(eq=False, kw_only=True)
+class GroupConsumer:
+    """One member of a consumer group.
+
+    Attributes:
+        config: How to consume.
+        topology: What the group has.
+        connector: Makes connections.
+        publisher: Sends dead letters.
+        consumption: Brings events to subscribers.
+    """
+
+    config: RabbitMqConfig
+    topology: GroupTopology
+    connector: Connector
+    publisher: ConfirmingPublisher
+    consumption: EventConsumption
+    _preparation: GroupPreparation = attrs.field(init=False)
+    _consumer: Consumer = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        config = self.config
+        self._preparation = GroupPreparation(topology=self.topology, mode=config.topology)
+        handling = Handling(
+            handle=self._handle,
+            bury=DeadLetters(
+                exchange=self.topology.dead_letter, publish=self.publisher.publish_one
+            ).bury,
+            is_final=is_final,
+            redeliveries=Redeliveries(
+                max_attempts=config.max_attempts,
+                first_pause=config.retry_backoff_base,
+                longest_pause=config.retry_backoff_cap,
+            ),
+        )
+        self._consumer = Consumer(
+            group=self.topology.group,
+            queues=self.topology.queues,
+            connect=self.connector.connect,
+            prepare=self._preparation.prepare,
+            handling=handling,
+            prefetch=config.prefetch,
+            threads=config.consumer_threads,
+            connect_timeout=config.connect_timeout,
+        )
+
+    def start(self) -> None:
+        """Begin to consume; what is published from now on comes to this group.
+
+        Raises:
+            RabbitMqStartError: The broker is away, or refuses something; nothing has begun.
+        """
+        is_trusted = self.config.topology is TopologyMode.TRUST
+        try:
+            if not is_trusted:
+                self._refuse_strays()
+            self._consumer.start(with_broker=not is_trusted)
+        except LinkLostError as lost:
+            raise RabbitMqStartError(f"consumer of {self.topology.group}: {lost}") from lost
+
+    def close(self, *, within: dt.timedelta) -> None:
+        """End; see ``Consumer``."""
+        self._consumer.close(within=within)
+
+    def _refuse_strays(self) -> None:
+        deadline = time.monotonic() + self.config.connect_timeout.total_seconds()
+        link: BrokerLink = self.connector.connect("start", deadline)
+        self._preparation.refuse_strays(link, deadline)
+        link.close(deadline)
+
+    def _handle(self, message: ReceivedMessage, is_last: bool) -> None:  # noqa: FBT001  # a callback
+        if message.unreadable:
+            raise EventDeserializationError(str(message), "properties", message.unreadable)
+        self.consumption.handle(
+            message.event_type,
+            lambda: event_of(message),
+            key=message.key,
+            final=is_last,
+            where=str(message),
+        )

@@ -17,14 +17,15 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Failure
+from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_AT
 from pragmatic_ddd_rabbitmq.errors import RefusedMessageError
-from pragmatic_ddd_rabbitmq.outgoing_message import (
-    DEAD_LETTER_AT,
+from pragmatic_ddd_rabbitmq.messages import (
     JSON,
     LONGEST_NAME_BYTES,
     OutgoingMessage,
+    ReceivedMessage,
+    text_of,
 )
-from pragmatic_ddd_rabbitmq.received_message import ReceivedMessage, text_of
 
 ORIGINAL_EXCHANGE: Final = "dead_letter_exchange"
 ORIGINAL_ROUTING_KEY: Final = "dead_letter_routing_key"

@@ -10,28 +10,24 @@ import attrs
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.events import EVERYBODY, Addressee, BrokerEventManager
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, EventRejectedError
-from pragmatic_ddd.ports.durability import Durability
-from pragmatic_ddd.ports.events import Receipt
+from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
-from pragmatic_ddd.ports.topics import ITopicResolver
-from pragmatic_ddd_rabbitmq.amqp_client import AmqpChannel
-from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
+from pragmatic_ddd_rabbitmq.client import Connector
+from pragmatic_ddd_rabbitmq.config import PROFILES, RabbitMqConfig
 from pragmatic_ddd_rabbitmq.confirms import Confirmation
-from pragmatic_ddd_rabbitmq.connector import Connector
-from pragmatic_ddd_rabbitmq.delayed_copies import DelayedCopies
-from pragmatic_ddd_rabbitmq.durability import PROFILES
+from pragmatic_ddd_rabbitmq.consumer import GroupConsumer
+from pragmatic_ddd_rabbitmq.delayed_delivery import DelayedCopies
 from pragmatic_ddd_rabbitmq.errors import NotConnectedError, SendError, translated
-from pragmatic_ddd_rabbitmq.event_message import outgoing
-from pragmatic_ddd_rabbitmq.group_consumer import GroupConsumer
-from pragmatic_ddd_rabbitmq.outgoing_message import OutgoingMessage, checked_exchange
-from pragmatic_ddd_rabbitmq.publisher import ConfirmingPublisher, longest_call
+from pragmatic_ddd_rabbitmq.messages import OutgoingMessage, checked_exchange, outgoing
+from pragmatic_ddd_rabbitmq.producer import ConfirmingPublisher, longest_call
 from pragmatic_ddd_rabbitmq.topology import (
     Binding,
     GroupTopology,
     TopologyMode,
     declare_topic_exchange,
 )
+from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
 
 @attrs.define(eq=False)

@@ -18,7 +18,7 @@ from typing import Final
 
 import attrs
 
-from pragmatic_ddd_rabbitmq.received_message import ReceivedMessage
+from pragmatic_ddd_rabbitmq.messages import ReceivedMessage
 
 _LONGEST_WAIT_SECONDS: Final = 3600.0  # then it waits again
 

@@ -20,9 +20,9 @@ from typing import Final
 import attrs
 from amqp.exceptions import PreconditionFailed
 
-from pragmatic_ddd.application.events.wire_attributes import SUBJECT
-from pragmatic_ddd_rabbitmq.amqp_client import AmqpChannel
-from pragmatic_ddd_rabbitmq.outgoing_message import PREFIX
+from pragmatic_ddd.application.events.wire_format import SUBJECT
+from pragmatic_ddd_rabbitmq.messages import PREFIX
+from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
 # Not -1: that means 0 on RabbitMQ 3, and some 4.x releases mishandle it in a policy.
 NO_DELIVERY_LIMIT: Final = 1_000_000_000

@@ -1,10 +1,11 @@
 """Events over Redis Streams."""
 
+from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_redis.config import RedisConfig
 from pragmatic_ddd_redis.errors import RedisStartError
 from pragmatic_ddd_redis.event_manager import RedisStreamsEventManager
 from pragmatic_ddd_redis.inbox_cache import RedisInboxCache
-from pragmatic_ddd_redis.streams import checked_topic
+from pragmatic_ddd_redis.topology import checked_topic
 
 __all__ = [
     "RedisConfig",
@@ -13,3 +14,6 @@ __all__ = [
     "RedisStreamsEventManager",
     "checked_topic",
 ]
+
+
+_moved_modules.register(__name__, {"streams": "topology"})

@@ -13,12 +13,11 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd_redis.connections import Command, RedisConnections, checked
+from pragmatic_ddd_redis.client import BURY, Command, RedisConnections, checked
 from pragmatic_ddd_redis.durability import Confirmation
 from pragmatic_ddd_redis.errors import NoAnswerError
-from pragmatic_ddd_redis.lease import StreamLease
-from pragmatic_ddd_redis.scripts import BURY
-from pragmatic_ddd_redis.stream_entry import StreamEntry
+from pragmatic_ddd_redis.messages import StreamEntry
+from pragmatic_ddd_redis.reader import StreamLease
 
 SUFFIX: Final = "-dead-letter"
 

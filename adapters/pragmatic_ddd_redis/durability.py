@@ -17,8 +17,8 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd.ports.durability import Durability
-from pragmatic_ddd_redis.connections import Command, Exchange, checked
+from pragmatic_ddd.ports.events import Durability
+from pragmatic_ddd_redis.client import Command, Exchange, checked
 from pragmatic_ddd_redis.errors import RefusedCommandError
 
 MEMORY: Final = "memory"

@@ -15,16 +15,14 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
 )
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
-from pragmatic_ddd.ports.durability import Durability
-from pragmatic_ddd.ports.events import Receipt
+from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
-from pragmatic_ddd.ports.topics import ITopicResolver
+from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.config import NEWEST, RedisConfig
-from pragmatic_ddd_redis.connections import RedisConnections
+from pragmatic_ddd_redis.consumer import EntryTrials, GroupConsumer, GroupMembership, StreamWorker
 from pragmatic_ddd_redis.dead_letters import DeadLetters
-from pragmatic_ddd_redis.delayed_copies import DelayedCopies
-from pragmatic_ddd_redis.entry_trials import EntryTrials
+from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
 from pragmatic_ddd_redis.errors import (
     NoAnswerError,
     NotSentError,
@@ -32,13 +30,9 @@ from pragmatic_ddd_redis.errors import (
     RefusedCommandError,
     is_access_denied,
 )
-from pragmatic_ddd_redis.group_consumer import GroupConsumer
-from pragmatic_ddd_redis.lease import StreamLease
-from pragmatic_ddd_redis.membership import GroupMembership
-from pragmatic_ddd_redis.publisher import Outgoing, StreamPublisher
-from pragmatic_ddd_redis.stream_reader import StreamReader
-from pragmatic_ddd_redis.stream_worker import StreamWorker
-from pragmatic_ddd_redis.streams import OWN_KEYS, checked_topic, streams_of
+from pragmatic_ddd_redis.producer import Outgoing, StreamPublisher
+from pragmatic_ddd_redis.reader import StreamLease, StreamReader
+from pragmatic_ddd_redis.topology import OWN_KEYS, checked_topic, streams_of
 
 _logger = logging.getLogger(__name__)
 

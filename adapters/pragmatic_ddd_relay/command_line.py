@@ -20,10 +20,9 @@ from types import TracebackType
 
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IOutboxOperations
-from pragmatic_ddd_relay import operating
-from pragmatic_ddd_relay.application import load_application
-from pragmatic_ddd_relay.operating import Answer
-from pragmatic_ddd_relay.sentences import sentence
+from pragmatic_ddd_relay import commands as operating
+from pragmatic_ddd_relay.application import load_application, sentence
+from pragmatic_ddd_relay.commands import Answer
 from pragmatic_ddd_relay.service import FAILURE, SUCCESS, RelayService
 
 WRONG_USE = 2

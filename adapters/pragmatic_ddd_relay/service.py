@@ -24,8 +24,7 @@ import attrs
 from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import ILifecycle
-from pragmatic_ddd_relay.application import RelayApplication
-from pragmatic_ddd_relay.sentences import sentence
+from pragmatic_ddd_relay.application import RelayApplication, sentence
 
 _logger = logging.getLogger(__name__)
 

@@ -11,10 +11,10 @@ from attrs import validators
 from pragmatic_ddd.application.arguments import check_type, of_type, shown, shown_address
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
-from pragmatic_ddd_rocketmq.credentials import Credentials
 from pragmatic_ddd_rocketmq.dead_letters import SUFFIX
-from pragmatic_ddd_rocketmq.name_server import NameServers
-from pragmatic_ddd_rocketmq.outgoing_message import HIGHEST_DELAY_LEVEL, LONGEST_TOPIC
+from pragmatic_ddd_rocketmq.messages import HIGHEST_DELAY_LEVEL, LONGEST_TOPIC
+from pragmatic_ddd_rocketmq.remoting import Credentials
+from pragmatic_ddd_rocketmq.topology import NameServers
 
 _NOTHING = dt.timedelta()
 _MILLISECOND = dt.timedelta(milliseconds=1)

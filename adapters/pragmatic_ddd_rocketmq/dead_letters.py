@@ -16,9 +16,8 @@ import attrs
 
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd_rocketmq.errors import RefusedMessageError
-from pragmatic_ddd_rocketmq.native_producer import NativeProducer
-from pragmatic_ddd_rocketmq.outgoing_message import LARGEST_BODY_BYTES, OutgoingMessage
-from pragmatic_ddd_rocketmq.received_message import ReceivedMessage
+from pragmatic_ddd_rocketmq.messages import LARGEST_BODY_BYTES, OutgoingMessage, ReceivedMessage
+from pragmatic_ddd_rocketmq.producer import NativeProducer
 
 SUFFIX = "-dead-letter"
 

@@ -18,14 +18,13 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd.errors import PartitionUnavailableError
-from pragmatic_ddd.ports.durability import Durability
-from pragmatic_ddd.ports.events import Receipt
+from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.subscribers import Subscriber
-from pragmatic_ddd.ports.topics import ITopicResolver
+from pragmatic_ddd_rocketmq.client import NativeLibrary, load_native_library, refuse_after_fork
 from pragmatic_ddd_rocketmq.config import RocketMqConfig
-from pragmatic_ddd_rocketmq.consumer_access import ConsumerAccess
+from pragmatic_ddd_rocketmq.consumer import ConsumerAccess, NativeConsumer
 from pragmatic_ddd_rocketmq.dead_letters import DeadLetters
 from pragmatic_ddd_rocketmq.errors import (
     NotConfirmedError,
@@ -33,15 +32,16 @@ from pragmatic_ddd_rocketmq.errors import (
     RefusedMessageError,
     translated,
 )
-from pragmatic_ddd_rocketmq.event_message import PROPERTIES, event_type_of, outgoing, received
-from pragmatic_ddd_rocketmq.first_sends import LONGEST_WAIT
-from pragmatic_ddd_rocketmq.native_consumer import NativeConsumer
-from pragmatic_ddd_rocketmq.native_library import NativeLibrary, load_native_library
-from pragmatic_ddd_rocketmq.native_producer import NativeProducer
-from pragmatic_ddd_rocketmq.outgoing_message import checked_topic
-from pragmatic_ddd_rocketmq.process_end import refuse_after_fork
-from pragmatic_ddd_rocketmq.received_message import ReceivedMessage
-from pragmatic_ddd_rocketmq.routes import Routes
+from pragmatic_ddd_rocketmq.messages import (
+    PROPERTIES,
+    ReceivedMessage,
+    checked_topic,
+    event_type_of,
+    outgoing,
+    received,
+)
+from pragmatic_ddd_rocketmq.producer import LONGEST_WAIT, NativeProducer
+from pragmatic_ddd_rocketmq.topology import Routes
 
 _logger = logging.getLogger(__name__)
 

@@ -11,7 +11,25 @@ from collections.abc import Iterator, Mapping
 
 import attrs
 
-from pragmatic_ddd_rocketmq.credentials import Credentials
+_CHANNEL = b""  # a notion of one vendor's cloud
+
+
+@attrs.frozen
+class Credentials:
+    """An account.
+
+    Attributes:
+        access_key: Its name.
+        secret_key: Its secret.
+    """
+
+    access_key: str
+    secret_key: str = attrs.field(repr=False)
+
+    def encoded(self) -> tuple[bytes, bytes, bytes]:
+        """Return what the native client asks for: name, secret and channel."""
+        return self.access_key.encode(), self.secret_key.encode(), _CHANNEL
+
 
 _LARGEST_ANSWER_BYTES = 16 * 1024 * 1024
 

@@ -1,9 +1,10 @@
 """Events over RocketMQ 5's gRPC proxy."""
 
+from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig
 from pragmatic_ddd_rocketmq_grpc.errors import GrpcClientError, RocketMqGrpcStartError
 from pragmatic_ddd_rocketmq_grpc.event_manager import RocketMqGrpcEventManager
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import checked_topic
+from pragmatic_ddd_rocketmq_grpc.messages import checked_topic
 
 __all__ = [
     "GrpcClientError",
@@ -12,3 +13,6 @@ __all__ = [
     "RocketMqGrpcStartError",
     "checked_topic",
 ]
+
+
+_moved_modules.register(__name__, {"outgoing_message": "messages"})

@@ -10,10 +10,9 @@ from attrs import validators
 from pragmatic_ddd.application.arguments import check_type, of_type, shown, shown_address
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
-from pragmatic_ddd_rocketmq_grpc.credentials import Credentials
+from pragmatic_ddd_rocketmq_grpc.client import Credentials, Endpoints
 from pragmatic_ddd_rocketmq_grpc.dead_letters import SUFFIX
-from pragmatic_ddd_rocketmq_grpc.endpoints import Endpoints
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import (
+from pragmatic_ddd_rocketmq_grpc.messages import (
     LONGEST_DELAY,
     LONGEST_TOPIC,
     checked_topic,

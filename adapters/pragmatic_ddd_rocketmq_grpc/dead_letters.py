@@ -19,15 +19,15 @@ import attrs
 
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd_rocketmq_grpc.errors import RefusedMessageError
-from pragmatic_ddd_rocketmq_grpc.event_message import event_properties
-from pragmatic_ddd_rocketmq_grpc.message_group import message_group
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import (
+from pragmatic_ddd_rocketmq_grpc.messages import (
     LARGEST_BODY_BYTES,
     MOST_PROPERTIES,
     OutgoingMessage,
+    ReceivedMessage,
+    event_properties,
+    message_group,
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer
-from pragmatic_ddd_rocketmq_grpc.received_message import ReceivedMessage
 
 SUFFIX: Final = "-dead-letter"
 

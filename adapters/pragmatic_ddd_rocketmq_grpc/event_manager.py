@@ -17,17 +17,14 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
     is_final,
 )
-from pragmatic_ddd.application.green_threads import reject_gevent
+from pragmatic_ddd.application.process import reject_gevent
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError
-from pragmatic_ddd.ports.durability import Durability
-from pragmatic_ddd.ports.events import Receipt
+from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
-from pragmatic_ddd.ports.topics import ITopicResolver
-from pragmatic_ddd_rocketmq_grpc.client_library import load_client_library
+from pragmatic_ddd_rocketmq_grpc.client import Connection, load_client_library
 from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig
-from pragmatic_ddd_rocketmq_grpc.connection import Connection
 from pragmatic_ddd_rocketmq_grpc.consumer import Consumer
 from pragmatic_ddd_rocketmq_grpc.dead_letters import DeadLetters
 from pragmatic_ddd_rocketmq_grpc.errors import (
@@ -38,12 +35,16 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
     SendError,
     translated,
 )
-from pragmatic_ddd_rocketmq_grpc.event_message import event_type_of, outgoing, received
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import OutgoingMessage, checked_topic
-from pragmatic_ddd_rocketmq_grpc.producer import Producer, longest_call
-from pragmatic_ddd_rocketmq_grpc.received_message import ReceivedMessage
+from pragmatic_ddd_rocketmq_grpc.messages import (
+    OutgoingMessage,
+    ReceivedMessage,
+    checked_topic,
+    event_type_of,
+    outgoing,
+    received,
+)
+from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
-from pragmatic_ddd_rocketmq_grpc.sending import SendReceipt
 
 _logger = logging.getLogger(__name__)
 

@@ -7,8 +7,13 @@
 The client's own ``send`` and ``send_async`` repeat what fails, also after their caller has given
 up: the outbox would try again beside them, and events would arrive late and in the wrong order.
 So a send is one call of the protocol, with one deadline, on the client's own connection.
+
+Sending messages: one call of the protocol for each, and what its answer means.
+
+Many are under way at once. They run on the thread that all clients of a process share.
 """
 
+import asyncio
 import datetime as dt
 import enum
 import logging
@@ -24,22 +29,174 @@ from typing import Any
 
 import attrs
 
-from pragmatic_ddd_rocketmq_grpc.channel_renewal import ChannelRenewal
-from pragmatic_ddd_rocketmq_grpc.connection import Connection, shut_down, whole_seconds
+from pragmatic_ddd.application.events.cluster_health import ClusterHealth
+from pragmatic_ddd_rocketmq_grpc.client import (
+    ChannelRenewal,
+    ClientLibrary,
+    Connection,
+    shut_down,
+    whole_seconds,
+)
 from pragmatic_ddd_rocketmq_grpc.errors import (
+    OK,
     SEND_ERRORS,
+    NoRouteError,
     NotAvailableError,
     NotConfirmedError,
     RefusedForNowError,
     RocketMqGrpcStartError,
     SendError,
+    failure,
+    name_of,
+    refusal,
 )
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import OutgoingMessage
-from pragmatic_ddd_rocketmq_grpc.routes import Routes
-from pragmatic_ddd_rocketmq_grpc.send_request import send_request
-from pragmatic_ddd_rocketmq_grpc.sending import Send, Sending, SendReceipt
+from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage
+from pragmatic_ddd_rocketmq_grpc.topology import Routes
 
 _logger = logging.getLogger(__name__)
+
+_SHORTEST_SEND_SECONDS = 0.05
+
+
+@attrs.frozen(kw_only=True)
+class SendReceipt:
+    """What the proxy answered to a message that the broker has stored.
+
+    Attributes:
+        message_id: The id that the client gave it.
+        queue_offset: Its place in its queue. Which queue that is, the answer does not say.
+    """
+
+    message_id: str
+    queue_offset: int
+
+
+@attrs.frozen
+class Send:
+    """One message on its way.
+
+    Attributes:
+        message: The message.
+        address: Where it is sent, as the client writes it.
+        request: What is sent, in the form of the protocol.
+        broker: The name of the broker that will store it; empty if unknown.
+    """
+
+    message: OutgoingMessage
+    address: Any
+    request: Any
+    broker: str
+
+
+@attrs.frozen(kw_only=True)
+class Sending:
+    """Sends through one client.
+
+    Attributes:
+        connection: How the client reaches the proxy.
+        client: The client.
+        channels: What is known of its connections.
+        health: The recent send results of each broker.
+        window: How many messages of one call are under way at once.
+    """
+
+    connection: Connection
+    client: Any
+    channels: ChannelRenewal
+    health: ClusterHealth
+    window: int
+
+    async def send_all(
+        self, sends: Sequence[Send], deadline: float
+    ) -> list[SendReceipt | SendError]:
+        """Send all of them, a window at a time, and return what became of each, in their order.
+
+        Args:
+            sends: Messages of different groups.
+            deadline: Reading of the monotonic clock at which all must be over.
+        """
+        window = asyncio.Semaphore(self.window)
+
+        async def sent(send: Send) -> SendReceipt | SendError:
+            async with window:
+                return await self._send_if_available(send, deadline)
+
+        return list(await asyncio.gather(*map(sent, sends)))
+
+    async def _send_if_available(self, send: Send, deadline: float) -> SendReceipt | SendError:
+        broker, topic = send.broker, send.message.topic
+        if not self.health.allows_send(broker, topic):
+            return NoRouteError(
+                f"not sent, because broker {broker} has not confirmed recent messages"
+            )
+        result = await self._send_one(send, deadline)
+        if isinstance(result, SendReceipt):
+            self.health.record_confirmation(broker)
+        elif isinstance(result, NotConfirmedError) and self.health.record_failure(broker, topic):
+            return NoRouteError(f"broker {broker}: {result}")
+        return result
+
+    async def _send_one(self, send: Send, deadline: float) -> SendReceipt | SendError:
+        seconds = min(self.connection.timeout.total_seconds(), deadline - time.monotonic())
+        where = f"topic {send.message.topic} at {send.address}"
+        if seconds < _SHORTEST_SEND_SECONDS:
+            return NotAvailableError(f"not sent, for those before it took too long ({where})")
+        try:
+            response = await self.connection.stub(self.client, send.address).SendMessage(
+                send.request, metadata=self.client.sign(), timeout=seconds
+            )
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            return NotConfirmedError(f"the connection was closed meanwhile ({where})")
+        except Exception as error:  # noqa: BLE001 - gRPC's, or the client's
+            self.channels.failed(send.address)
+            return failure(error, where)
+        self.channels.answered(send.address)
+        return self._answer(response, where)
+
+    def _answer(self, response: Any, where: str) -> SendReceipt | SendError:  # noqa: ANN401
+        protocol = self.connection.library.protocol
+        entry = response.entries[0] if response.entries else None
+        for status in (response.status, *([] if entry is None else [entry.status])):
+            code = name_of(protocol, status.code)
+            if code != OK:
+                return refusal(code, status.message, where)
+        if entry is None:
+            return NotConfirmedError(f"an answer without a receipt ({where})")
+        return SendReceipt(message_id=entry.message_id, queue_offset=entry.offset)
+
+
+def send_request(library: ClientLibrary, message: OutgoingMessage, namespace: str) -> Any:  # noqa: ANN401
+    """Return the request that sends one message.
+
+    Args:
+        library: The client.
+        message: What is sent.
+        namespace: What the topic is part of; empty for none.
+    """
+    protocol = library.protocol
+    request = protocol.SendMessageRequest()
+    sent = request.messages.add()
+    sent.topic.name = message.topic
+    sent.topic.resource_namespace = namespace
+    sent.body = message.body
+    sent.user_properties.update({name: text for name, text in message.properties.items() if text})
+    system = sent.system_properties
+    system.message_id = library.message_ids().next_message_id()
+    system.body_encoding = protocol.Encoding.IDENTITY
+    system.born_timestamp.GetCurrentTime()
+    system.tag = message.tag
+    system.keys.append(message.key)
+    if message.deliver_at is not None:
+        system.message_type = protocol.MessageType.DELAY
+        system.delivery_timestamp.FromDatetime(message.deliver_at)
+    else:
+        system.message_type = protocol.MessageType.FIFO
+        system.message_group = message.message_group or ""
+    return request
+
 
 _MARGIN = dt.timedelta(seconds=1)  # for threads that wait for their turn
 _NO_TOPIC = "pragmatic-ddd-is-anybody-there"

@@ -1,45 +1,48 @@
 """The outbox on SQLAlchemy: table, store, unit of work, and a hook for any sessionmaker."""
 
-from pragmatic_ddd_sqlalchemy.aggregate_version_resolver import (
-    SqlAlchemyAggregateVersionResolver,
-)
+from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_sqlalchemy.column_types import (
     EnumValueType,
     ExactDecimalType,
     UtcInstantType,
     ValueObjectType,
 )
-from pragmatic_ddd_sqlalchemy.driver_errors import is_commit_outcome_unknown
-from pragmatic_ddd_sqlalchemy.engine import (
+from pragmatic_ddd_sqlalchemy.connections.engine import (
     create_memory_engine,
     create_sqlite_engine,
     make_sqlite_safe,
     read_only,
     refuse_unsafe,
 )
+from pragmatic_ddd_sqlalchemy.errors import is_commit_outcome_unknown
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
-from pragmatic_ddd_sqlalchemy.event_places_table import event_places_ddl, event_places_table
-from pragmatic_ddd_sqlalchemy.id_segment_table import id_segment_ddl, id_segment_table
-from pragmatic_ddd_sqlalchemy.inbox import SqlAlchemyInbox
-from pragmatic_ddd_sqlalchemy.inbox_table import (
-    inbox_ddl,
-    inbox_table,
-    watermark_ddl,
-    watermark_table,
-)
-from pragmatic_ddd_sqlalchemy.keyset import Keyset
-from pragmatic_ddd_sqlalchemy.ordered_query import OrderedQuery
+from pragmatic_ddd_sqlalchemy.inbox.inboxes import SqlAlchemyInbox, SqlAlchemyWatermarkInbox
 from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
-from pragmatic_ddd_sqlalchemy.projection_materializer import SqlAlchemyProjectionMaterializer
+from pragmatic_ddd_sqlalchemy.queries.pagination import Keyset, OrderedQuery
+from pragmatic_ddd_sqlalchemy.queries.projections import (
+    SqlAlchemyAggregateVersionResolver,
+    SqlAlchemyProjectionMaterializer,
+)
 from pragmatic_ddd_sqlalchemy.repository import Repository
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
 from pragmatic_ddd_sqlalchemy.segment_allocator import SqlAlchemySegmentAllocator
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.table import ddl, metadata, outbox_message, outbox_table
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.tables import (
+    ddl,
+    event_places_ddl,
+    event_places_table,
+    id_segment_ddl,
+    id_segment_table,
+    inbox_ddl,
+    inbox_table,
+    metadata,
+    outbox_message,
+    outbox_table,
+    watermark_ddl,
+    watermark_table,
+)
 from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations
-from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
-from pragmatic_ddd_sqlalchemy.units_of_work import SqlAlchemyUnitsOfWork
-from pragmatic_ddd_sqlalchemy.watermark_inbox import SqlAlchemyWatermarkInbox
+from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork, SqlAlchemyUnitsOfWork
 
 __all__ = [
     "EnumValueType",
@@ -80,3 +83,21 @@ __all__ = [
     "watermark_ddl",
     "watermark_table",
 ]
+
+
+_moved_modules.register(
+    __name__,
+    {
+        "aggregate_version_resolver": "queries.projections",
+        "engine": "connections.engine",
+        "event_places_table": "tables",
+        "id_segment_table": "tables",
+        "inbox_table": "tables",
+        "keyset": "queries.pagination",
+        "ordered_query": "queries.pagination",
+        "projection_materializer": "queries.projections",
+        "table": "tables",
+        "units_of_work": "unit_of_work",
+        "watermark_inbox": "inbox.inboxes",
+    },
+)

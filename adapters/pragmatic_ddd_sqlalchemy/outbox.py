@@ -27,6 +27,7 @@ A session without an outbox, or a COMMIT sent as SQL, commits aggregates without
 Both log a warning, or raise with ``strict=True``.
 """
 
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import attrs
@@ -36,19 +37,54 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from pragmatic_ddd.application.arguments import implements, of_type, shown
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
-from pragmatic_ddd.application.outbox.recorder import OutboxRecorder
+from pragmatic_ddd.application.outbox.unit_of_work import OutboxRecorder
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
-from pragmatic_ddd_sqlalchemy import recorder
+from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd_sqlalchemy.connections.engine import (
+    commits_each_statement,
+    refuse_other_database,
+    refuse_unsafe,
+)
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
-from pragmatic_ddd_sqlalchemy.eager_path import IEagerPath
-from pragmatic_ddd_sqlalchemy.engine import refuse_unsafe
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
-from pragmatic_ddd_sqlalchemy.outbox_session import OutboxSession
-from pragmatic_ddd_sqlalchemy.outbox_writer import OutboxWriter
-from pragmatic_ddd_sqlalchemy.session_hook import SessionHook
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.unattached_sessions import watch_unattached_sessions
-from pragmatic_ddd_sqlalchemy.unstored_events import register_outbox
+from pragmatic_ddd_sqlalchemy.session.commit_checks import (
+    register_outbox,
+    watch_unattached_sessions,
+)
+from pragmatic_ddd_sqlalchemy.session.hooks import SessionHook
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.writer import IEagerPath, OutboxWriter
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+
+MessageWriter = Callable[[OutboxMessage], object]
+
+
+def in_session(session: OutboxSession) -> MessageWriter:
+    """Return what has messages wait for the session's commit; a savepoint can take them back."""
+
+    def write(message: OutboxMessage) -> None:
+        session.outbox_work.record(session, _without_place(message))
+
+    return write
+
+
+def on_connection(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> MessageWriter:
+    """Return what inserts messages at once, in the connection's transaction."""
+    watch_errors(connection.dialect)
+
+    def write(message: OutboxMessage) -> None:
+        refuse_other_database(connection.engine, store.engine)
+        if commits_each_statement(connection):
+            raise UnitOfWorkError("the connection is in AUTOCOMMIT: record in a transaction")
+        store.store_in(connection, [_without_place(message)])
+
+    return write
+
+
+def _without_place(message: OutboxMessage) -> OutboxMessage:
+    # A version would have the row born owned, which is sound only after a version check.
+    return attrs.evolve(message, aggregate_version=None, event_index=0)
 
 
 class IAsyncSessions(Protocol):
@@ -135,15 +171,13 @@ class SqlAlchemyOutbox:
             TypeError: It is neither.
         """
         if isinstance(target, sa.Connection):
-            return OutboxRecorder(
-                encoding=self.encoding, write=recorder.on_connection(target, self.store)
-            )
+            return OutboxRecorder(encoding=self.encoding, write=on_connection(target, self.store))
         session = getattr(target, "sync_session", target)
         if not isinstance(session, Session):
             raise TypeError(f"{shown(target)}: record in a session or on a (sync) connection")
         if not isinstance(session, OutboxSession) or session.outbox is not self:
             raise UnitOfWorkError("this outbox is not attached to the session's sessionmaker")
-        return OutboxRecorder(encoding=self.encoding, write=recorder.in_session(session))
+        return OutboxRecorder(encoding=self.encoding, write=in_session(session))
 
     def _attach_async(self, sessions: IAsyncSessions) -> None:
         inner = sessions.kw.get("sync_session_class") or sessions.class_.sync_session_class

@@ -17,17 +17,32 @@ from typing import Any, Generic, TypeVar
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.orm import Mapper, Session
+from sqlalchemy.orm import Mapper, Session, attributes
 
 from pragmatic_ddd.application.arguments import check_class, check_type, of_type, shown
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.mapped_key import id_of
+from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.deletion import delete
 from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated
-from pragmatic_ddd_sqlalchemy.versioned_writes import touch, version_key
+from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
+
+
+def delete(session: Session, aggregate: AggregateRoot) -> None:
+    """Have the next flush delete an aggregate, and the children that go with it.
+
+    A child that was added and not yet written is let go: SQLAlchemy would insert it all the same,
+    as one of an aggregate that is gone.
+    """
+    session.delete(aggregate)
+    state = attributes.instance_state(aggregate)
+    with session.no_autoflush:
+        children = [child for child, *_ in state.mapper.cascade_iterator("delete", state)]
+    for child in children:
+        if attributes.instance_state(child).key is None and child in session:
+            session.expunge(child)
+
 
 _VERSION = "version"
 

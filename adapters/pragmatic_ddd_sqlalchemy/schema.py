@@ -7,30 +7,184 @@ silence: payloads cut, times rounded, keys that are equal without being the same
 in blocks, claims that lock the whole table.
 """
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
 from sqlalchemy.exc import NoSuchTableError
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.errors import OutboxSchemaError
+from pragmatic_ddd_sqlalchemy.connections.engine import read_only, refuse_async
+from pragmatic_ddd_sqlalchemy.connections.limits import capacity_of
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
-from pragmatic_ddd_sqlalchemy.engine import read_only, refuse_async
 from pragmatic_ddd_sqlalchemy.errors import translated
-from pragmatic_ddd_sqlalchemy.schema_catalogs import catalog_of
-from pragmatic_ddd_sqlalchemy.schema_expressions import same_expression
-from pragmatic_ddd_sqlalchemy.schema_types import type_problem
-from pragmatic_ddd_sqlalchemy.table import (
+from pragmatic_ddd_sqlalchemy.tables import (
     DUE,
     FAILED,
+    GENERATED,
     GENERATED_KEYS,
     HINDERED,
     UNSENT,
     index_name,
     outbox_message,
 )
+
+_REWRITTEN = (
+    (re.compile(r"::(character varying|\w+)(\[\])?"), ""),
+    (re.compile(r"\b_utf8mb[34]\b|\\"), ""),
+    (re.compile(r"= any\s*\(+array"), "in"),
+    (re.compile(r"<> all\s*\(+array"), "not in"),
+    (re.compile(r"!="), "<>"),
+    (re.compile(r"""[\s()`"\[\]]"""), ""),
+)
+
+
+def same_expression(one: str, other: str) -> bool:
+    """Compare two conditions without casts, quotes of names, parentheses and spaces."""
+    return _plain(one) == _plain(other)
+
+
+def _plain(expression: str) -> str:
+    plain = expression.lower()
+    for written, rewritten in _REWRITTEN:
+        plain = written.sub(rewritten, plain)
+    return plain
+
+
+Catalog = Callable[[sa.Connection, sa.Table], Iterator[str]]
+
+_SEQUENCE = sa.text("""
+SELECT s.seqcache, s.seqincrement, s.seqcycle FROM pg_sequence AS s
+WHERE s.seqrelid = CAST(pg_get_serial_sequence(:table, 'id') AS regclass)
+""")
+_PERSISTENCE = sa.text("SELECT relpersistence FROM pg_class WHERE oid = CAST(:table AS regclass)")
+_SERVER_ENCODING = sa.text("SHOW server_encoding")
+
+_TABLE = sa.text("""
+SELECT engine FROM information_schema.tables
+WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
+""")
+# Each with AS: MySQL would answer with its name in capitals.
+_COLUMNS = sa.text("""
+SELECT column_name AS name, collation_name AS collation,
+    generation_expression AS expression, extra AS extra
+FROM information_schema.columns
+WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
+""")
+
+_SQLITE_TABLE = sa.text("SELECT sql FROM sqlite_master WHERE type = 'table' AND name = :name")
+
+
+def catalog_of(dialect_name: str) -> Catalog:
+    """Return what reads the catalogue of a kind of database."""
+    return {
+        "postgresql": _postgresql,
+        "mysql": _mysql,
+        "mariadb": _mysql,
+        "sqlite": _sqlite,
+    }[dialect_name]
+
+
+def _postgresql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    # Not the dialect's quoting, which doubles percent signs for use in a statement's text.
+    parts = [part.replace('"', '""') for part in (table.schema, table.name) if part]
+    quoted = {"table": ".".join(f'"{part}"' for part in parts)}
+    sequence = connection.execute(_SEQUENCE, quoted).one_or_none()
+    if sequence is None:
+        yield "id must be an identity column, or have a sequence that it owns"
+    else:
+        cache, increment, cycles = sequence
+        if cache != 1:
+            yield f"the sequence of id must have CACHE 1, not {cache}: ids give the order"
+        if increment < 1 or cycles:
+            yield "the sequence of id must count upwards and not begin anew"
+    if connection.execute(_PERSISTENCE, quoted).scalar_one() not in ("p", b"p"):
+        yield "the table must be logged and permanent: any other loses its rows in a crash"
+    encoding = connection.execute(_SERVER_ENCODING).scalar_one()
+    if encoding != "UTF8":
+        yield f"the database must be in UTF8, not {encoding}"
+    yield from capacity_of(connection).problems
+
+
+def _mysql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    where = {"schema": table.schema, "name": table.name}
+    engine = connection.execute(_TABLE, where).scalar_one()
+    if engine != "InnoDB":
+        yield f"the table must be in InnoDB, not {engine}: any other has no transactions"
+    columns = {row.name: row for row in connection.execute(_COLUMNS, where)}
+    for name, column in columns.items():
+        if name in table.columns and column.collation is not None:
+            yield from _collation_problems(name, str(column.collation))
+    for name, (kind, value) in GENERATED.items():
+        live = columns.get(name)
+        is_stored = live is not None and "STORED" in str(live.extra).upper()
+        if live is None or not is_stored or not same_expression(str(live.expression), value):
+            yield f"column {name} must be {kind} GENERATED ALWAYS AS ({value}) STORED"
+    yield from capacity_of(connection).problems
+
+
+def _collation_problems(name: str, collation: str) -> Iterator[str]:
+    if not (collation.startswith("utf8mb4_") and collation.endswith("_bin")):
+        yield (
+            f"column {name} must be in utf8mb4 with a binary collation such as utf8mb4_bin, "
+            f"not in {collation}"
+        )
+
+
+def _sqlite(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    sql = str(connection.execute(_SQLITE_TABLE, {"name": table.name}).scalar())
+    if "AUTOINCREMENT" not in sql.upper():
+        yield "id must be INTEGER PRIMARY KEY AUTOINCREMENT: no id may come twice"
+
+
+AnyType = sa.types.TypeEngine[Any]
+
+_MICROSECONDS = 6
+
+
+def type_problem(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> str | None:
+    """Return what is wrong with the type of a live column; ``None`` where it is sufficient."""
+    if dialect_name == "sqlite" or _is_sufficient(column, live, dialect_name):
+        return None
+    wanted = column.type.compile(dialect=_dialect(dialect_name))
+    return f"column {column.name} is {live!r}, and must be {wanted}"
+
+
+def _is_sufficient(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> bool:
+    # MySQL's types have the lengths; elsewhere text has none.
+    wanted = column.type.dialect_impl(_dialect("mysql"))
+    if isinstance(wanted, sa.DateTime):
+        if dialect_name == "postgresql":
+            return isinstance(live, sa.DateTime) and live.timezone
+        return isinstance(live, mysql.DATETIME) and live.fsp == _MICROSECONDS
+    if isinstance(wanted, sa.Integer):
+        large = isinstance(wanted, sa.BigInteger)
+        return isinstance(live, sa.BigInteger if large else sa.Integer)
+    if isinstance(wanted, mysql.LONGTEXT):
+        return _is_endless_text(live, dialect_name)
+    if not isinstance(live, sa.String) or isinstance(live, sa.CHAR):
+        return False
+    return live.length is None or live.length >= _length(wanted)
+
+
+def _is_endless_text(live: AnyType, dialect_name: str) -> bool:
+    if dialect_name == "postgresql":
+        return isinstance(live, sa.String) and live.length is None
+    return isinstance(live, mysql.LONGTEXT)
+
+
+def _length(wanted: AnyType) -> int:
+    return (isinstance(wanted, sa.String) and wanted.length) or 0
+
+
+def _dialect(name: str) -> sa.Dialect:
+    driver = "psycopg" if name == "postgresql" else "pymysql"
+    return sa.make_url(f"{name}+{driver}://").get_dialect()()
+
 
 _BY_AGGREGATE = ("aggregate_type", "aggregate_id", "id")
 _PARTIAL_INDEXES: dict[str, tuple[tuple[str, ...], str]] = {

@@ -12,20 +12,17 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, SQLAlchemyError
 
 from pragmatic_ddd.application.arguments import check_count, check_words, of_type
-from pragmatic_ddd.application.forking import reset_in_child
+from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import (
     IdAllocationError,
     IdSequenceExhaustedError,
     UnknownIdSequenceError,
 )
 from pragmatic_ddd.ports.identifiers import LARGEST_ID, IdSegment
-from pragmatic_ddd_sqlalchemy.driver_errors import is_conflict, is_read_only
-from pragmatic_ddd_sqlalchemy.engine import refuse_unsafe
-from pragmatic_ddd_sqlalchemy.failover import replace_useless_connections
-from pragmatic_ddd_sqlalchemy.id_segment_table import id_segment_table
-from pragmatic_ddd_sqlalchemy.own_transactions import pause
-from pragmatic_ddd_sqlalchemy.sqlite_writers import SqliteWriters
-from pragmatic_ddd_sqlalchemy.table import LONGEST_KEY
+from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, refuse_unsafe
+from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
+from pragmatic_ddd_sqlalchemy.tables import LONGEST_KEY, id_segment_table
+from pragmatic_ddd_sqlalchemy.transactions import pause, replace_useless_connections
 
 T = TypeVar("T")
 

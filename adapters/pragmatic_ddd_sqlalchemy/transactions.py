@@ -1,20 +1,48 @@
-"""Local transactions over an engine: one for each thread, joined by whoever runs inside it."""
+"""Local transactions over an engine: one for each thread, joined by whoever runs inside it.
 
+Recovery after a failover: pooled connections to the old primary are replaced.
+
+A demoted primary keeps its connections open and rejects writes, with the same error as a write in
+the application's own READ ONLY transaction. So the error changes nothing by itself. After it, each
+pooled connection is probed once at its next checkout and replaced only if it is read-only.
+"""
+
+import contextlib
+import random
 import threading
-from collections.abc import Callable
-from typing import TypeVar
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+from weakref import WeakSet
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.engine.interfaces import DBAPIConnection
+from sqlalchemy.exc import DBAPIError, DisconnectionError, SQLAlchemyError
+from sqlalchemy.pool import ConnectionPoolEntry
 
 from pragmatic_ddd.domain.callables import synchronous_result
-from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.driver_errors import is_commit_outcome_unknown
-from pragmatic_ddd_sqlalchemy.engine import refuse_unprepared
-from pragmatic_ddd_sqlalchemy.errors import translated, unknown_outcome
-from pragmatic_ddd_sqlalchemy.same_database import commits_each_statement
-from pragmatic_ddd_sqlalchemy.undone import watch_errors
+from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.connections.engine import (
+    READ_ONLY,
+    commits_each_statement,
+    refuse_unprepared,
+)
+from pragmatic_ddd_sqlalchemy.connections.limits import refuse_narrow
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
+from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
+from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect
+from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.errors import (
+    PACKET_TOO_LARGE,
+    is_commit_outcome_unknown,
+    is_conflict,
+    is_read_only,
+    server_code,
+    translated,
+    unknown_outcome,
+)
 
 T = TypeVar("T")
 
@@ -114,3 +142,160 @@ def _roll_back(connection: sa.Connection, transaction: sa.RootTransaction) -> No
     except SQLAlchemyError:
         # The connection is lost, and the server rolls back by itself: never pool it again.
         connection.invalidate()
+
+
+_CHECKED = "pragmatic_ddd.read_only_errors"
+_MYSQL_PROBE = (
+    "SHOW VARIABLES WHERE Variable_name IN "
+    "('read_only', 'innodb_read_only', 'tx_read_only', 'transaction_read_only')"
+)
+_PROBES = {
+    "postgresql": "SHOW transaction_read_only",
+    "mysql": _MYSQL_PROBE,
+    "mariadb": _MYSQL_PROBE,
+    # SQLite cannot report that a file was opened read-only, so files are always reopened.
+    "sqlite": "PRAGMA database_list",
+}
+_KEPT = frozenset({"off", "OFF", ""})  # the last is the file name of an in-memory database
+
+_watched: "WeakSet[sa.Dialect]" = WeakSet()
+
+
+def replace_useless_connections(engine: sa.Engine) -> None:
+    """Make the engine's pool replace connections that can no longer write. Idempotent."""
+    if engine.dialect in _watched:
+        return
+    _watched.add(engine.dialect)
+    check = _ReadOnlyCheck(_PROBES.get(engine.dialect.name), engine.dialect.loaded_dbapi.Error)
+    sa.event.listen(engine, "handle_error", check.on_error)
+    sa.event.listen(engine, "connect", check.on_connect)
+    sa.event.listen(engine, "checkout", check.on_checkout)
+
+
+@attrs.define(eq=False)
+class _ReadOnlyCheck:
+    """Probes the connections that were opened before the engine's latest read-only error."""
+
+    probe: str | None
+    driver_error: type[Exception]
+    errors: int = 0
+
+    def on_error(self, context: ExceptionContext) -> None:
+        error = context.sqlalchemy_exception
+        if is_read_only(error):
+            self.errors += 1
+        elif server_code(error) == PACKET_TOO_LARGE:
+            context.is_disconnect = True
+            context.invalidate_pool_on_disconnect = False
+
+    def on_connect(self, _: DBAPIConnection, entry: ConnectionPoolEntry) -> None:
+        entry.info[_CHECKED] = None  # accepted at its first checkout, even if read-only
+
+    def on_checkout(
+        self, connection: DBAPIConnection, entry: ConnectionPoolEntry, _: object
+    ) -> None:
+        checked, errors = entry.info.get(_CHECKED, 0), self.errors
+        if checked == errors:
+            return
+        if checked is not None and not self._is_writable(connection):
+            raise DisconnectionError("the pooled connection is read-only")
+        entry.info[_CHECKED] = errors
+
+    def _is_writable(self, connection: DBAPIConnection) -> bool:
+        if self.probe is None:
+            return False
+        try:
+            with contextlib.closing(connection.cursor()) as cursor:
+                cursor.execute(self.probe)
+                rows = cursor.fetchall()
+            connection.rollback()
+        except self.driver_error:
+            return False
+        return all(row[-1] in _KEPT for row in rows)
+
+
+_TRIES = 8
+_FIRST_PAUSE_SECONDS = 0.002
+
+
+@attrs.frozen
+class OwnTransactions:
+    """Runs work in a transaction of its own, on a connection that it gives back.
+
+    They run at READ COMMITTED, whatever the engine's level is, which they leave as it is. Work
+    that fails because of others is repeated a few times; so is work that has met a connection
+    to a server that has become read-only, on another connection.
+    """
+
+    engine: sa.Engine
+    dialect: IOutboxDialect
+    table: sa.Table
+    _connections: InterruptibleConnections = attrs.field(
+        default=attrs.Factory(lambda self: InterruptibleConnections(self.engine), takes_self=True),
+        init=False,
+    )
+
+    def __attrs_post_init__(self) -> None:
+        replace_useless_connections(self.engine)
+
+    def write(self, work: Callable[[sa.Connection], T]) -> T:
+        """Return what ``work`` returns, committed.
+
+        Raises:
+            OutboxStoreError: The last try has failed, too; nothing is changed, unless the
+                connection was lost during the commit itself.
+        """
+        with translated(table=self.table):
+            for tries in range(1, _TRIES):
+                try:
+                    return self._once(work, {}, self.dialect.opening)
+                except DBAPIError as error:
+                    if not is_conflict(error) and not is_read_only(error):
+                        raise
+                pause(tries)
+            return self._once(work, {}, self.dialect.opening)
+
+    def read(self, work: Callable[[sa.Connection], T]) -> T:
+        """Return what ``work`` returns, which only reads.
+
+        Raises:
+            OutboxStoreError: The database has failed.
+        """
+        with translated(table=self.table):
+            return self._once(work, READ_ONLY)  # of one statement: its level makes no difference
+
+    def _once(
+        self,
+        work: Callable[[sa.Connection], T],
+        options: Mapping[str, Any],
+        opening: Sql | None = None,
+    ) -> T:
+        level = self.dialect.isolation_level
+        if level is not None:
+            options = {**options, "isolation_level": level}
+        with self._connections.connect() as connection:
+            self._check_server(connection)
+            self._refuse_autocommit(connection)
+            connection.execution_options(**options)
+            with connection.begin():
+                refuse_narrow(connection)
+                if opening is not None:
+                    opening.execute(connection)
+                return work(connection)
+
+    def _check_server(self, connection: sa.Connection) -> None:
+        if not self.dialect.serves(connection.dialect):
+            version = ".".join(map(str, connection.dialect.server_version_info or ()))
+            raise OutboxSchemaError(
+                [f"the outbox needs {self.dialect.oldest_server} or newer, this is {version}"]
+            )
+
+    def _refuse_autocommit(self, connection: sa.Connection) -> None:
+        if commits_each_statement(connection):
+            problem = f"the driver of {self.engine.url} commits by itself (AUTOCOMMIT)"
+            raise ConfigurationError([f"{problem}: what is claimed would be locked by nobody"])
+
+
+def pause(tries: int) -> None:
+    """Leave others the time to end, more after each try."""
+    time.sleep(random.uniform(0, _FIRST_PAUSE_SECONDS * 2**tries))  # noqa: S311  # no secret

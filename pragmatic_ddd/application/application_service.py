@@ -16,7 +16,7 @@ from pragmatic_ddd.application.arguments import implements
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.ports.commands import ICommandExecutor
-from pragmatic_ddd.ports.dry_run import DryRunResult
+from pragmatic_ddd.ports.unit_of_work import DryRunResult
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 

@@ -19,9 +19,8 @@ from pragmatic_ddd.domain.callables import (
 )
 from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.errors import DomainError
-from pragmatic_ddd.ports.dry_run import DryRunResult
 from pragmatic_ddd.ports.repositories import IRepository
-from pragmatic_ddd.ports.unit_of_work import IUnitOfWork
+from pragmatic_ddd.ports.unit_of_work import DryRunResult, IUnitOfWork
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 

@@ -21,8 +21,8 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import check_port, check_type, checked_ids, of_type, shown
 from pragmatic_ddd.application.configuration import bind
-from pragmatic_ddd.application.configuration.listing import keys_of, origin_of
-from pragmatic_ddd.application.configuration.unknown_keys import warn_of_unknown_keys
+from pragmatic_ddd.application.configuration.binding import warn_of_unknown_keys
+from pragmatic_ddd.application.configuration.sources import keys_of, origin_of
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.feature_toggle import ToggleState

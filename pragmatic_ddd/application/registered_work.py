@@ -10,16 +10,15 @@ from typing import Any, Generic, TypeVar
 import attrs
 
 from pragmatic_ddd.application.arguments import check_port, check_type, shown
-from pragmatic_ddd.domain.aggregate import AggregateRoot
+from pragmatic_ddd.domain.aggregate import AggregateRoot, pull_broken_rules
 from pragmatic_ddd.domain.broken_rules import BrokenRule
 from pragmatic_ddd.domain.callables import (
     synchronous_result,
 )
 from pragmatic_ddd.domain.rules import IRuleValidator, RuleCheckResult
-from pragmatic_ddd.domain.work_unit_state import pull_broken_rules
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError
-from pragmatic_ddd.ports.dry_run import DryRunResult
 from pragmatic_ddd.ports.repositories import IRepository
+from pragmatic_ddd.ports.unit_of_work import DryRunResult
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 

@@ -1,7 +1,8 @@
 """The tactical patterns: entities, aggregates, value objects, events, rules, operations."""
 
-from pragmatic_ddd.domain.aggregate import AggregateRoot
-from pragmatic_ddd.domain.broken_rules import BrokenRule, BrokenRuleRegistry
+from pragmatic_ddd import _moved_modules
+from pragmatic_ddd.domain.aggregate import AggregateRoot, TriggeredEvents
+from pragmatic_ddd.domain.broken_rules import BrokenRule, BrokenRuleRegistry, MessageCode
 from pragmatic_ddd.domain.domain_service import (
     IDependency,
     IDomainService,
@@ -10,17 +11,16 @@ from pragmatic_ddd.domain.domain_service import (
     intents_in,
 )
 from pragmatic_ddd.domain.entity import Entity
-from pragmatic_ddd.domain.entity_rule import EntityRule
 from pragmatic_ddd.domain.enum_value import IEnumValue
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.identifiers import uuid7, uuid7_text
-from pragmatic_ddd.domain.message_codes import MessageCode
 from pragmatic_ddd.domain.operations import (
     EntityOperation,
     OperationRegistry,
     TriggeredOperations,
 )
 from pragmatic_ddd.domain.rules import (
+    EntityRule,
     IActiveRuleCondition,
     IChangeRule,
     ICheckRule,
@@ -29,10 +29,7 @@ from pragmatic_ddd.domain.rules import (
     RuleItem,
     RulePosition,
 )
-from pragmatic_ddd.domain.tracked_dict import TrackedDict
-from pragmatic_ddd.domain.tracked_list import TrackedList
-from pragmatic_ddd.domain.tracking import Changes, ITrackable
-from pragmatic_ddd.domain.triggered_events import TriggeredEvents
+from pragmatic_ddd.domain.tracking import Changes, ITrackable, TrackedDict, TrackedList
 from pragmatic_ddd.domain.value_object import IValueObject
 
 __all__ = [
@@ -68,3 +65,15 @@ __all__ = [
     "uuid7",
     "uuid7_text",
 ]
+
+
+_moved_modules.register(
+    __name__,
+    {
+        "entity_rule": "rules",
+        "message_codes": "broken_rules",
+        "tracked_dict": "tracking",
+        "tracked_list": "tracking",
+        "triggered_events": "aggregate",
+    },
+)

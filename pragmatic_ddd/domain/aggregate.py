@@ -12,30 +12,102 @@ Plain classes, classes that SQLAlchemy maps imperatively, and declarative ones a
 instance that an ORM loaded without calling ``__init__`` collects events like any other.
 
 Business methods collect events, record operations and note broken rules. What is left of that is
-the business of whoever stores the aggregate: see ``pragmatic_ddd.domain.work_unit_state``.
+the business of whoever stores the aggregate: see ``pragmatic_ddd.domain.aggregate``.
+
+What an aggregate holds for as long as a unit of work lasts, for those who store it.
+
+Units of work, sessions and repositories use it; business methods and their callers have no need
+to. Events are in ``AggregateRoot.triggered_events``.
 """
 
 import copy
 from collections.abc import Callable
 from typing import Any, ClassVar
 
-from pragmatic_ddd.domain.broken_rules import BrokenRule
+import attrs
+
+from pragmatic_ddd.domain.broken_rules import BrokenRule, MessageCode
 from pragmatic_ddd.domain.callables import check_synchronous, synchronous_result
-from pragmatic_ddd.domain.causation import caused_event, checked_operation
-from pragmatic_ddd.domain.entity import Entity
+from pragmatic_ddd.domain.entity import Entity, id_of, is_identified_by
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.domain.mapped_key import id_of, is_identified_by
-from pragmatic_ddd.domain.message_codes import MessageCode
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.domain.operations import (
     EntityOperation,
     OperationRegistry,
     TriggeredOperations,
+    caused_event,
+    checked_operation,
     checked_registry,
 )
-from pragmatic_ddd.domain.triggered_events import EventFactory, TriggeredEvents
 from pragmatic_ddd.errors import ForeignEventError
+
+EventFactory = Callable[[], DomainEvent]
+EventsMark = tuple[DomainEvent | EventFactory, ...]
+
+
+@attrs.define(eq=False)
+class TriggeredEvents:
+    """Raised events in the order in which they were raised, ready ones and deferred ones.
+
+    A deferred event is a factory: it is called once, when the events are drained, because
+    what it needs (an id that the database gives) does not exist before.
+    """
+
+    _items: list[DomainEvent | EventFactory] = attrs.field(factory=list, init=False)
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __copy__(self) -> "TriggeredEvents":
+        copied = TriggeredEvents()
+        copied.reset(self.mark())
+        return copied
+
+    def add(self, event: DomainEvent) -> None:
+        """Append an event."""
+        self._items.append(event)
+
+    def add_later(self, factory: EventFactory) -> None:
+        """Append an event that is built when the events are drained."""
+        self._items.append(factory)
+
+    def snapshot(self) -> tuple[DomainEvent, ...]:
+        """Return the events that are ready, without the deferred ones; nothing is removed."""
+        return tuple(item for item in self._items if isinstance(item, DomainEvent))
+
+    def drain(self) -> list[DomainEvent]:
+        """Remove and return all events; deferred ones are built now.
+
+        Raises:
+            Exception: Whatever a factory raises; then every event is still here.
+        """
+        drained = [item if isinstance(item, DomainEvent) else item() for item in self._items]
+        self._items.clear()
+        return drained
+
+    def remove(self, event_type: type[DomainEvent]) -> int:
+        """Remove the ready events of that class and its subclasses; return how many."""
+        before = len(self._items)
+        self._items = [item for item in self._items if not isinstance(item, event_type)]
+        return before - len(self._items)
+
+    def mark(self) -> EventsMark:
+        """Return what to ``reset`` to if the transaction that drains the events fails."""
+        return tuple(self._items)
+
+    def reset(self, mark: EventsMark) -> None:
+        """Go back to a mark: the events of a transaction that did not happen are raised again."""
+        self._items = list(mark)
+
+    def drop_first(self, count: int) -> None:
+        """Drop the first ``count`` events: they are stored."""
+        del self._items[:count]
+
+    def cut_back(self, count: int) -> None:
+        """Keep the first ``count`` events: what was raised after them never happened."""
+        del self._items[count:]
+
 
 # Under which names an instance holds what lasts as long as a unit of work.
 EVENTS = "_triggered_events"
@@ -269,3 +341,42 @@ class AggregateRoot(Entity):
             raise TypeError(
                 f'{cls} has no name, so it raises no events: class {cls}(AggregateRoot, name="...")'
             )
+
+
+# Attributes of an instance that are none of its state.
+WORK_UNIT_STATE = frozenset({EVENTS, OPERATIONS, BROKEN_RULES, OBSERVER})
+
+CollectionObserver = Callable[[AggregateRoot], None]
+
+
+def has_collected(aggregate: AggregateRoot) -> bool:
+    """Say whether it holds events, operations or broken rules of a change not yet stored."""
+    held = vars(aggregate)
+    events: TriggeredEvents | None = held.get(EVENTS)
+    operations: TriggeredOperations | None = held.get(OPERATIONS)
+    return bool(events) or bool(operations) or BROKEN_RULES in held
+
+
+def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | None) -> None:
+    """Have ``observer`` called before an event, an operation or a broken rule is noted.
+
+    A session keeps the aggregate alive from then on, and remembers how many events it had, so
+    that a savepoint can take back what was raised inside it. ``None`` ends that.
+    """
+    vars(aggregate)[OBSERVER] = observer
+
+
+def observe_by_default(observer: CollectionObserver) -> None:
+    """Use ``observer`` for every aggregate that was not passed to ``observe_collection``."""
+    setattr(AggregateRoot, OBSERVER, staticmethod(observer))
+
+
+def pull_broken_rules(aggregate: AggregateRoot) -> tuple[BrokenRule, ...]:
+    """Return the broken rules and forget them: who checks the aggregate deals with them."""
+    found: list[BrokenRule] = vars(aggregate).pop(BROKEN_RULES, [])
+    return tuple(found)
+
+
+def forget_operations(aggregate: AggregateRoot) -> None:
+    """Forget the recorded operations: what they were part of is stored, or given up."""
+    vars(aggregate).pop(OPERATIONS, None)

@@ -1,5 +1,6 @@
 """The ports: what the framework asks of databases, brokers and the application."""
 
+from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.ports.broadcast import AggregateMessageEnvelope, IBroadcastMessenger
 from pragmatic_ddd.ports.clock import IClock
 from pragmatic_ddd.ports.commands import (
@@ -9,16 +10,16 @@ from pragmatic_ddd.ports.commands import (
     IEntityPropertyResolver,
 )
 from pragmatic_ddd.ports.configuration import IConfigurationSource
-from pragmatic_ddd.ports.dry_run import DryRunResult
-from pragmatic_ddd.ports.durability import Durability
 from pragmatic_ddd.ports.event_place import EventPlace
 from pragmatic_ddd.ports.events import (
+    Durability,
     IEventManager,
     IEventPublisher,
     ILifecycle,
     IPipelinedEventPublisher,
     IStoredEventPublisher,
     ITopicPublisher,
+    ITopicResolver,
     Receipt,
 )
 from pragmatic_ddd.ports.feature_toggle import IFeatureToggle, ToggleState
@@ -33,7 +34,7 @@ from pragmatic_ddd.ports.inbox import (
     IInboxCache,
 )
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
-from pragmatic_ddd.ports.outbox import IOutboxStore
+from pragmatic_ddd.ports.outbox import IOutboxOperations, IOutboxStore
 from pragmatic_ddd.ports.outbox_message import (
     Backlog,
     ClaimedMessage,
@@ -45,9 +46,13 @@ from pragmatic_ddd.ports.outbox_message import (
     Reservation,
     StoredMessage,
 )
-from pragmatic_ddd.ports.outbox_operations import IOutboxOperations
-from pragmatic_ddd.ports.paging import PageRequest, PageResult
-from pragmatic_ddd.ports.projections import IProjectionMaterializer
+from pragmatic_ddd.ports.projections import (
+    IAggregateVersionResolver,
+    IProjectionMaterializer,
+    IReadModelResynchronizer,
+    IReadModelVersionResolver,
+    IReconcileDedup,
+)
 from pragmatic_ddd.ports.queries import (
     ICountQuery,
     IExistsQuery,
@@ -55,21 +60,17 @@ from pragmatic_ddd.ports.queries import (
     IOneQuery,
     IPageQuery,
     IScrollQuery,
-)
-from pragmatic_ddd.ports.reconciliation import (
-    IAggregateVersionResolver,
-    IReadModelResynchronizer,
-    IReadModelVersionResolver,
-    IReconcileDedup,
+    PageRequest,
+    PageResult,
+    ScrollPosition,
+    ScrollResult,
+    ScrollValue,
 )
 from pragmatic_ddd.ports.repositories import IRepository
-from pragmatic_ddd.ports.scrolling import ScrollPosition, ScrollResult, ScrollValue
-from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
+from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue, ValueCodec
 from pragmatic_ddd.ports.subscribers import Delivery, ISubscriberRegistry, Subscriber
-from pragmatic_ddd.ports.topics import ITopicResolver
 from pragmatic_ddd.ports.transactions import ITransactionOperations
-from pragmatic_ddd.ports.unit_of_work import IUnitOfWork
-from pragmatic_ddd.ports.value_codec import ValueCodec
+from pragmatic_ddd.ports.unit_of_work import DryRunResult, IUnitOfWork
 
 __all__ = [
     "AggregateMessageEnvelope",
@@ -142,3 +143,18 @@ __all__ = [
     "ToggleState",
     "ValueCodec",
 ]
+
+
+_moved_modules.register(
+    __name__,
+    {
+        "dry_run": "unit_of_work",
+        "durability": "events",
+        "outbox_operations": "outbox",
+        "paging": "queries",
+        "reconciliation": "projections",
+        "scrolling": "queries",
+        "topics": "events",
+        "value_codec": "serialization",
+    },
+)

@@ -10,9 +10,8 @@ from typing import Protocol, TypeVar
 
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.rules import IRuleValidator
-from pragmatic_ddd.ports.dry_run import DryRunResult
 from pragmatic_ddd.ports.repositories import IRepository
-from pragmatic_ddd.ports.unit_of_work import IUnitOfWork
+from pragmatic_ddd.ports.unit_of_work import DryRunResult, IUnitOfWork
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 AggregateT_co = TypeVar("AggregateT_co", bound=AggregateRoot, covariant=True)

@@ -182,3 +182,44 @@ class IEventManager(
         traceback: TracebackType | None,
     ) -> None:
         """Shut down."""
+
+
+class ITopicResolver(Protocol):
+    """Names the topic of an event. Safe to call from any thread; the same answer each time."""
+
+    @abstractmethod
+    def resolve(self, event_type: str, *, subscriber: str | None = None) -> str:
+        """Return the topic: the subscriber's, else the event's, else the default one.
+
+        Args:
+            event_type: Stable name of the event.
+            subscriber: Code of the one subscriber that is meant, if one is.
+
+        Raises:
+            ConfigurationError: No topic is set for it, and there is no default.
+        """
+
+
+@attrs.frozen(kw_only=True)
+class Durability:
+    """A durability profile: what a confirmed message survives, at the least.
+
+    A broker whose own settings ask for more keeps more. What they may not ask for is not
+    promised here: an event manager sees its own settings, not those of every broker.
+
+    Attributes:
+        name: Short name, by which a config chooses it.
+        sent_means: One sentence: what has happened when an event is confirmed.
+        survives_process_crash: Whether it outlives the crash of the broker's process.
+        survives_power_loss: Whether it outlives that the broker's machine loses power.
+        survives_node_loss: Whether it outlives the loss of the broker's machine and its disk.
+    """
+
+    name: str = attrs.field(validator=validators.min_len(1))
+    sent_means: str = attrs.field(validator=validators.min_len(1))
+    survives_process_crash: bool
+    survives_power_loss: bool
+    survives_node_loss: bool
+
+    def __str__(self) -> str:
+        return f"{self.name}: {self.sent_means}"

@@ -14,22 +14,120 @@ which may then push it without a claim, and mark it SENT, until its grace is ove
 
 All times are the store's: a database's clock, in UTC. A *lease* is the time in which a row is
 its holder's; ``deadline`` is the same on the monotonic clock of the holder's process.
+
+Port: what people, command lines and alerts ask of the outbox, beside all sending.
+
+FAILED ──replay──▶ PENDING        SENT, SKIPPED ──purge──▶ gone
+  └─────skip─────▶ SKIPPED
+
+The limits that the relay and the eager publisher put on one call of the outbox store.
+
+They travel in a context variable, so they also reach a store that is wrapped or subclassed. A
+store may ignore them: an overdue call is then logged and counted, but not interrupted.
 """
 
 import datetime as dt
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextvars import ContextVar
 from typing import Protocol
 
+import attrs
+
 from pragmatic_ddd.ports.outbox_message import (
+    Backlog,
     ClaimedMessage,
     Delivered,
     FailedTry,
+    OutboxEntry,
     OutboxMessage,
     Reservation,
     StoredMessage,
 )
-from pragmatic_ddd.ports.outbox_operations import IOutboxOperations
+
+
+class IOutboxOperations(Protocol):
+    """Looks into the outbox, and decides about dead letters: every ``IOutboxStore`` does.
+
+    Safe to call from any thread. Each call is a short transaction of its own.
+    """
+
+    @abstractmethod
+    def backlog(self) -> Backlog:
+        """Count what is not yet sent, for metrics and people.
+
+        Raises:
+            OutboxStoreError: Nothing was changed.
+        """
+
+    @abstractmethod
+    def list_failed(self, *, limit: int = 100, after_id: int = 0) -> list[OutboxEntry]:
+        """Return dead letters by id, at most ``limit``, from the one after ``after_id``.
+
+        Raises:
+            OutboxStoreError: Nothing was changed.
+            TypeError: ``limit`` or ``after_id`` is no whole number.
+            ValueError: ``limit`` is below 1: an empty list would say that nothing is dead.
+        """
+
+    @abstractmethod
+    def find(self, message_id: str) -> OutboxEntry | None:
+        """Return the row of a message in whatever state; ``None`` where there is none.
+
+        Raises:
+            OutboxStoreError: Nothing was changed.
+            TypeError: The id is no text.
+        """
+
+    @abstractmethod
+    def replay(self, message_ids: Sequence[str], *, out_of_order: bool = False) -> int:
+        """Make dead letters PENDING and due at once, with no attempts; wake what they blocked.
+
+        Args:
+            message_ids: Rows in FAILED; others are passed over.
+            out_of_order: Take rows in SKIPPED, too, though their successors may have been sent.
+
+        Returns:
+            How many rows changed.
+
+        Raises:
+            OutboxStoreError: Nothing was changed.
+            TypeError: One text was given instead of many, or an id is no text.
+        """
+
+    @abstractmethod
+    def skip(self, message_ids: Sequence[str], *, by: str, reason: str) -> int:
+        """Make dead letters SKIPPED: they no longer block, and what they blocked is woken.
+
+        Args:
+            message_ids: Rows in FAILED; others are passed over.
+            by: Who decided it.
+            reason: Why; kept with the row, as ``by`` is.
+
+        Returns:
+            How many rows changed.
+
+        Raises:
+            OutboxStoreError: Nothing was changed.
+            TypeError: One text was given instead of many, or an id is no text.
+            ValueError: ``by`` or ``reason`` is blank.
+        """
+
+    @abstractmethod
+    def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
+        """Delete one batch of SENT and SKIPPED rows that ended at least ``older_than`` ago.
+
+        Call it again while it returns ``batch_size``: no call deletes more than one batch, and
+        each runs in a transaction of its own, so it may run under load and on many hosts.
+
+        Returns:
+            How many rows were deleted.
+
+        Raises:
+            OutboxStoreError: Nothing was deleted.
+            TypeError: ``older_than`` is no duration, or ``batch_size`` no whole number.
+            ValueError: ``batch_size`` is below 1.
+        """
 
 
 class IOutboxStore(IOutboxOperations, Protocol):
@@ -202,3 +300,36 @@ class IOutboxStore(IOutboxOperations, Protocol):
         Raises:
             OutboxStoreError: Nothing was changed.
         """
+
+
+@attrs.define(kw_only=True, eq=False)
+class StoreCall:
+    """One call of an ``IOutboxStore`` method that is in progress.
+
+    Attributes:
+        timeout: How long the call may take.
+        batch_bytes: ``claim_pending`` takes no further message once the payloads reach this size.
+        interrupt: Set by the store. Called from another thread when the timeout expires; makes
+            the call stop waiting, and returns whether it could. Must not block.
+    """
+
+    timeout: dt.timedelta
+    batch_bytes: int
+    interrupt: Callable[[], bool] | None = None
+
+
+# None where the application calls the store itself.
+current_store_call: ContextVar[StoreCall | None] = ContextVar("store_call", default=None)
+
+
+def batch_cutoff(payload_sizes: Iterable[int]) -> int | None:
+    """Return after how many messages the current call's batch is full; ``None`` if it is not."""
+    call = current_store_call.get()
+    if call is None:
+        return None
+    remaining = call.batch_bytes
+    for count, size in enumerate(payload_sizes, 1):
+        remaining -= size
+        if remaining <= 0:
+            return count
+    return None

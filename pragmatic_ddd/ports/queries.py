@@ -6,18 +6,169 @@ Each is one trait. The port of an application's own query takes those that it of
         ...
 
 Criteria and rows are plain values of the application: no aggregate, and no row of a database.
+
+Pages of a result: by number, for people who leaf through it.
+
+A page shows rows twice or not at all when rows before it come or go in between, and the further
+back it is the longer it takes. Where that matters, scroll.
+
+Scrolling through a result: each part begins behind the last row of the one before.
+
+A position is the sort keys of a row, so rows that come or go elsewhere move nothing: every row
+that is there from the first part to the last is met once. A part far behind takes as long as the
+first one. Known as keyset pagination, or the seek method (Winand, Use the Index, Luke).
 """
 
+import datetime as dt
+import enum
 from abc import abstractmethod
-from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from decimal import Decimal
+from typing import Generic, Protocol, TypeVar
+from uuid import UUID
 
-from pragmatic_ddd.ports.paging import PageRequest, PageResult
-from pragmatic_ddd.ports.scrolling import ScrollPosition, ScrollResult
+import attrs
 
+RowT = TypeVar("RowT")
+OtherT = TypeVar("OtherT")
 CriteriaT_contra = TypeVar("CriteriaT_contra", contravariant=True)
 RowT_co = TypeVar("RowT_co", covariant=True)
-RowT = TypeVar("RowT")
+
+_LARGEST_COUNT = 2**63 - 1  # of rows, in LIMIT and OFFSET
+
+
+def _count(_: object, attribute: "attrs.Attribute[int]", value: object) -> None:
+    if not isinstance(value, int) or isinstance(value, bool):
+        raise TypeError(f"{attribute.name} = {value!r}: give an int")
+    if value < 1:
+        raise ValueError(f"{attribute.name} = {value!r}: at least 1")
+
+
+@attrs.frozen(kw_only=True)
+class PageRequest:
+    """Which page is asked for.
+
+    Attributes:
+        number: The page, from 1.
+        size: How many rows a page has, at least 1. Bound it where it comes from a client.
+        with_total: Whether all rows are counted, which takes as long as to find them all.
+
+    Raises:
+        TypeError: A number is no whole number.
+        ValueError: It is below 1; or the page lies behind what databases can count.
+    """
+
+    number: int = attrs.field(default=1, validator=_count)
+    size: int = attrs.field(default=20, validator=_count)
+    with_total: bool = True
+
+    def __attrs_post_init__(self) -> None:
+        if self.offset + self.size >= _LARGEST_COUNT:
+            raise ValueError(
+                f"number = {self.number!r}: with size = {self.size!r} it is behind the row "
+                f"{_LARGEST_COUNT}, further than databases count"
+            )
+
+    @property
+    def offset(self) -> int:
+        """How many rows come before the page."""
+        return (self.number - 1) * self.size
+
+
+@attrs.frozen(kw_only=True)
+class PageResult(Generic[RowT]):
+    """One page.
+
+    Attributes:
+        rows: Its rows in order; empty behind the end.
+        number: The page, from 1.
+        size: How many rows a full page has.
+        has_next: Whether there are rows behind it.
+        total: How many rows there are on all pages; ``None`` where they were not counted.
+    """
+
+    rows: tuple[RowT, ...]
+    number: int
+    size: int
+    has_next: bool
+    total: int | None = None
+
+    @property
+    def page_count(self) -> int | None:
+        """How many pages there are; ``None`` where the rows were not counted."""
+        return None if self.total is None else -(-self.total // self.size)
+
+    def map(self, change: Callable[[RowT], OtherT]) -> "PageResult[OtherT]":
+        """Return the same page of other rows."""
+        return PageResult(
+            rows=tuple(change(row) for row in self.rows),
+            number=self.number,
+            size=self.size,
+            has_next=self.has_next,
+            total=self.total,
+        )
+
+
+ScrollValue = str | int | bool | Decimal | dt.datetime | dt.date | UUID | bytes | None
+
+_KINDS = (str, int, Decimal, dt.date, UUID, bytes, type(None))
+
+
+def _values(values: Iterable[ScrollValue]) -> tuple[ScrollValue, ...]:
+    return tuple(values)
+
+
+def _can_be_found_again(_: object, attribute: "attrs.Attribute[object]", value: object) -> None:
+    if isinstance(value, enum.Enum) or not isinstance(value, _KINDS):
+        raise TypeError(
+            f"{attribute.name}: {value!r}, {type(value).__qualname__}: sort by text, whole "
+            "numbers, Decimals, dates, instants, UUIDs or bytes, which compare exactly"
+        )
+    if isinstance(value, Decimal) and not value.is_finite():
+        raise ValueError(f"{attribute.name}: {value!r}: no number to compare with")
+
+
+@attrs.frozen(kw_only=True)
+class ScrollPosition:
+    """Just behind one row of an ordered result.
+
+    Attributes:
+        order: By what the result is sorted; a position is of use in this order only.
+        values: The sort keys of that row. No floats: some databases round them on the way.
+
+    Raises:
+        TypeError: A value is of a type that does not compare exactly.
+        ValueError: A Decimal is no number.
+    """
+
+    order: str = attrs.field(validator=attrs.validators.instance_of(str))
+    values: tuple[ScrollValue, ...] = attrs.field(
+        converter=_values, validator=attrs.validators.deep_iterable(_can_be_found_again)
+    )
+
+
+@attrs.frozen(kw_only=True)
+class ScrollResult(Generic[RowT]):
+    """One part of a result.
+
+    Attributes:
+        rows: Its rows in order; empty behind the end.
+        position: Where the next part begins, also at the end, where rows may be added later;
+            ``None`` where nothing was found from the start.
+        has_next: Whether there were rows behind it.
+    """
+
+    rows: tuple[RowT, ...]
+    position: ScrollPosition | None
+    has_next: bool
+
+    def map(self, change: Callable[[RowT], OtherT]) -> "ScrollResult[OtherT]":
+        """Return the same part with other rows."""
+        return ScrollResult(
+            rows=tuple(change(row) for row in self.rows),
+            position=self.position,
+            has_next=self.has_next,
+        )
 
 
 class IOneQuery(Protocol[CriteriaT_contra, RowT_co]):

@@ -1,9 +1,14 @@
 """Port: events as bytes. One implementation serves eager path, relay and broker alike."""
 
 from abc import abstractmethod
-from typing import Protocol, runtime_checkable
+from collections.abc import Callable
+from typing import Generic, Protocol, TypeVar, runtime_checkable
+
+import attrs
 
 from pragmatic_ddd.domain.events import DomainEvent
+
+T = TypeVar("T")
 
 
 class IEventSerializer(Protocol):
@@ -54,3 +59,24 @@ class IEventTypeCatalogue(Protocol):
         Args:
             event_type: Stable name, or a former one.
         """
+
+
+@attrs.frozen(kw_only=True)
+class ValueCodec(Generic[T]):
+    """Both directions for values of one type: what is read is equal to what was written.
+
+    ``pragmatic_ddd_orjson.ValueCodecs`` makes strict ones from annotations. One by hand:
+
+        ValueCodec(kind=Sku, to_json=lambda sku: sku.code, from_json=Sku)
+
+    Attributes:
+        kind: The class of the values, or an annotation such as ``tuple[Money, ...]``.
+        to_json: From a value to text, number, boolean, ``None``, list or dict of such; raises
+            ``ValueError`` where that is not possible without loss.
+        from_json: From that to an equal value of the same type; raises ``ValueError`` where it
+            is none.
+    """
+
+    kind: type[T]
+    to_json: Callable[[T], object]
+    from_json: Callable[[object], T]

@@ -20,7 +20,7 @@ from typing import Protocol
 
 import pytest
 
-from pragmatic_ddd.ports.reconciliation import IReadModelResynchronizer, IReadModelVersionResolver
+from pragmatic_ddd.ports.projections import IReadModelResynchronizer, IReadModelVersionResolver
 
 
 class IUnheardAggregates(Protocol):

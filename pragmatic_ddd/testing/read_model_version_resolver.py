@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 import pytest
 
-from pragmatic_ddd.ports.reconciliation import IReadModelVersionResolver
+from pragmatic_ddd.ports.projections import IReadModelVersionResolver
 
 
 class ReadModelVersionResolverContract:

@@ -11,7 +11,7 @@ from threading import Barrier
 
 import pytest
 
-from pragmatic_ddd.ports.reconciliation import IReconcileDedup
+from pragmatic_ddd.ports.projections import IReconcileDedup
 
 _CALLERS = 8
 _PATIENCE_SECONDS = 30.0

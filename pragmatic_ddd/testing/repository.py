@@ -9,23 +9,142 @@ returns what ``work`` returns; where that raises, it rolls back and lets the err
 no wallets at first.
 """
 
+import threading
+from collections.abc import Callable
+from typing import ClassVar, Protocol, TypeVar
+
 import pytest
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import ConcurrencyError, OutboxStoreError, UnitOfWorkError
-from pragmatic_ddd.testing.repository_locking import RepositoryLocking
-from pragmatic_ddd.testing.wallets import (
-    InTransaction,
-    Wallet,
-    Wallets,
-    found_wallet,
-    insert_wallet,
-    remove_wallet,
-    save_wallet,
-    update_wallet,
-)
+from pragmatic_ddd.ports import IRepository
 
+T = TypeVar("T")
 __all__ = ["InTransaction", "RepositoryContract", "Wallet"]
+
+
+class Wallet(AggregateRoot, name="contract.wallet"):
+    """What the contract stores: an id, two amounts, their sum, a version."""
+
+    coins: int = 0
+    notes: int = 0
+    total: int = 0
+
+    def trigger_data_sync_hook(self) -> None:
+        """Keep the sum that is stored beside its parts."""
+        self.total = self.coins + self.notes
+
+
+Wallets = IRepository[Wallet]
+
+
+class InTransaction(Protocol):
+    """Runs work with a repository in a transaction of its own."""
+
+    def __call__(self, work: Callable[[Wallets], T], /) -> T: ...
+
+
+class WalletsBinding:
+    """Says what is stored.
+
+    Attributes:
+        wallet_type: ``Wallet``, or a class derived from it that your adapter can store; its ids
+            are text.
+    """
+
+    wallet_type: ClassVar[type[Wallet]] = Wallet
+
+    def _stored(self, in_transaction: InTransaction, wallet_id: str = "w1") -> Wallet:
+        wallet = self.wallet_type(id=wallet_id, coins=3)
+        in_transaction(lambda wallets: wallets.save(wallet))
+        return wallet
+
+
+def insert_wallet(wallet: Wallet) -> Callable[[Wallets], None]:
+    """Return the work that inserts a wallet."""
+    return lambda wallets: wallets.insert(wallet)
+
+
+def save_wallet(wallet: Wallet) -> Callable[[Wallets], None]:
+    """Return the work that saves a wallet."""
+    return lambda wallets: wallets.save(wallet)
+
+
+def update_wallet(wallet: Wallet) -> Callable[[Wallets], None]:
+    """Return the work that updates a wallet."""
+    return lambda wallets: wallets.update(wallet)
+
+
+def remove_wallet(wallet: Wallet) -> Callable[[Wallets], None]:
+    """Return the work that removes a wallet."""
+    return lambda wallets: wallets.remove(wallet)
+
+
+def found_wallet(in_transaction: InTransaction, wallet_id: str) -> Wallet:
+    """Return an instance of its own each time: each is found in a transaction of its own."""
+    found = in_transaction(lambda wallets: wallets.find_by_id(wallet_id))
+    assert found is not None
+    return found
+
+
+class RepositoryLocking(WalletsBinding):
+    """What every repository promises of an aggregate that somebody else has changed."""
+
+    def test_who_loaded_an_older_version_writes_nothing(
+        self, in_transaction: InTransaction
+    ) -> None:
+        self._stored(in_transaction)
+        fast, *late_ones = (found_wallet(in_transaction, "w1") for _ in range(4))
+        fast.coins = 1
+        in_transaction(lambda wallets: wallets.save(fast))
+
+        for write, late in zip((save_wallet, update_wallet, remove_wallet), late_ones, strict=True):
+            late.coins = 2
+            with pytest.raises(ConcurrencyError) as refused:
+                in_transaction(write(late))
+            assert refused.value.retryable
+
+        found = found_wallet(in_transaction, "w1")
+        assert (found.coins, found.version) == (1, 2)
+
+    def test_what_others_removed_is_neither_updated_nor_removed(
+        self, in_transaction: InTransaction
+    ) -> None:
+        self._stored(in_transaction)
+        first, *late_ones = (found_wallet(in_transaction, "w1") for _ in range(4))
+        in_transaction(remove_wallet(first))
+
+        for write, late in zip((save_wallet, update_wallet, remove_wallet), late_ones, strict=True):
+            with pytest.raises(ConcurrencyError):
+                in_transaction(write(late))
+
+        assert not in_transaction(lambda wallets: wallets.exists_by_id("w1"))
+
+    def test_of_many_who_save_the_same_version_one_wins(
+        self, in_transaction: InTransaction
+    ) -> None:
+        self._stored(in_transaction)
+        racers = [found_wallet(in_transaction, "w1") for _ in range(4)]
+        start, outcomes = threading.Barrier(len(racers)), list[bool]()
+
+        def race(number: int) -> None:
+            racers[number].coins = number
+            start.wait()
+            try:
+                in_transaction(save_wallet(racers[number]))
+            except ConcurrencyError:
+                outcomes.append(False)
+            else:
+                outcomes.append(True)
+
+        threads = [threading.Thread(target=race, args=(one,)) for one in range(len(racers))]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+        assert sorted(outcomes) == [False, False, False, True]
+        assert found_wallet(in_transaction, "w1").version == 2
 
 
 class PickpocketError(Exception):

@@ -13,8 +13,13 @@ import pytest
 
 from pragmatic_ddd.errors import ConcurrencyError, UnplacedEventError
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling
-from pragmatic_ddd.testing.inbox import HandlerFailedError, InboxContract
-from pragmatic_ddd.testing.inbox_binding import IInboxUnderTest, a_place, an_arrival
+from pragmatic_ddd.testing.inbox import (
+    HandlerFailedError,
+    IInboxUnderTest,
+    InboxContract,
+    a_place,
+    an_arrival,
+)
 
 _PATIENCE_SECONDS = 30
 

@@ -7,7 +7,7 @@ from typing import Self
 import attrs
 from sqlalchemy.orm import Session, sessionmaker
 
-from pragmatic_ddd.application.outbox.eager import EagerOutboxPublisher
+from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.ports import IStoredEventPublisher, Reservation
 from pragmatic_ddd.ports.outbox_message import StoredMessage
@@ -17,7 +17,7 @@ from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
     SqlAlchemyUnitsOfWork,
 )
-from pragmatic_ddd_sqlalchemy.eager_path import IEagerPath
+from pragmatic_ddd_sqlalchemy.session.writer import IEagerPath
 from tests.benchmarks.databases import BenchDatabase
 from tests.benchmarks.orders import OrderChanged, map_orders
 

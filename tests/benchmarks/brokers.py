@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.application.outbox.relay import OutboxRelay
+from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.acceptance.brokers.broker import Lane

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from pragmatic_ddd.application.outbox.relay import OutboxRelay
+from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from tests.benchmarks.databases import BenchDatabase, bench_database
 from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 
 import attrs
 
-from pragmatic_ddd.application.outbox.relay import OutboxRelay
+from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.errors import EventRejectedError
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd.ports.outbox_message import Delivered

@@ -20,7 +20,7 @@ from typing import Any, Self
 import attrs
 
 from pragmatic_ddd.ports import OutboxMessage
-from pragmatic_ddd_rocketmq.native_library import (
+from pragmatic_ddd_rocketmq.client import (
     NativeLibrary,
     QueueSelector,
     SendResult,

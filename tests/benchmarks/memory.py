@@ -11,7 +11,7 @@ from pathlib import Path
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.outbox.relay import OutboxRelay
+from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_table
 from tests.benchmarks.databases import bench_database, engine_of

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
-from pragmatic_ddd.application.outbox.relay import OutboxRelay
+from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from tests import servers

@@ -12,8 +12,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from pragmatic_ddd.application.inbox import CachedInbox
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.ports import IInbox
-from pragmatic_ddd.testing.inbox import InboxContract
-from pragmatic_ddd.testing.inbox_binding import IInboxUnderTest
+from pragmatic_ddd.testing.inbox import IInboxUnderTest, InboxContract
 from pragmatic_ddd.testing.inbox_cache import InboxCacheContract
 from pragmatic_ddd.testing.watermark_inbox import WatermarkInboxContract
 from pragmatic_ddd_local import (

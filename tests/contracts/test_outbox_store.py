@@ -10,7 +10,7 @@ from pragmatic_ddd.ports.transactions import ITransactionOperations
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.outbox_store import OutboxStoreContract
 from pragmatic_ddd_local import InMemoryOutboxStore
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.databases import (
     OutboxDatabase,
     mariadb_engine,

@@ -13,19 +13,18 @@ from pragmatic_ddd.application.outbox import EventEncoding, OutboxUnitOfWork
 from pragmatic_ddd.application.unit_of_work import UnitOfWork
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.ports import IUnitOfWork, OutboxMessage, Receipt
-from pragmatic_ddd.testing.accounts import Account
-from pragmatic_ddd.testing.unit_of_work import UnitOfWorkContract
+from pragmatic_ddd.testing.unit_of_work import Account, UnitOfWorkContract
 from pragmatic_ddd_local import (
     InMemoryOutboxStore,
     InMemoryRepository,
     InMemoryTransactionOperations,
 )
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from pragmatic_ddd_sqlalchemy.engine import create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.table import outbox_table
-from pragmatic_ddd_sqlalchemy.units_of_work import SqlAlchemyUnitsOfWork
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.tables import outbox_table
+from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitsOfWork
 from tests import servers
 
 # Test runs that share a server do not share tables.

@@ -18,13 +18,13 @@ import sqlalchemy as sa
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry
 
-import pragmatic_ddd_sqlalchemy.claiming
-import pragmatic_ddd_sqlalchemy.storing
+import pragmatic_ddd_sqlalchemy.store.claims
+import pragmatic_ddd_sqlalchemy.store.inserts
 from pragmatic_ddd.ports import IOutboxStore, ITransactionOperations, OutboxStatus
 from pragmatic_ddd_local import InMemoryOutboxStore
-from pragmatic_ddd_sqlalchemy.engine import create_sqlite_engine
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.table import metadata, outbox_message
+from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.tables import metadata, outbox_message
 from tests.model.rows import Row
 from tests.model.world_clock import WorldClock
 
@@ -185,7 +185,10 @@ class SqliteOutbox:
 def leases_measured_by(file: SqliteFile) -> Iterator[None]:
     """Let the SQLAlchemy store take its deadlines from the model's monotonic clock."""
     with contextlib.ExitStack() as stack:
-        for module in (pragmatic_ddd_sqlalchemy.claiming, pragmatic_ddd_sqlalchemy.storing):
+        for module in (
+            pragmatic_ddd_sqlalchemy.store.claims,
+            pragmatic_ddd_sqlalchemy.store.inserts,
+        ):
             stack.enter_context(mock.patch.object(module, "time", file))
         yield
 

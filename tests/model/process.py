@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from pragmatic_ddd.application import threads as outbox_task
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay
-from pragmatic_ddd.application.outbox import task as outbox_task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import IStoredEventPublisher, OutboxMessage, Receipt, StoredMessage
 from tests.model.broker import Fate, error_of

@@ -5,8 +5,8 @@ from collections.abc import Callable
 import attrs
 
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher
-from pragmatic_ddd.application.outbox.coordinator import Coordinator
-from pragmatic_ddd.application.outbox.lane_board import LaneBoard
+from pragmatic_ddd.application.outbox.eager.publisher import Coordinator
+from pragmatic_ddd.application.outbox.eager.queue import LaneBoard
 from tests.model.scheduler import BatonCondition, BatonQueue, Scheduler, Task
 
 

@@ -13,7 +13,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_class, check_count
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
-from pragmatic_ddd_sqlalchemy.table import exact_text
+from pragmatic_ddd_sqlalchemy.tables import exact_text
 
 EnumT = TypeVar("EnumT", bound=enum.Enum)
 

@@ -12,7 +12,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
-from pragmatic_ddd_sqlalchemy.table import instant
+from pragmatic_ddd_sqlalchemy.tables import instant
 
 # A session's time zone is less than that away from UTC.
 _FARTHEST_ZONE = dt.timedelta(hours=16)

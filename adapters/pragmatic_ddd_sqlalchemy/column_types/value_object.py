@@ -17,9 +17,9 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from pragmatic_ddd.application.arguments import check_type
-from pragmatic_ddd.ports.value_codec import ValueCodec
+from pragmatic_ddd.ports.serialization import ValueCodec
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
-from pragmatic_ddd_sqlalchemy.table import long_text
+from pragmatic_ddd_sqlalchemy.tables import long_text
 
 T = TypeVar("T")
 

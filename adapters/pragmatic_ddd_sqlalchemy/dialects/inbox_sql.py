@@ -7,7 +7,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 
-from pragmatic_ddd_sqlalchemy.dialects.mysql.statements import FRAGMENTS
+from pragmatic_ddd_sqlalchemy.dialects.mysql import FRAGMENTS
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, is_duplicate
 from pragmatic_ddd_sqlalchemy.rows import batches
 

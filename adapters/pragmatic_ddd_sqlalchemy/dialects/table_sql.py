@@ -7,9 +7,9 @@ import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 
 from pragmatic_ddd.errors import OutboxSchemaError
+from pragmatic_ddd_sqlalchemy.dialects.dialect import named
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
-from pragmatic_ddd_sqlalchemy.dialects.statements import named
-from pragmatic_ddd_sqlalchemy.driver_errors import server_code
+from pragmatic_ddd_sqlalchemy.errors import server_code
 
 _KINDS = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
 # Of a transaction that waits for a lock, not of its beginning: see the outbox' own dialects.

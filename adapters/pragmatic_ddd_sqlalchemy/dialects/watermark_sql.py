@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.inbox.skipped_range import SkippedRange
+from pragmatic_ddd.application.inbox.watermark import SkippedRange
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 

@@ -1,7 +1,11 @@
 """Integration events: messages for other systems, sent over any broker, and theirs received."""
 
-from pragmatic_ddd.application.broadcast.broker_messenger import BrokerBroadcastMessenger
-from pragmatic_ddd.application.broadcast.envelopes import envelope_of, message_of
+from pragmatic_ddd import _moved_modules
+from pragmatic_ddd.application.broadcast.broker_messenger import (
+    BrokerBroadcastMessenger,
+    envelope_of,
+    message_of,
+)
 from pragmatic_ddd.application.broadcast.subscriber import BroadcastSubscriber
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 
@@ -12,3 +16,6 @@ __all__ = [
     "envelope_of",
     "message_of",
 ]
+
+
+_moved_modules.register(__name__, {"envelopes": "broker_messenger"})

@@ -3,12 +3,15 @@
 outbox.poll-interval = 5min   ->   OutboxRelayConfig.poll_interval = timedelta(minutes=5)
 """
 
+from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.application.configuration.binding import bind
-from pragmatic_ddd.application.configuration.durations import duration
-from pragmatic_ddd.application.configuration.environment import EnvironmentConfigurationSource
-from pragmatic_ddd.application.configuration.layers import LayeredConfigurationSource
-from pragmatic_ddd.application.configuration.mapping import MappingConfigurationSource
-from pragmatic_ddd.application.configuration.toml import TomlConfigurationSource
+from pragmatic_ddd.application.configuration.setting_types import duration
+from pragmatic_ddd.application.configuration.sources import (
+    EnvironmentConfigurationSource,
+    LayeredConfigurationSource,
+    MappingConfigurationSource,
+    TomlConfigurationSource,
+)
 
 __all__ = [
     "EnvironmentConfigurationSource",
@@ -18,3 +21,15 @@ __all__ = [
     "bind",
     "duration",
 ]
+
+
+_moved_modules.register(
+    __name__,
+    {
+        "durations": "setting_types",
+        "environment": "sources",
+        "layers": "sources",
+        "mapping": "sources",
+        "toml": "sources",
+    },
+)

@@ -7,6 +7,7 @@ does not hold the value; that of an item of a list is the cause of the list's, w
 import datetime as dt
 import enum
 import math
+import re
 import types
 from collections.abc import Callable, Mapping
 from decimal import Decimal, InvalidOperation
@@ -14,7 +15,42 @@ from functools import partial
 from pathlib import Path
 from typing import Union, get_args, get_origin
 
-from pragmatic_ddd.application.configuration.durations import duration
+_UNITS = {
+    "us": dt.timedelta(microseconds=1),
+    "ms": dt.timedelta(milliseconds=1),
+    "s": dt.timedelta(seconds=1),
+    "sec": dt.timedelta(seconds=1),
+    "m": dt.timedelta(minutes=1),
+    "min": dt.timedelta(minutes=1),
+    "h": dt.timedelta(hours=1),
+    "d": dt.timedelta(days=1),
+}
+_SHORT = re.compile(r"(\d+(?:\.\d+)?)\s*([a-z]+)")
+_ISO = re.compile(r"P(?:(\d+)D)?(?:T(?=\d)(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?")
+
+
+def duration(text: str) -> dt.timedelta:
+    """Read a duration: ``250ms``, ``30s``, ``5min``, ``2h``, ``7d`` or ISO 8601 ``PT5M``.
+
+    Raises:
+        ValueError: It is none of these.
+    """
+    try:
+        return _duration(text.strip())
+    except OverflowError:
+        raise ValueError("a duration of less than a billion days") from None
+
+
+def _duration(clean: str) -> dt.timedelta:
+    short = _SHORT.fullmatch(clean.lower())
+    if short and short[2] in _UNITS:
+        return float(short[1]) * _UNITS[short[2]]
+    iso = _ISO.fullmatch(clean.upper())
+    if iso and any(iso.groups()):
+        days, hours, minutes, seconds = (float(part or 0) for part in iso.groups())
+        return dt.timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+    raise ValueError("a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M")
+
 
 Reader = Callable[[object], object]
 
@@ -73,7 +109,7 @@ def _text(value: object) -> str:
             raise ValueError("text, in quotes")
 
 
-def _duration(value: object) -> dt.timedelta:
+def _setting_types_duration(value: object) -> dt.timedelta:
     return value if isinstance(value, dt.timedelta) else duration(str(value))
 
 
@@ -158,7 +194,7 @@ _READERS: Mapping[object, Reader] = {
     float: _float,
     Decimal: _decimal,
     bool: _typed(bool, "true or false", lambda text: _BOOLEANS[text.lower()]),
-    dt.timedelta: _duration,
+    dt.timedelta: _setting_types_duration,
     dt.datetime: _instant,
     dt.date: _typed(dt.date, "a date such as 2026-01-31", dt.date.fromisoformat),
     Path: _path,

@@ -1,23 +1,34 @@
 """Events and their subscribers: order, dispatch, topics; the wire format, and brokers' managers."""
 
-from pragmatic_ddd.application.events.addressee import EVERYBODY, Addressee
-from pragmatic_ddd.application.events.broker_event_manager import BrokerEventManager
-from pragmatic_ddd.application.events.consumption_errors import SubscribersFailedError, is_final
+from pragmatic_ddd import _moved_modules
+from pragmatic_ddd.application.events.broker import BrokerEventManager
+from pragmatic_ddd.application.events.consumption import (
+    EventConsumption,
+    SubscribersFailedError,
+    is_final,
+)
 from pragmatic_ddd.application.events.dispatch import (
     Course,
     Dispatcher,
     Outcome,
     SubscriberOutcome,
 )
-from pragmatic_ddd.application.events.event_consumption import EventConsumption
-from pragmatic_ddd.application.events.failure_report import report_dead_letter, report_failed_try
 from pragmatic_ddd.application.events.lifecycle import Lifecycle
-from pragmatic_ddd.application.events.ordering import SubscriberOrderManager
-from pragmatic_ddd.application.events.received_event import ReceivedEvent
-from pragmatic_ddd.application.events.redelivery import Failure, Redeliveries
-from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
+from pragmatic_ddd.application.events.retries import (
+    Failure,
+    Redeliveries,
+    report_dead_letter,
+    report_failed_try,
+)
+from pragmatic_ddd.application.events.subscribers import SubscriberOrderManager, SubscriberRegistry
 from pragmatic_ddd.application.events.topics import ConfigurableTopicResolver
-from pragmatic_ddd.application.events.wire_format import attributes_of, received_event
+from pragmatic_ddd.application.events.wire_format import (
+    EVERYBODY,
+    Addressee,
+    ReceivedEvent,
+    attributes_of,
+    received_event,
+)
 
 __all__ = [
     "EVERYBODY",
@@ -42,3 +53,18 @@ __all__ = [
     "report_dead_letter",
     "report_failed_try",
 ]
+
+
+_moved_modules.register(
+    __name__,
+    {
+        "addressee": "wire_format",
+        "broker_event_manager": "broker",
+        "consumption_errors": "consumption",
+        "event_consumption": "consumption",
+        "failure_report": "retries",
+        "ordering": "subscribers",
+        "received_event": "wire_format",
+        "redelivery": "retries",
+    },
+)

@@ -11,9 +11,13 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from pragmatic_ddd.application.arguments import can_be_called, implements
-from pragmatic_ddd.application.configuration.environment import variable_of
-from pragmatic_ddd.application.configuration.listing import keys_of, origin_of, variables_of
-from pragmatic_ddd.application.configuration.unknown_keys import warn_of_unknown_key
+from pragmatic_ddd.application.configuration.binding import warn_of_unknown_key
+from pragmatic_ddd.application.configuration.sources import (
+    keys_of,
+    origin_of,
+    variable_of,
+    variables_of,
+)
 from pragmatic_ddd.domain.callables import (
     synchronous_result,
 )

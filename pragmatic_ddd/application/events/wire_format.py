@@ -5,50 +5,234 @@
 
 An adapter adds the prefix of its broker's binding to each name and brings the attributes back
 without it. An attribute without a value is left out; none is ever empty.
+
+CloudEvents in structured mode: one JSON object, the envelope, holds attributes and data.
+
+An envelope is recognised by its ``specversion`` member, not by the content type. Redis and RocketMQ
+have no content type, and the official SDK's v1 Kafka binding sends that of the data instead.
 """
 
+import base64
 import contextlib
 import json
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
+
+import attrs
 
 from pragmatic_ddd.application.arguments import shown
-from pragmatic_ddd.application.events.addressee import EVERYBODY, Addressee
-from pragmatic_ddd.application.events.body_time import occurred_at_in
-from pragmatic_ddd.application.events.received_event import ReceivedEvent
-from pragmatic_ddd.application.events.wire_attributes import (
-    AGGREGATEEPOCH,
-    AGGREGATETYPE,
-    AGGREGATEVERSION,
-    CAUSATIONID,
-    CONSUMERGROUP,
-    CORRELATIONID,
-    DATACONTENTTYPE,
-    DATASCHEMA,
-    DEAD_LETTER_SUFFIX,
-    DEFAULT_SOURCE,
-    EVENTINDEX,
-    EVENTVERSION,
-    HEADERS,
-    ID,
-    ONLYTHIS,
-    OPERATIONCODE,
-    PREVIOUSPLACE,
-    SOURCE,
-    SPECVERSION,
-    SUBJECT,
-    SUBSCRIBER,
-    TIME,
-    TRACEPARENT,
-    TRACESTATE,
-    TYPE,
-)
-from pragmatic_ddd.application.events.wire_envelope import in_binary_mode
-from pragmatic_ddd.application.json_members import members_of
+from pragmatic_ddd.application.json_members import members_of, starts_object
+from pragmatic_ddd.application.timestamp import TIMESTAMP
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+
+# CloudEvents 1.0
+SPECVERSION: Final = "specversion"
+ID: Final = "id"
+SOURCE: Final = "source"
+TYPE: Final = "type"
+SUBJECT: Final = "subject"
+TIME: Final = "time"
+DATACONTENTTYPE: Final = "datacontenttype"
+DATASCHEMA: Final = "dataschema"
+
+# Extensions. The first two are the documented one for distributed tracing.
+TRACEPARENT: Final = "traceparent"
+TRACESTATE: Final = "tracestate"
+AGGREGATETYPE: Final = "aggregatetype"
+AGGREGATEVERSION: Final = "aggregateversion"
+EVENTINDEX: Final = "eventindex"
+EVENTVERSION: Final = "eventversion"
+PREVIOUSPLACE: Final = "previousplace"
+AGGREGATEEPOCH: Final = "aggregateepoch"
+CORRELATIONID: Final = "correlationid"
+CAUSATIONID: Final = "causationid"
+OPERATIONCODE: Final = "operationcode"
+HEADERS: Final = "headers"
+SUBSCRIBER: Final = "subscriber"
+ONLYTHIS: Final = "onlythis"
+CONSUMERGROUP: Final = "consumergroup"
+
+ATTRIBUTES: Final = (
+    SPECVERSION,
+    ID,
+    SOURCE,
+    TYPE,
+    SUBJECT,
+    TIME,
+    DATACONTENTTYPE,
+    DATASCHEMA,
+    TRACEPARENT,
+    TRACESTATE,
+    AGGREGATETYPE,
+    AGGREGATEVERSION,
+    EVENTINDEX,
+    EVENTVERSION,
+    PREVIOUSPLACE,
+    AGGREGATEEPOCH,
+    CORRELATIONID,
+    CAUSATIONID,
+    OPERATIONCODE,
+    HEADERS,
+    SUBSCRIBER,
+    ONLYTHIS,
+    CONSUMERGROUP,
+)
+
+# Not an attribute, and never prefixed: the header that every adapter adds to a dead letter.
+DEAD_LETTER_AT: Final = "dead_letter_at"
+DEAD_LETTER_SUFFIX: Final = "-dead-letter"  # of a consumer group's dead-letter topic
+
+DEFAULT_SOURCE: Final = "/"
+
+_IS_SOURCE = re.compile(r"[A-Za-z0-9._~:/?#@!$&'()*+,;=%\[\]-]+")
+
+
+def is_source(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
+    """Check who sends, as a validator of an attrs field: a URI reference, not empty.
+
+    Raises:
+        ValueError: It is not.
+    """
+    if not isinstance(value, str) or not _IS_SOURCE.fullmatch(value):
+        raise ValueError(
+            f"{attribute.name} = {shown(value)}: a URI reference, such as /shop or "
+            f"https://shop.example/orders"
+        )
+
+
+# The ``field`` of an error after which the event's type is unknown.
+ENVELOPE: Final = "envelope"
+MAX_ENVELOPE_BYTES: Final = 8 * 1024 * 1024
+
+_CONTENT_TYPE: Final = "application/cloudevents+json"
+
+
+def in_binary_mode(
+    attributes: Mapping[str, str], body: bytes, *, where: str
+) -> tuple[Mapping[str, str], bytes]:
+    """Return the attributes and data of an envelope, and any other message unchanged.
+
+    Raises:
+        EventDeserializationError: The envelope is invalid or exceeds a limit.
+    """
+    is_declared = attributes.get(DATACONTENTTYPE, "").lower().startswith(_CONTENT_TYPE)
+    if not is_declared and (
+        attributes.get(TYPE) or not starts_object(body) or b'"specversion"' not in body
+    ):
+        return attributes, body
+    try:
+        members = _members(body)
+    except ValueError as error:
+        reason = f"{where}: {error}"
+        raise EventDeserializationError(attributes.get(TYPE, ""), ENVELOPE, reason) from error
+    if SPECVERSION not in members:
+        return attributes, body
+    try:
+        return _attributes(members), _data(members)
+    except ValueError as error:
+        event_type = members.get(TYPE)
+        if isinstance(event_type, str):
+            raise EventDeserializationError(event_type, "", f"{where}: {error}") from error
+        raise EventDeserializationError("", ENVELOPE, f"{where}: {error}") from error
+
+
+def _members(body: bytes) -> dict[str, object]:
+    if len(body) > MAX_ENVELOPE_BYTES:
+        raise ValueError(
+            f"expected an envelope of at most {MAX_ENVELOPE_BYTES} bytes, got {len(body)}; "
+            f"send the event in binary mode"
+        )
+    return members_of(body)
+
+
+def _attributes(members: Mapping[str, object]) -> dict[str, str]:
+    attributes = {}
+    for name in ATTRIBUTES:
+        value = members.get(name)
+        if isinstance(value, str):
+            value.encode()  # raises for an unpaired surrogate, which JSON can escape
+            attributes[name] = value
+        elif isinstance(value, int | float):
+            attributes[name] = json.dumps(value)
+        elif value is not None:
+            raise ValueError(f"attribute {name!r} must be a scalar, got an object or array")
+    return attributes
+
+
+def _data(members: Mapping[str, object]) -> bytes:
+    data, encoded = members.get("data"), members.get("data_base64")
+    if isinstance(data, bytes):
+        return data
+    if isinstance(data, str):  # the sender serialized the data before passing it to the SDK
+        return data.encode()
+    if data is None and isinstance(encoded, str):
+        try:
+            return base64.b64decode(encoded, validate=True)
+        except ValueError as error:
+            raise ValueError(f"expected base64 in 'data_base64': {error}") from error
+    found = "neither" if data is None else type(data).__name__
+    raise ValueError(f"expected a JSON object in 'data' or 'data_base64', got {found}")
+
+
+_OCCURRED_AT_KEY: Final = b'"occurred_at"'
+_OCCURRED_AT = re.compile(_OCCURRED_AT_KEY + rb'\s*:\s*"(' + TIMESTAMP.encode() + rb')"')
+_FURTHEST_OCCURRED_AT_BYTES: Final = 4096
+_BRACE: Final = ord("{")
+
+
+def occurred_at_in(payload: bytes) -> str | None:
+    """Return when the event occurred, if its JSON says so before any nested member.
+
+    Reading all of the JSON would take longer than all the rest. With no brace before it but one
+    at the very beginning, the key can be that of no nested object.
+    """
+    start = payload.find(_OCCURRED_AT_KEY, 0, _FURTHEST_OCCURRED_AT_BYTES)
+    if start < 0 or payload.find(_BRACE, 1, start) > 0:
+        return None
+    found = _OCCURRED_AT.match(payload, start)
+    return None if found is None else found[1].decode()
+
+
+def _some_text(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+    if value is not None and (not isinstance(value, str) or not value):
+        raise ValueError(f"{attribute.name} = {value!r}: text, not empty, or None for everybody")
+
+
+@attrs.frozen(kw_only=True)
+class Addressee:
+    """Whom a message is for.
+
+    Attributes:
+        subscriber: Code of the one subscriber, and those that depend on it; all, where ``None``.
+        only_this: Not for those that depend on it.
+        consumer_group: The one group of consumers; all, where ``None``.
+    """
+
+    subscriber: str | None = attrs.field(default=None, validator=_some_text)
+    only_this: bool = False
+    consumer_group: str | None = attrs.field(default=None, validator=_some_text)
+
+
+EVERYBODY = Addressee()
+
+
+@attrs.frozen(kw_only=True)
+class ReceivedEvent:
+    """What a received message says of the event in it.
+
+    Attributes:
+        message: The event as it was stored, not yet decoded.
+        addressee: Whom it is for.
+        topic: Where it came from; empty where the adapter does not say.
+    """
+
+    message: OutboxMessage
+    addressee: Addressee = EVERYBODY
+    topic: str = ""
+
 
 _VERSION: Final = "1.0"
 _JSON: Final = "application/json"

@@ -19,8 +19,8 @@ import attrs
 from attrs.validators import ge
 
 from pragmatic_ddd.application.arguments import check_count, check_words, implements, of_type
-from pragmatic_ddd.application.forking import reset_in_child
-from pragmatic_ddd.application.outbox.threads import StartThread, start_thread
+from pragmatic_ddd.application.process import reset_in_child
+from pragmatic_ddd.application.threads import StartThread, start_thread
 from pragmatic_ddd.errors import IdAllocationError
 from pragmatic_ddd.ports.identifiers import IIdSegmentAllocator
 

@@ -3,8 +3,8 @@
 import attrs
 
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.domain.entity import is_part_of_key
 from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.domain.mapped_key import is_part_of_key
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.inbox import Arrival, EventGap

@@ -3,13 +3,25 @@
 place <= last          it was handled, or passed over
 previous <= last       nothing is missing before it: it is the next one
 last < previous        a gap
+
+Ranges of events that a watermark moved past without handling them.
+
+A watermark alone cannot tell a redriven dead letter from a duplicate, because both are below it.
+An inbox therefore records each range that it skips, and removes a redriven event from its range
+in the transaction that handles it.
 """
 
 import enum
+import logging
+from typing import Final, TypeGuard
+
+import attrs
 
 from pragmatic_ddd.errors import UnplacedEventError
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.inbox import Arrival
+
+_logger = logging.getLogger(__name__)
 
 
 class Verdict(enum.Enum):
@@ -57,3 +69,80 @@ def verdict_on(arrival: Arrival, last: EventPlace | None, *, past_gap: bool) -> 
     if past_gap or previous is None or previous <= (last or BEFORE_ALL):
         return Verdict.NEXT
     return Verdict.GAP
+
+
+_MAX_INDEX: Final = 2**31 - 1
+
+
+@attrs.frozen
+class SkippedRange:
+    """Positions of one aggregate at which a subscriber has handled no event.
+
+    Attributes:
+        after: The lower bound, exclusive.
+        through: The upper bound, inclusive.
+    """
+
+    after: EventPlace
+    through: EventPlace
+
+    def __contains__(self, place: EventPlace) -> bool:
+        return self.after < place <= self.through
+
+    def without(self, arrival: Arrival) -> list["SkippedRange"]:
+        """Return the ranges that remain once this event is handled."""
+        parts = [(self.after, _last_before(arrival)), (place_of(arrival), self.through)]
+        return [SkippedRange(after, through) for after, through in parts if after < through]
+
+
+def skipped_by(arrival: Arrival, last: EventPlace) -> list[SkippedRange]:
+    """Return the range, if any, that a watermark skips when it moves from ``last`` to the event."""
+    through = _last_before(arrival)
+    # Without previousplace, any version may have had more events. Recording that possibility
+    # would take a row for each event.
+    if through <= last or through == attrs.evolve(last, index=_MAX_INDEX):
+        return []
+    return [SkippedRange(last, through)]
+
+
+def admits(skipped: SkippedRange | None, arrival: Arrival) -> TypeGuard[SkippedRange]:
+    """Decide whether to handle an event at or below the watermark; log a drop that may be a loss.
+
+    Args:
+        skipped: The range that contains the event, if there is one.
+        arrival: The event.
+    """
+    if skipped is not None and arrival.redriven:
+        return True
+    if skipped is not None:
+        _warn(arrival, "it was never handled, but it arrived after a later event")
+    elif arrival.redriven:
+        _warn(
+            arrival,
+            "it is a redriven dead letter, and the watermark has no record of skipping it. Either "
+            "it was handled before, or it was skipped without a record. If its effect is missing, "
+            "redrive it through an inbox that keeps a row for each event",
+        )
+    return False
+
+
+def _last_before(arrival: Arrival) -> EventPlace:
+    """Return the highest position that the preceding event can have."""
+    place = place_of(arrival)
+    if arrival.previous is not None:
+        return arrival.previous
+    if place.index or not place.version:
+        return attrs.evolve(place, index=max(place.index - 1, 0))
+    return attrs.evolve(place, version=place.version - 1, index=_MAX_INDEX)
+
+
+def _warn(arrival: Arrival, reason: str) -> None:
+    _logger.warning(
+        "event %s (%s %r at %s) was dropped for subscriber %s: %s",
+        arrival.message_id,
+        arrival.aggregate_type,
+        arrival.aggregate_id,
+        arrival.place,
+        arrival.subscriber,
+        reason,
+    )

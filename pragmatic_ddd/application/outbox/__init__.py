@@ -19,14 +19,14 @@ gathers that in a Settlement: results for rows of the outbox. Settling a *receiv
 another thing, and each broker's adapter has a class of its own for it.
 """
 
+from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.eager import EagerOutboxPublisher
+from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
+from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
-from pragmatic_ddd.application.outbox.health import BrokerHealth
-from pragmatic_ddd.application.outbox.recorder import OutboxRecorder
-from pragmatic_ddd.application.outbox.relay import OutboxRelay
-from pragmatic_ddd.application.outbox.relay_round import RelayRound
-from pragmatic_ddd.application.outbox.unit_of_work import OutboxUnitOfWork
+from pragmatic_ddd.application.outbox.relay.batches import RelayRound
+from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
+from pragmatic_ddd.application.outbox.unit_of_work import OutboxRecorder, OutboxUnitOfWork
 
 __all__ = [
     "BrokerHealth",
@@ -39,3 +39,13 @@ __all__ = [
     "OutboxUnitOfWork",
     "RelayRound",
 ]
+
+
+_moved_modules.register(
+    __name__,
+    {
+        "health": "delivery.failure_classification",
+        "recorder": "unit_of_work",
+        "relay_round": "relay.batches",
+    },
+)

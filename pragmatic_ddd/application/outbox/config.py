@@ -8,7 +8,7 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.application.configuration import bind
-from pragmatic_ddd.application.outbox.retry import Backoff
+from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 

@@ -12,8 +12,8 @@ from pragmatic_ddd.application.arguments import can_be_called, implements, of_ty
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.aggregate import AggregateRoot
+from pragmatic_ddd.domain.entity import message_key
 from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.domain.mapped_key import message_key
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.errors import EventSerializationError
 from pragmatic_ddd.ports.message_headers import OCCURRED_AT, OPERATION_CODE

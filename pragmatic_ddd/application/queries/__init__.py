@@ -1,8 +1,10 @@
 """The read side: projections, their reconciliation, and scroll positions as text."""
 
+from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.application.queries.projector_registry import ProjectorRegistry
-from pragmatic_ddd.application.queries.reconciler import ReconcileOutcome, Reconciler
-from pragmatic_ddd.application.queries.reconciliation_manager import (
+from pragmatic_ddd.application.queries.reconciliation import (
+    ReconcileOutcome,
+    Reconciler,
     ReconciliationManager,
     ReconciliationReport,
 )
@@ -16,3 +18,8 @@ __all__ = [
     "ReconciliationReport",
     "ScrollPositionSigner",
 ]
+
+
+_moved_modules.register(
+    __name__, {"reconciler": "reconciliation", "reconciliation_manager": "reconciliation"}
+)

@@ -22,7 +22,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.errors import ScrollPositionError
-from pragmatic_ddd.ports.scrolling import ScrollPosition, ScrollValue
+from pragmatic_ddd.ports.queries import ScrollPosition, ScrollValue
 
 _FORMAT = 1
 _PURPOSE = b"pragmatic_ddd scroll position\0"

@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 
-from pragmatic_ddd.application.outbox.eager import EagerOutboxPublisher
+from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.errors import ConcurrencyError, EventPublishError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitsOfWork
 from tests.acceptance.e2e.model import Order, Probe, map_order

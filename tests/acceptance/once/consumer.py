@@ -20,8 +20,7 @@ from pragmatic_ddd.application.events import (
     SubscriberRegistry,
     SubscribersFailedError,
 )
-from pragmatic_ddd.application.events.wire_attributes import TYPE
-from pragmatic_ddd.application.events.wire_format import received_event
+from pragmatic_ddd.application.events.wire_format import TYPE, received_event
 from pragmatic_ddd.application.inbox import CachedInbox, once, once_by_state
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import PragmaticError

@@ -18,9 +18,9 @@ from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError, UnknownEventTypeError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_kafka import KafkaConfig, KafkaEventManager
-from pragmatic_ddd_kafka.client_properties import producer_properties
-from pragmatic_ddd_kafka.kafka_producer import KafkaProducer
-from pragmatic_ddd_kafka.record import OutgoingRecord
+from pragmatic_ddd_kafka.client import producer_properties
+from pragmatic_ddd_kafka.messages import OutgoingRecord
+from pragmatic_ddd_kafka.producer import KafkaProducer
 from tests import servers
 
 _PATIENCE_SECONDS = 20

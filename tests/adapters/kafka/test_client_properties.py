@@ -4,13 +4,13 @@ import datetime as dt
 
 import pytest
 
-from pragmatic_ddd_kafka.client_properties import (
+from pragmatic_ddd_kafka.client import (
     admin_properties,
     consumer_properties,
     one_by_one,
     producer_properties,
 )
-from pragmatic_ddd_kafka.extra_settings import extra_settings
+from pragmatic_ddd_kafka.config import extra_settings
 from tests.adapters.kafka.shop import a_config
 
 

@@ -5,8 +5,8 @@ import time
 
 from confluent_kafka import KafkaError
 
-from pragmatic_ddd_kafka.confirmations import Confirmations
-from pragmatic_ddd_kafka.record import Delivery
+from pragmatic_ddd_kafka.messages import Delivery
+from pragmatic_ddd_kafka.producer import Confirmations
 
 HERE = Delivery("events", 0, 7)
 

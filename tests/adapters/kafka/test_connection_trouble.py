@@ -6,8 +6,7 @@ import time
 import pytest
 from confluent_kafka import KafkaError
 
-from pragmatic_ddd_kafka.client_log import ClientLog
-from pragmatic_ddd_kafka.connection_trouble import ConnectionTrouble
+from pragmatic_ddd_kafka.client import ClientLog, ConnectionTrouble
 
 
 def refused(after_ms: int = 0) -> KafkaError:

@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from pragmatic_ddd_kafka.delayed_copies import DelayedCopies
-from pragmatic_ddd_kafka.record import ReceivedRecord
+from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
+from pragmatic_ddd_kafka.messages import ReceivedRecord
 from tests.adapters.kafka.shop import a_producer
 
 DELAY = dt.timedelta(seconds=30)

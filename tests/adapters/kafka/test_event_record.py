@@ -8,8 +8,13 @@ import pytest
 from pragmatic_ddd.application.events import Addressee
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_kafka.errors import RefusedMessageError
-from pragmatic_ddd_kafka.event_record import event_type_of, outgoing, received
-from pragmatic_ddd_kafka.record import OutgoingRecord, ReceivedRecord
+from pragmatic_ddd_kafka.messages import (
+    OutgoingRecord,
+    ReceivedRecord,
+    event_type_of,
+    outgoing,
+    received,
+)
 from tests.adapters.kafka.shop import a_stored_event
 
 

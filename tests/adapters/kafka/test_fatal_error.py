@@ -6,13 +6,10 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException
 
 from pragmatic_ddd.application.events import Redeliveries
-from pragmatic_ddd_kafka.client_properties import consumer_properties, producer_properties
-from pragmatic_ddd_kafka.connection_trouble import ConnectionTrouble
-from pragmatic_ddd_kafka.group_membership import GroupMembership
-from pragmatic_ddd_kafka.offset_commits import OffsetCommits
-from pragmatic_ddd_kafka.partition_progress import PartitionProgress
-from pragmatic_ddd_kafka.producer_connection import ProducerConnection
-from pragmatic_ddd_kafka.settlement import Settlement
+from pragmatic_ddd_kafka.client import ConnectionTrouble, consumer_properties, producer_properties
+from pragmatic_ddd_kafka.consumer import GroupMembership, Settlement
+from pragmatic_ddd_kafka.offsets import OffsetCommits, PartitionProgress
+from pragmatic_ddd_kafka.producer import ProducerConnection
 from tests.adapters.kafka.shop import a_config, unique, wait_until
 
 NOBODY = "127.0.0.1:1"

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 from confluent_kafka import Producer
 
-from pragmatic_ddd_kafka.record import OutgoingRecord
+from pragmatic_ddd_kafka.messages import OutgoingRecord
 from tests.adapters.kafka.shop import OrderPaid, a_producer, a_stored_event, headers, wait_until
 from tests.adapters.kafka.stage import Stage
 

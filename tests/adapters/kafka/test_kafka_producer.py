@@ -15,8 +15,8 @@ from pragmatic_ddd_kafka.errors import (
     SendError,
     UnreachableError,
 )
-from pragmatic_ddd_kafka.kafka_producer import KafkaProducer, longest_send
-from pragmatic_ddd_kafka.record import Delivery, OutgoingRecord
+from pragmatic_ddd_kafka.messages import Delivery, OutgoingRecord
+from pragmatic_ddd_kafka.producer import KafkaProducer, longest_send
 from tests import servers
 from tests.adapters.kafka.shop import (
     Topics,

@@ -9,7 +9,7 @@ import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka import KafkaEventManager
-from pragmatic_ddd_kafka.oauth import oauth_properties
+from pragmatic_ddd_kafka.client import oauth_properties
 from tests.adapters.kafka.shop import (
     OrderPaid,
     ShopSerializer,

@@ -1,7 +1,7 @@
 """How far the partitions of a consumer are."""
 
-from pragmatic_ddd_kafka.partition_progress import PartitionProgress
-from pragmatic_ddd_kafka.record import Position, ReceivedRecord
+from pragmatic_ddd_kafka.messages import Position, ReceivedRecord
+from pragmatic_ddd_kafka.offsets import PartitionProgress
 
 PLACE = ("events", 0)
 OTHER = ("events", 1)

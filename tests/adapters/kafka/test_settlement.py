@@ -9,8 +9,8 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.events import Failure, Redeliveries
-from pragmatic_ddd_kafka.record import ReceivedRecord
-from pragmatic_ddd_kafka.settlement import Settlement
+from pragmatic_ddd_kafka.consumer import Settlement
+from pragmatic_ddd_kafka.messages import ReceivedRecord
 
 RECORD = ReceivedRecord(topic="events", partition=0, offset=4)
 NEXT = ReceivedRecord(topic="events", partition=0, offset=5)

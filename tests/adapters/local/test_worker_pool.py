@@ -5,8 +5,7 @@ import threading
 
 import pytest
 
-from pragmatic_ddd_local.delay_scheduler import DelayScheduler
-from pragmatic_ddd_local.worker_pool import Job, WorkerPool
+from pragmatic_ddd_local.worker_pool import DelayScheduler, Job, WorkerPool
 from tests.adapters.local.shop import A_WHILE
 
 AN_HOUR = dt.timedelta(hours=1)

@@ -10,7 +10,7 @@ from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rabbitmq import RabbitMqConfig, RabbitMqEventManager
-from pragmatic_ddd_rabbitmq.outgoing_message import OutgoingMessage
+from pragmatic_ddd_rabbitmq.messages import OutgoingMessage
 from tests import servers
 
 

@@ -16,14 +16,14 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd.testing.broker import BrokerContract
-from pragmatic_ddd.testing.broker_binding import (
+from pragmatic_ddd.testing.broker.binding import (
     BrokerMessage,
     ContractOutbox,
     Stored,
 )
 from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager
-from pragmatic_ddd_rabbitmq.received_message import text_of
+from pragmatic_ddd_rabbitmq.messages import text_of
 from tests import servers
 from tests.adapters.rabbitmq.any_client import Found
 from tests.adapters.rabbitmq.shop import a_config

@@ -6,8 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from pragmatic_ddd_rabbitmq.broker_link import BrokerLink
-from pragmatic_ddd_rabbitmq.connector import Connector
+from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
 from tests.adapters.rabbitmq.shop import a_config
 
 pytestmark = pytest.mark.service("rabbitmq")

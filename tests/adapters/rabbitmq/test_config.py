@@ -10,7 +10,7 @@ import pytest
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq import RabbitMqConfig, TopologyMode
-from pragmatic_ddd_rabbitmq.connector import Connector
+from pragmatic_ddd_rabbitmq.client import Connector
 
 _URL = "amqp://shop:topsecret@rabbit:5672/shop"
 

@@ -9,9 +9,15 @@ import pytest
 
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_rabbitmq.event_message import event_of, outgoing
-from pragmatic_ddd_rabbitmq.outgoing_message import OutgoingMessage, checked_exchange
-from pragmatic_ddd_rabbitmq.received_message import ReceivedMessage, received, text_of
+from pragmatic_ddd_rabbitmq.messages import (
+    OutgoingMessage,
+    ReceivedMessage,
+    checked_exchange,
+    event_of,
+    outgoing,
+    received,
+    text_of,
+)
 from tests.adapters.rabbitmq.shop import a_stored_event
 
 

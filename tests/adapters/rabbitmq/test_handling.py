@@ -9,9 +9,9 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.events import Failure, Redeliveries
+from pragmatic_ddd_rabbitmq.consumer import Handling, ReturnedTooOftenError
 from pragmatic_ddd_rabbitmq.errors import NotConfirmedError, NotConnectedError, UndeliverableError
-from pragmatic_ddd_rabbitmq.handling import Handling, ReturnedTooOftenError
-from pragmatic_ddd_rabbitmq.received_message import ReceivedMessage
+from pragmatic_ddd_rabbitmq.messages import ReceivedMessage
 
 
 class _UselessError(Exception):

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from pragmatic_ddd_rabbitmq.lanes import Lanes
-from pragmatic_ddd_rabbitmq.received_message import ReceivedMessage
+from pragmatic_ddd_rabbitmq.messages import ReceivedMessage
 
 _AT_ONCE = 0.05
 

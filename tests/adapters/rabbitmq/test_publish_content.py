@@ -6,8 +6,7 @@ from typing import Any
 import pytest
 
 from pragmatic_ddd_rabbitmq.errors import RefusedMessageError
-from pragmatic_ddd_rabbitmq.outgoing_message import OutgoingMessage
-from pragmatic_ddd_rabbitmq.publish_content import publish_content
+from pragmatic_ddd_rabbitmq.messages import OutgoingMessage, publish_content
 from tests.adapters.rabbitmq.shop import a_message
 
 _FRAME_MAX = 4096

@@ -18,11 +18,10 @@ from pragmatic_ddd.errors import (
     EventRejectedError,
 )
 from pragmatic_ddd.ports import OutboxMessage, Receipt
-from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode, publishing_link
-from pragmatic_ddd_rabbitmq.confirms import Call
-from pragmatic_ddd_rabbitmq.frame_transport import FrameTransport
-from pragmatic_ddd_rabbitmq.publishing_link import PublishingLink
-from pragmatic_ddd_rabbitmq.shared_link import SharedLink
+from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode
+from pragmatic_ddd_rabbitmq import confirms as publishing_link
+from pragmatic_ddd_rabbitmq.confirms import Call, PublishingLink, SharedLink
+from pragmatic_ddd_rabbitmq.transport import FrameTransport
 from tests import servers
 from tests.adapters.rabbitmq.shop import (
     a_stored_event,

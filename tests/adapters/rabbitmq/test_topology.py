@@ -10,10 +10,9 @@ import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager, RabbitMqStartError, TopologyMode
-from pragmatic_ddd_rabbitmq.broker_link import BrokerLink
-from pragmatic_ddd_rabbitmq.connector import Connector
+from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
+from pragmatic_ddd_rabbitmq.consumer import GroupPreparation
 from pragmatic_ddd_rabbitmq.errors import LinkLostError
-from pragmatic_ddd_rabbitmq.group_preparation import GroupPreparation
 from pragmatic_ddd_rabbitmq.topology import Binding, GroupTopology
 from tests import servers
 from tests.adapters.rabbitmq.shop import (

@@ -14,8 +14,8 @@ from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
-from pragmatic_ddd_redis.connections import RedisConnections
-from pragmatic_ddd_redis.streams import streams_of
+from pragmatic_ddd_redis.client import RedisConnections
+from pragmatic_ddd_redis.topology import streams_of
 from tests import servers
 
 

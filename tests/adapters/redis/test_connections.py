@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import redis
 
-from pragmatic_ddd_redis.connections import RedisConnections
+from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.errors import NoAnswerError, NotSentError, RefusedCommandError
 from tests.adapters.redis.shop import a_config, connections, url_at
 from tests.tcp_gate import TcpGate

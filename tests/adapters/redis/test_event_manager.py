@@ -12,7 +12,7 @@ import redis
 
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, EventUnconfirmedError
 from pragmatic_ddd.ports import Delivery
-from pragmatic_ddd.testing.subscriber_calls import SubscriberCalls
+from pragmatic_ddd.testing.event_manager import SubscriberCalls
 from pragmatic_ddd_redis import RedisStreamsEventManager
 from tests.adapters.redis.shop import (
     OrderPaid,

@@ -20,13 +20,15 @@ from pragmatic_ddd.testing.broker import (
     BrokerMessage,
     ContractOutbox,
 )
-from pragmatic_ddd.testing.broker_consuming import BrokerConsumingContract
-from pragmatic_ddd.testing.broker_order import BrokerOrderContract
-from pragmatic_ddd.testing.broker_subscribing import BrokerSubscribingContract
+from pragmatic_ddd.testing.broker.consuming import (
+    BrokerConsumingContract,
+    BrokerOrderContract,
+    BrokerSubscribingContract,
+)
 from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_redis import RedisStreamsEventManager
-from pragmatic_ddd_redis.stream_entry import PREFIX
-from pragmatic_ddd_redis.streams import stream_of
+from pragmatic_ddd_redis.messages import PREFIX
+from pragmatic_ddd_redis.topology import stream_of
 from tests.adapters.redis.shop import a_config, entries, forget, unique, url_at
 from tests.broker_parts import contract_encoding, contract_outbox, contract_serializer
 from tests.tcp_gate import TcpGate

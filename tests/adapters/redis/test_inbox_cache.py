@@ -12,7 +12,7 @@ import pytest
 from pragmatic_ddd.application.inbox import CachedInbox
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import Handling
-from pragmatic_ddd.testing.inbox_binding import an_arrival
+from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd.testing.inbox_cache import InboxCacheContract
 from pragmatic_ddd_local import InMemoryInbox
 from pragmatic_ddd_redis.inbox_cache import RedisInboxCache

@@ -5,7 +5,7 @@ import pytest
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_redis.errors import RefusedEventError
-from pragmatic_ddd_redis.stream_entry import StreamEntry, fields_of
+from pragmatic_ddd_redis.messages import StreamEntry, fields_of
 from tests.adapters.redis.shop import a_stored_event
 
 

@@ -7,11 +7,10 @@ import pytest
 import redis
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd_redis.connections import RedisConnections
+from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.dead_letters import DeadLetters
-from pragmatic_ddd_redis.lease import StreamLease
-from pragmatic_ddd_redis.stream_entry import StreamEntry
-from pragmatic_ddd_redis.stream_reader import CONSUMER, StreamReader
+from pragmatic_ddd_redis.messages import StreamEntry
+from pragmatic_ddd_redis.reader import CONSUMER, StreamLease, StreamReader
 from tests.adapters.redis.shop import a_config, connections, entries
 
 pytestmark = pytest.mark.service("redis")

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from pragmatic_ddd_redis import checked_topic
-from pragmatic_ddd_redis.streams import stream_of, streams_of
+from pragmatic_ddd_redis.topology import stream_of, streams_of
 
 
 @pytest.mark.parametrize("topic", ["shop-events", "shop.order:paid", "x" * 249, "a:b2", "7"])

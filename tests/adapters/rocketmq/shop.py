@@ -10,13 +10,13 @@ from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError, UnknownEventTypeError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_rocketmq.client import NativeLibrary, load_native_library
 from pragmatic_ddd_rocketmq.config import RocketMqConfig
 from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError
 from pragmatic_ddd_rocketmq.event_manager import RocketMqEventManager
-from pragmatic_ddd_rocketmq.name_server import NameServers
-from pragmatic_ddd_rocketmq.native_library import NativeLibrary, load_native_library
-from pragmatic_ddd_rocketmq.native_producer import NativeProducer
-from pragmatic_ddd_rocketmq.outgoing_message import HIGHEST_DELAY_LEVEL, OutgoingMessage
+from pragmatic_ddd_rocketmq.messages import HIGHEST_DELAY_LEVEL, OutgoingMessage
+from pragmatic_ddd_rocketmq.producer import NativeProducer
+from pragmatic_ddd_rocketmq.topology import NameServers
 from tests import servers
 
 _WARM_UP_SECONDS = 20

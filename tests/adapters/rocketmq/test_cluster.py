@@ -8,8 +8,9 @@ import pytest
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import OutboxStatus
-from pragmatic_ddd_rocketmq import RocketMqStartError, consumer_access
-from pragmatic_ddd_rocketmq.queue_selection import java_hash_code, jump_consistent_hash
+from pragmatic_ddd_rocketmq import RocketMqStartError
+from pragmatic_ddd_rocketmq import consumer as consumer_access
+from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import (
     OrderPaid,

@@ -16,9 +16,8 @@ from pragmatic_ddd.ports import OutboxMessage, OutboxStatus
 from pragmatic_ddd.ports.outbox_message import OutboxEntry
 from pragmatic_ddd_rocketmq import RocketMqEventManager
 from pragmatic_ddd_rocketmq import event_manager as event_manager_module
-from pragmatic_ddd_rocketmq.event_message import outgoing
-from pragmatic_ddd_rocketmq.native_library import NativeLibrary
-from pragmatic_ddd_rocketmq.outgoing_message import OutgoingMessage
+from pragmatic_ddd_rocketmq.client import NativeLibrary
+from pragmatic_ddd_rocketmq.messages import OutgoingMessage, outgoing
 from tests.adapters.rocketmq.shop import a_library, a_stored_event, an_event_manager, warm_up
 from tests.databases import OutboxDatabase, outbox_database, sqlite_engine
 from tests.unit.application.outbox.builders import seconds

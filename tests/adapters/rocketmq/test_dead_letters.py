@@ -2,7 +2,7 @@
 
 import pytest
 
-from pragmatic_ddd_rocketmq.outgoing_message import LARGEST_BODY_BYTES
+from pragmatic_ddd_rocketmq.messages import LARGEST_BODY_BYTES
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import OrderPaid, unique
 from tests.adapters.rocketmq.test_event_consumption import a_consumer

@@ -139,7 +139,7 @@ def fail(event):
 events.register_subscriber("stock", OrderPaid, fail)
 """
     reader = f"""
-from pragmatic_ddd_rocketmq.native_consumer import NativeConsumer
+from pragmatic_ddd_rocketmq.consumer import NativeConsumer
 from pragmatic_ddd.application.events import Redeliveries
 def show(message):
     print("letter", ascii([message.body.decode(), message.sharding_key, message.keys,

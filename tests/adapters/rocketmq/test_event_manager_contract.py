@@ -20,10 +20,10 @@ from pragmatic_ddd.errors import EventPublishError, EventUnconfirmedError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, ContractOutbox
 from pragmatic_ddd.testing.event_manager import EventManagerContract
-from pragmatic_ddd_rocketmq import RocketMqEventManager, outgoing_message
-from pragmatic_ddd_rocketmq.event_message import PREFIX
-from pragmatic_ddd_rocketmq.native_producer import NativeProducer
-from pragmatic_ddd_rocketmq.outgoing_message import LARGEST_BODY_BYTES
+from pragmatic_ddd_rocketmq import RocketMqEventManager
+from pragmatic_ddd_rocketmq import messages as outgoing_message
+from pragmatic_ddd_rocketmq.messages import LARGEST_BODY_BYTES, PREFIX
+from pragmatic_ddd_rocketmq.producer import NativeProducer
 from tests import servers
 from tests.adapters.rocketmq.shop import a_config, a_library, a_message, name_servers, unique
 from tests.adapters.rocketmq.shop import warm_up as warmed_up

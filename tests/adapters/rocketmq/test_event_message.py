@@ -9,9 +9,13 @@ import pytest
 from pragmatic_ddd.application.events import Addressee
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_rocketmq.errors import RefusedMessageError
-from pragmatic_ddd_rocketmq.event_message import event_type_of, outgoing, received
-from pragmatic_ddd_rocketmq.outgoing_message import OutgoingMessage
-from pragmatic_ddd_rocketmq.received_message import ReceivedMessage
+from pragmatic_ddd_rocketmq.messages import (
+    OutgoingMessage,
+    ReceivedMessage,
+    event_type_of,
+    outgoing,
+    received,
+)
 from tests.adapters.rocketmq.shop import a_stored_event
 
 

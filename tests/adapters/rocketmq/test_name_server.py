@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
-from pragmatic_ddd_rocketmq.name_server import NameServers
+from pragmatic_ddd_rocketmq.topology import NameServers
 from tests import servers
 
 

@@ -14,9 +14,9 @@ pytestmark = pytest.mark.service("rocketmq")
 A_CONSUMER = """
 import logging, attrs
 logging.basicConfig(level=logging.WARNING, stream=sys.stdout, format="%(levelname)s %(message)s")
-from pragmatic_ddd_rocketmq.name_server import NameServers
-from pragmatic_ddd_rocketmq.native_consumer import NativeConsumer
-from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+from pragmatic_ddd_rocketmq.topology import NameServers
+from pragmatic_ddd_rocketmq.consumer import NativeConsumer
+from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd.application.events import Redeliveries
 handled = []
 def a_consumer(**changes):

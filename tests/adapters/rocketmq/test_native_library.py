@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from pragmatic_ddd_rocketmq import native_library
+from pragmatic_ddd_rocketmq import client as native_library
+from pragmatic_ddd_rocketmq.client import LIBRARY_VARIABLE, load_native_library
 from pragmatic_ddd_rocketmq.errors import NativeLibraryError
-from pragmatic_ddd_rocketmq.native_library import LIBRARY_VARIABLE, load_native_library
 from tests import servers
 from tests.adapters.rocketmq import child
 
@@ -19,7 +19,7 @@ needs_library = pytest.mark.skipif(
 
 LOAD_A_FILE = """
 from pathlib import Path
-from pragmatic_ddd_rocketmq.native_library import load_native_library
+from pragmatic_ddd_rocketmq.client import load_native_library
 try:
     load_native_library(Path(os.environ["FILE"]))
 except Exception as error:
@@ -51,7 +51,7 @@ def test_no_library_at_all_says_what_to_install(tmp_path: Path) -> None:
         """
         import ctypes.util
         ctypes.util.find_library = lambda name: None
-        from pragmatic_ddd_rocketmq.native_library import load_native_library
+        from pragmatic_ddd_rocketmq.client import load_native_library
         try:
             load_native_library()
         except Exception as error:
@@ -93,7 +93,7 @@ def test_a_platform_without_the_client_is_named() -> None:
         """
         from pathlib import Path
         sys.platform = "win32"
-        from pragmatic_ddd_rocketmq.native_library import load_native_library
+        from pragmatic_ddd_rocketmq.client import load_native_library
         try:
             load_native_library()
         except Exception as error:
@@ -161,7 +161,7 @@ def test_a_library_that_was_loaded_before_is_returned_again() -> None:
         logging.basicConfig(format="%(message)s", stream=sys.stdout)
         original = ctypes.util.find_library
         first = a_library()
-        from pragmatic_ddd_rocketmq.native_library import load_native_library
+        from pragmatic_ddd_rocketmq.client import load_native_library
         assert load_native_library() is first
         assert load_native_library(Path("/another.so")) is first
         assert ctypes.util.find_library is original
@@ -179,9 +179,9 @@ def test_a_log_folder_is_made_and_used(tmp_path: Path) -> None:
     result = child.run(
         """
         from pathlib import Path
-        from pragmatic_ddd_rocketmq.native_library import load_native_library
+        from pragmatic_ddd_rocketmq.client import load_native_library
         library = load_native_library(a_config().library_path, Path(os.environ["FOLDER"]))
-        from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+        from pragmatic_ddd_rocketmq.producer import NativeProducer
         producer = NativeProducer(library=library, name_servers=name_servers(), group="logs",
                                   send_timeout=timedelta(seconds=3))
         producer.start()

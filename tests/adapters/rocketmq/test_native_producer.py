@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from pragmatic_ddd_rocketmq.client import LOG_FOLDER_VARIABLE
 from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError, RocketMqStartError
-from pragmatic_ddd_rocketmq.name_server import NameServers
-from pragmatic_ddd_rocketmq.native_library import LOG_FOLDER_VARIABLE
-from pragmatic_ddd_rocketmq.native_producer import NativeProducer
-from pragmatic_ddd_rocketmq.outgoing_message import LARGEST_BODY_BYTES
+from pragmatic_ddd_rocketmq.messages import LARGEST_BODY_BYTES
+from pragmatic_ddd_rocketmq.producer import NativeProducer
+from pragmatic_ddd_rocketmq.topology import NameServers
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.heap import COUNTED, needs_a_counted_heap
 from tests.adapters.rocketmq.shop import a_library, a_message, name_servers, unique, warm_up
@@ -152,7 +152,7 @@ def test_what_was_closed_stays_connected_and_is_used_again() -> None:
     """Shutting a producer down may end the process; one more for each start would be too many."""
     result = child.run(
         """
-        from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+        from pragmatic_ddd_rocketmq.producer import NativeProducer
         def a_running_producer(group="shop"):
             producer = NativeProducer(library=a_library(), name_servers=name_servers(),
                                       group=group, send_timeout=timedelta(seconds=3))
@@ -207,8 +207,8 @@ def test_a_log_folder_that_cannot_be_written_is_named_with_the_setting(tmp_path:
     file.touch()
     result = child.run(
         """
-        from pragmatic_ddd_rocketmq.native_library import load_native_library
-        from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+        from pragmatic_ddd_rocketmq.client import load_native_library
+        from pragmatic_ddd_rocketmq.producer import NativeProducer
         producer = NativeProducer(library=load_native_library(a_config().library_path),
                                   name_servers=name_servers(), group="shop",
                                   send_timeout=timedelta(seconds=3))
@@ -299,7 +299,7 @@ def test_a_topic_that_offers_no_queue_does_not_end_the_process() -> None:
         from tests.services.admin import create_topic
         from tests.services.remoting import RequestCode
         from tests.services.rocketmq import broker_port
-        from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+        from pragmatic_ddd_rocketmq.producer import NativeProducer
         topic = unique("read-only")
         create_topic(topic)
         remoting.request(broker_port(), RequestCode.UPDATE_AND_CREATE_TOPIC, {
@@ -325,7 +325,7 @@ def test_a_topic_that_offers_no_queue_does_not_end_the_process() -> None:
 def test_memory_stays_flat_over_many_sends() -> None:
     result = child.run(
         """
-        from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+        from pragmatic_ddd_rocketmq.producer import NativeProducer
         from tests.adapters.rocketmq.heap import allocated_bytes
         producer = NativeProducer(library=a_library(), name_servers=name_servers(), group="shop",
                                   send_timeout=timedelta(seconds=3))
@@ -359,7 +359,7 @@ def test_a_signal_handler_that_raises_during_a_send_does_not_end_the_process() -
     """Within the native call only the main thread would run it, in the middle of the selector."""
     result = child.run(
         """
-        from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+        from pragmatic_ddd_rocketmq.producer import NativeProducer
         class Interrupt(Exception): pass
         def interrupt(*_): raise Interrupt
         producer = NativeProducer(library=a_library(), name_servers=name_servers(), group="shop",

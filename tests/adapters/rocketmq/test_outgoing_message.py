@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from pragmatic_ddd_rocketmq.errors import RefusedMessageError
-from pragmatic_ddd_rocketmq.outgoing_message import (
+from pragmatic_ddd_rocketmq.messages import (
     LARGEST_BODY_BYTES,
     LARGEST_PROPERTIES_BYTES,
     OutgoingMessage,

@@ -9,7 +9,7 @@ from tests.services.admin import create_topic
 pytestmark = pytest.mark.service("rocketmq")
 
 A_PRODUCER = """
-from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+from pragmatic_ddd_rocketmq.producer import NativeProducer
 producer = NativeProducer(library=a_library(), name_servers=name_servers(), group="ends",
                           send_timeout=timedelta(seconds=3))
 topic = unique("ends")
@@ -95,7 +95,7 @@ def test_a_process_ends_while_a_first_send_hangs() -> None:
         A_PRODUCER
         + """
 import socket
-from pragmatic_ddd_rocketmq.name_server import NameServers
+from pragmatic_ddd_rocketmq.topology import NameServers
 silent = socket.create_server(("127.0.0.1", 0))
 producer.name_servers = NameServers.parse(f"127.0.0.1:{silent.getsockname()[1]}")
 producer.send_timeout = timedelta(seconds=1)

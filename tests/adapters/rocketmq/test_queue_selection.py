@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pragmatic_ddd_rocketmq.queue_selection import java_hash_code, jump_consistent_hash
+from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 
 
 @pytest.mark.parametrize(

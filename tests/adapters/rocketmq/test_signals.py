@@ -36,7 +36,7 @@ def test_what_a_handler_has_shut_down_while_it_was_started_does_not_stay_connect
     result = child.run(
         """
         from pragmatic_ddd_rocketmq import process_end
-        from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+        from pragmatic_ddd_rocketmq.producer import NativeProducer
         manager = an_event_manager("events")
         start = NativeProducer.start
 
@@ -88,8 +88,8 @@ def test_a_handler_shuts_down_what_the_main_thread_is_publishing_with() -> None:
 def test_a_handler_that_comes_at_the_worst_moment_of_a_send(step: str) -> None:
     result = child.run(
         f"""
-        from pragmatic_ddd_rocketmq.helper_thread import HelperThread
-        from pragmatic_ddd_rocketmq.native_producer import NativeProducer
+        from pragmatic_ddd_rocketmq.client import HelperThread
+        from pragmatic_ddd_rocketmq.producer import NativeProducer
         owner, name = {{
             "with the lock held": (NativeProducer, "_check_running"),
             "before the hand-over": (HelperThread, "call"),

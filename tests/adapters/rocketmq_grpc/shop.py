@@ -12,10 +12,8 @@ from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcConfig, RocketMqGrpcEventManager
-from pragmatic_ddd_rocketmq_grpc.client_library import load_client_library
-from pragmatic_ddd_rocketmq_grpc.connection import Connection
-from pragmatic_ddd_rocketmq_grpc.endpoints import Endpoints
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import OutgoingMessage
+from pragmatic_ddd_rocketmq_grpc.client import Connection, Endpoints, load_client_library
+from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage
 from tests import servers
 from tests.services.admin import MessageType, create_consumer_group, create_topic
 

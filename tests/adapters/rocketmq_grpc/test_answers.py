@@ -11,9 +11,8 @@ from pragmatic_ddd.errors import (
     EventUnconfirmedError,
     PartitionUnavailableError,
 )
-from pragmatic_ddd_rocketmq_grpc.answers import failure, name_of, refusal, without_blame
-from pragmatic_ddd_rocketmq_grpc.client_library import load_client_library
-from pragmatic_ddd_rocketmq_grpc.errors import translated
+from pragmatic_ddd_rocketmq_grpc.client import load_client_library
+from pragmatic_ddd_rocketmq_grpc.errors import failure, name_of, refusal, translated, without_blame
 
 _FINAL = (
     "BAD_REQUEST ILLEGAL_DELIVERY_TIME ILLEGAL_MESSAGE_GROUP ILLEGAL_MESSAGE_ID "

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from pragmatic_ddd.testing.subscriber_calls import SubscriberCalls
+from pragmatic_ddd.testing.event_manager import SubscriberCalls
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from tests import servers
 from tests.adapters.rocketmq_grpc.shop import (

@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from pragmatic_ddd_rocketmq_grpc import GrpcClientError, client_library
-from pragmatic_ddd_rocketmq_grpc.client_library import (
+from pragmatic_ddd_rocketmq_grpc import GrpcClientError
+from pragmatic_ddd_rocketmq_grpc import client as client_library
+from pragmatic_ddd_rocketmq_grpc.client import (
     GRPC_CLIENT,
     REMOTING_CLIENT,
     load_client_library,
@@ -31,7 +32,7 @@ def test_the_import_leaves_logging_and_the_home_folder_alone(tmp_path: Path) -> 
         closed = []
         handler.close = lambda: closed.append(True)
 
-        from pragmatic_ddd_rocketmq_grpc.client_library import LOGGER_NAME, load_client_library
+        from pragmatic_ddd_rocketmq_grpc.client import LOGGER_NAME, load_client_library
         load_client_library()
 
         logger = logging.getLogger(LOGGER_NAME)
@@ -66,7 +67,7 @@ def test_loading_starts_no_thread() -> None:
     result = child.run(
         """
         import threading
-        from pragmatic_ddd_rocketmq_grpc.client_library import load_client_library
+        from pragmatic_ddd_rocketmq_grpc.client import load_client_library
         load_client_library()
         print(threading.active_count())
         """,

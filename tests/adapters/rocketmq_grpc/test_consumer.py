@@ -15,8 +15,8 @@ import pytest
 
 from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import Delivery
-from pragmatic_ddd.testing.parcel_desk import first_times
-from pragmatic_ddd.testing.subscriber_calls import SubscriberCalls
+from pragmatic_ddd.testing.broker.binding import first_times
+from pragmatic_ddd.testing.event_manager import SubscriberCalls
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from pragmatic_ddd_rocketmq_grpc.dead_letters import (
     ATTEMPTS,

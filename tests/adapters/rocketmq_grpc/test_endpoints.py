@@ -2,7 +2,7 @@
 
 import pytest
 
-from pragmatic_ddd_rocketmq_grpc.endpoints import Endpoints
+from pragmatic_ddd_rocketmq_grpc.client import Endpoints
 
 
 @pytest.mark.parametrize(

@@ -21,8 +21,8 @@ from pragmatic_ddd_rocketmq_grpc import (
     RocketMqGrpcStartError,
     checked_topic,
 )
-from pragmatic_ddd_rocketmq_grpc.client_library import load_client_library
-from pragmatic_ddd_rocketmq_grpc.send_request import send_request
+from pragmatic_ddd_rocketmq_grpc.client import load_client_library
+from pragmatic_ddd_rocketmq_grpc.producer import send_request
 from tests.adapters.rocketmq_grpc.shop import (
     OrderPaid,
     a_config,

@@ -22,7 +22,7 @@ from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, ContractOutbox
 from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import OutgoingMessage
+from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq_grpc.producer import Producer
 from tests.adapters.rocketmq_grpc.shop import (
     BRIEFLY_INVISIBLE,

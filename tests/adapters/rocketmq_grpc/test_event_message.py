@@ -7,9 +7,14 @@ import pytest
 from pragmatic_ddd.application.events import Addressee
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_rocketmq_grpc.errors import RefusedMessageError
-from pragmatic_ddd_rocketmq_grpc.event_message import event_type_of, outgoing, received
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import OutgoingMessage
-from pragmatic_ddd_rocketmq_grpc.received_message import Queue, ReceivedMessage
+from pragmatic_ddd_rocketmq_grpc.messages import (
+    OutgoingMessage,
+    Queue,
+    ReceivedMessage,
+    event_type_of,
+    outgoing,
+    received,
+)
 from tests.adapters.rocketmq_grpc.shop import a_stored_event
 
 

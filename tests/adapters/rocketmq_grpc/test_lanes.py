@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from pragmatic_ddd_rocketmq_grpc.lanes import Lane, Lanes
-from pragmatic_ddd_rocketmq_grpc.received_message import HeldMessage, Queue, ReceivedMessage
+from pragmatic_ddd_rocketmq_grpc.leases import Lane, Lanes
+from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage, Queue, ReceivedMessage
 
 _NOTHING = dt.timedelta()
 _A_WHILE = dt.timedelta(seconds=10)

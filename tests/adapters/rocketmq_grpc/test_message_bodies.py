@@ -8,7 +8,7 @@ import zlib
 
 import pytest
 
-from pragmatic_ddd_rocketmq_grpc.received_message import _decompress
+from pragmatic_ddd_rocketmq_grpc.messages import _decompress
 from tests.adapters.rocketmq.unreadable_messages import (
     DEADLINE,
     MAX_BODY_BYTES,

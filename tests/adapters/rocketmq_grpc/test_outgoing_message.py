@@ -7,7 +7,7 @@ import pytest
 
 from pragmatic_ddd_rocketmq_grpc import checked_topic
 from pragmatic_ddd_rocketmq_grpc.errors import RefusedMessageError
-from pragmatic_ddd_rocketmq_grpc.outgoing_message import LARGEST_BODY_BYTES
+from pragmatic_ddd_rocketmq_grpc.messages import LARGEST_BODY_BYTES
 from tests.adapters.rocketmq_grpc.shop import ROOM, a_message
 
 _NOW = dt.datetime.now(dt.UTC)

@@ -11,15 +11,14 @@ from contextlib import contextmanager
 import pytest
 
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcStartError
-from pragmatic_ddd_rocketmq_grpc.endpoints import Endpoints
+from pragmatic_ddd_rocketmq_grpc.client import Endpoints
 from pragmatic_ddd_rocketmq_grpc.errors import (
     NoRouteError,
     NotAvailableError,
     NotConfirmedError,
     RefusedForNowError,
 )
-from pragmatic_ddd_rocketmq_grpc.producer import Producer, longest_call
-from pragmatic_ddd_rocketmq_grpc.sending import SendReceipt
+from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from tests.adapters.rocketmq_grpc.shop import a_connection, a_message, a_topic, unique
 from tests.services.admin import MessageType, create_topic
 from tests.services.rocketmq_messages import stored_messages

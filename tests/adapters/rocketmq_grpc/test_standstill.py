@@ -3,7 +3,7 @@
 import attrs
 import pytest
 
-from pragmatic_ddd_rocketmq_grpc.standstill import Standstill
+from pragmatic_ddd_rocketmq_grpc.receiver import Standstill
 
 
 @attrs.define

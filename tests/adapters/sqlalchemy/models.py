@@ -13,7 +13,7 @@ from sqlalchemy.orm import (
 )
 
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Entity
-from pragmatic_ddd_sqlalchemy.table import outbox_table
+from pragmatic_ddd_sqlalchemy.tables import outbox_table
 
 # Test runs that share a server do not share tables.
 PREFIX = f"t{uuid.uuid4().hex[:8]}"

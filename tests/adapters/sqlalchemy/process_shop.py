@@ -19,9 +19,9 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelayConfig,
 )
 from pragmatic_ddd.ports import OutboxMessage, Receipt
-from pragmatic_ddd_sqlalchemy.engine import create_sqlite_engine
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.table import outbox_table
+from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.tables import outbox_table
 
 
 @attrs.define

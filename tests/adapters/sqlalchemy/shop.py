@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session, sessionmaker
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.ports import Reservation, StoredMessage
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
-from pragmatic_ddd_sqlalchemy.engine import create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests import servers
 from tests.adapters.sqlalchemy.models import Order, metadata, order_table, outbox_message
 

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, message_ids
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.statements import once_after
 from tests.databases import OutboxDatabase, mariadb_engine, outbox_database, postgresql_engine
 

@@ -25,7 +25,7 @@ from pragmatic_ddd_sqlalchemy import (
     create_memory_engine,
 )
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError, translated
-from pragmatic_ddd_sqlalchemy.table import dialect_named
+from pragmatic_ddd_sqlalchemy.tables import dialect_named
 from tests.adapters.sqlalchemy.columns import ColumnOfType, column_of
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.sequences import engine_of

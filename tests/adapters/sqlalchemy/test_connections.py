@@ -20,7 +20,7 @@ from pragmatic_ddd.ports import OutboxMessage, OutboxStatus, Receipt
 from pragmatic_ddd.testing.faults import ScriptedPublisher, confirms
 from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_local import CountingMetrics
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests import servers
 from tests.databases import OutboxDatabase, mariadb_engine, outbox_database, postgresql_engine
 from tests.unit.application.outbox.builders import eventually, push, seconds

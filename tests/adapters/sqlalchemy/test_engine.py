@@ -15,7 +15,7 @@ from sqlalchemy.pool import StaticPool
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.testing.messages import a_message
-from pragmatic_ddd_sqlalchemy.engine import (
+from pragmatic_ddd_sqlalchemy.connections.engine import (
     READ_ONLY,
     create_memory_engine,
     create_sqlite_engine,
@@ -25,8 +25,8 @@ from pragmatic_ddd_sqlalchemy.engine import (
     refuse_unsafe,
 )
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.table import metadata
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.tables import metadata
 from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations
 
 INSERT = "INSERT INTO notes (text) VALUES ('x')"

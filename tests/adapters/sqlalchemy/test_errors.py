@@ -9,13 +9,14 @@ from sqlalchemy.orm.exc import StaleDataError
 
 from pragmatic_ddd.errors import ConcurrencyError, OutboxStoreError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
-from pragmatic_ddd_sqlalchemy.driver_errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.errors import (
     RefusedByDatabaseError,
+    is_conflict,
+    is_read_only,
     lost_races_told,
     translated,
 )
-from pragmatic_ddd_sqlalchemy.table import outbox_message
+from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from tests.databases import mariadb_engine, outbox_database, postgresql_engine
 
 

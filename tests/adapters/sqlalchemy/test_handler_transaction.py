@@ -12,9 +12,10 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from pragmatic_ddd.application.inbox import CachedInbox
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports import Handling
-from pragmatic_ddd.testing.inbox_binding import an_arrival
+from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd_local import InMemoryInboxCache
-from pragmatic_ddd_sqlalchemy import create_sqlite_engine, undone
+from pragmatic_ddd_sqlalchemy import create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.connections import rollbacks as undone
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine

@@ -19,7 +19,7 @@ from pragmatic_ddd.errors import (
     UnitOfWorkError,
 )
 from pragmatic_ddd.ports import Handling
-from pragmatic_ddd.testing.inbox_binding import an_arrival
+from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyInbox,
     SqlAlchemyUnitOfWork,

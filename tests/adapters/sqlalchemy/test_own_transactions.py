@@ -10,7 +10,7 @@ from sqlalchemy import exc
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
-from pragmatic_ddd_sqlalchemy.own_transactions import OwnTransactions
+from pragmatic_ddd_sqlalchemy.transactions import OwnTransactions
 from tests.databases import outbox_database, sqlite_engine
 
 DEADLOCK = exc.OperationalError("…", {}, pymysql.err.OperationalError(1213, "deadlock"))

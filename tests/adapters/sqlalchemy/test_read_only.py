@@ -22,8 +22,8 @@ from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_local import CountingMetrics
-from pragmatic_ddd_sqlalchemy.driver_errors import is_read_only
-from pragmatic_ddd_sqlalchemy.engine import create_memory_engine, make_sqlite_safe
+from pragmatic_ddd_sqlalchemy.connections.engine import create_memory_engine, make_sqlite_safe
+from pragmatic_ddd_sqlalchemy.errors import is_read_only
 from tests.databases import (
     OutboxDatabase,
     mariadb_engine,

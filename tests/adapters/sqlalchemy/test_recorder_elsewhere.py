@@ -6,7 +6,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.engine import create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from tests.adapters.sqlalchemy.models import Happened, metadata
 from tests.adapters.sqlalchemy.shop import sqlite_shop
 

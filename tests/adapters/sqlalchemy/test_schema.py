@@ -10,10 +10,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
-from pragmatic_ddd_sqlalchemy.engine import create_sqlite_engine
-from pragmatic_ddd_sqlalchemy.schema import validate_schema
-from pragmatic_ddd_sqlalchemy.schema_expressions import same_expression
-from pragmatic_ddd_sqlalchemy.table import DUE, HINDERED
+from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.schema import same_expression, validate_schema
+from pragmatic_ddd_sqlalchemy.tables import DUE, HINDERED
 from tests import servers
 from tests.databases import (
     OutboxDatabase,

@@ -14,9 +14,9 @@ from sqlalchemy.orm import sessionmaker
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import Reservation, StoredMessage
-from pragmatic_ddd_sqlalchemy.engine import create_memory_engine, create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.connections.engine import create_memory_engine, create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.outbox import SqlAlchemyOutbox
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.databases import any_shop, shop
 from tests.adapters.sqlalchemy.models import Order
 from tests.adapters.sqlalchemy.shop import RecordingEagerPath, Shop
@@ -197,7 +197,7 @@ def test_a_process_that_dies_right_after_the_commit_has_stored_its_event(
     story = f"""
 import os, sqlalchemy as sa
 from tests.adapters.sqlalchemy import models
-from pragmatic_ddd_sqlalchemy.engine import create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from tests.adapters.sqlalchemy.shop import Shop
 shop = Shop(create_sqlite_engine({str(tmp_path / "mortal.db")!r}))
 models.metadata.create_all(shop.engine)

@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import (
 from sqlalchemy.orm import Session, sessionmaker
 
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.engine import make_sqlite_safe
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.connections.engine import make_sqlite_safe
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.databases import shop
 from tests.adapters.sqlalchemy.models import Happened, Order, Ticket
 from tests.adapters.sqlalchemy.shop import Shop

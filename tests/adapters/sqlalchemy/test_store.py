@@ -26,7 +26,7 @@ from pragmatic_ddd.testing.messages import (
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy.dialects.mysql import MySqlDialect
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.databases import (
     OutboxDatabase,
     mariadb_engine,

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.testing.faults import ScriptedPublisher
-from pragmatic_ddd_sqlalchemy.interruptible_connections import _optional, _session_of, _terminate
+from pragmatic_ddd_sqlalchemy.connections.timeouts import _optional, _session_of, _terminate
 from tests import servers
 from tests.acceptance.faults.silent_database import MOMENTS, behind_a_gate, play
 from tests.databases import mariadb_engine, outbox_database

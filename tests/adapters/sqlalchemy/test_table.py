@@ -8,8 +8,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation, delivered, failed
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.table import (
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.tables import (
     DUE,
     FAILED,
     HINDERED,

@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.engine import create_sqlite_engine
+from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations
 
 INSERT = sa.text("INSERT INTO notes (text) VALUES ('x')")

@@ -8,7 +8,7 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports import Delivered, OutboxStatus
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.databases import (
     OutboxDatabase,

@@ -9,9 +9,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
-from pragmatic_ddd.testing.outbox_binding import row
+from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_sqlalchemy import validate_schema
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests import servers
 from tests.adapters.sqlalchemy.outboxes import mariadb_engine_speaking, set_on_connect
 from tests.databases import (

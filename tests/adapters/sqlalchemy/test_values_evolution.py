@@ -17,7 +17,7 @@ from pragmatic_ddd.application.outbox import EventEncoding, OutboxRelay, OutboxR
 from pragmatic_ddd.errors import EventTypeError
 from pragmatic_ddd.ports import OutboxMessage, OutboxStatus
 from pragmatic_ddd.testing.faults import ScriptedPublisher
-from pragmatic_ddd.testing.outbox_binding import row
+from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, Upcaster
 from tests.adapters.sqlalchemy.outboxes import lasting_outbox  # noqa: F401  # a fixture

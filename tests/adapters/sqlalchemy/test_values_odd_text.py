@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from pragmatic_ddd.ports import OutboxMessage, Reservation
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
-from pragmatic_ddd.testing.outbox_binding import row
-from pragmatic_ddd_sqlalchemy.table import LONGEST_ERROR, LONGEST_KEY, LONGEST_RECEIPT
+from pragmatic_ddd.testing.outbox_store.binding import row
+from pragmatic_ddd_sqlalchemy.tables import LONGEST_ERROR, LONGEST_KEY, LONGEST_RECEIPT
 from tests.adapters.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     lax_mariadb_engine,

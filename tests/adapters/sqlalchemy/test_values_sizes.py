@@ -8,7 +8,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, failed
-from pragmatic_ddd.testing.outbox_binding import row
+from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.rows import batches
 from tests.adapters.sqlalchemy.outboxes import (

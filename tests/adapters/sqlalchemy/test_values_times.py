@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
-from pragmatic_ddd.testing.outbox_binding import row
+from pragmatic_ddd.testing.outbox_store.binding import row
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.adapters.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture

@@ -8,7 +8,7 @@ import pytest
 
 from pragmatic_ddd.errors import OutboxStoreError, UnplacedEventError
 from pragmatic_ddd.ports import Arrival, Handling
-from pragmatic_ddd.testing.inbox_binding import a_place, an_arrival
+from pragmatic_ddd.testing.inbox import a_place, an_arrival
 from pragmatic_ddd_sqlalchemy import watermark_ddl
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE

@@ -20,7 +20,7 @@ from pragmatic_ddd.ports.outbox_message import (
     StoredMessage,
 )
 from pragmatic_ddd.testing.messages import a_message, delivered, failed
-from pragmatic_ddd_sqlalchemy.store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.databases import OutboxDatabase
 
 _HOT_AGGREGATES = 10

@@ -30,7 +30,7 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelayConfig,
     OutboxUnitOfWork,
 )
-from pragmatic_ddd.application.outbox.retry import Backoff
+from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.ports import IClock
 from pragmatic_ddd.testing.clock import SettableClock

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from pragmatic_ddd.application.exiting import call_at_exit
+from pragmatic_ddd.application.process import call_at_exit
 
 
 class Service:

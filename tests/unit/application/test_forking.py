@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from pragmatic_ddd.application.forking import reset_in_child
+from pragmatic_ddd.application.process import reset_in_child
 
 
 class Service:

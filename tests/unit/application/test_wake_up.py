@@ -8,7 +8,7 @@ from types import FrameType
 
 import pytest
 
-from pragmatic_ddd.application.wake_up import WakeUp
+from pragmatic_ddd.application.threads import WakeUp
 from tests.unit.application.outbox.builders import DEADLINE
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, MessageCode
-from pragmatic_ddd.domain.work_unit_state import observe_collection
+from pragmatic_ddd.domain.aggregate import observe_collection
 from pragmatic_ddd.errors import ForeignEventError
 
 

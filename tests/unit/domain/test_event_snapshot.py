@@ -10,7 +10,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
-from pragmatic_ddd.application.change_set import ChangeSet
+from pragmatic_ddd.application.unit_of_work import ChangeSet
 from pragmatic_ddd.domain import MessageCode
 from pragmatic_ddd.errors import ForeignEventError
 from pragmatic_ddd_local import InMemoryRepository, InMemoryTransactionOperations

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.outbox import settlement
+from pragmatic_ddd.application.outbox.delivery import results as settlement
 from tests.acceptance.faults.broker.journal import Copy, copies
 from tests.acceptance.faults.broker.server import Conduct
 from tests.acceptance.faults.crew import Crew

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from pragmatic_ddd.application.outbox import EventEncoding
-from pragmatic_ddd_rocketmq.queue_selection import java_hash_code, jump_consistent_hash
+from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutbox, SqlAlchemyOutboxStore, create_sqlite_engine
 from tests import servers
 from tests.acceptance.faults.figures import Figures

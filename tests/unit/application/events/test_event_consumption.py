@@ -16,9 +16,9 @@ from pragmatic_ddd.application.events import (
     ReceivedEvent,
     SubscriberRegistry,
     SubscribersFailedError,
-    event_consumption,
     is_final,
 )
+from pragmatic_ddd.application.events import consumption as event_consumption
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (

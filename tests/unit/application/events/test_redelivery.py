@@ -4,7 +4,8 @@ import datetime as dt
 
 import pytest
 
-from pragmatic_ddd.application.events import Redeliveries, redelivery
+from pragmatic_ddd.application.events import Redeliveries
+from pragmatic_ddd.application.events import retries as redelivery
 
 
 class Clock:

@@ -7,7 +7,7 @@ import pytest
 from pragmatic_ddd.application.inbox import CachedInbox
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import Arrival, EventGap, Handling
-from pragmatic_ddd.testing.inbox_binding import a_place, an_arrival
+from pragmatic_ddd.testing.inbox import a_place, an_arrival
 from pragmatic_ddd_local import InMemoryInboxCache, InMemoryTransactionOperations
 from pragmatic_ddd_local.inbox import Handler, InMemoryInbox, InMemoryWatermarkInbox
 

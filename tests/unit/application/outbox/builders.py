@@ -13,7 +13,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher
-from pragmatic_ddd.application.outbox.task import Task
+from pragmatic_ddd.application.threads import Task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import (
     ClaimedMessage,

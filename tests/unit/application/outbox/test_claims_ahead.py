@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from pragmatic_ddd.application.outbox.claims_ahead import ClaimsAhead
-from pragmatic_ddd.application.outbox.task import Task, start_task
+from pragmatic_ddd.application.outbox.relay.batches import ClaimsAhead
+from pragmatic_ddd.application.threads import Task, start_task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage
 from tests.unit.application.outbox.builders import (

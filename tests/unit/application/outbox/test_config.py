@@ -4,7 +4,7 @@ import pytest
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.retry import Backoff
+from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import ConfigurationError
 from tests.unit.application.outbox.builders import seconds
 

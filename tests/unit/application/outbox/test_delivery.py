@@ -6,11 +6,10 @@ from collections.abc import Callable
 import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth
-from pragmatic_ddd.application.outbox.answers import Answers
-from pragmatic_ddd.application.outbox.batch import Batch
-from pragmatic_ddd.application.outbox.delivery import LaneDelivery, lanes
-from pragmatic_ddd.application.outbox.retry import Backoff
-from pragmatic_ddd.application.outbox.settlement import Settlement
+from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.outbox.delivery.failure_classification import Answers
+from pragmatic_ddd.application.outbox.delivery.results import Batch, Settlement
+from pragmatic_ddd.application.outbox.delivery.sending import LaneDelivery, lanes
 from pragmatic_ddd.errors import UnknownEventTypeError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, PublishPath, Receipt
 from pragmatic_ddd.testing.faults import (

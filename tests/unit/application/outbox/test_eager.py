@@ -11,7 +11,7 @@ from pragmatic_ddd.application.outbox import (
     EagerPoolConfig,
     OutboxRelayConfig,
 )
-from pragmatic_ddd.application.outbox.lane_board import LaneBoard
+from pragmatic_ddd.application.outbox.eager.queue import LaneBoard
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports import Delivered, OutboxMessage, OutboxStatus, PublishPath, Receipt
 from pragmatic_ddd.testing.faults import (

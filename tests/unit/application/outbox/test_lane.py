@@ -1,4 +1,4 @@
-from pragmatic_ddd.application.outbox.lane import Lane
+from pragmatic_ddd.application.outbox.eager.lanes import Lane
 from tests.unit.application.outbox.builders import a_claim, owned, unowned
 
 

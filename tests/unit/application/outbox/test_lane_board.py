@@ -4,10 +4,9 @@ from collections.abc import Iterator
 import attrs
 import pytest
 
-from pragmatic_ddd.application.outbox.finished_lane import FinishedLane
-from pragmatic_ddd.application.outbox.lane import Lane
-from pragmatic_ddd.application.outbox.lane_board import LaneBoard
-from pragmatic_ddd.application.outbox.settlement import Settlement
+from pragmatic_ddd.application.outbox.delivery.results import Settlement
+from pragmatic_ddd.application.outbox.eager.lanes import FinishedLane, Lane
+from pragmatic_ddd.application.outbox.eager.queue import LaneBoard
 from pragmatic_ddd.ports import ClaimedMessage, Delivered, FailedTry, StoredMessage
 from tests.unit.application.outbox.builders import DEADLINE, a_claim, owned, unowned
 

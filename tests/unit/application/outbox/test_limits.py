@@ -11,7 +11,7 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelay,
     OutboxRelayConfig,
 )
-from pragmatic_ddd.ports.outbox_call import current_store_call
+from pragmatic_ddd.ports.outbox import current_store_call
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, waits_for
 from pragmatic_ddd_local import CountingMetrics

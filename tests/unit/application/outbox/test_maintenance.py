@@ -2,7 +2,7 @@ import datetime as dt
 
 import pytest
 
-from pragmatic_ddd.application.outbox.maintenance import OutboxMaintenance
+from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import Backlog
 from pragmatic_ddd_local import CountingMetrics

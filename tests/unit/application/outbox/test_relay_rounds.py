@@ -10,9 +10,8 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.claim_ahead import ClaimAhead
-from pragmatic_ddd.application.outbox.relay_rounds import RelayRounds
-from pragmatic_ddd.application.outbox.task import Task
+from pragmatic_ddd.application.outbox.relay.batches import ClaimAhead, RelayRounds
+from pragmatic_ddd.application.threads import Task
 from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, OutboxStatus, Receipt
 from pragmatic_ddd.testing.clock import SettableClock

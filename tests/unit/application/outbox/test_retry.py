@@ -2,7 +2,7 @@ import datetime as dt
 
 import pytest
 
-from pragmatic_ddd.application.outbox.retry import Backoff
+from pragmatic_ddd.application.outbox.backoff import Backoff
 
 SECOND = dt.timedelta(seconds=1)
 

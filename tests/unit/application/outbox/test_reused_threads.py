@@ -5,8 +5,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from pragmatic_ddd.application.outbox.reused_threads import ReusedThreads
-from pragmatic_ddd.application.outbox.task import Task
+from pragmatic_ddd.application.threads import ReusedThreads, Task
 from tests.unit.application.outbox.builders import DEADLINE, eventually
 
 _NAME = "reused-thread-of-this-test"

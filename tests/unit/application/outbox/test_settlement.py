@@ -2,7 +2,7 @@ import logging
 
 import pytest
 
-from pragmatic_ddd.application.outbox.settlement import Settlement
+from pragmatic_ddd.application.outbox.delivery.results import Settlement
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, Delivered, FailedTry, OutboxStatus, PublishPath
 from pragmatic_ddd_local import CountingMetrics

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.settlement import Settlement
-from pragmatic_ddd.application.outbox.settling import Settling
-from pragmatic_ddd.application.outbox.task import Task, start_task
+from pragmatic_ddd.application.outbox.delivery.results import Settlement
+from pragmatic_ddd.application.outbox.relay.batches import Settling
+from pragmatic_ddd.application.threads import Task, start_task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxStatus, PublishPath
 from pragmatic_ddd.testing.clock import SettableClock

@@ -7,9 +7,9 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth
-from pragmatic_ddd.application.outbox.answers import Answers
-from pragmatic_ddd.application.outbox.delivery import LaneDelivery
-from pragmatic_ddd.application.outbox.retry import Backoff
+from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.outbox.delivery.failure_classification import Answers
+from pragmatic_ddd.application.outbox.delivery.sending import LaneDelivery
 from pragmatic_ddd.ports import OutboxMessage, PublishPath, Receipt
 from pragmatic_ddd_local import CountingMetrics
 from tests.unit.application.outbox.builders import a_claim, deliver_all, seconds

@@ -13,8 +13,8 @@ from pragmatic_ddd.application.outbox import (
     EagerPoolConfig,
     OutboxRelay,
     OutboxRelayConfig,
-    slow_sends,
 )
+from pragmatic_ddd.application.outbox.delivery import slow_sends
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, waits_for

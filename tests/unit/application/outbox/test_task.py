@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from pragmatic_ddd.application.outbox.task import Task, start_task
+from pragmatic_ddd.application.threads import Task, start_task
 from tests.unit.application.outbox.builders import DEADLINE
 
 

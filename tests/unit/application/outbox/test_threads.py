@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from pragmatic_ddd.application.outbox.threads import OneThread, end_within, start_thread
+from pragmatic_ddd.application.threads import OneThread, end_within, start_thread
 from tests.forked import exit_codes, in_child
 from tests.unit.application.outbox.builders import DEADLINE
 

@@ -9,10 +9,10 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay
-from pragmatic_ddd.application.outbox.answers import Answers
-from pragmatic_ddd.application.outbox.retry import Backoff
-from pragmatic_ddd.application.outbox.settlement import Settlement
-from pragmatic_ddd.application.outbox.wave_delivery import WaveDelivery
+from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.outbox.delivery.failure_classification import Answers
+from pragmatic_ddd.application.outbox.delivery.results import Settlement
+from pragmatic_ddd.application.outbox.delivery.sending import WaveDelivery
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     EventPublishError,

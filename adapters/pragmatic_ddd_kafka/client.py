@@ -1,0 +1,284 @@
+"""What librdkafka is told: the config, and what order and confirmation rest on.
+
+murmur2_random     the partitioner of the Java client, so that an aggregate keeps its partition
+                   whoever writes; librdkafka's own (CRC32) would put it elsewhere
+linger 0           a call waits for its confirmations, so that there is nothing to wait for
+message timeout    no message stays in the client for longer than its call
+batch.num.messages 1 in the producer that is asked again what was refused as part of a batch
+cooperative-sticky a rebalance takes only the partitions that move: the others are not stopped,
+                   and what is being tried again there keeps its tries
+"""
+
+import datetime as dt
+import logging
+import re
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Final, TypeAlias
+
+import attrs
+from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka.admin import AdminClient
+
+from pragmatic_ddd.domain.callables import check_synchronous
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_kafka.config import ALL, KafkaConfig, extra_settings
+from pragmatic_ddd_kafka.errors import KafkaStartError
+
+_logger = logging.getLogger(__name__)
+
+_client_logger = logging.getLogger("pragmatic_ddd_kafka.librdkafka")
+
+# Facilities whose lines come many times a second in an outage, or tell what errors tell as well.
+_TOLD_ELSEWHERE = frozenset({"FAIL", "ERROR", "REQTMOUT", "GETPID", "MAXPOLL", "FATAL"})
+
+
+class ClientLog:
+    """Takes the place of a ``Logger`` in a client's settings; only its ``log`` is called."""
+
+    def log(self, level: int, text: str, *arguments: object) -> None:
+        """Pass on a line; ``DEBUG`` for what is told elsewhere."""
+        is_told = bool(arguments) and arguments[0] in _TOLD_ELSEWHERE
+        # Producers and consumers share client_settings, and each ignores those of the other.
+        is_told = is_told or "and will be ignored by this" in str(arguments)
+        _client_logger.log(logging.DEBUG if is_told else level, text, *arguments)
+
+
+Properties = dict[str, Any]
+
+# The body is checked by the adapter, the whole by the broker: a dead letter may be larger. What a
+# topic allows a consumer must be able to receive, or it would stand still there.
+_NO_LIMIT_BYTES: Final = 1_000_000_000
+_LONGEST_RECONNECT_PAUSE_MS: Final = 1000
+_LONGEST_PROPAGATION_MS: Final = 1000
+_NEW_TOPICS_MS: Final = 30_000
+_HEARTBEAT_MS: Final = 3000
+
+
+def producer_properties(config: KafkaConfig) -> Properties:
+    """Return the properties of the producer."""
+    timeout = _milliseconds(config.send_timeout)
+    properties = {
+        **_common(config),
+        "partitioner": "murmur2_random",
+        "linger.ms": 0,
+        "message.timeout.ms": timeout,
+        "request.timeout.ms": timeout,
+        "topic.metadata.propagation.max.ms": min(_LONGEST_PROPAGATION_MS, timeout // 2),
+        "message.max.bytes": _NO_LIMIT_BYTES,
+        "max.in.flight.requests.per.connection": 5,
+    }
+    if config.durability == ALL.name:
+        return properties | {"acks": "all", "enable.idempotence": True}
+    return properties | {"acks": 1, "enable.idempotence": False}
+
+
+def one_by_one(properties: Properties) -> Properties:
+    """Return the properties of a producer whose every request has one message."""
+    # It pauses after each refusal: by default for so long that those behind would time out.
+    return properties | {"batch.num.messages": 1, "retry.backoff.ms": 5}
+
+
+def consumer_properties(config: KafkaConfig, group: str, *, member: int) -> Properties:
+    """Return the properties of a consumer.
+
+    Args:
+        config: How to reach the brokers.
+        group: Its group.
+        member: Which one it is in this process, from 1.
+    """
+    properties = {
+        "partition.assignment.strategy": "cooperative-sticky",
+        "receive.message.max.bytes": _NO_LIMIT_BYTES,
+        **_common(config),
+        "group.id": group,
+        "enable.auto.commit": False,
+        "enable.auto.offset.store": False,
+        "auto.offset.reset": config.auto_offset_reset,
+        "session.timeout.ms": _milliseconds(config.session_timeout),
+        "heartbeat.interval.ms": min(_HEARTBEAT_MS, _milliseconds(config.session_timeout) // 3),
+        "max.poll.interval.ms": _milliseconds(config.max_poll_interval),
+        "allow.auto.create.topics": False,
+    }
+    if config.group_instance_id is not None:
+        suffix = "" if config.consumer_threads == 1 else f"-{member}"
+        properties["group.instance.id"] = config.group_instance_id + suffix
+    return properties
+
+
+def admin_properties(config: KafkaConfig) -> Properties:
+    """Return the properties of a client that only asks."""
+    return _common(config)
+
+
+def _common(config: KafkaConfig) -> Properties:
+    return {
+        "reconnect.backoff.max.ms": _LONGEST_RECONNECT_PAUSE_MS,
+        "topic.metadata.refresh.interval.ms": _NEW_TOPICS_MS,
+        "log.connection.close": False,
+        "socket.keepalive.enable": True,
+        "enable.metrics.push": False,
+        "statistics.interval.ms": 0,
+        **extra_settings(config.client_settings),
+        **config.security_properties(),
+        "bootstrap.servers": config.bootstrap_servers.replace(" ", ""),
+        "client.id": config.client_id,
+        "logger": ClientLog(),
+    }
+
+
+def _milliseconds(duration: dt.timedelta) -> int:
+    return int(duration.total_seconds() * 1000)
+
+
+_ALL_DOWN = KafkaError._ALL_BROKERS_DOWN  # noqa: SLF001 - so the client names its own codes
+_FATAL = KafkaError._FATAL  # noqa: SLF001
+_ACCESS_DENIED = frozenset(
+    {
+        KafkaError._AUTHENTICATION,  # noqa: SLF001
+        KafkaError.SASL_AUTHENTICATION_FAILED,
+        KafkaError.GROUP_AUTHORIZATION_FAILED,
+        KafkaError.TOPIC_AUTHORIZATION_FAILED,
+    }
+)
+_TELL_AGAIN_SECONDS = 300.0
+_MOST_TOLD = 100
+_VARYING = re.compile(r"\s*\(after .*\)$")
+
+
+@attrs.define(eq=False)
+class ConnectionTrouble:
+    """The last trouble of one client, which repeats itself many times a second in an outage.
+
+    Noted in the client's thread, read in others.
+
+    Attributes:
+        owner: Whose it is, for the log.
+        is_fatal: Whether the client has said that it does nothing more.
+    """
+
+    owner: str
+    is_fatal: bool = attrs.field(default=False, init=False)
+    _text: str | None = attrs.field(default=None, init=False)
+    _noted_at: float = attrs.field(default=0.0, init=False)
+    _is_over: bool = attrs.field(default=True, init=False)
+    _told_at: dict[str, float] = attrs.field(factory=dict, init=False)
+
+    def note(self, error: KafkaError) -> None:
+        """Note what the client says; tell people of it once in a while."""
+        text = f"{error.name()}: {_VARYING.sub('', error.str())}"
+        now = time.monotonic()
+        # Heard through its callback, a fatal error has the code and not the mark.
+        self.is_fatal = self.is_fatal or error.fatal() or error.code() == _FATAL
+        if error.code() == _ALL_DOWN and not self._is_over:
+            self._noted_at = now  # what was said before says more
+            return
+        self._text, self._noted_at, self._is_over = text, now, False
+        if now - self._told_at.get(text, -_TELL_AGAIN_SECONDS) < _TELL_AGAIN_SECONDS:
+            return
+        if len(self._told_at) >= _MOST_TOLD:
+            self._told_at.clear()
+        self._told_at[text] = now
+        if error.code() in _ACCESS_DENIED:
+            _logger.error("%s: %s; check the credentials and permissions", self.owner, text)
+        else:
+            _logger.warning("%s: %s", self.owner, text)
+
+    def over(self) -> None:
+        """Note that the cluster answers."""
+        self._is_over = True
+
+    def since(self, begun: float) -> str | None:
+        """Return the trouble that there has been since then; ``None`` where there was none.
+
+        Args:
+            begun: Reading of the monotonic clock, in seconds.
+        """
+        return self._text if self._noted_at >= begun or not self._is_over else None
+
+
+_TIMEOUT_SECONDS = 5.0
+
+
+def check_cluster(properties: Properties, topics: Iterable[str]) -> None:
+    """Ask which topics there are that we may see.
+
+    Raises:
+        KafkaStartError: No broker answers, or topics are missing; names them.
+    """
+    servers = properties["bootstrap.servers"]
+    trouble = ConnectionTrouble(f"Kafka at {servers}")
+    try:
+        client = AdminClient(properties | {"error_cb": trouble.note})
+        client.poll(0)  # older clients call the OAuth callback only when polled
+        try:
+            found = client.list_topics(timeout=_TIMEOUT_SECONDS).topics
+        finally:
+            client.poll(0)  # delivers the cause, such as a rejected login
+    except KafkaException as error:
+        reasons = "; ".join(filter(None, [error.args[0].str(), trouble.since(0)]))
+        raise KafkaStartError(f"Kafka at {servers}: {reasons}") from error
+    missing = [topic for topic in topics if topic not in found]
+    if missing:
+        raise KafkaStartError(
+            f"Kafka at {servers} has no topic {', '.join(missing)}, or none that we may see: "
+            f"create it, with as many partitions as it will ever need"
+        )
+
+
+OAuthToken: TypeAlias = tuple[str, float] | tuple[str, float, str, dict[str, str]]
+OAuthCallback: TypeAlias = Callable[[str | None], OAuthToken]
+
+_LATEST_EXPIRY = 1e11  # a later one is in milliseconds, and the token would never be refreshed
+
+
+def oauth_properties(config: KafkaConfig, callback: OAuthCallback | None) -> Properties:
+    """Return the client properties that install the callback, if there is one.
+
+    Raises:
+        ConfigurationError: The callback conflicts with the settings, or no token can be obtained.
+        TypeError: The callback is an ``async def``.
+    """
+    settings = extra_settings(config.client_settings)
+    is_needed = config.sasl_mechanism == "OAUTHBEARER" and not _has_token_source(settings)
+    if callback is None:
+        if is_needed:
+            problem = (
+                "kafka.sasl-mechanism = OAUTHBEARER needs a token source: pass oauth_callback to "
+                "KafkaEventManager, or add sasl.oauthbearer.method=oidc to kafka.client-settings"
+            )
+            raise ConfigurationError([problem])
+        return {}
+    check_synchronous("oauth_callback", callback)
+    if not is_needed:
+        problem = (
+            f"oauth_callback needs kafka.sasl-mechanism = OAUTHBEARER (got "
+            f"{config.sasl_mechanism}) and no other token source in kafka.client-settings"
+        )
+        raise ConfigurationError([problem])
+    return {"oauth_cb": lambda argument: _fetch_token(callback, argument)}
+
+
+def _has_token_source(settings: Mapping[str, str]) -> bool:
+    is_oidc = settings.get("sasl.oauthbearer.method", "").lower() == "oidc"
+    unsecured = settings.get("enable.sasl.oauthbearer.unsecure.jwt", "").lower()
+    return is_oidc or unsecured in {"true", "t", "1"}
+
+
+def _fetch_token(callback: OAuthCallback, argument: str | None) -> OAuthToken:
+    try:
+        token = callback(argument)
+        _check_token(token)
+    except Exception:  # the client schedules a retry but discards the exception
+        _logger.exception("oauth_callback failed; the Kafka client will call it again")
+        raise
+    return token
+
+
+def _check_token(token: object) -> None:
+    match token:
+        case tuple([str(), int() | float() as expiry, *_]):
+            if not time.time() < expiry < _LATEST_EXPIRY:
+                raise ValueError(f"expected a future expiry in seconds since 1970, got {expiry}")
+        case _:
+            raise TypeError(f"expected a tuple (str, float), got {type(token).__name__}")

@@ -1,0 +1,1 @@
+"""Engines and connections: set-up, limits, timeouts, forks and server-side rollbacks."""

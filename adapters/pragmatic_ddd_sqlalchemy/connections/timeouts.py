@@ -1,0 +1,273 @@
+"""Pooled connections on which a store call can be interrupted when its timeout expires.
+
+The socket is shut down, so the driver reports a lost connection and SQLAlchemy replaces the pool's
+connections, as after any disconnect. The server may never notice and keep the transaction's row
+locks, so that server session is terminated over another connection.
+
+The hooks on the engine act only inside a ``StoreCall``, never on the application's own work.
+"""
+
+import contextlib
+import functools
+import logging
+import os
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.engine.interfaces import DBAPIConnection
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.pool import ConnectionPoolEntry
+
+from pragmatic_ddd.ports.outbox import current_store_call
+from pragmatic_ddd_sqlalchemy.errors import server_code
+
+_logger = logging.getLogger(__name__)
+
+_MYSQL_UNKNOWN_THREAD = 1094
+_SESSION_KEY = "pragmatic_ddd.server_session"
+_HOOKED = "_pragmatic_ddd_interruptible"
+
+# A session's id may be reused after a restart or a failover; together with this marker it is not.
+_POSTGRESQL_MARKER = (
+    "SELECT CAST(EXTRACT(EPOCH FROM backend_start) AS text) FROM pg_stat_get_activity({id:d})"
+    " WHERE {condition}"
+)
+_MYSQL_MARKER = (
+    "SELECT CONCAT(host, ' ', @@hostname, ' ', @@port) FROM information_schema.processlist"
+    " WHERE id = {id:d} AND INSTR(host, ':') > 0 AND {condition}"
+)
+
+
+@attrs.frozen
+class _ServerSession:
+    id: int
+    marker: str
+
+
+@attrs.define(eq=False)
+class _Checkout:
+    """The driver connection that a store call is using, from the pre-ping until the check-in."""
+
+    timeout_seconds: float
+    connection: DBAPIConnection | None = None
+    interrupted: DBAPIConnection | None = None
+    lock: threading.Lock = attrs.field(factory=threading.Lock)
+
+    def interrupt(self) -> bool:
+        with self.lock:
+            if self.connection is None or not _shut_down_socket(self.connection):
+                return False
+            self.interrupted = self.connection
+            return True
+
+    def end(self) -> None:
+        with self.lock:
+            self.connection = None
+
+
+_checkout: ContextVar[_Checkout | None] = ContextVar("outbox_checkout", default=None)
+
+
+@attrs.frozen(eq=False)
+class InterruptibleConnections:
+    """Checks out the connections for one store's own transactions. Thread-safe."""
+
+    engine: sa.Engine
+    _abandoned: set[_ServerSession] = attrs.field(factory=set, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        if self.engine.dialect.name != "sqlite":
+            _install_hooks(self.engine)
+
+    @contextlib.contextmanager
+    def connect(self) -> Iterator[sa.Connection]:
+        """Do what ``Engine.connect`` does, within the limits of the current store call."""
+        if self.engine.dialect.name == "sqlite":  # which has its busy timeout
+            with self.engine.connect() as connection:
+                yield connection
+            return
+        session = checkout = None
+        try:
+            with _interruptible() as checkout, self.engine.connect() as connection:
+                session = _session_of(connection)
+                self._terminate_abandoned(connection)
+                yield connection
+        except DBAPIError as error:
+            if session is not None and error.connection_invalidated:
+                self._abandoned.add(session)
+                if checkout is not None and checkout.interrupted is not None:
+                    self._release_locks_now()
+            raise
+
+    def _release_locks_now(self) -> None:
+        """Try at once, because there may be no next call: ``run --once`` exits on the error."""
+        with contextlib.suppress(SQLAlchemyError), _interruptible(), self.engine.connect() as other:
+            self._terminate_abandoned(other)
+
+    def _terminate_abandoned(self, connection: sa.Connection) -> None:
+        for session in self._abandoned.copy():
+            _terminate(connection, session)
+            self._abandoned.discard(session)
+
+
+@contextlib.contextmanager
+def _interruptible() -> Iterator[_Checkout | None]:
+    """Let the current store call, if any, interrupt the connection that the block checks out."""
+    call = current_store_call.get()
+    if call is None:
+        yield None
+        return
+    checkout = _Checkout(call.timeout.total_seconds())
+    call.interrupt = checkout.interrupt
+    token = _checkout.set(checkout)
+    try:
+        yield checkout
+    finally:
+        checkout.end()
+        _checkout.reset(token)
+
+
+def _install_hooks(engine: sa.Engine) -> None:
+    """Cover the waits inside the pool: no event precedes a pre-ping or surrounds a connect."""
+    dialect = engine.dialect
+    if _HOOKED not in vars(dialect):
+        # First, because other listeners may run statements.
+        sa.event.listen(engine.pool, "checkout", _on_checkout, insert=True)
+        sa.event.listen(engine.pool, "checkin", _on_checkin)
+        vars(dialect).update(
+            {_HOOKED: True},
+            do_ping=functools.partial(_ping, dialect.do_ping),
+            connect=functools.partial(_connect, dialect.connect, dialect.driver),
+        )
+
+
+def _ping(ping: Callable[[DBAPIConnection], bool], dbapi_connection: DBAPIConnection) -> bool:
+    _on_checkout(dbapi_connection)
+    return ping(dbapi_connection)
+
+
+def _connect(
+    connect: Callable[..., DBAPIConnection], driver: str, /, *args: object, **kwargs: object
+) -> DBAPIConnection:
+    """Connect with a time limit that leaves no setting behind: the application shares the pool."""
+    checkout = _checkout.get()
+    if checkout is None:
+        return connect(*args, **kwargs)
+    # libpq applies it to each host in turn, so leave time for the next one.
+    seconds = max(2, int(checkout.timeout_seconds / 2))
+    if driver == "pymysql" and "defer_connect" not in kwargs:
+        # Its connect_timeout does not cover the handshake.
+        connection = checkout.connection = connect(*args, **kwargs, defer_connect=True)
+        connection.connect()
+    elif driver == "pg8000" and "timeout" not in kwargs:
+        connection = connect(*args, **kwargs, timeout=seconds)
+        if hasattr(connection, "_usock"):
+            connection._usock.settimeout(None)  # noqa: SLF001  # no public name
+        else:
+            connection.close()
+            connection = connect(*args, **kwargs)
+    else:
+        if driver in ("psycopg", "psycopg2") and "PGCONNECT_TIMEOUT" not in os.environ:
+            kwargs.setdefault("connect_timeout", seconds)
+        connection = connect(*args, **kwargs)
+    checkout.connection = connection
+    return connection
+
+
+def _on_checkout(connection: DBAPIConnection, *_: object) -> None:
+    if (checkout := _checkout.get()) is not None:
+        checkout.connection = connection
+
+
+def _on_checkin(connection: DBAPIConnection | None, entry: ConnectionPoolEntry) -> None:
+    """Stop interrupting before another thread can check the connection out."""
+    checkout = _checkout.get()
+    if checkout is not None and connection is not None and connection is checkout.connection:
+        checkout.end()
+        if checkout.interrupted is connection:
+            entry.invalidate()
+
+
+def _shut_down_socket(connection: DBAPIConnection) -> bool:
+    descriptor = _descriptor_of(connection)
+    if descriptor < 0:
+        return False
+    with contextlib.suppress(OSError), socket.socket(fileno=socket.dup(descriptor)) as duplicate:
+        if _descriptor_of(connection) == descriptor:  # not closed, and the number reused
+            duplicate.shutdown(socket.SHUT_RDWR)
+            return True
+    return False
+
+
+def _descriptor_of(connection: DBAPIConnection) -> int:
+    """Return the socket's file descriptor; -1 if it is closed or the driver does not expose it."""
+    # pg8000 and PyMySQL have no public name for it.
+    owner: Any = getattr(connection, "_usock", None) or getattr(connection, "_sock", connection)
+    try:
+        return int(owner.fileno())
+    except Exception:  # noqa: BLE001  # each driver has its own error for a closed connection
+        return -1
+
+
+def _session_of(connection: sa.Connection) -> _ServerSession | None:
+    """Return the server session, looked up once; ``None`` behind a pooler, which shares them."""
+    if _SESSION_KEY not in connection.info:
+        found = None
+        with _optional(connection, "identify the server session"):
+            session_id = _handshake_id(connection.connection.dbapi_connection)
+            if marker := _marker_of(connection, session_id, is_own=True):
+                found = _ServerSession(session_id, marker)
+        connection.info[_SESSION_KEY] = found
+    session: _ServerSession | None = connection.info[_SESSION_KEY]
+    return session
+
+
+def _handshake_id(connection: Any) -> int:  # noqa: ANN401  # differs by driver
+    """Return the session id that the driver was given at login, or 0; a pooler makes one up."""
+    if callable(getattr(connection, "thread_id", None)):
+        return int(connection.thread_id())
+    if pg8000_key := getattr(connection, "_backend_key_data", None):
+        return int.from_bytes(pg8000_key[:4], signed=True)
+    return int(getattr(getattr(connection, "info", None), "backend_pid", 0))
+
+
+def _marker_of(connection: sa.Connection, session_id: int, *, is_own: bool) -> str | None:
+    if connection.dialect.name == "postgresql":
+        query, own_id = _POSTGRESQL_MARKER, "pg_backend_pid()"
+    else:
+        query, own_id = _MYSQL_MARKER, "CONNECTION_ID()"
+    condition = f"{own_id} {'=' if is_own else '<>'} {session_id:d}"
+    return connection.exec_driver_sql(query.format(id=session_id, condition=condition)).scalar()
+
+
+def _terminate(connection: sa.Connection, session: _ServerSession) -> None:
+    is_postgresql = connection.dialect.name == "postgresql"
+    statement = "SELECT pg_terminate_backend({:d})" if is_postgresql else "KILL {:d}"
+    with _optional(connection, f"terminate server session {session.id}"):
+        if _marker_of(connection, session.id, is_own=False) == session.marker:
+            connection.exec_driver_sql(statement.format(session.id))
+            _logger.info("terminated server session %d, whose connection was lost", session.id)
+
+
+@contextlib.contextmanager
+def _optional(connection: sa.Connection, action: str) -> Iterator[None]:
+    """Run a transaction that the outbox can do without, if the role lacks a privilege."""
+    try:
+        with contextlib.closing(connection.begin()):  # nothing to commit
+            yield
+    except DBAPIError as error:
+        if error.connection_invalidated:
+            raise
+        if server_code(error) == _MYSQL_UNKNOWN_THREAD:  # another thread has just terminated it
+            return
+        _logger.warning(
+            "could not %s: %s; outbox rows locked by a lost connection stay locked until the "
+            "server ends its session",
+            action,
+            error.orig,
+        )

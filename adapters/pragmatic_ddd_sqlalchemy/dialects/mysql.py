@@ -1,0 +1,545 @@
+"""The outbox in MySQL and MariaDB.
+
+``UTC_TIMESTAMP(6)``: NOW and SYSDATE follow the session's time zone. Every batch is read from
+JSON first and the outbox second, by a forced index: whatever else the optimizer might choose
+(it scans small tables) would lock rows, or wait for rows, that the statement is not about.
+
+One statement cannot both verify and mark here, and neither returns rows: the SELECT that locks
+reads whole rows, a plain SELECT looks for the oldest unsent row that is not among them (at READ
+COMMITTED each statement has a snapshot of its own), and an UPDATE by primary key marks.
+
+What the outbox asks of MySQL and MariaDB: the statements whose use is the same everywhere.
+
+Times and forced indexes: see the dialect.
+
+How rows are born in MySQL and MariaDB: reserved first, inserted together, ids read back.
+
+The reservation is a plain SELECT: a subquery of the INSERT on its own table fails on the
+auto-increment, and one INSERT … RETURNING there is not.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Self
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.ports.outbox_message import Reservation
+from pragmatic_ddd_sqlalchemy.connections.limits import refuse_oversized
+from pragmatic_ddd_sqlalchemy.dialects.dialect import (
+    Inserted,
+    Locked,
+    LockedRow,
+    Statements,
+    aggregates_json,
+    named,
+    names_of,
+    ownable,
+    prepared,
+)
+from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
+
+# The locking statement returns at most 8 MiB of payloads. Larger ones are read afterwards, and
+# only for the rows that fit into the batch.
+_SMALL_PAYLOAD = "IF(LENGTH(o.payload) * :limit <= 8388608, o.payload, NULL) AS payload"
+
+# What stands in several statements in the same words; later ones may stand in earlier ones.
+FRAGMENTS = {
+    "small_claimed_columns": ", ".join(
+        _SMALL_PAYLOAD if column == "payload" else f"o.{column}" for column in CLAIMED_COLUMNS
+    ),
+    "by_id": "STRAIGHT_JOIN {outbox} AS o FORCE INDEX (PRIMARY) ON o.id = b.id",
+    "ids": "JSON_TABLE(:batch, '$[*]' COLUMNS (id BIGINT PATH '$')) AS b",
+    "texts": "JSON_TABLE(:batch, '$[*]' COLUMNS (value {key} PATH '$')) AS b",
+    "id_and_token": """JSON_TABLE(:batch, '$[*]' COLUMNS (
+    id BIGINT PATH '$.id', claim_token {key} PATH '$.claim_token')) AS b""",
+    "failed_tries": """JSON_TABLE(:batch, '$[*]' COLUMNS (
+    id BIGINT PATH '$.id', claim_token {key} PATH '$.claim_token', error {error} PATH '$.error',
+    counted INT PATH '$.counted', retry_in DECIMAL(20, 6) PATH '$.retry_in')) AS b""",
+    "aggregates": """JSON_TABLE(:aggregates, '$[*]' COLUMNS (
+    place INT PATH '$.place', aggregate_type {key} PATH '$.aggregate_type',
+    aggregate_id {key} PATH '$.aggregate_id', top BIGINT PATH '$.top',
+    due_at DATETIME(6) PATH '$.due_at')) AS a""",
+    # A second: what differs by less is no step, but a moment between two readings.
+    "ahead": """(o.claimed_at > UTC_TIMESTAMP(6) + INTERVAL 1 SECOND
+    OR (o.claim_token IS NULL AND o.failures = 0
+        AND o.created_at > UTC_TIMESTAMP(6) + INTERVAL 1 SECOND))""",
+    "parked": """JSON_TABLE(:batch, '$[*]' COLUMNS (aggregate_type {key} PATH '$.aggregate_type',
+    aggregate_id {key} PATH '$.aggregate_id')) AS b
+STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent = 1
+    AND o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
+WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
+    "parked_until": """UTC_TIMESTAMP(6) + INTERVAL LEAST(GREATEST(
+    TIMESTAMPDIFF(MICROSECOND, o.created_at, UTC_TIMESTAMP(6)), 60000000), 3600000000)
+    MICROSECOND""",
+    # By id alone MySQL would read and sort all rows of the aggregate, though they are in order.
+    "oldest_p": "ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1",
+    # MySQL refuses to lock a JSON_TABLE, and MariaDB knows no OF: it passes over this comment.
+    "of_o": "/*!80001 OF o */",
+    "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
+    "key": "VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
+    "error": "VARCHAR(4000) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
+}
+
+# Of an aggregate's hindered rows a subquery reads the oldest, and the youngest where that one is
+# confirmed, but never searches them: MySQL runs it anew for each row of a hot aggregate. Order
+# does not hang on it: what is locked is verified afterwards.
+STATEMENTS = Statements(
+    lock_due="""
+SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
+    o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS lapsed,
+    o.attempts > 0 AS tried, LENGTH(o.payload) AS payload_bytes, {small_claimed_columns}
+FROM {outbox} AS o FORCE INDEX ({due})
+WHERE o.due_sort <= UTC_TIMESTAMP(6) AND NOT (o.claim_token <=> :confirmed)
+    AND COALESCE((
+        SELECT IF(p.claim_token <=> :confirmed, (
+            SELECT IF(y.claim_token <=> :confirmed, NULL, y.id)
+            FROM {outbox} AS y FORCE INDEX ({hindered})
+            WHERE y.hindered = 1 AND y.aggregate_type = o.aggregate_type
+                AND y.aggregate_id = o.aggregate_id
+            ORDER BY y.aggregate_type DESC, y.aggregate_id DESC, y.id DESC LIMIT 1
+        ), p.id)
+        FROM {outbox} AS p FORCE INDEX ({hindered})
+        WHERE p.hindered = 1 AND p.aggregate_type = o.aggregate_type
+            AND p.aggregate_id = o.aggregate_id
+        {oldest_p}
+    ), o.id) >= o.id
+ORDER BY o.due_sort, o.id LIMIT :limit
+FOR UPDATE {of_o} SKIP LOCKED
+""",
+    lock_ids="""
+SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS lapsed, 0 AS tried,
+    0 AS payload_bytes, {claimed_columns}
+FROM {ids} {by_id}
+WHERE {waits}
+FOR UPDATE {of_o} SKIP LOCKED
+""",
+    unclaimed="SELECT o.id FROM {ids} {by_id} WHERE {waits}",
+    lock_stragglers="""
+SELECT o.id, a.due_at
+FROM {aggregates} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent = 1
+    AND o.aggregate_type = a.aggregate_type AND o.aggregate_id = a.aggregate_id AND o.id < a.top
+WHERE {waits} AND o.due_at > a.due_at
+LIMIT :limit
+FOR UPDATE {of_o} SKIP LOCKED
+""",
+    move_due="""
+UPDATE JSON_TABLE(:batch, '$[*]' COLUMNS (
+    id BIGINT PATH '$.id', due_at DATETIME(6) PATH '$.due_at')) AS b
+{by_id}
+SET o.due_at = b.due_at
+""",
+    mark_sent="""
+UPDATE JSON_TABLE(:batch, '$[*]' COLUMNS (
+    id BIGINT PATH '$.id', claim_token {key} PATH '$.claim_token',
+    receipt {error} PATH '$.receipt')) AS b
+{by_id} AND o.claim_token = b.claim_token
+SET o.receipt = IF(o.status = 'SENT', o.receipt, b.receipt),
+    o.sent_at = COALESCE(o.sent_at, UTC_TIMESTAMP(6)), o.status = 'SENT'
+WHERE o.status IN ('PENDING', 'PROCESSING', 'SENT')
+""",
+    release="""
+UPDATE {id_and_token}
+{by_id} AND o.claim_token = b.claim_token
+SET o.due_at = LEAST(o.created_at, UTC_TIMESTAMP(6)), o.claim_token = NULL, o.status = 'PENDING'
+WHERE o.status IN ('PENDING', 'PROCESSING')
+""",
+    retry_later="""
+UPDATE {failed_tries}
+{by_id} AND o.claim_token = b.claim_token
+SET o.attempts = o.attempts + b.counted, o.failures = o.failures + 1, o.last_error = b.error,
+    o.due_at = UTC_TIMESTAMP(6) + INTERVAL LEAST(b.retry_in, :horizon) SECOND,
+    o.claim_token = NULL, o.status = 'PENDING'
+WHERE o.status IN ('PENDING', 'PROCESSING')
+""",
+    mark_failed="""
+UPDATE {failed_tries}
+{by_id} AND o.claim_token = b.claim_token
+SET o.attempts = o.attempts + b.counted, o.failures = o.failures + 1, o.last_error = b.error,
+    o.claim_token = NULL, o.status = 'FAILED'
+WHERE o.status IN ('PENDING', 'PROCESSING')
+""",
+    lock_newcomers="""
+SELECT o.id, o.aggregate_type, o.aggregate_id
+FROM (
+    SELECT d.id, d.aggregate_type, d.aggregate_id FROM {outbox} AS d FORCE INDEX ({due})
+    WHERE d.due_sort <= UTC_TIMESTAMP(6)
+    ORDER BY d.due_sort, d.id LIMIT :limit
+) AS due
+STRAIGHT_JOIN {outbox} AS o FORCE INDEX (PRIMARY) ON o.id = due.id
+WHERE {waits} AND (
+    SELECT IF(p.status = 'FAILED', p.id, NULL) FROM {outbox} AS p FORCE INDEX ({hindered})
+    WHERE p.hindered = 1 AND p.aggregate_type = due.aggregate_type
+        AND p.aggregate_id = due.aggregate_id
+    {oldest_p}
+) < due.id
+FOR UPDATE {of_o} SKIP LOCKED
+""",
+    lock_heads="""
+SELECT o.id, o.aggregate_type, o.aggregate_id
+FROM JSON_TABLE(:batch, '$[*]' COLUMNS (aggregate_type {key} PATH '$.aggregate_type',
+    aggregate_id {key} PATH '$.aggregate_id')) AS b
+STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({hindered}) ON o.hindered = 1
+    AND o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
+WHERE o.status = 'FAILED'
+FOR UPDATE {of_o} SKIP LOCKED
+""",
+    park="""
+UPDATE {ids} {by_id} SET o.due_at = {parked_until}
+""",
+    lock_strays="""
+SELECT o.id FROM {outbox} AS o FORCE INDEX ({due})
+WHERE o.due_sort > UTC_TIMESTAMP(6) + INTERVAL :horizon SECOND
+ORDER BY o.due_sort, o.id LIMIT :limit
+FOR UPDATE {of_o} SKIP LOCKED
+""",
+    lock_ahead="""
+SELECT w.id
+FROM (
+    SELECT o.id FROM (
+        SELECT d.id, d.claimed_at, d.created_at, d.claim_token, d.failures
+        FROM {outbox} AS d FORCE INDEX ({due})
+        WHERE d.due_sort > UTC_TIMESTAMP(6)
+        ORDER BY d.due_sort, d.id LIMIT :limit
+    ) AS o WHERE {ahead}
+) AS w
+STRAIGHT_JOIN {outbox} AS o FORCE INDEX (PRIMARY) ON o.id = w.id
+WHERE o.due_sort > UTC_TIMESTAMP(6) AND {ahead}
+FOR UPDATE {of_o} SKIP LOCKED
+""",
+    bring_back="""
+UPDATE {ids} {by_id}
+SET o.due_at = IF(o.claim_token IS NULL, LEAST(o.created_at, UTC_TIMESTAMP(6)),
+        UTC_TIMESTAMP(6) + INTERVAL LEAST(
+            TIMESTAMPDIFF(MICROSECOND, o.claimed_at, o.due_at), :horizon * 1000000) MICROSECOND),
+    o.claimed_at = IF(o.claim_token IS NULL, NULL, UTC_TIMESTAMP(6)),
+    o.created_at = LEAST(o.created_at, UTC_TIMESTAMP(6))
+""",
+    next_due="""
+SELECT TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), o.due_sort) / 1000000 AS seconds
+FROM {outbox} AS o FORCE INDEX ({due})
+WHERE o.due_sort > UTC_TIMESTAMP(6)
+ORDER BY o.due_sort LIMIT 1
+""",
+    backlog="""
+SELECT count(IF(o.status = 'PENDING', 1, NULL)) AS pending,
+    count(IF(o.status = 'PROCESSING', 1, NULL)) AS processing,
+    count(IF(o.status = 'FAILED', 1, NULL)) AS failed,
+    TIMESTAMPDIFF(MICROSECOND, min(IF(o.status = 'FAILED', NULL, o.created_at)),
+        UTC_TIMESTAMP(6)) / 1000000 AS oldest_age
+FROM {outbox} AS o FORCE INDEX ({unsent}) WHERE o.unsent = 1
+""",
+    list_failed="""
+SELECT {entry_columns} FROM {outbox} AS o FORCE INDEX ({hindered})
+WHERE o.hindered = 1 AND o.status = 'FAILED' AND o.id > :after_id
+ORDER BY o.id LIMIT :limit
+""",
+    find="SELECT {entry_columns} FROM {outbox} AS o WHERE o.message_id = :message_id",
+    lock_dead="""
+SELECT o.id, o.aggregate_type, o.aggregate_id
+FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id})
+    ON o.message_id = b.value
+WHERE o.status = 'FAILED' OR (:also_skipped AND o.status = 'SKIPPED')
+FOR UPDATE {of_o}
+""",
+    replay="""
+UPDATE {ids} {by_id}
+SET o.attempts = 0, o.failures = 0, o.claim_token = NULL, o.sent_at = NULL,
+    o.due_at = LEAST(o.created_at, UTC_TIMESTAMP(6)), o.status = 'PENDING'
+""",
+    skip="""
+UPDATE {ids} {by_id}
+SET o.last_error = LEFT(CONCAT(:note, COALESCE(CONCAT(' | ', o.last_error), '')), :length),
+    o.sent_at = UTC_TIMESTAMP(6), o.status = 'SKIPPED'
+""",
+    lock_parked="""
+SELECT o.id FROM {parked} FOR UPDATE {of_o} SKIP LOCKED
+""",
+    find_parked="SELECT o.id FROM {parked} LIMIT 1",
+    wake="""
+UPDATE {ids} {by_id} SET o.due_at = LEAST(o.created_at, UTC_TIMESTAMP(6))
+""",
+    lock_ended="""
+SELECT o.id FROM {outbox} AS o FORCE INDEX ({ended})
+WHERE o.sent_at <= UTC_TIMESTAMP(6) - INTERVAL :older_than SECOND
+    AND o.status IN ('SENT', 'SKIPPED')
+ORDER BY o.sent_at LIMIT :limit
+FOR UPDATE {of_o} SKIP LOCKED
+""",
+    delete="DELETE o FROM {ids} {by_id}",
+)
+
+
+_FRAGMENTS = {
+    "texts": "JSON_TABLE(:batch, '$[*]' COLUMNS (value {key} PATH '$')) AS b",
+    "key": "VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
+}
+
+# A snapshot older than the lock on the aggregate would miss a predecessor: nothing is born
+# owned above READ COMMITTED. Each server reads one of the comments, with its name for the level.
+_RESERVE = """
+SELECT UTC_TIMESTAMP(6) AS clock,
+    UTC_TIMESTAMP(6) + INTERVAL :grace SECOND AS grace_end,
+    /*!80003 @@transaction_isolation */ /*M! @@tx_isolation */ = 'READ-COMMITTED' AND (
+        SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
+        WHERE p.unsent = 1 AND p.aggregate_type = a.aggregate_type
+            AND p.aggregate_id = a.aggregate_id AND NOT (p.claim_token <=> :claim_token)
+        LIMIT 1
+    ) IS NULL AS is_free
+FROM JSON_TABLE(:batch, '$[*]' COLUMNS (place FOR ORDINALITY,
+    aggregate_type {key} PATH '$.aggregate_type', aggregate_id {key} PATH '$.aggregate_id')) AS a
+ORDER BY a.place
+"""
+
+_CLOCK = "SELECT UTC_TIMESTAMP(6) AS clock"
+
+# Placeholders only: the driver sends many rows in one statement of this shape.
+_INSERT = """
+INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
+    event_type, event_version, payload, headers, status, attempts, failures, due_at,
+    claim_token, claimed_at, created_at)
+VALUES (:message_id, :aggregate_type, :aggregate_id, :aggregate_version, :event_index,
+    :event_type, :event_version, :payload, :headers, :status, :attempts, :failures, :due_at,
+    :claim_token, :claimed_at, :created_at)
+"""
+
+_INSERTED = """
+SELECT o.message_id, o.id, DATABASE() AS default_schema
+FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id}) ON o.message_id = b.value
+"""
+
+
+@attrs.frozen(kw_only=True)
+class MySqlInsert:
+    """Inserts rows of one table."""
+
+    _clock: Sql
+    _reserve: Sql
+    _insert: Sql
+    _inserted: Sql
+
+    @classmethod
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
+        """Put the table's names into the SQL."""
+        names = _FRAGMENTS | names_of(table, dialect)
+        return cls(
+            clock=named(_CLOCK, names),
+            reserve=named(_RESERVE, names),
+            insert=named(_INSERT, names),
+            inserted=named(_INSERTED, names),
+        )
+
+    def insert(
+        self,
+        connection: sa.Connection,
+        rows: Sequence[dict[str, Any]],
+        reservation: Reservation | None,
+    ) -> dict[str, Inserted]:
+        """Insert rows in the given order, each owned if it may be."""
+        refuse_oversized(connection, rows)
+        births = self._births(connection, rows, reservation)
+        self._insert.execute_many(
+            connection, [row | born for row, born in zip(rows, births, strict=True)]
+        )
+        owned = {
+            row["message_id"]: born["claim_token"] is not None
+            for row, born in zip(rows, births, strict=True)
+        }
+        return {
+            row.message_id: Inserted(
+                id=row.id, owned=owned[row.message_id], default_schema=row.default_schema
+            )
+            for batch in batches(list(owned))
+            for row in self._inserted.execute(connection, {"batch": batch})
+        }
+
+    def _births(
+        self,
+        connection: sa.Connection,
+        rows: Sequence[dict[str, Any]],
+        reservation: Reservation | None,
+    ) -> list[dict[str, Any]]:
+        """Return the state that each row is born with."""
+        may_be_owned = ownable(rows, reservation)
+        aggregates = {
+            (row["aggregate_type"], row["aggregate_id"])
+            for row, may in zip(rows, may_be_owned, strict=True)
+            if may
+        }
+        if reservation is None or not aggregates:
+            clock = self._clock.execute(connection).scalar_one()
+            return [_born(clock)] * len(rows)
+        found = self._ask_for(connection, sorted(aggregates), reservation)
+        clock = found[0].clock
+        owned = _born(clock) | {
+            "claim_token": reservation.claim_token,
+            "claimed_at": clock,
+            "due_at": found[0].grace_end,
+        }
+        free = {
+            aggregate
+            for aggregate, row in zip(sorted(aggregates), found, strict=True)
+            if row.is_free
+        }
+        return [
+            owned if may and (row["aggregate_type"], row["aggregate_id"]) in free else _born(clock)
+            for row, may in zip(rows, may_be_owned, strict=True)
+        ]
+
+    def _ask_for(
+        self,
+        connection: sa.Connection,
+        aggregates: Sequence[tuple[str, str]],
+        reservation: Reservation,
+    ) -> Sequence[sa.Row[Any]]:
+        keys = [{"aggregate_type": kind, "aggregate_id": key} for kind, key in aggregates]
+        parameters = {
+            "batch": as_json(keys),
+            "claim_token": reservation.claim_token,
+            "grace": reservation.grace.total_seconds(),
+        }
+        return self._reserve.execute(connection, parameters).all()
+
+
+def _born(clock: object) -> dict[str, Any]:
+    return {
+        "status": "PENDING",
+        "attempts": 0,
+        "failures": 0,
+        "claim_token": None,
+        "claimed_at": None,
+        "due_at": clock,
+        "created_at": clock,
+    }
+
+
+_OPENING = Sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+
+_GAPS = """
+SELECT a.place, (
+    SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
+    WHERE p.unsent = 1 AND p.aggregate_type = a.aggregate_type
+        AND p.aggregate_id = a.aggregate_id AND p.id < a.top
+        AND NOT (p.claim_token <=> :confirmed)
+        AND p.id NOT IN (
+            SELECT m.id FROM JSON_TABLE(:batch, '$[*]' COLUMNS (id BIGINT PATH '$')) AS m)
+    {oldest_p}
+) AS id
+FROM {aggregates}
+"""
+
+_MARK = """
+UPDATE {ids} {by_id}
+SET o.attempts = o.attempts + (o.status = 'PROCESSING' OR o.claim_token IS NOT NULL),
+    o.claim_token = :claim_token, o.claimed_at = UTC_TIMESTAMP(6),
+    o.due_at = UTC_TIMESTAMP(6) + INTERVAL :lease SECOND, o.status = 'PROCESSING'
+"""
+
+_READ = "SELECT {claimed_columns} FROM {ids} {by_id}"
+_PAYLOAD = CLAIMED_COLUMNS.index("payload")
+
+_LOCK_TAILS = """
+SELECT o.id
+FROM {ids} STRAIGHT_JOIN {outbox} AS f FORCE INDEX (PRIMARY) ON f.id = b.id
+STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent = 1
+    AND o.aggregate_type = f.aggregate_type AND o.aggregate_id = f.aggregate_id AND o.id > f.id
+WHERE f.status = 'FAILED' AND {waits}
+FOR UPDATE {of_o} SKIP LOCKED
+"""
+
+
+@attrs.frozen(kw_only=True)
+class MySqlDialect:
+    """The SQL for one table in MySQL or MariaDB."""
+
+    statements: Statements[Sql]
+    # For one transaction. For the connection it would have to be taken back afterwards, with two
+    # words more: a server that is lost in between is never given back to SQLAlchemy's pool.
+    isolation_level: str | None = None
+    opening: Sql | None = _OPENING
+    settles_beside_claims: bool = True
+    oldest_server: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
+    _insert: MySqlInsert
+    _gaps: Sql
+    _mark: Sql
+    _read: Sql
+    _lock_tails: Sql
+
+    @classmethod
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
+        """Put the table's names into the SQL."""
+        names = FRAGMENTS | names_of(table, dialect)
+        return cls(
+            statements=prepared(STATEMENTS, names),
+            insert=MySqlInsert.for_table(table, dialect),
+            gaps=named(_GAPS, names),
+            mark=named(_MARK, names),
+            read=named(_READ, names),
+            lock_tails=named(_LOCK_TAILS, names),
+        )
+
+    def serves(self, dialect: sa.Dialect) -> bool:
+        oldest = (10, 6) if is_mariadb(dialect) else (8, 0, 19)
+        return (dialect.server_version_info or ()) >= oldest
+
+    def insert(
+        self,
+        connection: sa.Connection,
+        rows: Sequence[dict[str, Any]],
+        reservation: Reservation | None,
+    ) -> dict[str, Inserted]:
+        return self._insert.insert(connection, rows, reservation)
+
+    def take(
+        self,
+        connection: sa.Connection,
+        locked: Locked,
+        *,
+        claim_token: str,
+        lease_seconds: float,
+        confirmed_token: str,
+    ) -> Sequence[Row]:
+        gaps = self._gaps.execute(
+            connection,
+            {
+                "batch": as_json([row.id for row in locked.rows]),
+                "aggregates": aggregates_json(locked),
+                "confirmed": confirmed_token,
+            },
+        )
+        first_gap = {gap.place: gap.id for gap in gaps if gap.id is not None}
+        taken = [
+            row
+            for row, place in zip(locked.rows, locked.places, strict=True)
+            if place not in first_gap or row.id < first_gap[place]
+        ]
+        if taken:
+            self._mark.execute(
+                connection,
+                {
+                    "batch": as_json([row.id for row in taken]),
+                    "claim_token": claim_token,
+                    "lease": lease_seconds,
+                },
+            )
+        rows = [_as_marked(row) for row in taken if row.claimed[_PAYLOAD] is not None]
+        if len(rows) < len(taken):
+            large = [row.id for row in taken if row.claimed[_PAYLOAD] is None]
+            rows += self._read.execute(connection, {"batch": as_json(large)}).all()
+        return rows
+
+    def park_tails(self, connection: sa.Connection, ids: Sequence[int]) -> None:
+        tail = self._lock_tails.execute(connection, {"batch": as_json(ids)}).scalars().all()
+        if tail:
+            self.statements.park.execute(connection, {"batch": as_json(sorted(tail))})
+
+
+def is_mariadb(dialect: sa.Dialect) -> bool:
+    """Say whether the server that the dialect has met is MariaDB."""
+    return bool(getattr(dialect, "is_mariadb", False))
+
+
+def _as_marked(row: LockedRow) -> Row:
+    row_id, attempts, *rest = row.claimed
+    return [row_id, attempts + row.lapsed, *rest]

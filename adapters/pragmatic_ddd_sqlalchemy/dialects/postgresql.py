@@ -1,0 +1,457 @@
+"""The outbox in PostgreSQL.
+
+``clock_timestamp()``, never ``now()``: a transaction that has waited for an aggregate's lock
+began before the one that it waited for. Where it stands in a subquery it is read once, and the
+partial index on the due time is read as a range.
+
+What the outbox asks of PostgreSQL: the statements whose use is the same everywhere.
+
+``clock_timestamp()``, never ``now()``: see the dialect.
+
+How rows are born in PostgreSQL: reserved and inserted in one statement.
+
+``clock_timestamp()``, never ``now()``: see the dialect.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Self
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.ports.outbox_message import Reservation
+from pragmatic_ddd_sqlalchemy.dialects.dialect import (
+    Inserted,
+    Locked,
+    Statements,
+    insert_parameters,
+    named,
+    names_of,
+    prepared,
+    reserved,
+)
+from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.rows import Row, as_json
+
+# What stands in several statements in the same words; later ones may stand in earlier ones.
+FRAGMENTS = {
+    "parked": """{aggregates}
+JOIN {outbox} AS o ON o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
+WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > clock_timestamp()""",
+    "aggregates": """json_to_recordset(CAST(:batch AS json))
+    AS b (aggregate_type text, aggregate_id text)""",
+    "ids": "SELECT CAST(value AS bigint) FROM json_array_elements_text(CAST(:batch AS json))",
+    "texts": "SELECT value FROM json_array_elements_text(CAST(:batch AS json))",
+    "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
+    # A second: what differs by less is no step, but a moment between two readings.
+    "ahead": """(o.claimed_at > clock_timestamp() + interval '1 second'
+    OR (o.claim_token IS NULL AND o.failures = 0
+        AND o.created_at > clock_timestamp() + interval '1 second'))""",
+    "parked_until": """clock_timestamp() + LEAST(
+    GREATEST(clock_timestamp() - o.created_at, interval '1 minute'), interval '1 hour')""",
+}
+
+# The aggregates with a hindered row are read once and hashed, and only their rows are probed:
+# while some long transaction keeps dead rows alive, each probe of a hot aggregate passes over
+# all of them. With very many hindered rows every row is probed instead. The CASE keeps
+# the planner from making joins of this, whose order of rows or estimates might go wrong.
+# The hindered are read in the order of their index. Else the planner might read the table, and
+# hope to have its ten thousand soon: what is sent keeps its token, so that it takes most of what
+# is unsent to have one.
+STATEMENTS = Statements(
+    lock_due="""
+WITH hindered AS MATERIALIZED (
+    SELECT h.aggregate_type, h.aggregate_id FROM {outbox} AS h
+    WHERE h.status NOT IN ('SENT', 'SKIPPED')
+        AND (h.status <> 'PENDING' OR h.failures > 0 OR h.claim_token IS NOT NULL)
+        AND h.claim_token IS DISTINCT FROM CAST(:confirmed AS text)
+    ORDER BY h.aggregate_type, h.aggregate_id, h.id LIMIT 10000
+)
+SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
+    o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS lapsed, o.attempts > 0 AS tried,
+    octet_length(o.payload) AS payload_bytes
+FROM {outbox} AS o
+WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= (SELECT clock_timestamp())
+    AND o.claim_token IS DISTINCT FROM CAST(:confirmed AS text)
+    AND CASE WHEN (SELECT count(*) FROM hindered) = 10000
+        OR (o.aggregate_type, o.aggregate_id) IN (SELECT * FROM hindered)
+    THEN NOT EXISTS (
+        SELECT 1 FROM {outbox} AS p
+        WHERE p.aggregate_type = o.aggregate_type AND p.aggregate_id = o.aggregate_id
+            AND p.id < o.id AND p.status NOT IN ('SENT', 'SKIPPED')
+            AND (p.status <> 'PENDING' OR p.failures > 0 OR p.claim_token IS NOT NULL)
+            AND p.claim_token IS DISTINCT FROM CAST(:confirmed AS text)
+    ) ELSE true END
+ORDER BY o.due_at, o.id LIMIT :limit
+FOR UPDATE OF o SKIP LOCKED
+""",
+    lock_ids="""
+SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, false AS lapsed, false AS tried,
+    0 AS payload_bytes
+FROM {outbox} AS o
+WHERE o.id = ANY (ARRAY({ids})) AND {waits}
+ORDER BY o.id
+FOR UPDATE OF o SKIP LOCKED
+""",
+    unclaimed="SELECT o.id FROM {outbox} AS o WHERE o.id = ANY (ARRAY({ids})) AND {waits}",
+    lock_stragglers="""
+SELECT o.id, a.due_at
+FROM json_to_recordset(CAST(:aggregates AS json))
+    AS a (aggregate_type text, aggregate_id text, top bigint, due_at timestamptz)
+JOIN {outbox} AS o ON o.aggregate_type = a.aggregate_type AND o.aggregate_id = a.aggregate_id
+WHERE o.status NOT IN ('SENT', 'SKIPPED') AND o.id < a.top AND {waits} AND o.due_at > a.due_at
+ORDER BY o.id LIMIT :limit
+FOR UPDATE OF o SKIP LOCKED
+""",
+    move_due="""
+UPDATE {outbox} AS o SET due_at = b.due_at
+FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, due_at timestamptz)
+WHERE o.id = b.id
+""",
+    mark_sent="""
+UPDATE {outbox} AS o
+SET status = 'SENT', sent_at = COALESCE(o.sent_at, clock_timestamp()),
+    receipt = CASE WHEN o.status = 'SENT' THEN o.receipt ELSE b.receipt END
+FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text, receipt text)
+WHERE o.id = b.id AND o.claim_token = b.claim_token
+    AND o.status IN ('PENDING', 'PROCESSING', 'SENT')
+""",
+    release="""
+UPDATE {outbox} AS o
+SET status = 'PENDING', claim_token = NULL, due_at = LEAST(o.created_at, clock_timestamp())
+FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text)
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
+""",
+    retry_later="""
+UPDATE {outbox} AS o
+SET status = 'PENDING', claim_token = NULL, attempts = o.attempts + b.counted,
+    failures = o.failures + 1, last_error = b.error,
+    due_at = clock_timestamp() + make_interval(secs => LEAST(b.retry_in, CAST(:horizon AS float)))
+FROM json_to_recordset(CAST(:batch AS json))
+    AS b (id bigint, claim_token text, error text, counted integer, retry_in float)
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
+""",
+    mark_failed="""
+UPDATE {outbox} AS o
+SET status = 'FAILED', claim_token = NULL, attempts = o.attempts + b.counted,
+    failures = o.failures + 1, last_error = b.error
+FROM json_to_recordset(CAST(:batch AS json))
+    AS b (id bigint, claim_token text, error text, counted integer)
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
+""",
+    # Both looked up once, whatever the planner takes the table's size to be.
+    lock_newcomers="""
+WITH due AS MATERIALIZED (
+    SELECT d.id, d.aggregate_type, d.aggregate_id FROM {outbox} AS d
+    WHERE d.status IN ('PENDING', 'PROCESSING') AND d.due_at <= (SELECT clock_timestamp())
+    ORDER BY d.due_at, d.id LIMIT :limit
+), stuck AS MATERIALIZED (
+    SELECT due.id FROM due
+    WHERE (
+        SELECT f.id FROM {outbox} AS f
+        WHERE f.aggregate_type = due.aggregate_type AND f.aggregate_id = due.aggregate_id
+            AND f.id < due.id AND f.status NOT IN ('SENT', 'SKIPPED')
+            AND (f.status <> 'PENDING' OR f.failures > 0 OR f.claim_token IS NOT NULL)
+            AND f.status = 'FAILED'
+        LIMIT 1
+    ) IS NOT NULL
+)
+SELECT o.id, o.aggregate_type, o.aggregate_id FROM {outbox} AS o
+WHERE o.id = ANY (ARRAY(SELECT stuck.id FROM stuck)) AND {waits}
+FOR UPDATE OF o SKIP LOCKED
+""",
+    lock_heads="""
+SELECT f.id, f.aggregate_type, f.aggregate_id
+FROM {aggregates}
+JOIN {outbox} AS f ON f.aggregate_type = b.aggregate_type AND f.aggregate_id = b.aggregate_id
+WHERE f.status NOT IN ('SENT', 'SKIPPED')
+    AND (f.status <> 'PENDING' OR f.failures > 0 OR f.claim_token IS NOT NULL)
+    AND f.status = 'FAILED'
+FOR SHARE OF f SKIP LOCKED
+""",
+    park="""
+UPDATE {outbox} AS o SET due_at = {parked_until} WHERE o.id = ANY (ARRAY({ids}))
+""",
+    lock_strays="""
+SELECT o.id FROM {outbox} AS o
+WHERE o.status IN ('PENDING', 'PROCESSING')
+    AND o.due_at > (SELECT clock_timestamp() + make_interval(secs => CAST(:horizon AS float)))
+ORDER BY o.due_at, o.id LIMIT :limit
+FOR UPDATE OF o SKIP LOCKED
+""",
+    lock_ahead="""
+WITH waiting AS MATERIALIZED (
+    SELECT o.id, o.claimed_at, o.created_at, o.claim_token, o.failures FROM {outbox} AS o
+    WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at > (SELECT clock_timestamp())
+    ORDER BY o.due_at, o.id LIMIT :limit
+)
+SELECT o.id FROM {outbox} AS o
+WHERE o.id = ANY (ARRAY(SELECT o.id FROM waiting AS o WHERE {ahead}))
+    AND o.status IN ('PENDING', 'PROCESSING') AND o.due_at > clock_timestamp() AND {ahead}
+FOR UPDATE OF o SKIP LOCKED
+""",
+    bring_back="""
+UPDATE {outbox} AS o
+SET due_at = CASE WHEN o.claim_token IS NULL THEN LEAST(o.created_at, clock_timestamp())
+        ELSE clock_timestamp() + LEAST(
+            o.due_at - o.claimed_at, make_interval(secs => CAST(:horizon AS float))) END,
+    claimed_at = CASE WHEN o.claim_token IS NOT NULL THEN clock_timestamp() END,
+    created_at = LEAST(o.created_at, clock_timestamp())
+WHERE o.id = ANY (ARRAY({ids}))
+""",
+    next_due="""
+SELECT EXTRACT(EPOCH FROM o.due_at - clock_timestamp()) AS seconds FROM {outbox} AS o
+WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at > (SELECT clock_timestamp())
+ORDER BY o.due_at LIMIT 1
+""",
+    backlog="""
+SELECT count(*) FILTER (WHERE o.status = 'PENDING') AS pending,
+    count(*) FILTER (WHERE o.status = 'PROCESSING') AS processing,
+    count(*) FILTER (WHERE o.status = 'FAILED') AS failed,
+    EXTRACT(EPOCH FROM clock_timestamp()
+        - min(o.created_at) FILTER (WHERE o.status <> 'FAILED')) AS oldest_age
+FROM {outbox} AS o WHERE o.status NOT IN ('SENT', 'SKIPPED')
+""",
+    list_failed="""
+SELECT {entry_columns} FROM {outbox} AS o
+WHERE o.status = 'FAILED' AND o.id > :after_id
+ORDER BY o.id LIMIT :limit
+""",
+    find="SELECT {entry_columns} FROM {outbox} AS o WHERE o.message_id = :message_id",
+    lock_dead="""
+SELECT o.id, o.aggregate_type, o.aggregate_id FROM {outbox} AS o
+WHERE o.message_id = ANY (ARRAY({texts}))
+    AND (o.status = 'FAILED' OR (CAST(:also_skipped AS boolean) AND o.status = 'SKIPPED'))
+ORDER BY o.id
+FOR UPDATE OF o
+""",
+    replay="""
+UPDATE {outbox} AS o
+SET status = 'PENDING', attempts = 0, failures = 0, claim_token = NULL, sent_at = NULL,
+    due_at = LEAST(o.created_at, clock_timestamp())
+WHERE o.id = ANY (ARRAY({ids}))
+""",
+    skip="""
+UPDATE {outbox} AS o
+SET status = 'SKIPPED', sent_at = clock_timestamp(),
+    last_error = left(CAST(:note AS text) || COALESCE(' | ' || o.last_error, ''), :length)
+WHERE o.id = ANY (ARRAY({ids}))
+""",
+    lock_parked="""
+SELECT o.id FROM {parked} FOR UPDATE OF o SKIP LOCKED
+""",
+    find_parked="SELECT o.id FROM {parked} LIMIT 1",
+    wake="""
+UPDATE {outbox} AS o SET due_at = LEAST(o.created_at, clock_timestamp())
+WHERE o.id = ANY (ARRAY({ids}))
+""",
+    lock_ended="""
+SELECT o.id FROM {outbox} AS o
+WHERE o.sent_at <= (SELECT clock_timestamp() - make_interval(secs => CAST(:older_than AS float)))
+    AND o.status IN ('SENT', 'SKIPPED')
+ORDER BY o.sent_at LIMIT :limit
+FOR UPDATE OF o SKIP LOCKED
+""",
+    delete="DELETE FROM {outbox} AS o WHERE o.id = ANY (ARRAY({ids}))",
+)
+
+
+# A scalar subquery is probed row by row; EXISTS might become a hash over all unsent rows.
+# Above READ COMMITTED it is not evaluated at all. At REPEATABLE READ the snapshot may be older
+# than the lock on an aggregate that is inserted again: its deletion, and what that has raised,
+# would be missed. At SERIALIZABLE reading it costs false conflicts.
+_INSERT = """
+INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
+    event_type, event_version, payload, headers, status, attempts, failures, due_at,
+    claim_token, claimed_at, created_at)
+SELECT n.message_id, n.aggregate_type, n.aggregate_id, n.aggregate_version, n.event_index,
+    n.event_type, n.event_version, n.payload, n.headers, 'PENDING', 0, 0,
+    CASE WHEN n.owned THEN n.clock + make_interval(secs => CAST(:grace AS float)) ELSE n.clock END,
+    CASE WHEN n.owned THEN CAST(:claim_token AS text) END,
+    CASE WHEN n.owned THEN n.clock END,
+    n.clock
+FROM (
+    SELECT b.*, clock_timestamp() AS clock,
+        CASE WHEN b.ownable AND current_setting('transaction_isolation') LIKE 'read %'
+        THEN (
+            SELECT p.id FROM {outbox} AS p
+            WHERE p.aggregate_type = ANY (ARRAY[b.aggregate_type])
+                AND p.aggregate_id = b.aggregate_id
+                AND p.status NOT IN ('SENT', 'SKIPPED')
+                AND p.claim_token IS DISTINCT FROM CAST(:claim_token AS text)
+            ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1
+        ) IS NULL ELSE false END AS owned
+    FROM {rows} AS b
+    ORDER BY b.place
+) AS n
+RETURNING message_id, id, claim_token IS NOT NULL AS owned, current_schema()
+"""
+
+_COLUMNS = {
+    "message_id": "text",
+    "aggregate_type": "text",
+    "aggregate_id": "text",
+    "aggregate_version": "bigint",
+    "event_index": "integer",
+    "event_type": "text",
+    "event_version": "integer",
+    "payload": "text",
+    "headers": "text",
+}
+_TYPED = tuple(_COLUMNS.items())
+_NUMBERS = tuple(name for name, kind in _TYPED if kind != "text")
+_MANY_ROWS = f"""(
+    SELECT * FROM json_to_recordset(CAST(:batch AS json))
+        AS b (place integer, ownable boolean,
+            {", ".join(f"{name} {kind}" for name, kind in _COLUMNS.items())})
+)"""  # noqa: S608  # of the names above
+# What most transactions store: one event needs no JSON to be read, and comes without a token where
+# it may not be owned. Numbers travel as text: for each of them the driver would choose a type.
+_ONE_ROW = f"""(
+    SELECT 0 AS place, CAST(:claim_token AS text) IS NOT NULL AS ownable,
+        {", ".join(f"CAST(CAST(:{name} AS text) AS {kind}) AS {name}" for name, kind in _TYPED)}
+)"""
+
+
+@attrs.frozen(kw_only=True)
+class PostgreSqlInsert:
+    """Inserts rows of one table."""
+
+    _insert_many: Sql
+    _insert_one: Sql
+
+    @classmethod
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
+        """Put the table's names into the SQL."""
+        names = names_of(table, dialect)
+        return cls(
+            insert_many=named(_INSERT, {"rows": _MANY_ROWS} | names),
+            insert_one=named(_INSERT, {"rows": _ONE_ROW} | names),
+        )
+
+    def insert(
+        self,
+        connection: sa.Connection,
+        rows: Sequence[dict[str, Any]],
+        reservation: Reservation | None,
+    ) -> dict[str, Inserted]:
+        """Insert rows in the given order; see ``IOutboxDialect.insert``."""
+        sql, parameters = self._statement(rows, reservation)
+        return {
+            message_id: Inserted(id=row_id, owned=owned, default_schema=schema)
+            for message_id, row_id, owned, schema in sql.execute(connection, parameters).all()
+        }
+
+    def _statement(
+        self, rows: Sequence[dict[str, Any]], reservation: Reservation | None
+    ) -> tuple[Sql, dict[str, Any]]:
+        if len(rows) > 1:
+            return self._insert_many, insert_parameters(rows, reservation)
+        (row,) = rows
+        may_be_owned = row["aggregate_version"] is not None  # see ``ownable``
+        parameters = row | reserved(reservation if may_be_owned else None)
+        for name in _NUMBERS:
+            value = parameters[name]
+            parameters[name] = None if value is None else str(value)
+        return self._insert_one, parameters
+
+
+_TAKE = """
+WITH mine AS MATERIALIZED (
+    SELECT m.id, m.aggregate_type, m.aggregate_id FROM {outbox} AS m
+    WHERE m.id = ANY (CAST(:ids AS bigint[]))
+), gaps AS MATERIALIZED (
+    SELECT a.aggregate_type, a.aggregate_id, (
+        SELECT p.id FROM {outbox} AS p
+        WHERE p.aggregate_type = ANY (ARRAY[a.aggregate_type])
+            AND p.aggregate_id = a.aggregate_id
+            AND p.id < a.top AND p.status NOT IN ('SENT', 'SKIPPED')
+            AND p.claim_token IS DISTINCT FROM CAST(:confirmed AS text)
+            AND p.id NOT IN (SELECT mine.id FROM mine)
+        ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1
+    ) AS id
+    FROM (
+        SELECT mine.aggregate_type, mine.aggregate_id, max(mine.id) AS top
+        FROM mine GROUP BY mine.aggregate_type, mine.aggregate_id
+    ) AS a
+)
+UPDATE {outbox} AS o
+SET status = 'PROCESSING', claim_token = CAST(:claim_token AS text),
+    claimed_at = clock_timestamp(),
+    due_at = clock_timestamp() + make_interval(secs => CAST(:lease AS float)),
+    attempts = o.attempts
+        + CASE WHEN o.status = 'PROCESSING' OR o.claim_token IS NOT NULL THEN 1 ELSE 0 END
+FROM mine JOIN gaps
+    ON gaps.aggregate_type = mine.aggregate_type AND gaps.aggregate_id = mine.aggregate_id
+WHERE o.id = mine.id AND (gaps.id IS NULL OR mine.id < gaps.id)
+RETURNING {claimed_columns}
+"""
+
+_PARK_TAILS = """
+WITH tail AS MATERIALIZED (
+    SELECT o.id FROM {outbox} AS f
+    JOIN {outbox} AS o ON o.aggregate_type = f.aggregate_type
+        AND o.aggregate_id = f.aggregate_id AND o.id > f.id
+    WHERE f.id = ANY (ARRAY({ids})) AND f.status = 'FAILED'
+        AND o.status NOT IN ('SENT', 'SKIPPED') AND {waits}
+    FOR UPDATE OF o SKIP LOCKED
+)
+UPDATE {outbox} AS o SET due_at = {parked_until}
+WHERE o.id = ANY (ARRAY(SELECT tail.id FROM tail))
+"""
+
+
+@attrs.frozen(kw_only=True)
+class PostgreSqlDialect:
+    """The SQL for one table in PostgreSQL."""
+
+    statements: Statements[Sql]
+    isolation_level: str | None = "READ COMMITTED"
+    opening: Sql | None = None
+    settles_beside_claims: bool = True
+    oldest_server: str = "PostgreSQL 12 (AS MATERIALIZED)"
+    _insert: PostgreSqlInsert
+    _take: Sql
+    _park_tails: Sql
+
+    @classmethod
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
+        """Put the table's names into the SQL."""
+        names = FRAGMENTS | names_of(table, dialect)
+        return cls(
+            statements=prepared(STATEMENTS, names),
+            insert=PostgreSqlInsert.for_table(table, dialect),
+            take=named(_TAKE, names),
+            park_tails=named(_PARK_TAILS, names),
+        )
+
+    def serves(self, dialect: sa.Dialect) -> bool:
+        return (dialect.server_version_info or ()) >= (12,)
+
+    def insert(
+        self,
+        connection: sa.Connection,
+        rows: Sequence[dict[str, Any]],
+        reservation: Reservation | None,
+    ) -> dict[str, Inserted]:
+        return self._insert.insert(connection, rows, reservation)
+
+    def take(
+        self,
+        connection: sa.Connection,
+        locked: Locked,
+        *,
+        claim_token: str,
+        lease_seconds: float,
+        confirmed_token: str,
+    ) -> Sequence[Row]:
+        parameters = {
+            "ids": f"{{{','.join(str(row.id) for row in locked.rows)}}}",
+            "claim_token": claim_token,
+            "lease": lease_seconds,
+            "confirmed": confirmed_token,
+        }
+        return self._take.execute(connection, parameters).all()
+
+    def park_tails(self, connection: sa.Connection, ids: Sequence[int]) -> None:
+        self._park_tails.execute(connection, {"batch": as_json(ids)})

@@ -1,0 +1,190 @@
+"""An inbox in a table: one row for each event that a subscriber has handled.
+
+    inbox = SqlAlchemyInbox(sessions)           # or SqlAlchemyUnitsOfWork(sessions)
+    manager.register_subscriber("ship", OrderPaid, once(inbox, "ship", ship))
+
+    def ship(event: OrderPaid, session: Session) -> None: ...
+
+The row is inserted before the handler is called, in its transaction: a second delivery at the
+same time waits at the key until the first one has committed, and is dropped, or has failed, and
+goes on.
+
+An inbox that keeps one row for each aggregate: the place of its last event that was handled.
+
+    inbox = SqlAlchemyWatermarkInbox(sessions)
+    manager.register_subscriber("ship", OrderPaid, once(inbox, "ship", ship, on_gap=Wait()))
+
+One statement, in the handler's transaction, moves the row from the place before an event to its
+own; where the row is elsewhere, it is looked at: see ``verdict_on``. What is not there yet is not
+locked: on MySQL and MariaDB that would lock the gap where it is missing, for all new aggregates.
+"""
+
+import datetime as dt
+from collections.abc import Callable
+from typing import Generic, cast
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import check_count, check_type, implements, of_type
+from pragmatic_ddd.application.inbox import Verdict, place_of, verdict_on
+from pragmatic_ddd.application.inbox.watermark import admits, skipped_by
+from pragmatic_ddd.ports.event_place import BEFORE_ALL
+from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IInbox
+from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
+from pragmatic_ddd_sqlalchemy.dialects.watermark_sql import Row, WatermarkSql, place_columns
+from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions, WorkT
+from pragmatic_ddd_sqlalchemy.rows import checked_text
+from pragmatic_ddd_sqlalchemy.tables import inbox_table, watermark_table
+
+
+@attrs.define(eq=False)
+class SqlAlchemyInbox(Generic[WorkT]):
+    """Drops each event that comes again, in whatever order they come. It keeps no order itself.
+
+    Attributes:
+        begin: Makes what handlers work in: a sessionmaker, with an outbox or without, or a
+            ``SqlAlchemyUnitsOfWork``.
+        table: Made by ``inbox_table``, in the database to which the handlers write.
+
+    Raises:
+        TypeError: Something else was given than is asked for.
+    """
+
+    begin: Callable[[], WorkT]
+    table: sa.Table = attrs.field(
+        factory=lambda: inbox_table(sa.MetaData()), validator=of_type(sa.Table)
+    )
+    _transactions: HandlerTransactions[WorkT] = attrs.field(init=False, repr=False)
+    _sql: InboxSql = attrs.field(init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._transactions = HandlerTransactions(self.begin, self.table)
+        self._sql = InboxSql(self.table)
+
+    def handle(
+        self, arrival: Arrival, handler: Callable[[WorkT], object], *, past_gap: bool = False
+    ) -> Handling | EventGap:
+        key = {
+            "subscriber": checked_text("subscriber", arrival.subscriber),
+            "message_id": checked_text("message_id", arrival.message_id),
+        }
+        answer = self._transactions.run(
+            lambda connection: None if self._sql.insert(connection, key) else Handling.REPEATED,
+            handler,
+        )
+        return Handling.HANDLED if answer is None else answer
+
+    def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
+        """Forget, in one transaction, events that were handled long ago; return how many.
+
+        What is forgotten and comes again is handled again. Call it until it returns less than
+        ``batch_size``. Of two callers at once, one may get less and leave the rest to the other.
+
+        Args:
+            older_than: Longer than an event can come again: see the retention of the outbox and
+                of the broker.
+            batch_size: The most that it deletes.
+
+        Raises:
+            OutboxStoreError: The database failed; nothing was deleted.
+            TypeError: Something else was given than is asked for.
+            ValueError: ``batch_size`` is below 1.
+        """
+        check_type("older_than", older_than, dt.timedelta)
+        check_count("batch_size", batch_size)
+        deleted = 0
+
+        def delete(connection: sa.Connection) -> None:
+            nonlocal deleted
+            deleted = self._sql.purge(connection, older_than.total_seconds(), batch_size)
+
+        self._transactions.run(delete, _do_nothing)
+        return deleted
+
+
+def _do_nothing(_: object) -> None: ...
+
+
+_KEYS = ("subscriber", "aggregate_type", "aggregate_id")
+
+
+@attrs.define(eq=False)
+class SqlAlchemyWatermarkInbox(Generic[WorkT]):
+    """Drops what comes again, and what comes after a later event of its aggregate; sees gaps.
+
+    Its subscriber is to be given every event of an aggregate, under one name, without a
+    condition and without a delay: what it is not given is missing. Rows are never purged.
+
+    Each range of events that a watermark skips takes one more row, so that a redriven dead letter
+    in that range is handled, once.
+
+    Attributes:
+        begin: Makes what handlers work in: a sessionmaker, with an outbox or without, or a
+            ``SqlAlchemyUnitsOfWork``.
+        table: Made by ``watermark_table``, in the database to which the handlers write.
+        unplaced: Handles events without a place; ``None``: they are refused.
+
+    Raises:
+        TypeError: Something else was given than is asked for.
+    """
+
+    begin: Callable[[], WorkT]
+    table: sa.Table = attrs.field(
+        factory=lambda: watermark_table(sa.MetaData()), validator=of_type(sa.Table)
+    )
+    unplaced: IInbox[WorkT] | None = attrs.field(
+        default=None, validator=attrs.validators.optional(implements(IInbox)), kw_only=True
+    )
+    _transactions: HandlerTransactions[WorkT] = attrs.field(init=False, repr=False)
+    _sql: WatermarkSql = attrs.field(init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._transactions = HandlerTransactions(self.begin, self.table)
+        self._sql = WatermarkSql(self.table)
+
+    def handle(
+        self, arrival: Arrival, handler: Callable[[WorkT], object], *, past_gap: bool = False
+    ) -> Handling | EventGap:
+        if arrival.place is None and self.unplaced is not None:
+            return self.unplaced.handle(arrival, handler)
+        place = place_of(arrival)
+        row: Row = {name: checked_text(name, getattr(arrival, name)) for name in _KEYS}
+        row |= place_columns(place)
+
+        def mark(connection: sa.Connection) -> Handling | EventGap | None:
+            if not past_gap and self._advance(connection, arrival, row):
+                return None
+            return self._lock_and_mark(connection, arrival, row, past_gap=past_gap)
+
+        answer = cast("Handling | EventGap | None", self._transactions.run(mark, handler))
+        return Handling.HANDLED if answer is None else answer
+
+    def _advance(self, connection: sa.Connection, arrival: Arrival, row: Row) -> bool:
+        """Move the watermark without reading it, if the event directly follows it."""
+        if not skipped_by(arrival, BEFORE_ALL):  # the aggregate's first event
+            return self._sql.raise_to(connection, row)
+        if arrival.previous is None:
+            return self._sql.advance_version(connection, row)
+        return self._sql.advance(connection, row, place_columns(arrival.previous))
+
+    def _lock_and_mark(
+        self, connection: sa.Connection, arrival: Arrival, row: Row, *, past_gap: bool
+    ) -> Handling | EventGap | None:
+        """Mark any other event, or return why its handler must not be called."""
+        if past_gap or arrival.previous is None:  # accepted even if there is no row to lock yet
+            self._sql.open(connection, row)
+        last = self._sql.look(connection, row)
+        verdict = verdict_on(arrival, last, past_gap=past_gap)
+        if verdict is Verdict.GAP:
+            return EventGap(arrival=arrival, last=last)
+        if verdict is Verdict.NEXT:
+            self._sql.move(connection, row)
+            self._sql.add_skipped(connection, row, skipped_by(arrival, last or BEFORE_ALL))
+            return None
+        skipped = self._sql.find_skipped(connection, row, place_of(arrival))
+        if not admits(skipped, arrival):
+            return Handling.REPEATED
+        self._sql.delete_skipped(connection, row, skipped)
+        self._sql.add_skipped(connection, row, skipped.without(arrival))
+        return None

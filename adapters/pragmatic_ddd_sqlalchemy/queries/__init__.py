@@ -1,0 +1,1 @@
+"""The read side: pagination and projections."""

@@ -1,0 +1,1 @@
+"""Session integration: collects the events of aggregates and stores them at commit."""

@@ -1,0 +1,492 @@
+"""Detection of aggregates with events that a session without an outbox commits.
+
+    event collected ──▶ flush ──▶ the connection commits ──▶ still on the aggregate? ──▶ report
+
+Only databases with an outbox are checked, and as late as possible, because the application may
+drain the events itself. See ADR 0022.
+
+Commits of a connection: what must not be left out.
+
+    session.flush() ──▶ connection.commit() ──▶ the change would be there, its events would not
+
+So it goes where a session is bound to a connection, and closed, or forgotten, without a commit;
+such a commit is refused. What is rolled back in the end needs no commit of its session.
+
+    an error undoes the transaction ──▶ it is swallowed ──▶ connection.commit() commits nothing
+
+That is refused as well, with events or without: nobody would be told.
+
+Commits are met in the dialect, as the last thing before the driver. A listener to the engine's
+``commit`` would meet them as well, and have SQLAlchemy ask for listeners to everything else: of
+each transaction of each engine in the process, with an outbox or without, that is a twelfth.
+"""
+
+import contextlib
+import functools
+import logging
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy import PoolProxiedConnection
+from sqlalchemy.engine.interfaces import ExecutionContext
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm.attributes import instance_state
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.aggregate import has_collected, observe_by_default
+from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.connections.engine import commits_each_statement, database_of
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import refuse_empty_commit, watch_errors
+from pragmatic_ddd_sqlalchemy.session.savepoints import Debt, FrameStack
+
+_logger = logging.getLogger(__name__)
+
+_MOST_NAMED = 5
+_DEFAULT_PORTS = {"postgresql": 5432, "mysql": 3306, "mariadb": 3306}
+_COMMENTS = r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
+_COMMIT = re.compile(rf"{_COMMENTS}(?:COMMIT|END)\b", re.IGNORECASE | re.DOTALL)
+# The common ones among the statements that cause an implicit commit on MySQL and MariaDB.
+_MYSQL_COMMIT = re.compile(
+    rf"{_COMMENTS}(?:COMMIT|BEGIN(?!\s+NOT)|START\s+TRANSACTION|ALTER|RENAME|TRUNCATE|GRANT|REVOKE"
+    r"|(?:LOCK|ANALYZE|OPTIMIZE)\s+TABLES?"
+    r"|(?:CREATE|DROP)(?!\s+(?:OR\s+REPLACE\s+)?(?:TEMPORARY|PREPARE)))\b",
+    re.IGNORECASE | re.DOTALL,
+)
+
+# Location and strictness of each engine with an outbox. Its dialect stands for the engine, because
+# the copies made by Engine.execution_options() share it.
+_outboxes: "WeakKeyDictionary[sa.Dialect, tuple[object, bool]]" = WeakKeyDictionary()
+
+
+def register_outbox(engine: sa.Engine, *, strict: bool) -> None:
+    """Record that the engine's database has an outbox. One strict outbox makes it strict."""
+    _, was_strict = _outboxes.get(engine.dialect, (None, False))
+    _outboxes[engine.dialect] = _location(engine.url), strict or was_strict
+
+
+def strictness_of(engine: sa.Engine) -> bool | None:
+    """Return whether the outbox in the engine's database is strict; ``None`` if it has none."""
+    if engine.dialect in _outboxes:
+        return _outboxes[engine.dialect][1]
+    location = _location(engine.url)
+    # keyrefs() is a snapshot: another thread may register an outbox meanwhile.
+    known = [_outboxes[dialect] for key in _outboxes.keyrefs() if (dialect := key())]
+    return max((strict for other, strict in known if other == location), default=None)
+
+
+def is_commit_statement(statement: str, dialect: sa.Dialect) -> bool:
+    """Return whether a statement commits the transaction without SQLAlchemy's knowledge."""
+    pattern = _MYSQL_COMMIT if dialect.name in {"mysql", "mariadb"} else _COMMIT
+    return pattern.match(statement) is not None
+
+
+def report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict: bool) -> None:
+    """Log that a commit does not include the events of these aggregates, if there are any.
+
+    Raises:
+        UnitOfWorkError: Instead of logging, if ``strict`` is set.
+    """
+    if not aggregates:
+        return
+    names = ", ".join(_name(one) for one in aggregates[:_MOST_NAMED])
+    if len(aggregates) > _MOST_NAMED:
+        names += f" and {len(aggregates) - _MOST_NAMED} more"
+    if strict:
+        raise UnitOfWorkError(f"the commit would not store the events of {names}: {advice}")
+    _logger.warning(
+        "the commit does not store the events of %s: %s. With SqlAlchemyOutbox(strict=True) "
+        "this raises an error",
+        names,
+        advice,
+    )
+
+
+def _location(url: sa.URL) -> object:
+    host = (url.host or "localhost").lower()
+    port = url.port or _DEFAULT_PORTS.get(url.get_backend_name())
+    return "localhost" if host in {"127.0.0.1", "::1"} else host, port, database_of(url)
+
+
+def _name(aggregate: AggregateRoot) -> str:
+    """Name an aggregate without loading an expired attribute."""
+    state = instance_state(aggregate)
+    key = state.identity or (state.dict.get("id"),)
+    identity = key[0] if len(key) == 1 else key
+    return f"{aggregate.aggregate_name} {identity!r} ({type(aggregate).__name__})"
+
+
+_KEY = "pragmatic_ddd.debts"  # in the info of a pooled connection, which outlives transactions
+_CHECKED = "pragmatic_ddd.checked"  # likewise: a weak reference to a key of _checks
+
+_checks: "WeakKeyDictionary[sa.RootTransaction, list[Callable[[], None]]]" = WeakKeyDictionary()
+
+
+@attrs.frozen(eq=False)
+class _Debtor:
+    """A session that writes in a transaction. Weak: a forgotten session holds no connection.
+
+    Attributes:
+        root: The transaction of the connection.
+        stack: That of the session.
+        debt: What it owes, which is all that is left of a forgotten one.
+    """
+
+    root: "ref[sa.RootTransaction]"
+    stack: "ref[FrameStack]"
+    debt: Debt
+
+    @property
+    def is_over(self) -> bool:
+        root = self.root()
+        is_settled = self.debt.is_settled and self.root not in self.debt.left_in
+        return is_settled or root is None or not root.is_active
+
+    @property
+    def owes(self) -> bool:
+        if self.debt.is_settled:
+            return True
+        stack = self.stack()
+        return self.debt.is_open if stack is None else stack.is_unstored
+
+    def refuse_empty_commit(self) -> None:
+        """Raise where the database would commit nothing of what the session has written.
+
+        Raises:
+            OutboxStoreError: The transaction must be rolled back, and may be repeated.
+        """
+        root = self.root()
+        if root is not None and root.is_active:
+            refuse_empty_commit(root.connection)
+
+
+@attrs.frozen
+class _GuardedCommit:
+    """The ``do_commit`` of a dialect, behind the guard."""
+
+    dialect: sa.Dialect
+    do_commit: Callable[[PoolProxiedConnection], None]
+
+    def __call__(self, connection: PoolProxiedConnection) -> None:
+        try:
+            self._prepare(connection)
+        except Exception:
+            # SQLAlchemy takes a commit that fails for one that has ended the transaction.
+            with contextlib.suppress(Exception):  # of a connection that is lost
+                self.dialect.do_rollback(connection)
+            raise
+        self.do_commit(connection)
+
+    def _prepare(self, connection: PoolProxiedConnection) -> None:
+        _run_checks(connection)
+        known = connection.info.get(_KEY, ())
+        debtors = [one for one in known if not one.is_over]
+        for debtor in debtors:
+            if debtor.owes:
+                raise UnitOfWorkError(
+                    "the connection's transaction holds changes of a session whose events are "
+                    "not stored, and is rolled back: commit the session, or roll it back, before "
+                    "the connection"
+                )
+        for debtor in known:  # a session that has ended has written, too
+            debtor.refuse_empty_commit()
+
+
+def notice_connection(stack: FrameStack, connection: sa.Connection) -> None:
+    """Note that a session's transaction has taken up a connection."""
+    root = connection.get_transaction()
+    if root is None or root in stack.shares:
+        return
+    # Its own savepoint, where it has made one, or whatever else ends when it is rolled back.
+    stack.shares[root] = connection.get_nested_transaction() or root
+    _guard(connection.dialect)
+    debtor = _Debtor(ref(root), ref(stack), stack.debt)
+    known = connection.info.get(_KEY, ())
+    connection.info[_KEY] = [debtor, *(one for one in known if not one.is_over)]
+
+
+def notice_end(stack: FrameStack) -> None:
+    """Note that a session's transaction has ended; what it leaves open must not be committed."""
+    if not stack.is_committed and stack.is_unstored:
+        shares = stack.shares.items()
+        stack.debt.left_in = [ref(root) for root, share in shares if share.is_active]
+    stack.debt.is_settled = True
+
+
+def check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
+    """Call ``check`` just before a transaction commits. If it raises, nothing is committed."""
+    _guard(root.connection.dialect)
+    _checks.setdefault(root, []).append(check)
+    root.connection.info[_CHECKED] = ref(root)
+
+
+def _run_checks(connection: PoolProxiedConnection) -> None:
+    reference = connection.info.get(_CHECKED)
+    if reference is not None and (root := reference()) and root.is_active:
+        for check in _checks[root]:
+            check()
+
+
+def _guard(dialect: sa.Dialect) -> None:
+    """Have the commits of all engines with this dialect checked from now on; once is enough."""
+    if not isinstance(dialect.do_commit, _GuardedCommit):
+        watch_errors(dialect)
+        sa.event.listen(dialect, "do_execute", _check_statement)
+        guarded = _GuardedCommit(dialect, dialect.do_commit)
+        dialect.do_commit = guarded  # type: ignore[method-assign,assignment]
+
+
+def _check_statement(
+    _cursor: object, statement: str, _parameters: object, context: ExecutionContext | None
+) -> None:
+    """Report a statement that commits flushed aggregates before their events are inserted."""
+    if context is None or not is_commit_statement(statement, context.dialect):
+        return
+    connection = context.root_connection
+    _run_checks(connection.connection)
+    for debtor in connection.info.get(_KEY, ()):
+        stack = debtor.stack()
+        if stack is not None and not debtor.is_over and debtor.owes:
+            report_unstored(
+                [pin.aggregate for state, pin in stack.pins_with_events() if stack.write_of(state)],
+                "a SQL statement (COMMIT, or DDL on MySQL) ends the session's transaction. Call "
+                "Session.commit() first",
+                strict=bool(strictness_of(connection.engine)),
+            )
+
+
+_HANDLES_EVENTS = "pragmatic_ddd.handles_events"
+_ADVICE = (
+    "the session has no outbox attached. Create it with a sessionmaker that was passed to "
+    "SqlAlchemyOutbox.attach(), or, if the application publishes these events itself, with "
+    f"info={{{_HANDLES_EVENTS!r}: True}}"
+)
+
+
+@attrs.define(eq=False)
+class _Collector:
+    """An aggregate that has collected events.
+
+    Attributes:
+        aggregate: Kept alive here, because a session's identity map is weak.
+        saved_as: The instance in the session: the aggregate or its merged copy.
+        depth: How many savepoints are open around its first event.
+    """
+
+    aggregate: AggregateRoot
+    saved_as: object
+    depth: int
+
+
+@attrs.define(eq=False)
+class _Transaction:
+    """One outermost transaction of a session. Keeps neither session nor connection alive.
+
+    Attributes:
+        unflushed: By ``id()`` of the aggregate.
+        flushed: The same, once a flush or commit has included it.
+        unwatched: The session's transactions on connections, until there is an event.
+        watched: Those of them that are on a database with an outbox.
+        is_committing: Whether ``Session.commit()`` is running.
+        is_committed: Whether it has succeeded.
+        is_report_due: Whether the connection has committed within it.
+        is_autocommit: Whether each flush is a commit.
+    """
+
+    unflushed: dict[int, _Collector] = attrs.field(factory=dict)
+    flushed: dict[int, _Collector] = attrs.field(factory=dict)
+    unwatched: "list[ref[sa.Transaction]]" = attrs.field(factory=list)
+    watched: "list[ref[sa.Transaction]]" = attrs.field(factory=list)
+    is_committing: bool = False
+    is_committed: bool = False
+    is_report_due: bool = False
+    is_autocommit: bool = False
+
+    def unstored(self) -> list[AggregateRoot]:
+        return [one.aggregate for one in self.flushed.values() if one.aggregate.triggered_events]
+
+    def report(self, *, strict: bool = False) -> None:
+        report_unstored(self.unstored(), _ADVICE, strict=strict)
+        self.flushed.clear()
+
+    def note_flush(self, *, only_unmodified: bool = False) -> None:
+        for key, one in list(self.unflushed.items()):
+            state = instance_state(one.saved_as)
+            if not (only_unmodified and state.modified):
+                del self.unflushed[key]
+                if state.session is not None and not _is_attached(state.session):
+                    self.flushed.setdefault(key, one)
+
+    def watch_connections(self) -> None:
+        while self.unwatched and (self.unflushed or self.flushed):
+            share = self.unwatched.pop()()
+            if share is None or share.connection.invalidated:
+                continue
+            connection = share.connection
+            root, strict = connection.get_transaction(), strictness_of(connection.engine)
+            if root is None or strict is None:
+                continue
+            self.watched.append(ref(share))
+            self.is_autocommit |= commits_each_statement(connection)
+            self.is_report_due |= isinstance(root, sa.TwoPhaseTransaction)  # skips the check
+            check_before_commit(root, functools.partial(self._check, strict=strict))
+
+    def _check(self, *, strict: bool) -> None:
+        self.note_flush(only_unmodified=True)
+        if self.is_committing and not strict:
+            self.is_report_due = True  # an after_commit listener may still drain the events
+        else:
+            self.report(strict=strict)
+
+
+_by_session: "WeakKeyDictionary[Session, _Transaction]" = WeakKeyDictionary()
+
+
+@functools.cache
+def watch_unattached_sessions() -> None:
+    """Start checking every session of the process that has no outbox attached."""
+    observe_by_default(note_collection)
+    sa.event.listen(Session, "after_attach", _after_attach)
+    sa.event.listen(Session, "after_begin", _after_begin)
+    sa.event.listen(Session, "after_flush", _after_flush)
+    sa.event.listen(Session, "before_commit", _before_commit)
+    sa.event.listen(Session, "after_commit", _after_commit, insert=True)
+    sa.event.listen(Session, "after_rollback", _after_rollback)
+    sa.event.listen(Session, "after_transaction_end", _after_transaction_end)
+    # These save an instance that never enters the session, and SQLAlchemy has no event for them.
+    for name, wrapper in (
+        ("merge", _merge),
+        ("merge_all", _merge_all),
+        ("bulk_save_objects", _bulk_save),
+    ):
+        if hasattr(Session, name):  # merge_all is new in SQLAlchemy 2.1
+            method = getattr(Session, name)
+            setattr(Session, name, functools.wraps(method)(wrapper(method)))
+
+
+def note_collection(aggregate: AggregateRoot) -> None:
+    """Track an aggregate that is about to collect an event, if it is in a session."""
+    session = getattr(sa.inspect(aggregate, raiseerr=False), "session", None)
+    if session is not None:
+        _track(session, aggregate, aggregate)
+
+
+def _track(session: Session, aggregate: AggregateRoot, saved_as: object) -> None:
+    """Track an aggregate; ``saved_as`` is ``None`` if its row is already written."""
+    if _is_attached(session) or session.info.get(_HANDLES_EVENTS):
+        return
+    transaction = _by_session.setdefault(session, _Transaction())
+    collectors = transaction.flushed if saved_as is None else transaction.unflushed
+    collectors.setdefault(id(aggregate), _Collector(aggregate, saved_as, _depth(session)))
+    transaction.watch_connections()
+
+
+def _track_saved(session: Session, instance: object, saved_as: object) -> None:
+    if isinstance(instance, AggregateRoot) and has_collected(instance):
+        _track(session, instance, saved_as)
+
+
+def _is_attached(session: Session) -> bool:
+    return hasattr(session, "outbox_work")
+
+
+def _depth(session: Session) -> int:
+    depth, transaction = 0, session.get_nested_transaction()
+    while transaction is not None:
+        depth, transaction = depth + transaction.nested, transaction.parent
+    return depth
+
+
+def _after_attach(session: Session, instance: object) -> None:
+    _track_saved(session, instance, instance)
+
+
+def _after_begin(session: Session, begun: SessionTransaction, connection: sa.Connection) -> None:
+    if begun.nested or _is_attached(session):
+        return
+    if share := connection.get_nested_transaction() or connection.get_transaction():
+        transaction = _by_session.setdefault(session, _Transaction())
+        transaction.unwatched.append(ref(share))
+        transaction.watch_connections()
+
+
+def _after_flush(session: Session, _context: object) -> None:
+    if transaction := _by_session.get(session):
+        transaction.note_flush()
+
+
+def _before_commit(session: Session) -> None:
+    if (transaction := _by_session.get(session)) and not session.in_nested_transaction():
+        transaction.is_committing = True
+
+
+def _after_commit(session: Session) -> None:
+    if (transaction := _by_session.get(session)) and not session.in_nested_transaction():
+        transaction.note_flush()
+        transaction.is_committed = True
+
+
+def _after_rollback(session: Session) -> None:
+    if (transaction := _by_session.get(session)) and not transaction.is_autocommit:
+        depth = _depth(session)
+        for collectors in (transaction.unflushed, transaction.flushed):
+            for key in [key for key, one in collectors.items() if one.depth >= depth]:
+                del collectors[key]
+
+
+def _after_transaction_end(session: Session, ended: SessionTransaction) -> None:
+    transaction = _by_session.get(session)
+    if transaction is None:
+        return
+    if ended.nested:
+        depth = _depth(session)
+        for collectors in (transaction.unflushed, transaction.flushed):
+            # The savepoint's collectors are the newest. They now belong to the enclosing one.
+            for one in reversed(collectors.values()):
+                if one.depth <= depth:
+                    break
+                one.depth = depth
+    elif ended.parent is None:
+        del _by_session[session]
+        transaction.is_committing = False
+        transaction.unflushed.clear()
+        is_open = any((share := one()) and share.is_active for one in transaction.watched)
+        if transaction.is_autocommit or (transaction.is_committed and transaction.is_report_due):
+            transaction.report()
+        elif not transaction.is_committed and not is_open:  # close() has rolled it back
+            transaction.flushed.clear()
+
+
+def _merge(method: Callable[..., object]) -> Callable[..., object]:
+    def merge(self: Session, instance: object, **options: object) -> object:
+        merged = method(self, instance, **options)
+        _track_saved(self, instance, merged)
+        return merged
+
+    return merge
+
+
+def _merge_all(method: Callable[..., Any]) -> Callable[..., object]:
+    def merge_all(self: Session, instances: Iterable[object], **options: object) -> object:
+        given = list(instances)
+        copies = method(self, given, **options)
+        for instance, merged in zip(given, copies, strict=True):
+            _track_saved(self, instance, merged)
+        return copies
+
+    return merge_all
+
+
+def _bulk_save(method: Callable[..., object]) -> Callable[..., object]:
+    def bulk_save(
+        self: Session, objects: Iterable[object], *args: object, **options: object
+    ) -> None:
+        given = list(objects)
+        method(self, given, *args, **options)
+        for instance in given:
+            _track_saved(self, instance, None)
+
+    return bulk_save

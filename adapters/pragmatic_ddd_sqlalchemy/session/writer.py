@@ -1,0 +1,382 @@
+"""What happens right before the outermost commit: versioned writes, then outbox rows.
+
+    touch, flush, build deferred events ──▶ until nothing new ──▶ encode ──▶ reserve ──▶ INSERT
+
+The rows come after the aggregates' own UPDATE, in the same transaction: within one aggregate,
+the order of their ids is the order of the commits.
+
+On which connection of a session its events are stored: the one its aggregates are stored on.
+
+Anything else is refused, because aggregates and events would be two facts.
+"""
+
+import logging
+from abc import abstractmethod
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Protocol
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Mapper, Session
+
+from pragmatic_ddd.application.outbox.encoding import EventEncoding
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+from pragmatic_ddd.domain.entity import UNIQUE, id_of, is_identified_by, is_unique, message_key
+from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
+from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
+from pragmatic_ddd_sqlalchemy.connections.engine import (
+    commits_each_statement,
+    refuse_other_database,
+)
+from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, Pin, State
+from pragmatic_ddd_sqlalchemy.session.versioning import (
+    is_plainly_changed,
+    touch,
+    version_key,
+    version_of,
+)
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+
+_logger = logging.getLogger(__name__)
+
+
+def outbox_connection(
+    session: Session,
+    stack: FrameStack,
+    states: Iterable[State],
+    *,
+    store: SqlAlchemyOutboxStore,
+    statement: sa.Update,
+) -> sa.Connection:
+    """Return where the rows go, if that is where the aggregates of ``states`` go as well.
+
+    The stack remembers it, and whom it was checked for.
+
+    Args:
+        session: Whose transaction it is.
+        stack: What is known of that transaction.
+        states: Aggregates with events.
+        store: The outbox.
+        statement: A write to the outbox table, by which ``get_bind`` chooses the bind.
+
+    Raises:
+        UnitOfWorkError: They could not be stored in one transaction.
+    """
+    bind = _bind(session, store, statement)
+    connection = session.connection(bind_arguments={"bind": bind})
+    refuse_other_database(connection.engine, store.engine)
+    _refuse_what_is_not_atomic(session, connection)
+    _refuse_other_connections(session, stack, bind, connection, states)
+    stack.is_joined = isinstance(bind, sa.Connection)
+    stack.connection = connection
+    stack.checked.update(states)
+    return connection
+
+
+def _bind(
+    session: Session, store: SqlAlchemyOutboxStore, statement: sa.Update
+) -> sa.Engine | sa.Connection:
+    try:
+        return session.get_bind(clause=statement)
+    except UnboundExecutionError as error:
+        raise UnitOfWorkError(
+            f"the session has no bind for the outbox: bind {store.table.fullname} where "
+            "its aggregates are bound"
+        ) from error
+
+
+def _refuse_what_is_not_atomic(session: Session, connection: sa.Connection) -> None:
+    if session.twophase:
+        raise UnitOfWorkError(
+            "the outbox does not take part in two-phase commits: what another session prepares "
+            "is neither visible nor gone"
+        )
+    if commits_each_statement(connection):
+        raise UnitOfWorkError(
+            "the session's connection is in AUTOCOMMIT, where aggregate and events are two facts"
+        )
+
+
+def _refuse_other_connections(
+    session: Session,
+    stack: FrameStack,
+    bind: sa.Engine | sa.Connection,
+    connection: sa.Connection,
+    states: Iterable[State],
+) -> None:
+    """Raise where aggregates are stored on another connection than the one to the outbox' bind."""
+    for state in states:
+        write = stack.write_of(state)
+        if write is not None:
+            is_other = write.connection is not connection
+        elif session.get_bind(mapper=state.mapper) is bind:  # the same bind is the same connection
+            is_other = False
+        else:
+            arguments = {"mapper": state.mapper, "clause": sa.update(state.mapper)}
+            is_other = session.connection(bind_arguments=arguments) is not connection
+        if is_other:
+            raise UnitOfWorkError(
+                f"{state.class_.__name__} is stored on another connection than the "
+                f"outbox: bind it and the outbox table to the same engine. If the session "
+                "overrides get_bind, return the primary for Insert, Update and Delete statements"
+            )
+
+
+class IEagerPath(Protocol):
+    """The part of ``EagerOutboxPublisher`` that a transaction needs."""
+
+    @abstractmethod
+    def reserve(self, count: int) -> Reservation | None:
+        """Reserve room for rows that are about to be inserted; ``None`` when there is none."""
+
+    @abstractmethod
+    def announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
+        """Push what has been committed; never raises."""
+
+    @abstractmethod
+    def cancel(self, reservation: Reservation) -> None:
+        """Give up a reservation whose transaction ended without a commit; never raises."""
+
+
+def mapping_problems(mapper: Mapper[Any]) -> Iterator[str]:
+    """Yield each problem of an aggregate's mapping, with its remedy."""
+    name = mapper.class_.__qualname__
+    if mapper.version_id_col is None:
+        yield (
+            f"{name} is mapped without version_id_col: its events are stored, but may overtake "
+            "each other, and lost updates go unnoticed"
+        )
+    if _has_ambiguous_id(mapper):
+        yield (
+            f"{name}.id is neither part of the primary key nor unique: rows with the same id "
+            "count as one aggregate, and a watermark inbox drops their events. Make the column "
+            f"unique, or declare that it is with info={{{UNIQUE!r}: True}}"
+        )
+    for other in mapper.registry.mappers:
+        yield from _name_problems(mapper, other)
+
+
+def _has_ambiguous_id(mapper: Mapper[Any]) -> bool:
+    if "id" not in mapper.column_attrs:
+        return False
+    columns = [one for one in mapper.column_attrs["id"].columns if isinstance(one, sa.Column)]
+    if not columns or not set(mapper.primary_key).isdisjoint(columns):
+        return False
+    return not any(is_unique(column) or _has_unique_key(column) for column in columns)
+
+
+def _has_unique_key(column: sa.Column[Any]) -> bool:
+    keys: list[sa.UniqueConstraint | sa.Index] = [
+        *(one for one in column.table.constraints if isinstance(one, sa.UniqueConstraint)),
+        *(one for one in column.table.indexes if one.unique),
+    ]
+    return any(key.columns.keys() == [column.key] for key in keys)
+
+
+def _name_problems(mapper: Mapper[Any], other: Mapper[Any]) -> Iterator[str]:
+    name, other_name = mapper.class_.aggregate_name, getattr(other.class_, "aggregate_name", "")
+    if not other_name or not isinstance(other.local_table, sa.Table):
+        return
+    both = f"{mapper.class_.__qualname__} and {other.class_.__qualname__}"
+    share_rows = not set(mapper.primary_key).isdisjoint(other.primary_key)
+    if name == other_name and not share_rows:
+        yield (
+            f"{both} have separate tables but the same aggregate name {name!r}: rows with the "
+            "same id count as one aggregate, and a watermark inbox drops their events. Give each "
+            "class its own name=, unless ids are unique across the tables"
+        )
+    if name != other_name and share_rows and mapper.polymorphic_on is None:
+        yield (
+            f"{both} can load the same row under the aggregate names {name!r} and "
+            f"{other_name!r}, whose events may overtake each other. Give both classes the same "
+            "name=, or map a discriminator with polymorphic_on"
+        )
+
+
+_MOST_ROUNDS = 100
+
+
+@attrs.frozen(kw_only=True)
+class OutboxWriter:
+    """Writes the events of a session's transaction to the outbox, and tells the eager path.
+
+    Attributes:
+        store: Where the rows go, through the session's own connection.
+        encoding: How events are encoded.
+        eager: Told after the commit; ``None``: everything is the relay's.
+        places: Tells messages which place was before theirs; ``None``: nobody does.
+    """
+
+    store: SqlAlchemyOutboxStore
+    encoding: EventEncoding
+    eager: IEagerPath | None = None
+    places: EventPlaces | None = None
+    _checked_classes: set[type] = attrs.field(factory=set, init=False)
+    _statement: sa.Update = attrs.field(init=False, repr=False)
+
+    @_statement.default
+    def _write_to_the_outbox(self) -> sa.Update:
+        return sa.update(self.store.table)  # SQLAlchemy's routing recipe sends Insert to replicas
+
+    def before_flush(self, session: Session, stack: FrameStack) -> None:
+        """Have the flush write every aggregate with events.
+
+        Raises:
+            UnitOfWorkError: Their rows could not be stored in the same transaction, so that the
+                flush must not write anything either.
+        """
+        pins = stack.unwritten.items()
+        states = [state for state, pin in pins if pin.event_count and state not in stack.checked]
+        if states:
+            self._connect(session, stack, states)
+        if not stack.is_touched:
+            touch_unwritten(session, stack)
+
+    def write(self, session: Session, stack: FrameStack) -> None:
+        """Store the events of a transaction that is about to be committed.
+
+        Raises:
+            BrokenRuleAggregateError: An aggregate has noted broken rules. Nothing was stored.
+            ForeignEventError: The id of an aggregate was changed after it had raised an event.
+            UnitOfWorkError: It could not be done in one transaction, or events raise events
+                without end. Nothing was stored; roll back.
+        """
+        stack.debt.is_open |= bool(stack.pins)
+        pins = self._settle(session, stack)
+        stack.refuse_broken()
+        messages = [*self._messages(stack, pins), *stack.top.records]
+        if messages:
+            self._store(session, stack, messages, [state for state, _ in pins])
+        stack.is_sealed = True
+        stack.debt.is_open = False
+
+    def finish(self, stack: FrameStack) -> None:
+        """Announce what a transaction has stored, or give up what it has reserved.
+
+        Nothing that goes wrong here reaches the caller: the outcome of the transaction stands.
+        """
+        if self.eager is None or stack.is_joined:
+            return
+        try:
+            if stack.is_committed and stack.stored:
+                self.eager.announce(stack.stored, stack.reservation)
+            elif stack.reservation is not None:
+                self.eager.cancel(stack.reservation)
+        except Exception:  # the transaction has ended, so this is nobody's to handle
+            _logger.exception("eager path failed: %d events left to the relay", len(stack.stored))
+
+    def _settle(self, session: Session, stack: FrameStack) -> list[tuple[State, Pin]]:
+        """Flush and build deferred events until nothing new comes of it.
+
+        Returns:
+            The aggregates whose events are to be stored.
+        """
+        for rounds in range(_MOST_ROUNDS):
+            touch_unwritten(session, stack)  # else it might not flush, if nothing else has changed
+            stack.is_touched = True
+            try:
+                session.flush()
+            finally:
+                stack.is_touched = False
+            if not rounds:
+                for pin in stack.pins.values():
+                    pin.begin()
+            pins = list(stack.pins_with_events())
+            built = [pin.build() for _, pin in pins]
+            # What listeners to the first flush have changed is in the second one.
+            if not any(built) and (rounds or not (stack.unwritten or session.dirty)):
+                return pins
+        raise UnitOfWorkError(f"events still raise events after {_MOST_ROUNDS} rounds")
+
+    def _messages(
+        self, stack: FrameStack, pins: Iterable[tuple[State, Pin]]
+    ) -> list[OutboxMessage]:
+        """Encode, giving each event its place: the version written, and an index in it."""
+        places: dict[tuple[str, str, int], tuple[AggregateRoot, list[DomainEvent]]] = {}
+        for state, pin in pins:
+            aggregate = pin.aggregate
+            version = version_of(aggregate, state, stack.write_of(state))
+            self._check_mapping(state)
+            _refuse_other_id(aggregate, state, pin.built)
+            key = message_key(aggregate, pin.built[0].aggregate_id)
+            place = aggregate.aggregate_name, key, version
+            places.setdefault(place, (aggregate, []))[1].extend(pin.built)
+        return [
+            message
+            for (*_, version), (aggregate, events) in places.items()
+            for message in self.encoding.encode_all(aggregate, events, version=version)
+        ]
+
+    def _check_mapping(self, state: State) -> None:
+        if state.class_ not in self._checked_classes:
+            self._checked_classes.add(state.class_)
+            for problem in mapping_problems(state.mapper):
+                _logger.warning("%s", problem)
+
+    def _store(
+        self,
+        session: Session,
+        stack: FrameStack,
+        messages: list[OutboxMessage],
+        states: Sequence[State],
+    ) -> None:
+        connection = stack.connection
+        if connection is None or not stack.checked.issuperset(states):
+            connection = self._connect(session, stack, states)
+        stack.is_inserting = True
+        if self.places is not None:
+            messages = self.places.told(connection, messages)
+        if self.eager is not None and not stack.is_joined:
+            stack.reservation = _reserve(self.eager, len(messages))
+        try:
+            stack.stored = self.store.store_in(connection, messages, stack.reservation)
+        except BaseException:
+            self.finish(stack)
+            stack.reservation = None
+            raise
+
+    def _connect(
+        self, session: Session, stack: FrameStack, states: Iterable[State]
+    ) -> sa.Connection:
+        return outbox_connection(
+            session, stack, states, store=self.store, statement=self._statement
+        )
+
+
+def touch_unwritten(session: Session, stack: FrameStack) -> None:
+    """Have the next flush write every aggregate that has events and was not written yet.
+
+    It does so by itself where a value has changed, unless a listener takes that back: then the
+    aggregate is still unwritten afterwards, has no change any more, and the next flush writes it.
+    """
+    pins = stack.unwritten.items()
+    unchanged = [one for one in pins if one[1].event_count and not is_plainly_changed(one[0])]
+    if not unchanged:
+        return
+    deleted = session.deleted
+    with session.no_autoflush:  # it may load a version, and is called by the flush itself
+        for state, pin in unchanged:
+            is_kept = state.persistent and pin.aggregate not in deleted
+            if is_kept and version_key(state.mapper) is not None:
+                touch(pin.aggregate)
+
+
+def _refuse_other_id(aggregate: AggregateRoot, state: State, events: list[DomainEvent]) -> None:
+    """Raise where an aggregate's id was changed after it had raised events."""
+    if state.dict.get("id") is None and hasattr(state.class_, "id"):
+        return  # expired or computed
+    for event in events:
+        if not is_identified_by(aggregate, event.aggregate_id):
+            raise ForeignEventError(
+                aggregate.aggregate_name, id_of(aggregate), event.event_type, event.aggregate_id
+            )
+
+
+def _reserve(eager: IEagerPath, count: int) -> Reservation | None:
+    try:
+        return eager.reserve(count)
+    except Exception:  # without a reservation the rows are the relay's: no reason to fail
+        _logger.exception("eager path failed: %d events left to the relay", count)
+        return None

@@ -1,0 +1,179 @@
+"""Store: how messages become rows, within a transaction that somebody else commits.
+
+What the messages themselves show is refused first, before anything is sent.
+
+Checks that a writer inserts into the very table that its store reads.
+
+One ``Table`` can name a different table on each connection: through ``schema_translate_map``,
+which SQLAlchemy knows, or through ``search_path`` and ``USE``, which only the server knows.
+"""
+
+import datetime as dt
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.exc import SQLAlchemyError
+
+from pragmatic_ddd.errors import OutboxSchemaError, UnitOfWorkError
+from pragmatic_ddd.ports.outbox_message import (
+    ClaimedMessage,
+    OutboxMessage,
+    Reservation,
+    StoredMessage,
+)
+from pragmatic_ddd_sqlalchemy.connections.limits import refuse_narrow
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import refuse_undone
+from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted, IOutboxDialect
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.errors import translation
+from pragmatic_ddd_sqlalchemy.rows import check_within_horizon, checked_token, row_of
+
+_SCHEMA_ON_POSTGRESQL = sa.text("""
+SELECT n.nspname FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+WHERE c.oid = to_regclass(quote_ident(:name))
+""")
+_SCHEMA_ON_MYSQL = sa.text("SELECT DATABASE()")
+
+
+@attrs.frozen(eq=False)
+class TableLocation:
+    """The table that a store reads.
+
+    Attributes:
+        engine: The store's engine.
+        table: The store's table.
+    """
+
+    engine: sa.Engine
+    table: sa.Table
+    _verified: set[tuple[str | None, str | None]] = attrs.field(factory=set, init=False)
+
+    def check_translation(self, connection: sa.Connection) -> None:
+        """Check a writer's ``schema_translate_map``, before the INSERT.
+
+        Raises:
+            UnitOfWorkError: The connection would write to another table.
+        """
+        if schema_of(self.table, connection) != schema_of(self.table, self.engine):
+            self._verify(connection, None)
+
+    def check_default_schema(self, connection: sa.Connection, default_schema: str | None) -> None:
+        """Check the default schema that the server reported with the INSERT.
+
+        Raises:
+            UnitOfWorkError: The connection wrote to another table; roll back.
+        """
+        if default_schema is None or schema_of(self.table, connection) is not None:
+            return
+        # An engine that has not connected yet has no default_schema_name.
+        initial = getattr(self.engine.dialect, "default_schema_name", None)
+        if default_schema != (schema_of(self.table, self.engine) or initial):
+            self._verify(connection, default_schema)
+
+    def _verify(self, connection: sa.Connection, default_schema: str | None) -> None:
+        context = schema_of(self.table, connection), default_schema
+        if context in self._verified:
+            return
+        written, read = self._resolve(connection), self._resolve_for_store()
+        if written != read:
+            name = self.table.name
+            source = f"reads {read}.{name}" if read else f"finds no table {name}"
+            raise UnitOfWorkError(
+                f"this connection writes events to {written or '<default schema>'}.{name}, but "
+                f"the outbox store {source}, so they would never be sent. Give the store's engine "
+                "the same schema_translate_map or default schema as the writer, or share one "
+                "outbox by naming its schema: outbox_table(metadata, schema=...)"
+            )
+        self._verified.add(context)
+
+    def _resolve_for_store(self) -> str | None:
+        if (schema := schema_of(self.table, self.engine)) is not None:
+            return schema
+        # A pool of its own: the writer may hold the last connection of the engine's pool, and
+        # pooled connections keep the default schema that their last user has set.
+        pool = self.engine.pool.recreate()
+        try:
+            with sa.Connection(self.engine, pool.connect()) as connection:
+                return self._resolve(connection)
+        except self.engine.dialect.loaded_dbapi.Error as error:
+            raise sa.exc.OperationalError(None, None, error) from error
+        finally:
+            pool.dispose()
+
+    def _resolve(self, connection: sa.Connection) -> str | None:
+        schema = schema_of(self.table, connection)
+        if schema is not None or connection.dialect.name == "sqlite":
+            return schema or "main"
+        if connection.dialect.name == "postgresql":
+            schema = connection.scalar(_SCHEMA_ON_POSTGRESQL, {"name": self.table.name})
+        else:
+            schema = connection.scalar(_SCHEMA_ON_MYSQL)
+        return None if schema is None else str(schema)
+
+
+@attrs.frozen
+class Storing:
+    """Puts messages into one table; no grace of theirs ends later than the horizon."""
+
+    table: sa.Table
+    horizon: dt.timedelta
+    dialect: IOutboxDialect
+    location: TableLocation
+
+    def store(
+        self,
+        connection: sa.Connection,
+        messages: Sequence[OutboxMessage],
+        reservation: Reservation | None,
+    ) -> list[StoredMessage]:
+        """Validate the messages and insert them in the connection's open transaction."""
+        if reservation is not None:
+            check_within_horizon(reservation.grace, self.horizon, "grace")
+            checked_token(reservation.claim_token)
+        rows = [row_of(message) for message in messages]
+        started = time.monotonic()
+        try:  # as ``translated``, without what a generator takes on the way of each commit
+            refuse_undone(connection)
+            refuse_narrow(connection)
+            self.location.check_translation(connection)
+            inserted = self.dialect.insert(connection, rows, reservation)
+            if first := next(iter(inserted.values()), None):
+                self.location.check_default_schema(connection, first.default_schema)
+        except SQLAlchemyError as error:
+            raise translation(error, connection, self.table) from error
+        try:
+            return [
+                _stored(message, inserted[message.message_id], reservation, started)
+                for message in messages
+            ]
+        except KeyError as error:
+            raise _dropped(self.table, rows, inserted) from error
+
+
+def _dropped(
+    table: sa.Table, rows: Sequence[dict[str, Any]], inserted: Mapping[str, Inserted]
+) -> OutboxSchemaError:
+    """Return the error for rows that the database was given, and does not know of."""
+    dropped = [row["message_id"] for row in rows if row["message_id"] not in inserted]
+    problem = (
+        f"the database has dropped {len(dropped)} of {len(rows)} messages in silence, the first "
+        f"is {dropped[0]!r}: {table.fullname} must have no trigger or rule that does so"
+    )
+    return OutboxSchemaError([problem])
+
+
+def _stored(
+    message: OutboxMessage, inserted: Inserted, reservation: Reservation | None, started: float
+) -> StoredMessage:
+    claim = None
+    if reservation is not None and inserted.owned:
+        claim = ClaimedMessage(
+            id=inserted.id,
+            message=message,
+            claim_token=reservation.claim_token,
+            deadline=started + reservation.grace.total_seconds(),
+        )
+    return StoredMessage(id=inserted.id, message=message, claim=claim)

@@ -1,0 +1,1 @@
+"""What the eager path and the relay share: sending, classifying failures, recording results."""

@@ -1,0 +1,112 @@
+"""What must be made anew in a forked child: locks that the parent may hold, threads it lacks."""
+
+import atexit
+import logging
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+
+from pragmatic_ddd.errors import ConfigurationError
+
+_logger = logging.getLogger(__name__)
+
+
+def reset_in_child(method: Callable[[], None]) -> None:
+    """Call a bound method in every process forked from now on, as long as its object lives.
+
+    Where the platform has no ``fork`` nothing happens.
+    """
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=_weakly(method))
+
+
+def around_fork(*, before: Callable[[], None], after: Callable[[], None]) -> None:
+    """Call bound methods before each fork, and in the parent after it; else as above."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=_weakly(before), after_in_parent=_weakly(after))
+
+
+def _weakly(method: Callable[[], None]) -> Callable[[], None]:
+    weak = weakref.WeakMethod(method)
+
+    def call() -> None:
+        alive = weak()
+        if alive is not None:
+            alive()
+
+    return call
+
+
+def call_at_exit(method: Callable[[], object]) -> None:
+    """Call a bound method when the interpreter ends, if its object still lives then.
+
+    A child that ``multiprocessing`` has forked ends without the calls of ``atexit``, so there
+    it is one of its finalizers.
+    """
+    weak = weakref.WeakMethod(method)
+
+    def call() -> None:
+        alive = weak()
+        if alive is not None:
+            alive()
+
+    atexit.register(call)
+    children = sys.modules.get("multiprocessing.util")
+    processes = sys.modules.get("multiprocessing.process")
+    if children is not None and processes is not None and processes.parent_process() is not None:
+        children.Finalize(None, call, exitpriority=0)
+
+
+_LOCK_AT_IMPORT = threading.Lock
+_PATCHED_LATE = (
+    "gevent monkey-patched threading after pragmatic_ddd was imported, so its locks and queues can "
+    "block every greenlet. Call gevent.monkey.patch_all() before any other import (with gunicorn "
+    "--preload: at the top of gunicorn.conf.py)"
+)
+
+
+def reject_gevent(component: str) -> None:
+    """Raise if gevent has replaced threads with greenlets.
+
+    A client that waits in native code never yields, so no other greenlet would run.
+
+    Args:
+        component: The class that needs native threads, for the error message.
+
+    Raises:
+        ConfigurationError: gevent has monkey-patched ``threading``.
+    """
+    if _is_patched():
+        problem = (
+            f"{component} needs native threads, but gevent has monkey-patched threading, so its "
+            f"client would block every greenlet. Use a worker without gevent (gunicorn: gthread), "
+            f"or only store events here and run the relay and consumers in a separate process"
+        )
+        raise ConfigurationError([problem])
+
+
+def reject_late_patching(component: str) -> None:
+    """Raise if gevent patched too late, for a component that would certainly freeze.
+
+    Raises:
+        ConfigurationError: gevent patched ``threading`` after this library was imported.
+    """
+    if _is_patched_late():
+        raise ConfigurationError([f"{component}: {_PATCHED_LATE}"])
+
+
+def warn_of_late_patching(component: str) -> None:
+    """Log a warning if gevent patched too late, for a component that may still work."""
+    if _is_patched_late():
+        _logger.warning("%s: %s", component, _PATCHED_LATE)
+
+
+def _is_patched() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def _is_patched_late() -> bool:
+    return threading.Lock is not _LOCK_AT_IMPORT and _is_patched()

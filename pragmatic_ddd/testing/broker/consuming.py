@@ -1,0 +1,486 @@
+"""Contract of a broker's event manager, the part that consumes: tried again, then a dead letter."""
+
+import datetime as dt
+import time
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import attrs
+import pytest
+
+from pragmatic_ddd.ports import Delivery, IEventManager
+from pragmatic_ddd.testing.broker.binding import (
+    BrokerBinding,
+    IBrokerUnderTest,
+    ParcelDesk,
+    Stored,
+    ToldMetrics,
+    first_times,
+    parcels,
+)
+from pragmatic_ddd.testing.event_manager import ParcelLost, ParcelSent, SubscriberCalls, a_parcel
+
+_SENT = ParcelSent.event_type
+
+
+class BrokerConsumingContract(BrokerBinding):
+    """What becomes of an event that fails, of one that cannot be read, and of what is no event."""
+
+    def test_an_event_is_tried_again_until_it_succeeds(
+        self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
+    ) -> None:
+        desk = ParcelDesk()
+        event = a_parcel(7)
+        desk.fail(event, times=self.attempts - 1)
+        manager = broker.manager(metrics=metrics)
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        manager.start()
+
+        manager.publish_stored(stored(event))
+
+        desk.done.wait_for(1, self._seconds)
+        assert metrics.wait_for("consumed", 1, self._seconds) == [(_SENT, "desk")]
+        failed = metrics.so_far("consume_failed")
+        assert failed == [(_SENT, "desk", False)] * (self.attempts - 1)
+        assert not broker.dead_letters()
+
+    def test_who_has_succeeded_is_not_called_again_because_another_one_failed(
+        self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
+    ) -> None:
+        desk = ParcelDesk()
+        event = a_parcel(7)
+        desk.fail(event, times=1)
+        self._subscribe(manager, calls, "steady")
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        self._subscribe(manager, calls, "after", depends_on=["desk"])
+        manager.start()
+
+        manager.publish_stored(stored(event))
+
+        assert [code for code, _ in self._wait(calls, 2)] == ["steady", "after"]
+        manager.shutdown()
+        assert [code for code, _ in calls.so_far()] == ["steady", "after"]
+
+    def test_an_event_that_keeps_failing_becomes_a_dead_letter(
+        self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
+    ) -> None:
+        desk = ParcelDesk()
+        dead, well = parcels("p-1", 2)
+        desk.fail(dead, times=1000)
+        manager = broker.manager(metrics=metrics)
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        manager.start()
+
+        message = stored(dead)
+        manager.publish_stored(message)
+        manager.publish_stored(stored(well))
+
+        desk.done.wait_for(1, self._seconds)
+        (letter,) = broker.dead_letters()
+        assert letter.body == message.payload
+        assert letter.attributes["id"] == message.message_id
+        assert letter.attributes["type"] == _SENT
+        assert letter.attributes["subject"] == "p-1"
+        assert desk.numbers_tried("p-1") == [0] * self.attempts + [1]
+        finals = [labels[-1] for labels in metrics.so_far("consume_failed")]
+        assert finals == [False] * (self.attempts - 1) + [True]
+
+    def test_an_event_that_cannot_be_read_is_a_dead_letter_at_once(
+        self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
+    ) -> None:
+        desk = ParcelDesk()
+        manager = broker.manager(metrics=metrics)
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        manager.start()
+
+        manager.publish_stored(attrs.evolve(stored(a_parcel(0)), payload=b"no JSON"))
+        manager.publish_stored(stored(a_parcel(1)))
+
+        desk.done.wait_for(1, self._seconds)
+        (letter,) = broker.dead_letters()
+        assert letter.body == b"no JSON"
+        assert metrics.so_far("consume_failed") == [(_SENT, "desk", True)]
+
+    def test_an_event_of_a_newer_version_is_tried_again(
+        self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
+    ) -> None:
+        """While a deploy is under way another member may know it."""
+        desk = ParcelDesk()
+        manager = broker.manager(metrics=metrics)
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        manager.start()
+
+        manager.publish_stored(attrs.evolve(stored(a_parcel(0)), event_version=99))
+        manager.publish_stored(stored(a_parcel(1)))
+
+        desk.done.wait_for(1, self._seconds)
+        assert len(broker.dead_letters()) == 1
+        finals = [labels[-1] for labels in metrics.so_far("consume_failed")]
+        assert finals == [False] * (self.attempts - 1) + [True]
+
+    def test_what_nobody_subscribes_to_is_passed_over(
+        self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
+    ) -> None:
+        desk = ParcelDesk()
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        manager.start()
+
+        unknown = attrs.evolve(stored(a_parcel(0)), event_type="contract.unknown", payload=b"?")
+        for _ in range(3):
+            manager.publish_stored(unknown)
+        manager.publish_stored(stored(a_parcel(1)))
+
+        desk.done.wait_for(1, self._seconds)
+        assert desk.numbers_tried("p-1") == [1]
+        assert not broker.dead_letters()
+
+    def test_what_is_no_event_is_passed_over(
+        self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
+    ) -> None:
+        desk = ParcelDesk()
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        manager.start()
+
+        broker.send_foreign(b"hello", {})
+        broker.send_foreign(b"\xff\xfe", {"color": "blue"})
+        manager.publish_stored(stored(a_parcel(1)))
+
+        desk.done.wait_for(1, self._seconds)
+        assert not broker.dead_letters()
+
+    def test_what_claims_to_be_an_event_and_is_none_is_a_dead_letter(
+        self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
+    ) -> None:
+        desk = ParcelDesk()
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        manager.start()
+
+        broker.send_foreign(b"{}", {"type": _SENT})
+        manager.publish_stored(stored(a_parcel(1)))
+
+        desk.done.wait_for(1, self._seconds)
+        (letter,) = broker.dead_letters()
+        assert letter.body == b"{}"
+
+    def test_a_duplicate_is_handled_again(self, manager: IEventManager, stored: Stored) -> None:
+        """At least once: what drops duplicates is the consumer's inbox, by the event's id."""
+        desk = ParcelDesk()
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        manager.start()
+        message = stored(a_parcel(7))
+
+        manager.publish_stored(message)
+        manager.publish_stored(message)
+
+        (_, first), (_, second) = desk.done.wait_for(2, self._seconds)
+        assert first.event_id == second.event_id
+
+    def test_each_group_has_every_event(self, broker: IBrokerUnderTest, stored: Stored) -> None:
+        desks = [ParcelDesk(), ParcelDesk()]
+        ours, others = broker.manager(), broker.manager(group=f"{broker.group}-other")
+        for member, desk in zip((ours, others), desks, strict=True):
+            member.register_subscriber("desk", ParcelSent, desk.handle)
+            member.start()
+
+        for event in parcels("p-1", 5):
+            ours.publish_stored(stored(event))
+
+        for desk in desks:
+            desk.done.wait_for(5, self._seconds)
+            assert desk.numbers_done("p-1") == [0, 1, 2, 3, 4]
+
+    def test_a_group_shares_the_events(self, broker: IBrokerUnderTest, stored: Stored) -> None:
+        desks = [ParcelDesk(), ParcelDesk()]
+        members = [broker.manager(), broker.manager()]
+        for member, desk in zip(members, desks, strict=True):
+            member.register_subscriber("desk", ParcelSent, desk.handle)
+            member.start()
+        events = [ParcelSent(aggregate_id=f"p-{number}") for number in range(40)]
+
+        for event in events:
+            members[0].publish_stored(stored(event))
+
+        def handled() -> list[set[str]]:
+            return [{of for of, _ in desk.done.so_far()} for desk in desks]
+
+        self._wait_until(lambda: len(set().union(*handled())) == 40, handled)
+        # A rebalance may bring some to both, but not most of them.
+        assert len(set.intersection(*handled())) < 30
+
+    def test_what_was_published_before_the_group_came_is_there_for_it(
+        self, broker: IBrokerUnderTest, stored: Stored
+    ) -> None:
+        if not self.keeps_for_new_groups:
+            pytest.skip("this broker has nothing for a group that comes later")
+        publisher = broker.manager()
+        publisher.start()
+        for event in parcels("p-1", 3):
+            publisher.publish_stored(stored(event))
+        desk = ParcelDesk()
+        late = broker.manager()
+        late.register_subscriber("desk", ParcelSent, desk.handle)
+
+        late.start()
+
+        desk.done.wait_for(3, self._seconds)
+        assert desk.numbers_done("p-1") == [0, 1, 2]
+
+
+# By which a delay may seem shorter than it is: brokers and this process have different clocks.
+_TOLERANCE = dt.timedelta(milliseconds=100)
+
+
+class BrokerSubscribingContract(BrokerBinding):
+    """Delays, addressed copies, and handlers that do more than to return."""
+
+    def test_a_delayed_subscriber_is_called_later_and_blocks_nobody(
+        self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
+    ) -> None:
+        delay = self._delay()
+        moments: dict[str, float] = {}
+
+        def note(code: str, event: ParcelSent) -> None:
+            moments[f"{code} {event.number}"] = time.monotonic()
+            calls.add(code, event)
+
+        manager.register_subscriber("at once", ParcelSent, lambda event: note("at once", event))
+        manager.register_subscriber(
+            "later", ParcelSent, lambda event: note("later", event), delivery=Delivery.DELAYED
+        )
+        manager.register_subscriber(
+            "then", ParcelSent, lambda event: note("then", event), depends_on=["later"]
+        )
+        manager.start()
+
+        for event in parcels("p-1", 2):
+            manager.publish_stored(stored(event))
+
+        found = [code for code, _ in self._wait(calls, 6)]
+        assert found[:2] == ["at once", "at once"]
+        assert sorted(found[2:]) == ["later", "later", "then", "then"]
+        for number in (0, 1):
+            waited = moments[f"later {number}"] - moments[f"at once {number}"]
+            assert waited >= (delay - _TOLERANCE).total_seconds()
+            assert moments[f"then {number}"] >= moments[f"later {number}"]
+
+    def test_a_delayed_subscriber_is_tried_again_and_nobody_else_is(
+        self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
+    ) -> None:
+        self._delay()
+        desk = ParcelDesk()
+        event = a_parcel(7)
+        desk.fail(event, times=self.attempts - 1)
+        self._subscribe(manager, calls, "at once")
+        manager.register_subscriber("desk", ParcelSent, desk.handle, delivery=Delivery.DELAYED)
+        self._subscribe(manager, calls, "then", depends_on=["desk"])
+        manager.start()
+
+        manager.publish_stored(stored(event))
+
+        assert [code for code, _ in self._wait(calls, 2)] == ["at once", "then"]
+        manager.shutdown()
+        assert [code for code, _ in calls.so_far()] == ["at once", "then"]
+
+    def test_a_delayed_copy_is_for_its_own_group(
+        self, broker: IBrokerUnderTest, stored: Stored, calls: SubscriberCalls
+    ) -> None:
+        self._delay()
+        ours, others = broker.manager(), broker.manager(group=f"{broker.group}-other")
+        ours.register_subscriber(
+            "desk", ParcelSent, lambda event: calls.add("ours", event), delivery=Delivery.DELAYED
+        )
+        others.register_subscriber("desk", ParcelSent, lambda event: calls.add("others", event))
+        for member in (ours, others):
+            member.start()
+
+        ours.publish_stored(stored(a_parcel()))
+
+        assert [code for code, _ in self._wait(calls, 2)] == ["others", "ours"]
+        for member in (ours, others):
+            member.shutdown()
+        assert [code for code, _ in calls.so_far()] == ["others", "ours"]
+
+    def test_what_is_meant_for_a_subscriber_elsewhere_is_passed_over(
+        self, manager: IEventManager, calls: SubscriberCalls
+    ) -> None:
+        self._subscribe(manager, calls, "pick")
+        manager.start()
+
+        manager.publish(a_parcel(1), subscriber="another service's")
+        manager.publish(a_parcel(2))
+
+        self._wait(calls, 1)
+        assert [getattr(event, "number", None) for _, event in calls.so_far()] == [2]
+
+    def test_a_handler_may_publish(
+        self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
+    ) -> None:
+        def search(event: ParcelSent) -> None:
+            manager.publish(ParcelLost(aggregate_id=event.aggregate_id))
+
+        manager.register_subscriber("search", ParcelSent, search)
+        manager.register_subscriber("lost", ParcelLost, lambda event: calls.add("lost", event))
+        manager.start()
+
+        manager.publish_stored(stored(a_parcel()))
+
+        ((_, event),) = self._wait(calls, 1)
+        assert event.aggregate_id == "p-1"
+
+    def test_a_condition_that_raises_an_error_is_a_failure(
+        self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
+    ) -> None:
+        asked: list[int] = []
+
+        def answer_the_second_time(event: ParcelSent) -> bool:
+            asked.append(event.number)
+            if len(asked) == 1:
+                raise LookupError("no answer yet")
+            return True
+
+        manager.register_subscriber(
+            "desk",
+            ParcelSent,
+            lambda event: calls.add("desk", event),
+            condition=answer_the_second_time,
+        )
+        manager.start()
+
+        manager.publish_stored(stored(a_parcel(7)))
+
+        self._wait(calls, 1)
+        assert asked == [7, 7]
+
+    def _delay(self) -> dt.timedelta:
+        if self.delay is None:
+            pytest.skip("these event managers have no delayed delivery")
+        return self.delay
+
+
+class BrokerOrderContract(BrokerBinding):
+    """No event of an aggregate is handled before an older one of it, or beside it.
+
+    After a member of the group has come or gone an event may be handled once more, so that only
+    the first time of each counts.
+    """
+
+    def test_the_events_of_an_aggregate_arrive_in_order(
+        self, manager: IEventManager, stored: Stored
+    ) -> None:
+        """From four threads, of which no two publish events of the same aggregate."""
+        desk = self._desk(manager)
+        manager.start()
+        shares = [[f"p-{number}" for number in range(first, 12, 4)] for first in range(4)]
+
+        def publish(aggregates: Sequence[str]) -> None:
+            for batch in zip(*(parcels(of, 15) for of in aggregates), strict=True):
+                for event in batch:
+                    manager.publish_stored(stored(event))
+
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(publish, shares))
+
+        desk.done.wait_for(12 * 15, self._seconds)
+        for share in shares:
+            for of in share:
+                assert desk.numbers_done(of) == list(range(15))
+        assert not desk.overlaps
+
+    def test_no_event_overtakes_one_that_fails(
+        self, manager: IEventManager, stored: Stored
+    ) -> None:
+        desk = self._desk(manager)
+        aggregates = ("p-1", "p-2", "p-3")
+        events = {of: parcels(of, 4) for of in aggregates}
+        desk.fail(events["p-1"][0], times=self.attempts - 1)
+        desk.fail(events["p-2"][2], times=1)
+        manager.start()
+
+        self._publish_in_turns(manager, stored, events.values())
+
+        desk.done.wait_for(12, self._seconds)
+        assert all(desk.numbers_done(of) == [0, 1, 2, 3] for of in aggregates)
+        assert desk.numbers_tried("p-1") == [0] * self.attempts + [1, 2, 3]
+        assert desk.numbers_tried("p-2") == [0, 1, 2, 2, 3]
+        assert not desk.overlaps
+
+    def test_the_others_go_on_behind_a_dead_letter(
+        self, manager: IEventManager, stored: Stored
+    ) -> None:
+        desk = self._desk(manager)
+        events = parcels("p-1", 4)
+        desk.fail(events[1], times=self.attempts)
+        manager.start()
+
+        self._publish_in_turns(manager, stored, [events])
+
+        desk.done.wait_for(3, self._seconds)
+        assert desk.numbers_tried("p-1") == [0] + [1] * self.attempts + [2, 3]
+
+    def test_order_survives_members_that_come_and_go(
+        self, broker: IBrokerUnderTest, stored: Stored
+    ) -> None:
+        self._only_where_members_hand_over()
+        desk = ParcelDesk()
+        aggregates = [f"p-{number}" for number in range(8)]
+        events = {of: parcels(of, 30) for of in aggregates}
+        first, second, third = (broker.manager() for _ in range(3))
+        for each in (first, second, third):
+            each.register_subscriber("desk", ParcelSent, desk.handle)
+        publisher = broker.manager()
+        publisher.start()
+
+        def publish(start: int) -> None:
+            ten = [events[of][start : start + 10] for of in aggregates]
+            self._publish_in_turns(publisher, stored, ten)
+
+        first.start()
+        publish(0)
+        second.start()
+        publish(10)
+        first.shutdown()
+        third.start()
+        publish(20)
+
+        self._wait_until(
+            lambda: all(len(first_times(desk.numbers_done(of))) == 30 for of in aggregates),
+            lambda: {of: desk.numbers_done(of) for of in aggregates},
+        )
+        for of in aggregates:
+            assert first_times(desk.numbers_done(of)) == list(range(30))
+        assert not desk.overlaps
+
+    def test_an_event_that_fails_is_not_overtaken_in_another_member(
+        self, broker: IBrokerUnderTest, stored: Stored
+    ) -> None:
+        desk = ParcelDesk()
+        events = {of: parcels(of, 5) for of in ("p-1", "p-2", "p-3", "p-4")}
+        members = [broker.manager(), broker.manager()]
+        for member in members:
+            member.register_subscriber("desk", ParcelSent, desk.handle)
+            member.start()
+        for each in events.values():
+            desk.fail(each[0], times=self.attempts - 1)
+
+        self._publish_in_turns(members[0], stored, events.values())
+
+        self._wait_until(
+            lambda: all(len(first_times(desk.numbers_done(of))) == 5 for of in events),
+            lambda: {of: desk.numbers_done(of) for of in events},
+        )
+        for of in events:
+            assert first_times(desk.numbers_done(of)) == [0, 1, 2, 3, 4]
+        assert not desk.overlaps
+
+    def _desk(self, manager: IEventManager) -> ParcelDesk:
+        desk = ParcelDesk()
+        manager.register_subscriber("desk", ParcelSent, desk.handle)
+        return desk
+
+    def _publish_in_turns(
+        self, manager: IEventManager, stored: Stored, events: Iterable[Sequence[ParcelSent]]
+    ) -> None:
+        """Publish the first event of each aggregate, then the second of each, and so on."""
+        for batch in zip(*events, strict=True):
+            for event in batch:
+                manager.publish_stored(stored(event))
