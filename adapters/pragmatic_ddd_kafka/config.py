@@ -19,12 +19,12 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import (
     Validator,
+    check_non_blank,
     check_port,
     check_type,
-    check_words,
     of_type,
-    shown,
-    shown_address,
+    redacted_address,
+    safe_repr,
 )
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
@@ -261,7 +261,7 @@ def _servers(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
         if not _SERVERS.fullmatch(server.strip()):
             refused = value if "@" in value else server  # a password may have commas
             raise ValueError(
-                f"{attribute.name} = {shown_address(refused)}: host:port without a scheme, or "
+                f"{attribute.name} = {redacted_address(refused)}: host:port without a scheme, or "
                 f"several with commas"
             )
 
@@ -272,26 +272,26 @@ def _words(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
     check_type(attribute.name, value, str)
     if not value or not value.isprintable() or len(value) > _LONGEST_NAME:
         raise ValueError(
-            f"{attribute.name} = {shown(value)}: 1 to {_LONGEST_NAME} printable characters"
+            f"{attribute.name} = {safe_repr(value)}: 1 to {_LONGEST_NAME} printable characters"
         )
 
 
 def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
     if value is None:
         return
-    check_words(attribute.name, value)
+    check_non_blank(attribute.name, value)
     try:
         checked_topic(dead_letter_topic(value))
     except ValueError as error:
         raise ValueError(
-            f"{attribute.name} = {shown(value)} is part of a topic's name: {error}"
+            f"{attribute.name} = {safe_repr(value)} is part of a topic's name: {error}"
         ) from error
 
 
 def _profile(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
     check_type(attribute.name, value, str)
     if value not in DURABILITIES:
-        raise ValueError(f"{attribute.name} = {shown(value)}: one of {', '.join(DURABILITIES)}")
+        raise ValueError(f"{attribute.name} = {safe_repr(value)}: one of {', '.join(DURABILITIES)}")
 
 
 def _extra(_: object, attribute: "attrs.Attribute[Any]", value: tuple[str, ...]) -> None:

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import can_be_called, implements, of_type
+from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
@@ -75,7 +75,7 @@ class KafkaEventManager(BrokerEventManager):
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     topics: ITopicResolver = attrs.field(validator=implements(ITopicResolver))
     oauth_callback: OAuthCallback | None = attrs.field(
-        default=None, validator=attrs.validators.optional(can_be_called()), kw_only=True, repr=False
+        default=None, validator=attrs.validators.optional(is_callable()), kw_only=True, repr=False
     )
     _producer: KafkaProducer | None = attrs.field(default=None, init=False)
     _consumers: list[KafkaConsumer] = attrs.field(factory=list, init=False)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_words
+from pragmatic_ddd.application.arguments import check_non_blank
 from pragmatic_ddd.domain.callables import (
     check_synchronous,
     synchronous_result,
@@ -43,14 +43,14 @@ class InMemoryBroadcastMessenger:
 
     def subscribe(self, topic: str, handler: Handler) -> None:
         """Have a handler called with each message to a topic: another system, played in a test."""
-        check_words("topic", topic)
+        check_non_blank("topic", topic)
         if not callable(handler):
             raise TypeError(f"handler = {handler!r}: give a function")
         check_synchronous("handler", handler)
         self._handlers.setdefault(topic, []).append(handler)
 
     def send(self, topic: str, envelope: AggregateMessageEnvelope) -> Receipt:
-        check_words("topic", topic)
+        check_non_blank("topic", topic)
         errors = [
             error
             for handler in self._handlers.get(topic, [])

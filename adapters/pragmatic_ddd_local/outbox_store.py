@@ -10,8 +10,8 @@ import attrs
 
 from pragmatic_ddd.application.arguments import (
     check_count,
+    check_non_blank,
     check_type,
-    check_words,
     checked_ids,
     implements,
     of_type,
@@ -236,8 +236,8 @@ class InMemoryOutboxStore:
 
     def skip(self, message_ids: Sequence[str], *, by: str, reason: str) -> int:
         ids = checked_ids("message_ids", message_ids)
-        check_words("by", by)
-        check_words("reason", reason)
+        check_non_blank("by", by)
+        check_non_blank("reason", reason)
         with self.transactions.lock:
             return skip(self._rows, ids, self.clock.now(), by=by, reason=reason)
 

@@ -6,13 +6,13 @@ from collections.abc import Mapping
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_count, check_words, of_type
+from pragmatic_ddd.application.arguments import check_count, check_non_blank, of_type
 from pragmatic_ddd.errors import (
     IdAllocationError,
     IdSequenceExhaustedError,
     UnknownIdSequenceError,
 )
-from pragmatic_ddd.ports.identifiers import LARGEST_ID, IdSegment
+from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
 
 
 @attrs.define(eq=False)
@@ -32,12 +32,12 @@ class InMemorySegmentAllocator:
 
     def __attrs_post_init__(self) -> None:
         for sequence, first in self.first_ids.items():
-            check_words("sequence", sequence)
+            check_non_blank("sequence", sequence)
             check_count(f"first_ids[{sequence!r}]", first)
         self._next_ids = dict(self.first_ids)
 
     def allocate(self, sequence: str, *, size: int) -> IdSegment:
-        check_words("sequence", sequence)
+        check_non_blank("sequence", sequence)
         check_count("size", size)
         if os.getpid() != self._process:
             raise IdAllocationError(
@@ -47,8 +47,8 @@ class InMemorySegmentAllocator:
             first = self._next_ids.get(sequence)
             if first is None:
                 raise UnknownIdSequenceError(sequence, f"there is only {list(self._next_ids)}")
-            if size > LARGEST_ID - first + 1:
-                raise IdSequenceExhaustedError(sequence, f"{first} + {size} > {LARGEST_ID}")
+            if size > MAX_ID - first + 1:
+                raise IdSequenceExhaustedError(sequence, f"{first} + {size} > {MAX_ID}")
             self._next_ids[sequence] = first + size
         return IdSegment(sequence, first, first + size - 1)
 

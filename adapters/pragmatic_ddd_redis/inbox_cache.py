@@ -17,7 +17,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from pragmatic_ddd.application.arguments import check_type, in_words, of_type
+from pragmatic_ddd.application.arguments import check_type, non_blank, of_type
 from pragmatic_ddd.errors import InfrastructureError
 
 _MILLISECOND = dt.timedelta(milliseconds=1)
@@ -41,7 +41,7 @@ class RedisInboxCache:
     """
 
     client: "redis.Redis" = attrs.field(validator=of_type(redis.Redis), repr=False)
-    namespace: str = attrs.field(validator=in_words(), kw_only=True)
+    namespace: str = attrs.field(validator=non_blank(), kw_only=True)
     keep: dt.timedelta = attrs.field(
         default=_A_DAY, validator=[of_type(dt.timedelta), attrs.validators.ge(_MILLISECOND)]
     )

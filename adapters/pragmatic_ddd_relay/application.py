@@ -6,7 +6,7 @@ from operator import attrgetter
 
 import attrs
 
-from pragmatic_ddd.application.arguments import of_type, shown
+from pragmatic_ddd.application.arguments import of_type, safe_repr
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import ILifecycle
@@ -53,7 +53,7 @@ class RelayApplication:
         for one in value:
             for method in ("start", "shutdown"):
                 if not callable(getattr(one, method, None)):
-                    raise TypeError(f"lifecycles: {shown(one)} has no {method}()")
+                    raise TypeError(f"lifecycles: {safe_repr(one)} has no {method}()")
 
 
 def load_application(text: str) -> RelayApplication:
@@ -75,7 +75,9 @@ def load_application(text: str) -> RelayApplication:
     if isinstance(made, OutboxRelay):
         return RelayApplication(relay=made)
     if not isinstance(made, RelayApplication):
-        raise _problem(text, f"it returned {shown(made)}, not a RelayApplication or an OutboxRelay")
+        raise _problem(
+            text, f"it returned {safe_repr(made)}, not a RelayApplication or an OutboxRelay"
+        )
     return made
 
 

@@ -33,7 +33,7 @@ from contextlib import suppress
 
 import attrs
 
-from pragmatic_ddd.application.arguments import shown_address
+from pragmatic_ddd.application.arguments import redacted_address
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq.remoting import Credentials, request
@@ -64,7 +64,7 @@ class NameServers:
             ValueError: One of them is something else.
         """
         if "@" in text:  # what stands before it may be a password, with semicolons
-            raise ValueError(f"{shown_address(text)} is not host:port")
+            raise ValueError(f"{redacted_address(text)} is not host:port")
         addresses = []
         for part in filter(None, (part.strip() for part in text.split(";"))):
             found = _ADDRESS.fullmatch(part)

@@ -53,7 +53,7 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import shown_address
+from pragmatic_ddd.application.arguments import redacted_address
 from pragmatic_ddd_rocketmq_grpc.errors import GrpcClientError, RocketMqGrpcStartError
 
 ResultT = TypeVar("ResultT")
@@ -261,7 +261,7 @@ class Endpoints:
             ValueError: It is something else.
         """
         if "@" in text:  # what stands before it may be a password, with semicolons
-            raise ValueError(f"{shown_address(text)} is not host:port")
+            raise ValueError(f"{redacted_address(text)} is not host:port")
         addresses = tuple(_address(part.strip()) for part in text.split(";") if part.strip())
         if not addresses:
             raise ValueError(_RULE)

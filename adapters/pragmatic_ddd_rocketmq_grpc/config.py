@@ -7,7 +7,7 @@ from typing import Any, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import check_type, of_type, shown, shown_address
+from pragmatic_ddd.application.arguments import check_type, of_type, redacted_address, safe_repr
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq_grpc.client import Credentials, Endpoints
@@ -37,7 +37,7 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
     check_type(attribute.name, value, str)
     if len(value) > _LONGEST_GROUP or not _GROUP.fullmatch(value):
         raise ValueError(
-            f"{attribute.name} = {shown(value)}: 1 to {_LONGEST_GROUP} letters, digits, '_' or '-'"
+            f"{attribute.name} = {safe_repr(value)}: 1 to {_LONGEST_GROUP} letters, digits, '_' or '-'"
         )
 
 
@@ -46,13 +46,13 @@ def _endpoints(_: object, attribute: "attrs.Attribute[str]", value: str) -> None
     try:
         Endpoints.parse(value)
     except ValueError as error:
-        raise ValueError(f"{attribute.name} = {shown_address(value)}: {error}") from error
+        raise ValueError(f"{attribute.name} = {redacted_address(value)}: {error}") from error
 
 
 def _namespace(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
     check_type(attribute.name, value, str)
     if not _NAMESPACE.fullmatch(value):
-        raise ValueError(f"{attribute.name} = {shown(value)}: letters, digits, '_' or '-'")
+        raise ValueError(f"{attribute.name} = {safe_repr(value)}: letters, digits, '_' or '-'")
 
 
 def _topic(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
@@ -62,7 +62,7 @@ def _topic(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
     try:
         checked_topic(value)
     except ValueError as error:
-        raise ValueError(f"{attribute.name} = {shown(value)}: {error}") from error
+        raise ValueError(f"{attribute.name} = {safe_repr(value)}: {error}") from error
 
 
 def _text_unshown(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:

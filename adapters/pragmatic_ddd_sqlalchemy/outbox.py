@@ -35,7 +35,7 @@ import sqlalchemy as sa
 from attrs.validators import optional
 from sqlalchemy.orm import Session, sessionmaker
 
-from pragmatic_ddd.application.arguments import implements, of_type, shown
+from pragmatic_ddd.application.arguments import implements, of_type, safe_repr
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.outbox.unit_of_work import OutboxRecorder
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
@@ -152,7 +152,7 @@ class SqlAlchemyOutbox:
             self._attach_async(sessions)
         else:
             raise TypeError(
-                f"{shown(sessions)}: attach the outbox to a sessionmaker or an async_sessionmaker"
+                f"{safe_repr(sessions)}: attach the outbox to a sessionmaker or an async_sessionmaker"
             )
         # Its URL may differ from the store's, for example behind a connection pooler.
         bind = sessions.kw.get("bind")
@@ -174,7 +174,7 @@ class SqlAlchemyOutbox:
             return OutboxRecorder(encoding=self.encoding, write=on_connection(target, self.store))
         session = getattr(target, "sync_session", target)
         if not isinstance(session, Session):
-            raise TypeError(f"{shown(target)}: record in a session or on a (sync) connection")
+            raise TypeError(f"{safe_repr(target)}: record in a session or on a (sync) connection")
         if not isinstance(session, OutboxSession) or session.outbox is not self:
             raise UnitOfWorkError("this outbox is not attached to the session's sessionmaker")
         return OutboxRecorder(encoding=self.encoding, write=in_session(session))

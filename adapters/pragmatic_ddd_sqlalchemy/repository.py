@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Mapper, Session, attributes
 
-from pragmatic_ddd.application.arguments import check_class, check_type, of_type, shown
+from pragmatic_ddd.application.arguments import check_class, check_type, of_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
@@ -73,10 +73,10 @@ class Repository(Generic[AggregateT]):
         check_class("aggregate_type", self.aggregate_type, AggregateRoot)
         mapper: Mapper[AggregateT] | None = sa.inspect(self.aggregate_type, raiseerr=False)
         if mapper is None:
-            raise TypeError(f"aggregate_type: {shown(self.aggregate_type)} is not mapped")
+            raise TypeError(f"aggregate_type: {safe_repr(self.aggregate_type)} is not mapped")
         if version_key(mapper) != _VERSION:
             raise TypeError(
-                f"aggregate_type: {shown(self.aggregate_type)} is mapped without a version: "
+                f"aggregate_type: {safe_repr(self.aggregate_type)} is mapped without a version: "
                 "give its mapper the column of `version` as version_id_col"
             )
         return mapper

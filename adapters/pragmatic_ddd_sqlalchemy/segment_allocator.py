@@ -11,14 +11,14 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, SQLAlchemyError
 
-from pragmatic_ddd.application.arguments import check_count, check_words, of_type
+from pragmatic_ddd.application.arguments import check_count, check_non_blank, of_type
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import (
     IdAllocationError,
     IdSequenceExhaustedError,
     UnknownIdSequenceError,
 )
-from pragmatic_ddd.ports.identifiers import LARGEST_ID, IdSegment
+from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
 from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, refuse_unsafe
 from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.tables import LONGEST_KEY, id_segment_table
@@ -80,18 +80,18 @@ class SqlAlchemySegmentAllocator:
             TypeError: The name is no text, or ``first`` no whole number.
             ValueError: The name is blank or too long, or ``first`` is below 1 or too large.
         """
-        check_words("sequence", sequence)
+        check_non_blank("sequence", sequence)
         if len(sequence) > LONGEST_KEY:
             raise ValueError(f"sequence = {sequence!r:.60}: at most {LONGEST_KEY} characters")
         check_count("first", first)
-        if first > LARGEST_ID:
-            raise ValueError(f"first = {first}: at most {LARGEST_ID}")
+        if first > MAX_ID:
+            raise ValueError(f"first = {first}: at most {MAX_ID}")
         self._in_own_transaction(
             sequence, lambda connection: self._insert(connection, sequence, first)
         )
 
     def allocate(self, sequence: str, *, size: int) -> IdSegment:
-        check_words("sequence", sequence)
+        check_non_blank("sequence", sequence)
         check_count("size", size)
         return self._in_own_transaction(
             sequence, lambda connection: self._reserve(connection, sequence, size)
@@ -111,8 +111,8 @@ class SqlAlchemySegmentAllocator:
             raise UnknownIdSequenceError(
                 sequence, f"table {self.table.fullname} has no such row: create() makes it"
             )
-        if size > LARGEST_ID - last:
-            raise IdSequenceExhaustedError(sequence, f"{last} + {size} > {LARGEST_ID}")
+        if size > MAX_ID - last:
+            raise IdSequenceExhaustedError(sequence, f"{last} + {size} > {MAX_ID}")
         ids = self.table.c
         raised = connection.execute(
             sa.update(self.table)

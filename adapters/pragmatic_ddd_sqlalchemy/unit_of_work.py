@@ -25,7 +25,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session, attributes, sessionmaker
 
-from pragmatic_ddd.application.arguments import check_class, check_type, shown
+from pragmatic_ddd.application.arguments import check_class, check_type, safe_repr
 from pragmatic_ddd.application.registered_work import RegisteredWork, Registration
 from pragmatic_ddd.domain import AggregateRoot, IRuleValidator
 from pragmatic_ddd.domain.entity import id_of
@@ -94,7 +94,9 @@ class SqlAlchemyUnitOfWork:
         check_type("aggregate", aggregate, AggregateRoot)
         _check_mapped("aggregate", type(aggregate))
         if attributes.instance_state(aggregate).key is None:
-            raise UnitOfWorkError(f"{shown(id_of(aggregate))} is new: there is nothing to remove")
+            raise UnitOfWorkError(
+                f"{safe_repr(id_of(aggregate))} is new: there is nothing to remove"
+            )
         self._to_remove.append(aggregate)
 
     def register(
@@ -229,7 +231,7 @@ class SqlAlchemyUnitOfWork:
 def _check_mapped(name: str, aggregate_type: type) -> None:
     check_class(name, aggregate_type, AggregateRoot)
     if sa.inspect(aggregate_type, raiseerr=False) is None:
-        raise TypeError(f"{name}: {shown(aggregate_type)} is not mapped")
+        raise TypeError(f"{name}: {safe_repr(aggregate_type)} is not mapped")
 
 
 _OTHER_SESSION = (

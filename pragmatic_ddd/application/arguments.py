@@ -24,7 +24,7 @@ Validator = Callable[[Any, "attrs.Attribute[Any]", Any], None]
 _TOLD = (str, bytes, int, float, dt.timedelta, type(None))
 
 
-def shown(value: object) -> str:
+def safe_repr(value: object) -> str:
     """Return a value as a message shows it: short, and of an object only its type.
 
     The whole text of an outbox store would be its table with all columns, and more than anybody
@@ -37,10 +37,10 @@ def shown(value: object) -> str:
     return f"<{type(value).__qualname__} object>"
 
 
-def shown_address(value: str) -> str:
+def redacted_address(value: str) -> str:
     """Return an address as a message shows it: what stands before an ``@`` may be a password."""
     _, at, host = value.rpartition("@")
-    return shown(f"…@{host}" if at else value)
+    return safe_repr(f"…@{host}" if at else value)
 
 
 def implements(port: abc.ABCMeta) -> Validator:
@@ -69,7 +69,7 @@ def of_type(kind: type) -> Validator:
     return check
 
 
-def can_be_called() -> Validator:
+def is_callable() -> Validator:
     """Return a validator: the value is a function, or can be called like one.
 
     Raises:
@@ -78,13 +78,13 @@ def can_be_called() -> Validator:
 
     def check(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
         if not callable(value):
-            raise TypeError(f"{attribute.name} = {shown(value)}: give a function")
+            raise TypeError(f"{attribute.name} = {safe_repr(value)}: give a function")
         check_synchronous(attribute.name, value, allow_generator=True)
 
     return check
 
 
-def in_words() -> Validator:
+def non_blank() -> Validator:
     """Return a validator: the value is text that says something.
 
     Raises:
@@ -93,7 +93,7 @@ def in_words() -> Validator:
     """
 
     def check(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
-        check_words(attribute.name, value)
+        check_non_blank(attribute.name, value)
 
     return check
 
@@ -105,7 +105,7 @@ def check_port(name: str, value: object, port: abc.ABCMeta) -> None:
         TypeError: It does, it is a class, or one of the methods is an ``async def``.
     """
     if isinstance(value, type):
-        raise TypeError(f"{name} = {shown(value)}: give an object made of it")
+        raise TypeError(f"{name} = {safe_repr(value)}: give an object made of it")
     kind: type = type(value)
     if _has_all(kind, port):
         return
@@ -113,7 +113,7 @@ def check_port(name: str, value: object, port: abc.ABCMeta) -> None:
     missing = [one for one in sorted(port.__abstractmethods__) if not hasattr(value, one)]
     if missing:
         raise TypeError(
-            f"{name} = {shown(value)}: give {_a(port)}; this has no {', '.join(missing)}"
+            f"{name} = {safe_repr(value)}: give {_a(port)}; this has no {', '.join(missing)}"
         )
 
 
@@ -137,7 +137,7 @@ def check_type(name: str, value: object, kind: type) -> None:
         TypeError: It is.
     """
     if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-        raise TypeError(f"{name} = {shown(value)}: give {_a(kind)}")
+        raise TypeError(f"{name} = {safe_repr(value)}: give {_a(kind)}")
 
 
 def check_class(name: str, value: object, base: type) -> None:
@@ -147,7 +147,9 @@ def check_class(name: str, value: object, base: type) -> None:
         TypeError: It is none.
     """
     if not isinstance(value, type) or not issubclass(value, base):
-        raise TypeError(f"{name} = {shown(value)}: give a class derived from {base.__qualname__}")
+        raise TypeError(
+            f"{name} = {safe_repr(value)}: give a class derived from {base.__qualname__}"
+        )
 
 
 def check_count(name: str, value: object) -> None:
@@ -159,10 +161,10 @@ def check_count(name: str, value: object) -> None:
     """
     check_type(name, value, int)
     if isinstance(value, int) and value < 1:
-        raise ValueError(f"{name} = {shown(value)}: at least 1")
+        raise ValueError(f"{name} = {safe_repr(value)}: at least 1")
 
 
-def check_words(name: str, value: object) -> None:
+def check_non_blank(name: str, value: object) -> None:
     """Refuse what says nothing.
 
     Raises:
@@ -171,7 +173,7 @@ def check_words(name: str, value: object) -> None:
     """
     check_type(name, value, str)
     if isinstance(value, str) and not value.strip():
-        raise ValueError(f"{name} = {shown(value)}: say it, in words")
+        raise ValueError(f"{name} = {safe_repr(value)}: say it, in words")
 
 
 def checked_ids(name: str, values: Iterable[object]) -> list[str]:
@@ -181,12 +183,12 @@ def checked_ids(name: str, values: Iterable[object]) -> list[str]:
         TypeError: One is no text; or they are one text, whose letters would be taken for ids.
     """
     if isinstance(values, (str, bytes)):
-        raise TypeError(f"{name} = {shown(values)}: give a list, such as [{shown(values)}]")
+        raise TypeError(f"{name} = {safe_repr(values)}: give a list, such as [{safe_repr(values)}]")
     check_type(name, values, Iterable)
     ids: list[str] = []
     for position, value in enumerate(values):
         if not isinstance(value, str):
-            raise TypeError(f"{name}[{position}] = {shown(value)}: give {_a(str)}")
+            raise TypeError(f"{name}[{position}] = {safe_repr(value)}: give {_a(str)}")
         ids.append(value)
     return ids
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import can_be_called
+from pragmatic_ddd.application.arguments import is_callable
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import (
     synchronous_result,
@@ -36,7 +36,7 @@ class CommandExecutor:
         TypeError: It is no function.
     """
 
-    units_of_work: Callable[[], IUnitOfWork] = attrs.field(validator=can_be_called())
+    units_of_work: Callable[[], IUnitOfWork] = attrs.field(validator=is_callable())
 
     def execute(
         self,

@@ -19,7 +19,13 @@ from typing import Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import check_port, check_type, checked_ids, of_type, shown
+from pragmatic_ddd.application.arguments import (
+    check_port,
+    check_type,
+    checked_ids,
+    of_type,
+    safe_repr,
+)
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.configuration.binding import warn_of_unknown_keys
 from pragmatic_ddd.application.configuration.sources import keys_of, origin_of
@@ -36,7 +42,7 @@ _BUCKETS = _EVERYBODY * _BUCKETS_IN_A_PERCENT
 
 def _in_hundredths(_: object, attribute: "attrs.Attribute[float]", value: float) -> None:
     if isinstance(value, bool) or not isinstance(value, (int, float)):
-        raise TypeError(f"{attribute.name} = {shown(value)}: give a number")
+        raise TypeError(f"{attribute.name} = {safe_repr(value)}: give a number")
     hundredths = value * _BUCKETS_IN_A_PERCENT
     if not 0 <= value <= _EVERYBODY or not math.isclose(hundredths, round(hundredths)):
         raise ValueError(f"{attribute.name} from 0 to 100, in steps of 0.01: {value}")
@@ -119,7 +125,7 @@ class ConfigurableFeatureToggle:
         config = self.features.get(feature)
         if config is None:
             known = ", ".join(self.features) or "none"
-            raise ValueError(f"feature = {shown(feature)}: no such feature; there are {known}")
+            raise ValueError(f"feature = {safe_repr(feature)}: no such feature; there are {known}")
         return config
 
 

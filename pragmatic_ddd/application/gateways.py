@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import can_be_called, in_words, of_type, shown
+from pragmatic_ddd.application.arguments import is_callable, non_blank, of_type, safe_repr
 from pragmatic_ddd.domain.callables import (
     synchronous_result,
     warn_if_async,
@@ -49,7 +49,7 @@ _NOT_CONVERTED = (
 
 def _function(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
     if not callable(value):
-        raise TypeError(f"{attribute.name} = {shown(value)}: give a function")
+        raise TypeError(f"{attribute.name} = {safe_repr(value)}: give a function")
     warn_if_async(attribute.name, value)
 
 
@@ -89,9 +89,9 @@ class ExternalCall(Generic[RequestT, SentT, ReceivedT, AnswerT]):
         no_answer: What it raises when it knows nothing: timeouts, connections that broke.
     """
 
-    system: str = attrs.field(validator=in_words())
-    operation: str = attrs.field(validator=in_words())
-    convert: Callable[[RequestT], SentT] = attrs.field(validator=can_be_called())
+    system: str = attrs.field(validator=non_blank())
+    operation: str = attrs.field(validator=non_blank())
+    convert: Callable[[RequestT], SentT] = attrs.field(validator=is_callable())
     call: Callable[[SentT], ReceivedT] = attrs.field(validator=_function)
     convert_back: Callable[[ReceivedT], AnswerT] = attrs.field(validator=_function)
     refused: Failures = attrs.field(default=(), validator=_exceptions)
@@ -214,7 +214,7 @@ class IdempotentWriteGateway(Generic[RequestT, SentT, ReceivedT, AnswerT]):
         validator=of_type(ExternalCall)
     )
     find: Callable[[RequestT], ReceivedT | None] | None = attrs.field(
-        default=None, validator=attrs.validators.optional(can_be_called()), kw_only=True
+        default=None, validator=attrs.validators.optional(is_callable()), kw_only=True
     )
 
     def write(self, request: RequestT) -> AnswerT:

@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_port, check_type, shown
+from pragmatic_ddd.application.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.domain.aggregate import AggregateRoot, pull_broken_rules
 from pragmatic_ddd.domain.broken_rules import BrokenRule
 from pragmatic_ddd.domain.callables import (
@@ -39,7 +39,7 @@ class Registration(Generic[AggregateT]):
         if self.repository is not None:
             check_port("repository", self.repository, IRepository)
         if self.logic is not None and not callable(self.logic):
-            raise TypeError(f"logic = {shown(self.logic)}: give a function")
+            raise TypeError(f"logic = {safe_repr(self.logic)}: give a function")
 
     def change(self) -> None:
         """Run the logic."""

@@ -17,7 +17,7 @@ from pragmatic_ddd.application.arguments import (
     check_type,
     implements,
     of_type,
-    shown,
+    safe_repr,
 )
 from pragmatic_ddd.application.registered_work import RegisteredWork, Registration
 from pragmatic_ddd.domain.aggregate import (
@@ -95,7 +95,9 @@ class ChangeSet:
         self.check_open()
         check_type("aggregate", aggregate, AggregateRoot)
         if aggregate.is_new:
-            raise UnitOfWorkError(f"{shown(id_of(aggregate))} is new: there is nothing to remove")
+            raise UnitOfWorkError(
+                f"{safe_repr(id_of(aggregate))} is new: there is nothing to remove"
+            )
         self._repository(type(aggregate))
         self._to_remove.append(aggregate)
 

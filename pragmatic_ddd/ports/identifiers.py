@@ -14,7 +14,7 @@ import attrs
 T_co = TypeVar("T_co", covariant=True)
 
 # What a signed integer of 64 bits holds, and with it a BIGINT.
-LARGEST_ID = 2**63 - 1
+MAX_ID = 2**63 - 1
 
 
 class IIdGenerator(Protocol[T_co]):
@@ -36,7 +36,7 @@ class IdSegment:
     Attributes:
         sequence: Name of the sequence that it is a part of.
         first: Its smallest id, at least 1.
-        last: Its largest id, at most ``LARGEST_ID``.
+        last: Its largest id, at most ``MAX_ID``.
 
     Raises:
         ValueError: It is empty, or has ids that cannot be.
@@ -47,10 +47,8 @@ class IdSegment:
     last: int
 
     def __attrs_post_init__(self) -> None:
-        if not 1 <= self.first <= self.last <= LARGEST_ID:
-            raise ValueError(
-                f"segment {self.first} to {self.last}: 1 <= first <= last <= {LARGEST_ID}"
-            )
+        if not 1 <= self.first <= self.last <= MAX_ID:
+            raise ValueError(f"segment {self.first} to {self.last}: 1 <= first <= last <= {MAX_ID}")
 
     @property
     def size(self) -> int:

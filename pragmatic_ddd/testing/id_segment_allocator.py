@@ -5,7 +5,7 @@
         def allocator(self) -> IIdSegmentAllocator: ...
 
 The sequences of the allocator are ``SEQUENCE``, which begins at 1, ``OTHER_SEQUENCE``, which
-begins at 500, and ``NEARLY_ENDED``, which has the two ids ``LARGEST_ID - 1`` and ``LARGEST_ID``.
+begins at 500, and ``NEARLY_ENDED``, which has the two ids ``MAX_ID - 1`` and ``MAX_ID``.
 """
 
 from abc import abstractmethod
@@ -18,12 +18,12 @@ from pragmatic_ddd.errors import (
     IdSequenceExhaustedError,
     UnknownIdSequenceError,
 )
-from pragmatic_ddd.ports.identifiers import LARGEST_ID, IdSegment, IIdSegmentAllocator
+from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment, IIdSegmentAllocator
 
 SEQUENCE = "test.sequence"
 OTHER_SEQUENCE = "test.other sequence"
 NEARLY_ENDED = "test.nearly ended"
-FIRST_IDS = {SEQUENCE: 1, OTHER_SEQUENCE: 500, NEARLY_ENDED: LARGEST_ID - 1}
+FIRST_IDS = {SEQUENCE: 1, OTHER_SEQUENCE: 500, NEARLY_ENDED: MAX_ID - 1}
 
 
 class IdSegmentAllocatorContract:
@@ -103,7 +103,7 @@ class IdSegmentAllocatorContract:
             allocator.allocate(NEARLY_ENDED, size=1)
 
         assert not refusal.value.retryable
-        assert (last_two.first, last_two.last) == (LARGEST_ID - 1, LARGEST_ID)
+        assert (last_two.first, last_two.last) == (MAX_ID - 1, MAX_ID)
 
     def test_nobody_waits_for_a_caller_who_has_nothing_open(
         self, allocator: IIdSegmentAllocator

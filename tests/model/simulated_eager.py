@@ -6,7 +6,7 @@ import attrs
 
 from pragmatic_ddd.application.outbox import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.eager.publisher import Coordinator
-from pragmatic_ddd.application.outbox.eager.queue import LaneBoard
+from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from tests.model.scheduler import BatonCondition, BatonQueue, Scheduler, Task
 
 
@@ -32,7 +32,7 @@ class SimulatedEagerPublisher(EagerOutboxPublisher):
         self._board._for_idleness = baton  # type: ignore[assignment]
         self._board._for_workers = BatonQueue(self.scheduler)  # type: ignore[assignment]
 
-    def _coordinator(self, board: LaneBoard) -> Coordinator:
+    def _coordinator(self, board: EagerQueue) -> Coordinator:
         self.coordinator = super()._coordinator(board)
         return self.coordinator
 

@@ -26,7 +26,7 @@ from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.pool import ConnectionPoolEntry, StaticPool
 
-from pragmatic_ddd.application.arguments import check_type, shown
+from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactSqliteCompiler
@@ -230,7 +230,7 @@ def refuse_unsafe(engine: sa.Engine) -> None:
 
 
 def _no_engine(given: object, advice: str) -> TypeError:
-    return TypeError(f"{shown(given)} is no sqlalchemy.Engine: {advice}")
+    return TypeError(f"{safe_repr(given)} is no sqlalchemy.Engine: {advice}")
 
 
 def _refusal(problem: str) -> ConfigurationError:

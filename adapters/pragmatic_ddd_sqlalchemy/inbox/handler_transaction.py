@@ -26,7 +26,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, InvalidRequestError, UnboundExecutionError
 from sqlalchemy.orm import Session
 
-from pragmatic_ddd.application.arguments import can_be_called, shown
+from pragmatic_ddd.application.arguments import is_callable, safe_repr
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import commits_each_statement, is_safe
@@ -164,7 +164,7 @@ class HandlerTransactions(Generic[WorkT]):
         TypeError: It makes neither; shown at the first event.
     """
 
-    begin: Callable[[], WorkT] = attrs.field(validator=can_be_called())
+    begin: Callable[[], WorkT] = attrs.field(validator=is_callable())
     table: sa.Table
     _write: sa.Update = attrs.field(init=False, repr=False)
 
@@ -314,5 +314,5 @@ def _session_of(work: object) -> Session:
     if isinstance(work, Session):
         return work
     raise TypeError(
-        f"{shown(work)}: the inbox works in what a sessionmaker, or SqlAlchemyUnitsOfWork, makes"
+        f"{safe_repr(work)}: the inbox works in what a sessionmaker, or SqlAlchemyUnitsOfWork, makes"
     )

@@ -29,7 +29,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 from sqlalchemy.sql import operators
 
-from pragmatic_ddd.application.arguments import can_be_called, check_count, check_type, of_type
+from pragmatic_ddd.application.arguments import check_count, check_type, is_callable, of_type
 from pragmatic_ddd.errors import ScrollPositionError
 from pragmatic_ddd.ports import PageRequest, PageResult, ScrollPosition, ScrollResult, ScrollValue
 from pragmatic_ddd_sqlalchemy.dialects.mysql import is_mariadb
@@ -331,7 +331,7 @@ class OrderedQuery(Generic[RowT]):
 
     statement: sa.Select[Any] = attrs.field(validator=[of_type(sa.Select), _all_rows])
     order: Keyset = attrs.field(validator=of_type(Keyset))
-    project: Callable[[AnyRow], RowT] = attrs.field(validator=can_be_called())
+    project: Callable[[AnyRow], RowT] = attrs.field(validator=is_callable())
 
     def page(
         self,

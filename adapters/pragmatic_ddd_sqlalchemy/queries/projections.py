@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session, sessionmaker
 
-from pragmatic_ddd.application.arguments import check_count, check_type, of_type, shown
+from pragmatic_ddd.application.arguments import check_count, check_type, of_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.connections.engine import READ_ONLY
 from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated
@@ -47,7 +47,7 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
     @view_type.validator
     def _check_view_type(self, _: object, value: object) -> None:
         if not isinstance(value, type) or not attrs.has(value):
-            raise TypeError(f"view_type = {shown(value)}: give an attrs class")
+            raise TypeError(f"view_type = {safe_repr(value)}: give an attrs class")
 
     @session.validator
     def _check_session(self, _: object, value: object) -> None:
@@ -60,7 +60,7 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
         names = {field.name for field in attrs.fields(self.view_type)}
         if self._key.key not in names:
             raise ValueError(
-                f"view_type {shown(self.view_type)} has no field for {self._key.key}, the key of "
+                f"view_type {safe_repr(self.view_type)} has no field for {self._key.key}, the key of "
                 f"table {self.table.fullname}"
             )
         missing = {*names, self.version_column} - set(self.table.c.keys())

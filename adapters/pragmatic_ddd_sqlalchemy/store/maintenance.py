@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import check_words, checked_ids
+from pragmatic_ddd.application.arguments import check_non_blank, checked_ids
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.dialects.dialect import Statements
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
@@ -53,8 +53,8 @@ class Maintenance:
 
     def skip(self, message_ids: Sequence[str], *, by: str, reason: str) -> int:
         """Make dead letters SKIPPED, and what they blocked due."""
-        check_words("by", by)
-        check_words("reason", reason)
+        check_non_blank("by", by)
+        check_non_blank("reason", reason)
         note = shortened(f"skipped by {by}: {reason}", LONGEST_ERROR)
         return self._revive(
             message_ids,

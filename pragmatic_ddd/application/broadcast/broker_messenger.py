@@ -13,7 +13,7 @@ import datetime as dt
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_words, implements
+from pragmatic_ddd.application.arguments import check_non_blank, implements
 from pragmatic_ddd.application.event_origin import occurred_at_of, origin_of
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
@@ -102,7 +102,7 @@ class BrokerBroadcastMessenger:
 
     def send(self, topic: str, envelope: AggregateMessageEnvelope) -> Receipt:
         """Send a message; return when the broker has confirmed it. See the port."""
-        check_words("topic", topic)
+        check_non_blank("topic", topic)
         try:
             return self.publisher.publish_to(topic, message_of(envelope))
         except EventPublishError as error:

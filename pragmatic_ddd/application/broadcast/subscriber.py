@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import can_be_called, implements, in_words, of_type
+from pragmatic_ddd.application.arguments import implements, is_callable, non_blank, of_type
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.names import is_name
@@ -40,13 +40,13 @@ class BroadcastSubscriber(Generic[EventT]):
     """
 
     messenger: IBroadcastMessenger = attrs.field(validator=implements(IBroadcastMessenger))
-    topic: str = attrs.field(validator=in_words())
+    topic: str = attrs.field(validator=non_blank())
     message_type: str = attrs.field(validator=is_name)
     message_version: int = attrs.field(default=1, validator=[of_type(int), validators.ge(1)])
     aggregate_type: str = attrs.field(validator=is_name)
-    payload: Callable[[EventT], Mapping[str, object]] = attrs.field(validator=can_be_called())
+    payload: Callable[[EventT], Mapping[str, object]] = attrs.field(validator=is_callable())
     headers: Callable[[EventT], Mapping[str, str]] | None = attrs.field(
-        default=None, validator=validators.optional(can_be_called())
+        default=None, validator=validators.optional(is_callable())
     )
 
     def __call__(self, event: EventT) -> None:

@@ -184,7 +184,7 @@ class Dispatcher:
             if condition is not None and not is_true("condition", condition(event)):
                 return SubscriberOutcome(subscriber, Outcome.NOT_WANTED)
             handler: Callable[[DomainEvent], object] = subscriber.handler
-            refuse_unfinished(handler(event))
+            reject_unfinished(handler(event))
         except Exception as error:  # noqa: BLE001  # a subscriber's outermost frame: see outcome
             is_last = final or (is_useless is not None and is_useless(error))
             self.metrics.consume_failed(event.event_type, subscriber.code, final=is_last)
@@ -213,7 +213,7 @@ def _line(outcome: SubscriberOutcome) -> str:
     return f"{line}, {type(outcome.error).__name__}: {outcome.error}"
 
 
-def refuse_unfinished(result: object) -> None:
+def reject_unfinished(result: object) -> None:
     """Refuse what stands for work that is not done, or not even begun."""
     is_later = isinstance(result, Future) or inspect.isawaitable(result)
     if is_later or inspect.isgenerator(result) or inspect.isasyncgen(result):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 import attrs
 
-from pragmatic_ddd.application.arguments import can_be_called, implements
+from pragmatic_ddd.application.arguments import implements, is_callable
 from pragmatic_ddd.application.configuration.binding import warn_of_unknown_key
 from pragmatic_ddd.application.configuration.sources import (
     keys_of,
@@ -49,7 +49,7 @@ class ConfigurableTopicResolver:
 
     source: IConfigurationSource = attrs.field(validator=implements(IConfigurationSource))
     broker_rule: Callable[[str], object] = attrs.field(
-        default=_any_topic, validator=can_be_called(), kw_only=True
+        default=_any_topic, validator=is_callable(), kw_only=True
     )
     _topics: dict[str, str | None] = attrs.field(factory=dict, init=False, repr=False)
 

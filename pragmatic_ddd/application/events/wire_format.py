@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import attrs
 
-from pragmatic_ddd.application.arguments import shown
+from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.json_members import members_of, starts_object
 from pragmatic_ddd.application.timestamp import TIMESTAMP
 from pragmatic_ddd.errors import EventDeserializationError
@@ -98,7 +98,7 @@ def is_source(_: object, attribute: "attrs.Attribute[str]", value: object) -> No
     """
     if not isinstance(value, str) or not _IS_SOURCE.fullmatch(value):
         raise ValueError(
-            f"{attribute.name} = {shown(value)}: a URI reference, such as /shop or "
+            f"{attribute.name} = {safe_repr(value)}: a URI reference, such as /shop or "
             f"https://shop.example/orders"
         )
 
@@ -362,16 +362,16 @@ def _add_addressee(attributes: dict[str, str], addressee: Addressee) -> None:
 def _check_format(attributes: Mapping[str, str]) -> None:
     version = _needed(attributes, SPECVERSION)
     if version != _VERSION:
-        raise _UnfitError(SPECVERSION, f"{shown(version)}: {_VERSION} is understood")
+        raise _UnfitError(SPECVERSION, f"{safe_repr(version)}: {_VERSION} is understood")
     content_type = attributes.get(DATACONTENTTYPE) or _JSON  # the broker's own may have told
     if content_type.lower().startswith(_STRUCTURED):
         raise _UnfitError(
             DATACONTENTTYPE,
             f"expected binary mode or one JSON envelope with a specversion, "
-            f"got {shown(content_type)}",
+            f"got {safe_repr(content_type)}",
         )
     if not _IS_JSON.fullmatch(content_type):
-        raise _UnfitError(DATACONTENTTYPE, f"{shown(content_type)}: {_JSON} is understood")
+        raise _UnfitError(DATACONTENTTYPE, f"{safe_repr(content_type)}: {_JSON} is understood")
 
 
 def _message(attributes: Mapping[str, str], body: bytes, *, redriven: bool) -> OutboxMessage:
@@ -405,7 +405,7 @@ def _aggregate_id_in(body: bytes) -> str:
 def _addressee(attributes: Mapping[str, str]) -> Addressee:
     only_this = attributes.get(ONLYTHIS) or _FALSE
     if only_this not in (_TRUE, _FALSE):
-        raise _UnfitError(ONLYTHIS, f"{shown(only_this)}: {_TRUE} or {_FALSE}")
+        raise _UnfitError(ONLYTHIS, f"{safe_repr(only_this)}: {_TRUE} or {_FALSE}")
     subscriber = attributes.get(SUBSCRIBER) or None
     group = attributes.get(CONSUMERGROUP) or None
     if subscriber is None and group is None and only_this == _FALSE:
@@ -429,7 +429,7 @@ def _whole_number(attributes: Mapping[str, str], name: str, *, at_least: int) ->
         if at_least <= number <= _LARGEST_NUMBER:
             return number
     raise _UnfitError(
-        name, f"{shown(text)}: a whole number from {at_least} to {_LARGEST_NUMBER}, in digits"
+        name, f"{safe_repr(text)}: a whole number from {at_least} to {_LARGEST_NUMBER}, in digits"
     )
 
 
@@ -457,9 +457,9 @@ def _other_headers(text: str | None) -> dict[str, str]:
         raise _UnfitError(HEADERS, "no JSON object")
     for name, value in headers.items():
         if not isinstance(value, str):
-            raise _UnfitError(HEADERS, f"the value of {shown(name)} is no text")
+            raise _UnfitError(HEADERS, f"the value of {safe_repr(name)} is no text")
         if not (_is_unicode(name) and _is_unicode(value)):
-            raise _UnfitError(HEADERS, f"{shown(name)}: half a surrogate is no character")
+            raise _UnfitError(HEADERS, f"{safe_repr(name)}: half a surrogate is no character")
     return headers
 
 

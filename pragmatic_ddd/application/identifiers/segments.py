@@ -18,7 +18,7 @@ from typing import NoReturn
 import attrs
 from attrs.validators import ge
 
-from pragmatic_ddd.application.arguments import check_count, check_words, implements, of_type
+from pragmatic_ddd.application.arguments import check_count, check_non_blank, implements, of_type
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.threads import StartThread, start_thread
 from pragmatic_ddd.errors import IdAllocationError
@@ -78,7 +78,7 @@ class SegmentIdGenerator:
     _paused_until: float = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        check_words("sequence", self.sequence)
+        check_non_blank("sequence", self.sequence)
         check_count("segment_size", self.segment_size)
         self._begin_empty()
         reset_in_child(self._begin_empty)

@@ -19,8 +19,8 @@ from typing import Generic, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import can_be_called, check_class, of_type, shown
-from pragmatic_ddd.application.events.dispatch import refuse_unfinished
+from pragmatic_ddd.application.arguments import check_class, is_callable, of_type, safe_repr
+from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import is_redriven
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import is_true, synchronous_result
@@ -50,13 +50,11 @@ class StateSubscriber(Generic[EventT, AggregateT]):
         id_of: The aggregate's id, from the event.
     """
 
-    units_of_work: Callable[[], IUnitOfWork] = attrs.field(validator=can_be_called())
+    units_of_work: Callable[[], IUnitOfWork] = attrs.field(validator=is_callable())
     aggregate_type: type[AggregateT]
-    is_applied: Callable[[AggregateT, EventT], bool] = attrs.field(validator=can_be_called())
-    apply: Callable[[AggregateT, EventT], object] = attrs.field(validator=can_be_called())
-    id_of: Callable[[EventT], object] = attrs.field(
-        default=_own_aggregate, validator=can_be_called()
-    )
+    is_applied: Callable[[AggregateT, EventT], bool] = attrs.field(validator=is_callable())
+    apply: Callable[[AggregateT, EventT], object] = attrs.field(validator=is_callable())
+    id_of: Callable[[EventT], object] = attrs.field(default=_own_aggregate, validator=is_callable())
 
     def __attrs_post_init__(self) -> None:
         check_class("aggregate_type", self.aggregate_type, AggregateRoot)
@@ -88,7 +86,7 @@ class StateSubscriber(Generic[EventT, AggregateT]):
                         self.id_of(event),
                     )
                 return
-            refuse_unfinished(self.apply(aggregate, event))
+            reject_unfinished(self.apply(aggregate, event))
             work.add(aggregate)
             work.commit()
 
@@ -165,13 +163,17 @@ class StateMachine(Generic[StateT]):
 
     def _check(self, state: StateT) -> None:
         if state not in self.transitions:
-            raise ValueError(f"{shown(state)} is no state of this machine")
+            raise ValueError(f"{safe_repr(state)} is no state of this machine")
 
     def _reach(self, state: StateT, path: tuple[StateT, ...]) -> frozenset[StateT]:
         if state in path:
-            raise ValueError(f"{shown(state)} follows itself: its states would not tell the past")
+            raise ValueError(
+                f"{safe_repr(state)} follows itself: its states would not tell the past"
+            )
         if state not in self.transitions:
-            raise ValueError(f"{shown(state)} follows {shown(path[-1])}, and is not listed itself")
+            raise ValueError(
+                f"{safe_repr(state)} follows {safe_repr(path[-1])}, and is not listed itself"
+            )
         if state not in self._later:
             following = self.transitions[state]
             reached = [self._reach(each, (*path, state)) for each in following]

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.arguments import can_be_called, implements
+from pragmatic_ddd.application.arguments import implements, is_callable
 from pragmatic_ddd.application.inbox.arrival import fetched_arrival_of
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
@@ -61,7 +61,7 @@ class Alert:
             gap more than once.
     """
 
-    tell: Callable[[EventGap], object] = attrs.field(validator=can_be_called())
+    tell: Callable[[EventGap], object] = attrs.field(validator=is_callable())
 
     def decide(self, gap: EventGap) -> GapDecision:
         """Tell, and return that the gap is passed over."""
@@ -83,7 +83,7 @@ class Fetch:
             not, nobody knows what was before it, and what is left out before it counts as handled.
     """
 
-    bring: Callable[[EventGap], Sequence[DomainEvent]] = attrs.field(validator=can_be_called())
+    bring: Callable[[EventGap], Sequence[DomainEvent]] = attrs.field(validator=is_callable())
 
     def decide(self, gap: EventGap) -> GapDecision:
         """Return what was brought, in order."""

@@ -11,8 +11,8 @@ from typing import Generic, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import can_be_called, implements, in_words
-from pragmatic_ddd.application.events.dispatch import refuse_unfinished
+from pragmatic_ddd.application.arguments import implements, is_callable, non_blank
+from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.application.inbox.arrival import arrival_of, fetched_arrival_of
 from pragmatic_ddd.application.inbox.gap_policies import Wait
 from pragmatic_ddd.domain.events import DomainEvent
@@ -39,8 +39,8 @@ class OnceSubscriber(Generic[EventT, WorkT]):
     """
 
     inbox: IInbox[WorkT] = attrs.field(validator=implements(IInbox))
-    subscriber: str = attrs.field(validator=in_words())
-    handler: Callable[[EventT, WorkT], object] = attrs.field(validator=can_be_called())
+    subscriber: str = attrs.field(validator=non_blank())
+    handler: Callable[[EventT, WorkT], object] = attrs.field(validator=is_callable())
     on_gap: IGapPolicy = attrs.field(default=_WAIT, validator=implements(IGapPolicy))
 
     def __call__(self, event: EventT) -> None:
@@ -63,7 +63,7 @@ class OnceSubscriber(Generic[EventT, WorkT]):
     def _handle(self, event: EventT, arrival: Arrival, *, past_gap: bool) -> Handling | EventGap:
         return self.inbox.handle(
             arrival,
-            lambda work: refuse_unfinished(self.handler(event, work)),
+            lambda work: reject_unfinished(self.handler(event, work)),
             past_gap=past_gap,
         )
 
@@ -81,7 +81,7 @@ class OnceSubscriber(Generic[EventT, WorkT]):
         handler: Callable[[DomainEvent, WorkT], object] = self.handler  # type: ignore[assignment]
         arrival = fetched_arrival_of(event, gap)
         _check_same_aggregate(arrival, gap.arrival)
-        answer = self.inbox.handle(arrival, lambda work: refuse_unfinished(handler(event, work)))
+        answer = self.inbox.handle(arrival, lambda work: reject_unfinished(handler(event, work)))
         if isinstance(answer, EventGap):
             raise _gap_error(answer)
 

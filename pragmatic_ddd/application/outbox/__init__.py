@@ -1,14 +1,14 @@
 """The outbox path: encoding, unit of work, eager publisher, relay.
 
     OutboxUnitOfWork, OutboxRecorder   store what EventEncoding makes of events
-    EagerOutboxPublisher       sends it after the commit; its threads share a LaneBoard
-    ├── LaneBoard              hands over between threads, under a lock: Lanes knows where the Lane
+    EagerOutboxPublisher       sends it after the commit; its threads share a EagerQueue
+    ├── EagerQueue              hands over between threads, under a lock: Lanes knows where the Lane
     │                          of each aggregate stands, Room how much is left; LaneClaims are the
     │                          lanes whose next message has no owner
     ├── EagerWorker            sends a lane by LaneDelivery, hands over a FinishedLane
     └── Coordinator            writes the Settlement of finished lanes, claims for LaneClaims
     OutboxRelay                brings the rest; sleeps as RelayPace says
-    ├── RelayRounds            ClaimsAhead claims, LaneDelivery or WaveDelivery sends, Settling
+    ├── RelayRounds            BatchPrefetcher claims, LaneDelivery or PipelinedDelivery sends, Settling
     │                          writes; a RelayRound says what one of them did
     ├── StandIn                records and claims while a Batch is slow; started by the Watchdog
     ├── OutboxMaintenance      tidies, purges, and measures the backlog

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import can_be_called, implements, of_type
+from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.aggregate import AggregateRoot
@@ -46,7 +46,7 @@ class EventEncoding:
     """
 
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
-    headers: HeaderSource = attrs.field(default=_no_headers, validator=can_be_called())
+    headers: HeaderSource = attrs.field(default=_no_headers, validator=is_callable())
     largest_payload_bytes: int = attrs.field(
         default=4 * 1024 * 1024 - 64 * 1024, validator=[of_type(int), validators.ge(1)]
     )

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import attrs
 from attrs.validators import optional
 
-from pragmatic_ddd.application.arguments import can_be_called, implements, of_type
+from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.unit_of_work import ChangeSet, RepositoryUnitOfWork
@@ -107,7 +107,7 @@ class OutboxRecorder:
     """
 
     encoding: EventEncoding = attrs.field(validator=of_type(EventEncoding))
-    write: Callable[[OutboxMessage], object] = attrs.field(validator=can_be_called())
+    write: Callable[[OutboxMessage], object] = attrs.field(validator=is_callable())
 
     def record(self, aggregate_type: str, aggregate_id: str, event: DomainEvent) -> None:
         """Record one event; it is stored if and only if the caller's transaction commits.

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 import attrs
 from attrs.validators import optional
 
-from pragmatic_ddd.application.arguments import check_type, check_words, implements
+from pragmatic_ddd.application.arguments import check_non_blank, check_type, implements
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError, ReconciliationError
 from pragmatic_ddd.ports.projections import (
     IAggregateVersionResolver,
@@ -71,7 +71,7 @@ class Reconciler:
 
     @read_model.validator
     def _check_name(self, _: object, value: object) -> None:
-        check_words("read_model", value)
+        check_non_blank("read_model", value)
 
     def reconcile(self, aggregate_id: object) -> ReconcileOutcome:
         """Compare the view of one aggregate, and repair it where they differ.

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.identifiers import SegmentIdGenerator
 from pragmatic_ddd.errors import ConfigurationError, IdAllocationError
-from pragmatic_ddd.ports.identifiers import LARGEST_ID
+from pragmatic_ddd.ports.identifiers import MAX_ID
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemySegmentAllocator,
     create_memory_engine,
@@ -98,7 +98,7 @@ def test_a_forked_child_leaves_the_connections_of_its_parent_alone(
         ("", 1, "sequence = '': say it"),
         ("x" * 201, 1, "at most 200 characters"),
         ("new", 0, "first = 0: at least 1"),
-        ("new", LARGEST_ID + 1, f"at most {LARGEST_ID}"),
+        ("new", MAX_ID + 1, f"at most {MAX_ID}"),
         ("new", "1", "first = '1': give an int"),
     ],
 )
@@ -131,8 +131,8 @@ def test_what_is_printed_is_what_is_needed(database: str, tmp_path: Path) -> Non
             connection.exec_driver_sql(statement)
     try:
         allocator = SqlAlchemySegmentAllocator(engine, table)
-        allocator.create("n" * 200, first=LARGEST_ID)
-        assert allocator.allocate("n" * 200, size=1).last == LARGEST_ID
+        allocator.create("n" * 200, first=MAX_ID)
+        assert allocator.allocate("n" * 200, size=1).last == MAX_ID
     finally:
         table.drop(engine)
         engine.dispose()

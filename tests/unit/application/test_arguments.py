@@ -6,14 +6,14 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.arguments import (
-    can_be_called,
     check_class,
     check_count,
+    check_non_blank,
     check_port,
     check_type,
-    check_words,
     checked_ids,
-    shown,
+    is_callable,
+    safe_repr,
 )
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import (
@@ -203,8 +203,8 @@ def test_a_relay_that_was_asked_to_end_in_a_wrong_way_runs_on() -> None:
     ],
 )
 def test_a_value_is_shown_in_short(value: object, text: str) -> None:
-    assert shown(value) == text
-    assert len(shown("x" * 1000)) < _LONGEST_MESSAGE
+    assert safe_repr(value) == text
+    assert len(safe_repr("x" * 1000)) < _LONGEST_MESSAGE
 
 
 def test_one_text_is_not_many() -> None:
@@ -235,13 +235,13 @@ def test_a_count_is_a_whole_number_of_at_least_one() -> None:
 
 
 def test_words_say_something() -> None:
-    check_words("by", "Ada")
+    check_non_blank("by", "Ada")
 
     with pytest.raises(TypeError, match=r"^by = None: give a str$"):
-        check_words("by", None)
+        check_non_blank("by", None)
     for blank in ("", " \t\n"):
         with pytest.raises(ValueError, match=r"^by = .*: say it, in words$"):
-            check_words("by", blank)
+            check_non_blank("by", blank)
 
 
 def test_a_class_is_derived_from_what_is_asked_for() -> None:
@@ -268,7 +268,7 @@ def test_what_an_object_has_by_itself_counts_for_it_alone() -> None:
 def test_what_fits_is_taken() -> None:
     check_port("clock", SettableClock(), IClock)
     check_type("limit", 3, int)
-    assert inspect.isfunction(can_be_called())
+    assert inspect.isfunction(is_callable())
 
 
 def _parts(make: Callable[..., object]) -> dict[str, object]:

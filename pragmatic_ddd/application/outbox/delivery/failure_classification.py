@@ -21,7 +21,7 @@ import attrs
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.delivery.results import Settlement
 from pragmatic_ddd.application.process import reset_in_child
-from pragmatic_ddd.application.threads import is_of_the_main_thread
+from pragmatic_ddd.application.threads import in_main_thread
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     EventPublishError,
@@ -289,9 +289,9 @@ class Answers:
         )
 
 
-def is_of_a_person(error: BaseException) -> bool:
+def is_user_interrupt(error: BaseException) -> bool:
     """Say whether it is Ctrl-C, and not code that raises what Ctrl-C would."""
-    return isinstance(error, KeyboardInterrupt) and is_of_the_main_thread()
+    return isinstance(error, KeyboardInterrupt) and in_main_thread()
 
 
 def _text_of(error: BaseException) -> str:

@@ -15,7 +15,10 @@ from typing import TypeGuard
 
 import attrs
 
-from pragmatic_ddd.application.outbox.delivery.failure_classification import Answers, is_of_a_person
+from pragmatic_ddd.application.outbox.delivery.failure_classification import (
+    Answers,
+    is_user_interrupt,
+)
 from pragmatic_ddd.application.outbox.delivery.results import Batch, Sender, Settlement
 from pragmatic_ddd.application.threads import StartTask, Task, start_task
 from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
@@ -192,7 +195,7 @@ class LaneDelivery:
         except BaseException as error:
             # Code of an adapter or a subscriber that breaks the port's contract, sys.exit()
             # included: it must not take the other aggregates, or a thread, down with it.
-            if is_of_a_person(error):
+            if is_user_interrupt(error):
                 raise
             answer = error
         return self.answers.note(claimed, answer, outcome)
@@ -218,7 +221,7 @@ def is_pipelined(publisher: IStoredEventPublisher) -> TypeGuard[IPipelinedEventP
 
 
 @attrs.frozen(kw_only=True)
-class WaveDelivery:
+class PipelinedDelivery:
     """Sends wave by wave: after a failure the rest of that aggregate goes back untried.
 
     Attributes:
@@ -310,7 +313,7 @@ class WaveDelivery:
         try:
             answers = list(self.publisher.publish_many([one.message for one in claimed]))
         except BaseException as error:  # also of code that breaks the port's contract
-            if is_of_a_person(error):
+            if is_user_interrupt(error):
                 raise
             if isinstance(error, BrokerUnavailableError):
                 return [error] * len(claimed)
@@ -323,7 +326,7 @@ class WaveDelivery:
         return _unconfirmed(claimed, reason)
 
 
-Delivery = LaneDelivery | WaveDelivery
+Delivery = LaneDelivery | PipelinedDelivery
 
 
 def delivery_through(
@@ -334,7 +337,7 @@ def delivery_through(
 ) -> Delivery:
     """Return what sends through an event manager: many in one call, where it can do that."""
     if is_pipelined(publisher):
-        return WaveDelivery(publisher=publisher, answers=answers, monotonic=monotonic)
+        return PipelinedDelivery(publisher=publisher, answers=answers, monotonic=monotonic)
     return LaneDelivery(publisher=publisher, answers=answers, monotonic=monotonic, start=start)
 
 

@@ -213,7 +213,7 @@ class LaneClaims:
 
 @attrs.define(eq=False, kw_only=True)
 class Lanes:
-    """The lanes, one for each aggregate. Its user, the ``LaneBoard``, holds the lock.
+    """The lanes, one for each aggregate. Its user, the ``EagerQueue``, holds the lock.
 
     Attributes:
         on_ready: Called for each lane that may be sent from now on.
@@ -273,7 +273,7 @@ class Lanes:
     def claimed(
         self, lane: Lane, claims: Sequence[ClaimedMessage], taken: frozenset[int], now: float
     ) -> None:
-        """Let a lane go on with what was claimed for it; see ``LaneBoard.claimed``."""
+        """Let a lane go on with what was claimed for it; see ``EagerQueue.claimed``."""
         if dropped := lane.forget(taken):
             self.let_go(dropped)
         if claims:

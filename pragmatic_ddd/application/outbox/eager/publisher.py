@@ -19,7 +19,7 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.arguments import can_be_called, check_type, implements, of_type
+from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig
@@ -29,9 +29,9 @@ from pragmatic_ddd.application.outbox.delivery.sending import LaneDelivery
 from pragmatic_ddd.application.outbox.delivery.slow_sends import MAX_EXTRA_THREADS, log_slow_send
 from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, limited, watchdog
 from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane
-from pragmatic_ddd.application.outbox.eager.queue import LaneBoard
+from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
-from pragmatic_ddd.application.threads import end_within, start_thread
+from pragmatic_ddd.application.threads import join_all, start_thread
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
@@ -54,7 +54,7 @@ class EagerWorker:
         replace: Starts another worker, and returns whether it did; this one then ends.
     """
 
-    board: LaneBoard
+    board: EagerQueue
     delivery: LaneDelivery
     health: BrokerHealth
     leave_to_relay: Callable[[int], None]
@@ -76,7 +76,7 @@ class EagerWorker:
             # Prepared here, so that it does not delay the next send.
             self._sender, self._recorded, self._reported = Sender(), 0, None
 
-    def _deliver(self, claims: list[ClaimedMessage], board: LaneBoard, watch: Watch) -> Settlement:
+    def _deliver(self, claims: list[ClaimedMessage], board: EagerQueue, watch: Watch) -> Settlement:
         setbacks = self.health.setbacks
         is_probe = self.health.is_away
         may_send = self.health.allowance(1)
@@ -133,7 +133,7 @@ class Coordinator:
             again later. Wakes the relay; never raises.
     """
 
-    board: LaneBoard
+    board: EagerQueue
     store: IOutboxStore
     config: OutboxRelayConfig
     health: BrokerHealth
@@ -284,11 +284,11 @@ class EagerOutboxPublisher:
     pool: EagerPoolConfig = attrs.field(factory=EagerPoolConfig, validator=of_type(EagerPoolConfig))
     health: BrokerHealth = attrs.field(factory=BrokerHealth, validator=of_type(BrokerHealth))
     metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
-    wake_relay: Callable[[], None] = attrs.field(default=_nobody_to_wake, validator=can_be_called())
+    wake_relay: Callable[[], None] = attrs.field(default=_nobody_to_wake, validator=is_callable())
     monotonic: Callable[[], float] = time.monotonic
     _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
     _delivery: LaneDelivery = attrs.field(init=False)
-    _board: LaneBoard = attrs.field(init=False)
+    _board: EagerQueue = attrs.field(init=False)
     _starting: threading.Lock = attrs.field(init=False)
     _threads: list[threading.Thread] = attrs.field(init=False)
 
@@ -310,7 +310,7 @@ class EagerOutboxPublisher:
         reset_in_child(self._begin_empty)
 
     def _begin_empty(self) -> None:
-        self._board = LaneBoard(self.pool.queue_size, self.monotonic, self.pool.queue_bytes)
+        self._board = EagerQueue(self.pool.queue_size, self.monotonic, self.pool.queue_bytes)
         self._starting = threading.Lock()
         self._threads = []
 
@@ -368,7 +368,7 @@ class EagerOutboxPublisher:
         board.close(abort=True)
         # A second call waits, too: the first may have come from a signal handler that had
         # interrupted a transaction, whose locks kept the results from being written.
-        has_ended = end_within(self.publisher.longest_call + _A_SECOND, list(self._threads))
+        has_ended = join_all(self.publisher.longest_call + _A_SECOND, list(self._threads))
         if not has_ended and not was_shut_down:
             _logger.warning(
                 "eager publisher is shutting down, but a call to the event manager or the outbox "
@@ -442,7 +442,7 @@ class EagerOutboxPublisher:
     def _start(self, name: str, target: Callable[[], None]) -> None:
         self._threads.append(start_thread(name, target))
 
-    def _coordinator(self, board: LaneBoard) -> Coordinator:
+    def _coordinator(self, board: EagerQueue) -> Coordinator:
         return Coordinator(
             board=board,
             store=self._limited_store,
@@ -452,7 +452,7 @@ class EagerOutboxPublisher:
             leave_to_relay=self._leave_to_relay,
         )
 
-    def _worker(self, board: LaneBoard) -> EagerWorker:
+    def _worker(self, board: EagerQueue) -> EagerWorker:
         return EagerWorker(
             board=board,
             delivery=self._delivery,

@@ -14,7 +14,7 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
 
 
 @attrs.define(eq=False)
-class LaneBoard:
+class EagerQueue:
     """The lanes, the room that they take, and the hand-over between threads. Thread-safe.
 
     Attributes:

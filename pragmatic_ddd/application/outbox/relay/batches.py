@@ -126,7 +126,7 @@ _FULL_BEFORE_ONE_MORE = 16
 
 
 @attrs.define(eq=False)
-class ClaimsAhead:
+class BatchPrefetcher:
     """Claims batches, and hands them out one after the other. For one thread.
 
     Attributes:
@@ -331,14 +331,14 @@ class RelayRounds:
     wake_up: WakeUp
     monotonic: Callable[[], float] = time.monotonic
     settling: Settling = attrs.field(init=False)
-    _ahead: ClaimsAhead = attrs.field(init=False)
+    _ahead: BatchPrefetcher = attrs.field(init=False)
     _last_batch_took: float = attrs.field(default=0.0, init=False)
     _last_claim_took: float = attrs.field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
         start = self.threads.start
         self.settling = Settling(self.store, self.metrics, PublishPath.RELAY, start=start)
-        self._ahead = ClaimsAhead(start=start)
+        self._ahead = BatchPrefetcher(start=start)
 
     def once(self) -> RelayRound:
         """Do a round of which nothing is left to be done.

@@ -32,7 +32,7 @@ from pragmatic_ddd.application.threads import (
     OneThread,
     ReusedThreads,
     WakeUp,
-    is_of_the_main_thread,
+    in_main_thread,
 )
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
@@ -289,7 +289,7 @@ class OutboxRelay:
                 pause = self._after_round(self._rounds.next())
                 errors.forget()
             except BaseException as error:  # the thread's outermost frame
-                if not isinstance(error, Exception) and is_of_the_main_thread():
+                if not isinstance(error, Exception) and in_main_thread():
                     raise  # a person's, or a signal handler's
                 pause = errors.note(error)
             self._sleep(pause, may_be_woken=not errors.in_a_row)

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from pragmatic_ddd.application.identifiers import SegmentIdGenerator, segments
 from pragmatic_ddd.errors import IdAllocationError, UnknownIdSequenceError
-from pragmatic_ddd.ports.identifiers import LARGEST_ID, IdSegment
+from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
 from tests.script import needs_fork
 from tests.unit.application.identifiers.stand_ins import (
     AWAY,
@@ -425,7 +425,7 @@ def test_nothing_cannot_be_reserved(count: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("first", "last"), [(0, 5), (-3, -1), (6, 5), (1, LARGEST_ID + 1), (LARGEST_ID + 1, 1)]
+    ("first", "last"), [(0, 5), (-3, -1), (6, 5), (1, MAX_ID + 1), (MAX_ID + 1, 1)]
 )
 def test_a_segment_is_a_range_of_ids_that_can_be(first: int, last: int) -> None:
     with pytest.raises(ValueError, match=f"segment {first} to {last}"):
@@ -434,4 +434,4 @@ def test_a_segment_is_a_range_of_ids_that_can_be(first: int, last: int) -> None:
 
 def test_a_segment_knows_its_size() -> None:
     assert IdSegment("test", 5, 5).size == 1
-    assert IdSegment("test", 1, LARGEST_ID).size == LARGEST_ID
+    assert IdSegment("test", 1, MAX_ID).size == MAX_ID

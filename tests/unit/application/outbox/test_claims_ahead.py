@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from pragmatic_ddd.application.outbox.relay.batches import ClaimsAhead
+from pragmatic_ddd.application.outbox.relay.batches import BatchPrefetcher
 from pragmatic_ddd.application.threads import Task, start_task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage
@@ -40,7 +40,7 @@ def one_after_the_other(
     return claim
 
 
-def begun(ahead: ClaimsAhead, *, one_only: bool = False) -> int:
+def begun(ahead: BatchPrefetcher, *, one_only: bool = False) -> int:
     """Begin claims that bring nothing, and return how many there are."""
     calls: list[None] = []
 
@@ -55,7 +55,7 @@ def begun(ahead: ClaimsAhead, *, one_only: bool = False) -> int:
     return len(calls)
 
 
-def waited_for(ahead: ClaimsAhead) -> None:
+def waited_for(ahead: BatchPrefetcher) -> None:
     """Wait until each claim is over, so that the next one begins after it."""
     for one in ahead._claims:
         if one._task is not None:
@@ -63,7 +63,7 @@ def waited_for(ahead: ClaimsAhead) -> None:
 
 
 def test_two_batches_come_in_the_order_in_which_they_were_begun() -> None:
-    ahead = ClaimsAhead()
+    ahead = BatchPrefetcher()
     batches = [a_batch(number) for number in range(3)]
     claim = one_after_the_other(batches)
 
@@ -79,7 +79,7 @@ def test_two_batches_come_in_the_order_in_which_they_were_begun() -> None:
 
 
 def test_what_is_under_way_counts() -> None:
-    ahead = ClaimsAhead()
+    ahead = BatchPrefetcher()
     calls: list[None] = []
 
     def claim() -> list[ClaimedMessage]:
@@ -96,7 +96,7 @@ def test_what_is_under_way_counts() -> None:
 
 
 def test_a_batch_that_is_not_full_means_one_less() -> None:
-    ahead = ClaimsAhead()
+    ahead = BatchPrefetcher()
 
     ahead.learn_from(_SIZE - 1, _SIZE)
     assert begun(ahead) == 1
@@ -108,7 +108,7 @@ def test_a_batch_that_is_not_full_means_one_less() -> None:
 
 
 def test_claims_that_bring_nothing_mean_less() -> None:
-    ahead = ClaimsAhead()
+    ahead = BatchPrefetcher()
     ahead.begin(list)
 
     assert ahead.take() == []
@@ -117,7 +117,7 @@ def test_claims_that_bring_nothing_mean_less() -> None:
 
 
 def test_full_batches_in_a_row_mean_one_more() -> None:
-    ahead = ClaimsAhead()
+    ahead = BatchPrefetcher()
     ahead.learn_from(1, _SIZE)
     ahead.learn_from(1, _SIZE)
 
@@ -132,7 +132,7 @@ def test_full_batches_in_a_row_mean_one_more() -> None:
 
 
 def test_one_that_is_not_full_ends_the_row() -> None:
-    ahead = ClaimsAhead()
+    ahead = BatchPrefetcher()
     ahead.learn_from(1, _SIZE)
     ahead.learn_from(1, _SIZE)
 
@@ -143,11 +143,11 @@ def test_one_that_is_not_full_ends_the_row() -> None:
 
 
 def test_there_is_one_at_most_where_one_is_asked_for() -> None:
-    assert begun(ClaimsAhead(), one_only=True) == 1
+    assert begun(BatchPrefetcher(), one_only=True) == 1
 
 
 def test_after_an_empty_outbox_there_are_as_many_as_there_may_be() -> None:
-    ahead = ClaimsAhead()
+    ahead = BatchPrefetcher()
     ahead.learn_from(1, _SIZE)
     ahead.learn_from(1, _SIZE)
 
@@ -157,7 +157,7 @@ def test_after_an_empty_outbox_there_are_as_many_as_there_may_be() -> None:
 
 
 def test_one_that_fails_leaves_the_others_to_be_taken() -> None:
-    ahead = ClaimsAhead()
+    ahead = BatchPrefetcher()
     batch = a_batch(1)
     claim = one_after_the_other([OutboxStoreError("away"), batch])
     ahead._most = 1
@@ -173,7 +173,7 @@ def test_one_that_fails_leaves_the_others_to_be_taken() -> None:
 
 
 def test_all_are_taken_but_those_that_failed() -> None:
-    ahead = ClaimsAhead()
+    ahead = BatchPrefetcher()
     batch = a_batch(1)
     ahead.begin(one_after_the_other([OutboxStoreError("away"), batch]))
 
@@ -187,7 +187,7 @@ def test_without_a_thread_nothing_is_claimed_ahead_and_nothing_learnt() -> None:
     def no_more(_: Task) -> None:
         raise RuntimeError("can't start new thread")
 
-    ahead = ClaimsAhead(start=no_more)
+    ahead = BatchPrefetcher(start=no_more)
     ahead.begin(list)
     assert ahead.take() == []
 
@@ -196,7 +196,7 @@ def test_without_a_thread_nothing_is_claimed_ahead_and_nothing_learnt() -> None:
 
 
 def test_ctrl_c_while_all_are_taken_loses_none() -> None:
-    ahead, gate = ClaimsAhead(), threading.Event()
+    ahead, gate = BatchPrefetcher(), threading.Event()
     batches = [a_batch(1), a_batch(2)]
     ahead._most = 1
     ahead.begin(lambda: batches[0])

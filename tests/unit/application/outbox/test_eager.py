@@ -11,7 +11,7 @@ from pragmatic_ddd.application.outbox import (
     EagerPoolConfig,
     OutboxRelayConfig,
 )
-from pragmatic_ddd.application.outbox.eager.queue import LaneBoard
+from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports import Delivered, OutboxMessage, OutboxStatus, PublishPath, Receipt
 from pragmatic_ddd.testing.faults import (
@@ -464,7 +464,7 @@ def test_it_waits_longer_after_each_error_in_a_row_and_starts_anew_after_a_succe
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     pauses: list[float] = []
-    monkeypatch.setattr(LaneBoard, "pause", lambda _, seconds: pauses.append(seconds))
+    monkeypatch.setattr(EagerQueue, "pause", lambda _, seconds: pauses.append(seconds))
 
     store.before = failing("mark_sent", times=3)
     push(eager, a_message(of="1"))
@@ -873,7 +873,7 @@ def test_a_shutdown_that_follows_one_that_is_complete_does_nothing(
     assert eager.shutdown()
     calls = list(store.calls)
     waits: list[object] = []
-    monkeypatch.setattr(LaneBoard, "wait_until_idle", lambda *_: waits.append("idle"))
+    monkeypatch.setattr(EagerQueue, "wait_until_idle", lambda *_: waits.append("idle"))
     monkeypatch.setattr(threading.Thread, "join", lambda *_: waits.append("thread"))
 
     assert eager.shutdown()

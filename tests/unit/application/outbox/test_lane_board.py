@@ -6,7 +6,7 @@ import pytest
 
 from pragmatic_ddd.application.outbox.delivery.results import Settlement
 from pragmatic_ddd.application.outbox.eager.lanes import FinishedLane, Lane
-from pragmatic_ddd.application.outbox.eager.queue import LaneBoard
+from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.ports import ClaimedMessage, Delivered, FailedTry, StoredMessage
 from tests.unit.application.outbox.builders import DEADLINE, a_claim, owned, unowned
 
@@ -27,17 +27,17 @@ def now() -> Seconds:
 
 
 @pytest.fixture
-def board(now: Seconds) -> Iterator[LaneBoard]:
-    board = LaneBoard(100, now)
+def board(now: Seconds) -> Iterator[EagerQueue]:
+    board = EagerQueue(100, now)
     yield board
     board.close(abort=True)
 
 
-def put(board: LaneBoard, *stored: StoredMessage) -> None:
+def put(board: EagerQueue, *stored: StoredMessage) -> None:
     assert board.put(stored, token=None, give_up_at=board.monotonic() + LONG)
 
 
-def run(board: LaneBoard) -> tuple[Lane, list[ClaimedMessage]]:
+def run(board: EagerQueue) -> tuple[Lane, list[ClaimedMessage]]:
     taken = board.next_run()
     assert taken is not None
     return taken
@@ -56,7 +56,7 @@ def first_failed(claims: list[ClaimedMessage]) -> Settlement:
     return outcome
 
 
-def settle(board: LaneBoard) -> list[StoredMessage]:
+def settle(board: EagerQueue) -> list[StoredMessage]:
     finished = board.take_finished()
     assert finished is not None
     return [one for done in finished for one in board.advance(done)]
@@ -66,11 +66,11 @@ def ids(messages: list[ClaimedMessage] | list[StoredMessage]) -> list[int]:
     return [one.id for one in messages]
 
 
-def held(board: LaneBoard) -> int:
+def held(board: EagerQueue) -> int:
     return board._room.held
 
 
-def is_empty(board: LaneBoard) -> bool:
+def is_empty(board: EagerQueue) -> bool:
     return not (
         board._room.held
         or board._lanes._by_aggregate
@@ -81,7 +81,7 @@ def is_empty(board: LaneBoard) -> bool:
     )
 
 
-def test_an_owned_message_is_ready_at_once(board: LaneBoard) -> None:
+def test_an_owned_message_is_ready_at_once(board: EagerQueue) -> None:
     put(board, owned(1))
 
     lane, claims = run(board)
@@ -92,14 +92,14 @@ def test_an_owned_message_is_ready_at_once(board: LaneBoard) -> None:
     assert is_empty(board)
 
 
-def test_each_aggregate_has_a_lane_of_its_own(board: LaneBoard) -> None:
+def test_each_aggregate_has_a_lane_of_its_own(board: EagerQueue) -> None:
     put(board, owned(1, of="a"), owned(2, of="b"), owned(3, of="a"))
 
     assert ids(run(board)[1]) == [1, 3]
     assert ids(run(board)[1]) == [2]
 
 
-def test_what_is_stored_while_its_lane_is_sending_waits_for_it(board: LaneBoard) -> None:
+def test_what_is_stored_while_its_lane_is_sending_waits_for_it(board: EagerQueue) -> None:
     put(board, owned(1))
     lane, claims = run(board)
 
@@ -113,7 +113,7 @@ def test_what_is_stored_while_its_lane_is_sending_waits_for_it(board: LaneBoard)
 
 
 def test_a_successor_without_an_owner_is_claimed_as_soon_as_its_predecessor_is_settled(
-    board: LaneBoard, now: Seconds
+    board: EagerQueue, now: Seconds
 ) -> None:
     put(board, owned(1))
     lane, claims = run(board)
@@ -127,7 +127,7 @@ def test_a_successor_without_an_owner_is_claimed_as_soon_as_its_predecessor_is_s
 
 
 def test_a_successor_that_was_tried_in_vain_does_not_wait_out_its_pause(
-    board: LaneBoard, now: Seconds
+    board: EagerQueue, now: Seconds
 ) -> None:
     put(board, unowned(2))
     for _ in range(6):
@@ -146,7 +146,7 @@ def test_a_successor_that_was_tried_in_vain_does_not_wait_out_its_pause(
     assert [one.ids for one in board.due_claims(100)] == [[2]]
 
 
-def test_after_a_failure_the_rest_of_the_lane_is_given_up(board: LaneBoard) -> None:
+def test_after_a_failure_the_rest_of_the_lane_is_given_up(board: EagerQueue) -> None:
     put(board, owned(1), owned(2))
     lane, claims = run(board)
     put(board, unowned(3))
@@ -160,7 +160,7 @@ def test_after_a_failure_the_rest_of_the_lane_is_given_up(board: LaneBoard) -> N
     assert is_empty(board)
 
 
-def test_what_has_no_owner_is_claimed_and_then_ready(board: LaneBoard) -> None:
+def test_what_has_no_owner_is_claimed_and_then_ready(board: EagerQueue) -> None:
     put(board, unowned(1), unowned(2))
 
     (due,) = board.due_claims(100)
@@ -170,7 +170,7 @@ def test_what_has_no_owner_is_claimed_and_then_ready(board: LaneBoard) -> None:
     assert ids(run(board)[1]) == [1, 2]
 
 
-def test_what_turns_out_to_be_settled_takes_no_room(board: LaneBoard) -> None:
+def test_what_turns_out_to_be_settled_takes_no_room(board: EagerQueue) -> None:
     put(board, unowned(1), unowned(2))
     (due,) = board.due_claims(100)
 
@@ -185,7 +185,7 @@ def test_what_turns_out_to_be_settled_takes_no_room(board: LaneBoard) -> None:
     assert is_empty(board)
 
 
-def test_a_claim_in_vain_is_tried_again_later(board: LaneBoard, now: Seconds) -> None:
+def test_a_claim_in_vain_is_tried_again_later(board: EagerQueue, now: Seconds) -> None:
     put(board, unowned(1))
     (due,) = board.due_claims(100)
     board.claimed(due.lane, [])
@@ -195,7 +195,7 @@ def test_a_claim_in_vain_is_tried_again_later(board: LaneBoard, now: Seconds) ->
     assert len(board.due_claims(100)) == 1
 
 
-def test_claims_are_limited_and_the_rest_comes_next(board: LaneBoard) -> None:
+def test_claims_are_limited_and_the_rest_comes_next(board: EagerQueue) -> None:
     put(board, *[unowned(row, of="a") for row in range(1, 6)])
     put(board, *[unowned(row, of="b") for row in range(6, 9)])
 
@@ -206,7 +206,7 @@ def test_claims_are_limited_and_the_rest_comes_next(board: LaneBoard) -> None:
     assert second.ids == [6, 7, 8]
 
 
-def test_the_rows_to_claim_are_read_while_nobody_can_change_them(board: LaneBoard) -> None:
+def test_the_rows_to_claim_are_read_while_nobody_can_change_them(board: EagerQueue) -> None:
     put(board, unowned(1))
 
     (due,) = board.due_claims(100)
@@ -221,7 +221,7 @@ def test_the_rows_to_claim_are_read_while_nobody_can_change_them(board: LaneBoar
     assert [one.ids for one in board.due_claims(100)] == [[2]]
 
 
-def test_a_lane_that_is_being_claimed_is_nowhere_else(board: LaneBoard) -> None:
+def test_a_lane_that_is_being_claimed_is_nowhere_else(board: EagerQueue) -> None:
     put(board, unowned(1))
     (due,) = board.due_claims(100)
 
@@ -235,7 +235,7 @@ def test_a_lane_that_is_being_claimed_is_nowhere_else(board: LaneBoard) -> None:
 
 
 def test_a_place_in_the_queue_of_claims_that_is_no_longer_valid_is_passed_over(
-    board: LaneBoard, now: Seconds
+    board: EagerQueue, now: Seconds
 ) -> None:
     put(board, unowned(1))
     put(board, owned(2))
@@ -249,7 +249,7 @@ def test_a_place_in_the_queue_of_claims_that_is_no_longer_valid_is_passed_over(
     assert is_empty(board)
 
 
-def test_a_lane_whose_time_is_over_is_hopeless(board: LaneBoard, now: Seconds) -> None:
+def test_a_lane_whose_time_is_over_is_hopeless(board: EagerQueue, now: Seconds) -> None:
     put(board, unowned(1))
     assert not board.due_claims(100)[0].is_hopeless
 
@@ -261,7 +261,7 @@ def test_a_lane_whose_time_is_over_is_hopeless(board: LaneBoard, now: Seconds) -
     assert ids(board.give_up(due.lane)) == [2]
 
 
-def test_room_is_limited(board: LaneBoard) -> None:
+def test_room_is_limited(board: EagerQueue) -> None:
     assert board.reserve("a", 60, board.monotonic() + LONG)
     put(board, *[owned(row, of=str(row)) for row in range(1, 41)])
 
@@ -269,7 +269,7 @@ def test_room_is_limited(board: LaneBoard) -> None:
     assert not board.put([owned(99)], token=None, give_up_at=LONG)
 
 
-def test_what_was_reserved_is_redeemed_once(board: LaneBoard) -> None:
+def test_what_was_reserved_is_redeemed_once(board: EagerQueue) -> None:
     board.reserve("a", 100, board.monotonic() + LONG)
 
     assert board.put([owned(1)], token="a", give_up_at=LONG)
@@ -279,7 +279,7 @@ def test_what_was_reserved_is_redeemed_once(board: LaneBoard) -> None:
 
 
 def test_a_transaction_that_ended_without_telling_gives_its_room_back(
-    board: LaneBoard, now: Seconds
+    board: EagerQueue, now: Seconds
 ) -> None:
     board.reserve("a", 100, now() + LONG)
     assert not board.reserve("b", 1, now() + LONG)
@@ -289,7 +289,7 @@ def test_a_transaction_that_ended_without_telling_gives_its_room_back(
     assert board.reserve("b", 100, now() + LONG)
 
 
-def test_a_closed_board_takes_nothing_and_gives_the_rest_out(board: LaneBoard) -> None:
+def test_a_closed_board_takes_nothing_and_gives_the_rest_out(board: EagerQueue) -> None:
     board.reserve("a", 1, board.monotonic() + LONG)
     put(board, owned(1))
     board.close()
@@ -304,7 +304,7 @@ def test_a_closed_board_takes_nothing_and_gives_the_rest_out(board: LaneBoard) -
 
 
 def test_a_closed_board_does_not_wait_for_the_time_of_a_claim(
-    board: LaneBoard, now: Seconds
+    board: EagerQueue, now: Seconds
 ) -> None:
     put(board, unowned(1))
     (due,) = board.due_claims(100)
@@ -318,7 +318,7 @@ def test_a_closed_board_does_not_wait_for_the_time_of_a_claim(
     assert len(board.due_claims(100)) == 1
 
 
-def test_an_aborted_board_gives_out_nothing_more(board: LaneBoard) -> None:
+def test_an_aborted_board_gives_out_nothing_more(board: EagerQueue) -> None:
     put(board, owned(1, of="a"))
     lane, claims = run(board)
     put(board, owned(2, of="b"), unowned(3, of="c"), owned(4, of="a"))
@@ -332,7 +332,7 @@ def test_an_aborted_board_gives_out_nothing_more(board: LaneBoard) -> None:
     assert board.take_finished() is None
 
 
-def test_an_aborted_board_has_not_ended_before_everything_is_given_up(board: LaneBoard) -> None:
+def test_an_aborted_board_has_not_ended_before_everything_is_given_up(board: EagerQueue) -> None:
     put(board, owned(1))
     board.close(abort=True)
 
@@ -342,7 +342,7 @@ def test_an_aborted_board_has_not_ended_before_everything_is_given_up(board: Lan
     assert board.take_finished() is None
 
 
-def test_when_everything_is_given_up_no_lane_is_left(board: LaneBoard) -> None:
+def test_when_everything_is_given_up_no_lane_is_left(board: EagerQueue) -> None:
     put(board, owned(1, of="a"), unowned(2, of="b"))
     board.close(abort=True)
 
@@ -355,7 +355,7 @@ def test_when_everything_is_given_up_no_lane_is_left(board: LaneBoard) -> None:
 
 
 def test_a_lane_that_is_being_sent_ends_when_it_is_settled_though_everything_is_given_up(
-    board: LaneBoard,
+    board: EagerQueue,
 ) -> None:
     put(board, owned(1))
     lane, claims = run(board)
@@ -372,7 +372,7 @@ def test_a_lane_that_is_being_sent_ends_when_it_is_settled_though_everything_is_
 
 
 def test_an_aborted_board_waits_for_what_is_being_sent_without_turning_in_circles(
-    board: LaneBoard,
+    board: EagerQueue,
 ) -> None:
     put(board, owned(1, of="a"), unowned(2, of="b"))
     lane, claims = run(board)
@@ -391,11 +391,11 @@ def test_an_aborted_board_waits_for_what_is_being_sent_without_turning_in_circle
     assert len(answers[0] or []) == 1
 
 
-def test_without_waiting_there_may_be_nothing(board: LaneBoard) -> None:
+def test_without_waiting_there_may_be_nothing(board: EagerQueue) -> None:
     assert board.take_finished(wait=False) == []
 
 
-def test_a_waiting_worker_hears_of_what_is_put(board: LaneBoard) -> None:
+def test_a_waiting_worker_hears_of_what_is_put(board: EagerQueue) -> None:
     taken: list[tuple[Lane, list[ClaimedMessage]]] = []
     thread = threading.Thread(target=lambda: taken.append(run(board)))
     thread.start()
@@ -407,7 +407,7 @@ def test_a_waiting_worker_hears_of_what_is_put(board: LaneBoard) -> None:
 
 
 def test_a_waiting_coordinator_hears_of_what_is_to_be_claimed(
-    board: LaneBoard, monkeypatch: pytest.MonkeyPatch
+    board: EagerQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits = threading.Event()
     wait = board._for_coordinator.wait
@@ -429,7 +429,7 @@ def test_a_waiting_coordinator_hears_of_what_is_to_be_claimed(
     assert [one.ids for one in board.due_claims(100)] == [[1]]
 
 
-def test_idle_is_when_nothing_is_held(board: LaneBoard) -> None:
+def test_idle_is_when_nothing_is_held(board: EagerQueue) -> None:
     assert board.wait_until_idle(0)
     put(board, owned(1))
     assert not board.wait_until_idle(0)
@@ -442,7 +442,7 @@ def test_idle_is_when_nothing_is_held(board: LaneBoard) -> None:
     assert board.wait_until_idle(0)
 
 
-def test_a_pause_ends_when_the_board_is_aborted(board: LaneBoard) -> None:
+def test_a_pause_ends_when_the_board_is_aborted(board: EagerQueue) -> None:
     thread = threading.Thread(target=lambda: board.pause(600))
     thread.start()
 
@@ -452,7 +452,7 @@ def test_a_pause_ends_when_the_board_is_aborted(board: LaneBoard) -> None:
     assert not thread.is_alive()
 
 
-def test_a_lane_that_has_left_messages_behind_says_so_once_when_it_ends(board: LaneBoard) -> None:
+def test_a_lane_that_has_left_messages_behind_says_so_once_when_it_ends(board: EagerQueue) -> None:
     put(board, owned(1, of="a"), owned(2, of="b"))
     board.leave_behind([unowned(3, of="b"), unowned(4, of="of no lane")])
 
@@ -468,7 +468,7 @@ def test_a_lane_that_has_left_messages_behind_says_so_once_when_it_ends(board: L
     assert not board.take_passed()
 
 
-def test_what_is_behind_no_lane_is_not_remembered(board: LaneBoard) -> None:
+def test_what_is_behind_no_lane_is_not_remembered(board: EagerQueue) -> None:
     board.leave_behind([unowned(1)])
     assert is_empty(board)
 
@@ -481,7 +481,7 @@ def test_what_is_behind_no_lane_is_not_remembered(board: LaneBoard) -> None:
 
 
 def test_a_message_without_a_version_that_an_owned_one_displaces_is_left_behind(
-    board: LaneBoard,
+    board: EagerQueue,
 ) -> None:
     put(board, unowned(1))
     put(board, owned(2))

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from pragmatic_ddd.application.threads import OneThread, end_within, start_thread
+from pragmatic_ddd.application.threads import OneThread, join_all, start_thread
 from tests.forked import exit_codes, in_child
 from tests.unit.application.outbox.builders import DEADLINE
 
@@ -58,14 +58,14 @@ def test_who_was_interrupted_waits_again(gate: threading.Event) -> None:
     before = signal.signal(signal.SIGINT, notice)
     pressing = start_thread("presses Ctrl-C", press)
     with pytest.raises(KeyboardInterrupt):
-        end_within(DEADLINE, [thread])
+        join_all(DEADLINE, [thread])
     pressing.join()
     signal.signal(signal.SIGINT, before)
 
     assert thread.is_alive()
-    assert not end_within(dt.timedelta(milliseconds=1), [thread])
+    assert not join_all(dt.timedelta(milliseconds=1), [thread])
     gate.set()
-    assert end_within(DEADLINE, [thread])
+    assert join_all(DEADLINE, [thread])
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs os.fork")

@@ -12,7 +12,7 @@ from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.delivery.failure_classification import Answers
 from pragmatic_ddd.application.outbox.delivery.results import Settlement
-from pragmatic_ddd.application.outbox.delivery.sending import WaveDelivery
+from pragmatic_ddd.application.outbox.delivery.sending import PipelinedDelivery
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     EventPublishError,
@@ -62,7 +62,7 @@ def publisher() -> Waves:
 
 
 @pytest.fixture
-def delivery(publisher: Waves) -> WaveDelivery:
+def delivery(publisher: Waves) -> PipelinedDelivery:
     answers = Answers(
         health=BrokerHealth(),
         backoff=Backoff(base=seconds(1), cap=seconds(60)),
@@ -70,7 +70,7 @@ def delivery(publisher: Waves) -> WaveDelivery:
         metrics=CountingMetrics(),
         path=PublishPath.RELAY,
     )
-    return WaveDelivery(publisher=publisher, answers=answers, monotonic=lambda: 100.0)
+    return PipelinedDelivery(publisher=publisher, answers=answers, monotonic=lambda: 100.0)
 
 
 def never() -> bool:
@@ -97,7 +97,7 @@ def id_of(row: int) -> str:
 
 
 def test_each_call_has_the_next_message_of_each_aggregate(
-    delivery: WaveDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: Waves
 ) -> None:
     outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
@@ -107,7 +107,7 @@ def test_each_call_has_the_next_message_of_each_aggregate(
 
 
 def test_a_failure_gives_back_its_aggregate_and_no_other(
-    delivery: WaveDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: Waves
 ) -> None:
     publisher.answers[id_of(1)] = EventPublishError(id_of(1), "topic", "not now")
 
@@ -116,7 +116,7 @@ def test_a_failure_gives_back_its_aggregate_and_no_other(
     assert rows(outcome) == ([4, 5], [1], [], [2, 3])
 
 
-def test_what_is_refused_for_good_is_dead(delivery: WaveDelivery, publisher: Waves) -> None:
+def test_what_is_refused_for_good_is_dead(delivery: PipelinedDelivery, publisher: Waves) -> None:
     publisher.answers[id_of(5)] = EventRejectedError(id_of(5), "topic", "too large")
 
     outcome = deliver_all(delivery, two_aggregates(), stopped=never)
@@ -126,7 +126,7 @@ def test_what_is_refused_for_good_is_dead(delivery: WaveDelivery, publisher: Wav
 
 @pytest.mark.parametrize("answer", [None, "ok", ValueError("a bug"), SystemExit(1)])
 def test_anything_but_a_receipt_is_no_confirmation(
-    delivery: WaveDelivery, publisher: Waves, answer: object
+    delivery: PipelinedDelivery, publisher: Waves, answer: object
 ) -> None:
     publisher.answers[id_of(4)] = answer
 
@@ -134,7 +134,7 @@ def test_anything_but_a_receipt_is_no_confirmation(
 
 
 def test_answers_that_cannot_be_told_apart_confirm_nothing(
-    delivery: WaveDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: Waves
 ) -> None:
     publisher.forgets = 1
 
@@ -153,7 +153,7 @@ def test_answers_that_cannot_be_told_apart_confirm_nothing(
     ],
 )
 def test_a_call_that_raises_is_no_confirmation_and_nobodys_fault(
-    delivery: WaveDelivery, publisher: Waves, error: Exception, monkeypatch: pytest.MonkeyPatch
+    delivery: PipelinedDelivery, publisher: Waves, error: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def breaks(_: object, __: object) -> Sequence[Receipt | Exception]:
         raise error
@@ -167,7 +167,7 @@ def test_a_call_that_raises_is_no_confirmation_and_nobodys_fault(
 
 
 def test_ctrl_c_keeps_what_was_confirmed_and_gives_back_the_rest(
-    delivery: WaveDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: Waves
 ) -> None:
     publisher.answers[id_of(2)] = KeyboardInterrupt()
 
@@ -177,13 +177,15 @@ def test_ctrl_c_keeps_what_was_confirmed_and_gives_back_the_rest(
     assert outcome.interrupt is not None
 
 
-def test_no_wave_begins_once_it_is_to_stop(delivery: WaveDelivery, publisher: Waves) -> None:
+def test_no_wave_begins_once_it_is_to_stop(delivery: PipelinedDelivery, publisher: Waves) -> None:
     outcome = deliver_all(delivery, two_aggregates(), stopped=lambda: len(publisher.waves) == 1)
 
     assert rows(outcome) == ([1, 4], [], [], [2, 3, 5])
 
 
-def test_what_might_end_after_its_lease_goes_back(delivery: WaveDelivery, publisher: Waves) -> None:
+def test_what_might_end_after_its_lease_goes_back(
+    delivery: PipelinedDelivery, publisher: Waves
+) -> None:
     late = [attrs.evolve(one, deadline=103.0) for one in two_aggregates()[:3]]
 
     outcome = deliver_all(delivery, [*late, *two_aggregates()[3:]], stopped=never)
@@ -193,7 +195,7 @@ def test_what_might_end_after_its_lease_goes_back(delivery: WaveDelivery, publis
 
 
 def test_what_has_lapsed_too_often_is_buried_unsent(
-    delivery: WaveDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: Waves
 ) -> None:
     spent = attrs.evolve(a_claim(1, of="a"), taken_over=True, attempts=10)
 
@@ -204,7 +206,7 @@ def test_what_has_lapsed_too_often_is_buried_unsent(
 
 
 def test_metrics_that_fail_lose_nothing(
-    delivery: WaveDelivery, publisher: Waves, caplog: pytest.LogCaptureFixture
+    delivery: PipelinedDelivery, publisher: Waves, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Broken(CountingMetrics):
         def publish_failed(self, *_: object, **__: object) -> None:
@@ -230,7 +232,7 @@ def test_the_relay_calls_such_an_event_manager_with_many(publisher: Waves) -> No
 
 
 def test_a_clock_that_cannot_be_read_loses_nothing(
-    delivery: WaveDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: Waves
 ) -> None:
     def breaks() -> float:
         raise OSError("no clock")
