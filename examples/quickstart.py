@@ -1,8 +1,6 @@
-"""From nothing to a sent event in one file: an order is placed and paid, a warehouse hears of it.
+"""Place and pay an order, and deliver its events to a subscriber. Needs no server.
 
-Needs no server: in a clone, make wheel, then
-pip install "build/dist/pragmatic_ddd-0.1.0-py3-none-any.whl[sqlalchemy,orjson]"
-(once it is published, "pragmatic-ddd[sqlalchemy,orjson]"), then python quickstart.py
+In a clone: pip install ".[sqlalchemy,orjson]" && python examples/quickstart.py
 """
 
 import datetime as dt
@@ -24,7 +22,7 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_table,
 )
 
-# The domain: an order, and what can happen to it.
+# The domain: an order and its events.
 
 
 class OrderPlaced(DomainEvent, name="shop.order.placed"):
@@ -48,12 +46,12 @@ class Order(AggregateRoot, name="shop.order"):
 
     def pay(self) -> None:
         if self.paid:
-            raise DomainError(f"order {self.id} is paid already")
+            raise DomainError(f"order {self.id} is already paid")
         self.paid = True
         self.collect_event(OrderPaid(aggregate_id=self.id, total_cents=self.total_cents))
 
 
-# The tables: the order, and the outbox beside it.
+# The tables: orders and the outbox, in one database.
 
 metadata = sa.MetaData()
 orders = sa.Table(
@@ -84,7 +82,7 @@ def main(folder: Path) -> None:
         SqlAlchemyOutbox(store=store, encoding=encoding, eager=eager).attach(sessions)
         units_of_work = SqlAlchemyUnitsOfWork(sessions)
 
-        # The use: one transaction holds the order and its event, or neither.
+        # Each commit stores the order and its event atomically.
         with units_of_work() as work:
             work.add(Order.place("order-1", total_cents=42_00))
             work.commit()
@@ -92,7 +90,7 @@ def main(folder: Path) -> None:
             work.get(Order, "order-1").pay()
             work.commit()
 
-        # A few milliseconds later both are on their way; wait here only to show it.
+        # Events are published in the background. Wait only to print their final status.
         eager.wait_until_idle(dt.timedelta(seconds=10))
     with engine.connect() as connection:
         for row in connection.execute(sa.select(outbox.c.event_type, outbox.c.status)):

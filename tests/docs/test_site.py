@@ -1,0 +1,46 @@
+"""The documentation covers the public API and refers to files that exist."""
+
+import importlib
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/**/*.md"))]
+
+
+def test_the_api_reference_includes_every_public_package():
+    pages = "".join(page.read_text() for page in ROOT.glob("docs/reference/api/*.md"))
+    documented = {
+        id(getattr(module, name))
+        for module in map(importlib.import_module, re.findall(r"automodule:: (\S+)", pages))
+        for name in getattr(module, "__all__", ())
+    }
+    inits = [*ROOT.glob("pragmatic_ddd/**/__init__.py"), *ROOT.glob("adapters/*/__init__.py")]
+    packages = [
+        importlib.import_module(
+            ".".join(init.parent.relative_to(ROOT).parts).removeprefix("adapters.")
+        )
+        for init in inits
+    ]
+
+    assert [
+        f"{package.__name__}.{name}"
+        for package in packages
+        for name in getattr(package, "__all__", ())
+        if id(getattr(package, name)) not in documented
+    ] == []
+
+
+def test_paths_in_the_documentation_exist():
+    path = re.compile(r"`((?:pragmatic_ddd|adapters|tests|examples)/[\w./]*)`")
+    named = {found for page in PAGES for found in path.findall(page.read_text())}
+
+    assert len(named) >= 10
+    assert sorted(name for name in named if not (ROOT / name).exists()) == []
+
+
+def test_links_in_the_readme_exist():
+    links = re.findall(r"\]\(([\w./-]+)[#)]", (ROOT / "README.md").read_text())
+
+    assert links
+    assert [link for link in links if not (ROOT / link).exists()] == []
