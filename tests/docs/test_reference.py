@@ -1,4 +1,4 @@
-"""The pages of the reference say what the code says."""
+"""The reference pages match the code."""
 
 import datetime as dt
 import importlib
@@ -27,11 +27,14 @@ from pragmatic_ddd_sqlalchemy import outbox_table
 _REFERENCE = Path(__file__).parent.parent.parent / "docs" / "reference"
 
 
-def _rows(page: str, columns: int) -> Iterator[list[str]]:
-    """Yield the cells of the rows of the tables with that many columns, without the heads."""
-    for line in (_REFERENCE / page).read_text(encoding="utf-8").splitlines():
+def _rows(page: str, columns: int, section: str = "") -> Iterator[list[str]]:
+    """Yield the body rows of the tables that have this many columns."""
+    text = (_REFERENCE / page).read_text(encoding="utf-8")
+    if section:
+        text = text.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+    for line in text.splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")]
-        if line.startswith("| `") and len(cells) == columns:
+        if line.startswith(("| `", "| |")) and len(cells) == columns:
             yield cells
 
 
@@ -40,8 +43,9 @@ def _name(cell: str) -> str:
     return found[1] if found else ""
 
 
-def test_the_page_of_errors_lists_every_error_as_it_is() -> None:
-    listed = {_name(row[0]): (_name(row[1]), row[2]) for row in _rows("errors.md", 4)}
+def test_core_exceptions_are_listed_with_base_and_retryability() -> None:
+    rows = _rows("errors.md", 4, "Core exceptions")
+    listed = {_name(row[0]): (_name(row[1]), row[2]) for row in rows}
 
     public = [
         cls
@@ -53,18 +57,18 @@ def test_the_page_of_errors_lists_every_error_as_it_is() -> None:
     }
 
 
-def test_the_page_of_errors_names_those_that_adapters_offer() -> None:
+def test_adapter_exceptions_are_listed() -> None:
     page = (_REFERENCE / "errors.md").read_text(encoding="utf-8")
     adapters = (_REFERENCE.parents[1] / "adapters").glob("pragmatic_ddd_*/__init__.py")
-    offered = {
+    exported = {
         name
         for adapter in adapters
         for name in importlib.import_module(adapter.parent.name).__all__
         if name.endswith("Error")
     }
 
-    assert offered
-    assert {name for name in offered if f"`{name}`" not in page} == set()
+    assert exported
+    assert {name for name in exported if f"`{name}`" not in page} == set()
 
 
 def _public_base(cls: type[PragmaticError]) -> str:
@@ -89,7 +93,21 @@ _REQUIRED = {
     "rocketmq.name-server": "127.0.0.1:9876",
     "rocketmq-grpc.endpoints": "127.0.0.1:8081",
 }
-_SETTINGS = {_name(row[0]): row for row in _rows("configuration.md", 4)}
+_BROKERS = [key.partition(".")[0] for key in _REQUIRED]
+
+
+def _documented_settings() -> Iterator[tuple[str, str, str]]:
+    """Yield key, default and allowed values, expanding shared settings for each broker."""
+    for key, default, allowed, _ in _rows("configuration.md", 4):
+        yield _name(key), default, allowed
+    name = ""
+    for key, brokers, default, allowed, _ in _rows("configuration.md", 5):
+        name = _name(key) or name
+        for broker in _BROKERS if brokers == "all" else brokers.split(", "):
+            yield f"{broker}.{name}", default, allowed
+
+
+_SETTINGS = {row[0]: row for row in _documented_settings()}
 _FIELDS = {
     f"{prefix}.{field.name.replace('_', '-')}": field
     for prefix, config in _CONFIGS.items()
@@ -97,30 +115,31 @@ _FIELDS = {
 }
 
 
-def test_the_page_of_settings_lists_every_key() -> None:
-    assert sorted(_SETTINGS) == sorted(_FIELDS)
+def test_every_setting_is_listed_once() -> None:
+    assert sorted(key for key, _, _ in _documented_settings()) == sorted(_FIELDS)
 
 
 @pytest.mark.parametrize("key", sorted(_FIELDS))
-def test_a_setting_has_the_default_that_the_page_says(key: str) -> None:
+def test_documented_default_matches_the_code(key: str) -> None:
     default = _FIELDS[key].default
-    said = _name(_SETTINGS[key][1])
+    documented = _name(_SETTINGS[key][1])
 
+    assert (_SETTINGS[key][1] == "required") == (default is attrs.NOTHING)
     if default in (attrs.NOTHING, None, ()):
-        assert said == ""
+        assert documented == ""
     elif isinstance(default, dt.timedelta):
-        assert duration(said) == default
+        assert duration(documented) == default
     else:
-        assert said == str(default).lower()
+        assert documented == str(default).lower()
 
 
 @pytest.mark.parametrize("key", sorted(_FIELDS))
-def test_a_setting_allows_what_the_page_says_and_no_more(key: str) -> None:
+def test_documented_range_matches_the_validator(key: str) -> None:
     allowed = _SETTINGS[key][2]
     lowest, highest = _bounds(allowed)
 
     if lowest is None:
-        assert allowed in {"text", "`true` or `false`", "`session-timeout` to `1d`"}
+        assert allowed in {"string", "boolean", "`session-timeout` to `1d`"}
         return
     is_duration = _FIELDS[key].type in (dt.timedelta, dt.timedelta | None)
     step = 0.001 if is_duration else 1.0
@@ -132,10 +151,10 @@ def test_a_setting_allows_what_the_page_says_and_no_more(key: str) -> None:
 
 
 def _bounds(allowed: str) -> tuple[float | None, float | None]:
-    """Read the lowest and the highest amount: "above 0, up to 1h", "at least 1", "1 to 256"."""
-    if found := re.fullmatch(r"above 0(?:, up to `(\w+)`)?", allowed):
+    """Parse a range such as ">0 to `1h`", "≥`1`" or "`1` to `256`"."""
+    if found := re.fullmatch(r">0(?: to `(\w+)`)?", allowed):
         return 0.001, _amount(found[1])
-    if found := re.fullmatch(r"at least `?(\w+)`?", allowed):
+    if found := re.fullmatch(r"≥`(\w+)`", allowed):
         return _amount(found[1]), None
     if found := re.fullmatch(r"`(\w+)` to `(\w+)`", allowed):
         return _amount(found[1]), _amount(found[2])
@@ -158,7 +177,7 @@ def _accepts(key: str, amount: float, is_duration: bool) -> bool:
     return True
 
 
-def test_the_page_of_the_table_lists_its_columns_in_order() -> None:
+def test_outbox_columns_are_listed_in_order() -> None:
     listed = [_name(row[0]) for row in _rows("table.md", 2)]
 
     assert listed == outbox_table(sa.MetaData()).columns.keys()
