@@ -1,1 +1,1 @@
-"""Runnable examples; each says in its first line how to start it."""
+"""Runnable examples. Each entry point's docstring shows how to run it."""

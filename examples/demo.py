@@ -1,7 +1,7 @@
-"""The demonstration, `make demo`: what becomes of events when all is well, and when nothing is.
+"""`make demo`: event delivery in normal operation, in a broker outage and after handler errors.
 
-Real parts on a SQLite file: orders, the outbox, the eager publisher, a relay. The broker is the
-in-process event manager behind a switch. Everything that it says, it checks.
+Runs the outbox, the eager publisher and a relay on a SQLite file. An in-process event manager
+simulates the broker. Each step verifies the states that it prints.
 """
 
 import datetime as dt
@@ -37,9 +37,9 @@ from pragmatic_ddd_sqlalchemy import (
     create_sqlite_engine,
 )
 
-PATIENCE = dt.timedelta(seconds=20)
-# Short, so that the demonstration is; a service takes the defaults.
-QUICK = OutboxRelayConfig(
+TIMEOUT = dt.timedelta(seconds=20)
+# Short intervals keep the demo fast. Start from the defaults in production.
+CONFIG = OutboxRelayConfig(
     poll_interval=dt.timedelta(milliseconds=200),
     grace=dt.timedelta(seconds=10),
     lease=dt.timedelta(seconds=10),
@@ -50,12 +50,12 @@ QUICK = OutboxRelayConfig(
 
 
 @attrs.define
-class SwitchedBroker:
-    """A broker that can be off, or hold its answers back; it remembers what it has confirmed."""
+class SimulatedBroker:
+    """A broker that can go down or delay its acknowledgements. Records confirmed messages."""
 
     inner: IStoredEventPublisher
-    is_on: bool = True
-    answers: threading.Event = attrs.field(factory=threading.Event)
+    is_up: bool = True
+    responding: threading.Event = attrs.field(factory=threading.Event)
     confirmed: list[OutboxMessage] = attrs.field(factory=list)
 
     @property
@@ -67,9 +67,9 @@ class SwitchedBroker:
         return self.inner.side_by_side
 
     def publish_stored(self, message: OutboxMessage) -> Receipt:
-        if not self.is_on:
-            raise BrokerUnavailableError(message.message_id, message.event_type, "switched off")
-        self.answers.wait(self.longest_call.total_seconds())
+        if not self.is_up:
+            raise BrokerUnavailableError(message.message_id, message.event_type, "broker is down")
+        self.responding.wait(self.longest_call.total_seconds())
         receipt = self.inner.publish_stored(message)
         self.confirmed.append(message)
         return receipt
@@ -77,7 +77,7 @@ class SwitchedBroker:
 
 @attrs.define
 class Warehouse:
-    """A subscriber that can meet an event it has no answer for."""
+    """A subscriber that fails for products without a shelf."""
 
     shelves: set[str]
 
@@ -89,7 +89,7 @@ class Warehouse:
 
 @attrs.frozen
 class Row:
-    """A row of the outbox, as far as it is shown."""
+    """The outbox columns that the demo prints."""
 
     id: int
     aggregate_id: str
@@ -100,7 +100,7 @@ class Row:
 
 @attrs.define(kw_only=True)
 class Shop:
-    """What the demonstration does, and what it looks at."""
+    """Places and pays orders, and prints their outbox rows."""
 
     engine: sa.Engine
     units_of_work: SqlAlchemyUnitsOfWork
@@ -125,13 +125,13 @@ class Shop:
             return [Row(*row) for row in connection.execute(statement)]
 
     def show_when(self, *expected: str, in_any_order: bool = False) -> list[Row]:
-        """Wait until the rows have these states, then print them; fail when they never do."""
+        """Wait until the rows have these states, then print them."""
 
-        def are_there(rows: list[Row]) -> bool:
+        def matches(rows: list[Row]) -> bool:
             states = [row.status for row in rows]
             return states == list(expected) or (in_any_order and sorted(states) == sorted(expected))
 
-        rows = wait_for(self.rows, are_there)
+        rows = wait_for(self.rows, matches)
         print(f"   {'id':>4}  {'order':9} {'event':20} {'status':10} attempts")
         for row in rows:
             print(
@@ -141,34 +141,34 @@ class Shop:
         print()
         return rows
 
-    def turn_page(self) -> None:
-        """Leave the rows up to now out of the tables to come."""
+    def hide_shown_rows(self) -> None:
+        """Exclude the existing rows from later tables."""
         self.shown = max(row.id for row in self.rows())
 
 
-def wait_for(look: Callable[[], list[Row]], is_there: Callable[[list[Row]], bool]) -> list[Row]:
-    deadline = time.monotonic() + PATIENCE.total_seconds()
-    while not is_there(seen := look()):
+def wait_for(read: Callable[[], list[Row]], matches: Callable[[list[Row]], bool]) -> list[Row]:
+    deadline = time.monotonic() + TIMEOUT.total_seconds()
+    while not matches(seen := read()):
         if time.monotonic() > deadline:
-            raise TimeoutError(f"the demonstration waited in vain, and still sees {seen}")
+            raise TimeoutError(f"the rows did not reach the expected states: {seen}")
         time.sleep(0.02)
     return seen
 
 
-def all_is_well(shop: Shop) -> None:
-    print("1. Orders are placed and paid. Their events are in the outbox with the same commit,")
-    print("   and the committing process sends them at once.\n")
+def normal_operation(shop: Shop) -> None:
+    print("1. Normal operation. Each order and its events are saved in one transaction.")
+    print("   The eager publisher sends the events right after the commit.\n")
     shop.place("order-1", "teacup")
     shop.place("order-2", "saucer")
     shop.pay("order-1")
     shop.show_when("SENT", "SENT", "SENT")
-    shop.turn_page()
+    shop.hide_shown_rows()
 
 
-def broker_is_away(shop: Shop, broker: SwitchedBroker) -> None:
-    print("2. The broker is switched off. Orders still commit, their events wait as PENDING.")
-    print("   An outage is nobody's fault: no attempt is counted.\n")
-    broker.is_on = False
+def broker_outage(shop: Shop, broker: SimulatedBroker) -> None:
+    print("2. The broker goes down. Orders still commit, and their events stay PENDING.")
+    print("   An outage does not use up delivery attempts.\n")
+    broker.is_up = False
     shop.place("order-3", "teacup")
     shop.pay("order-2")
     shop.pay("order-3")
@@ -176,60 +176,56 @@ def broker_is_away(shop: Shop, broker: SwitchedBroker) -> None:
     assert [row.attempts for row in rows] == [0, 0, 0]
 
 
-def broker_is_back(shop: Shop, broker: SwitchedBroker) -> None:
-    print("3. The broker is back. The relay, which looked for it now and then, claims one row to")
-    print("   try it (PROCESSING: until its lease ends, nobody else sends it), then the rest.\n")
-    broker.answers.clear()
-    broker.is_on = True
+def broker_recovery(shop: Shop, broker: SimulatedBroker) -> None:
+    print("3. The broker recovers. The relay claims one row (PROCESSING) and sends it as")
+    print("   a probe. When that succeeds, it sends the rest.\n")
+    broker.responding.clear()
+    broker.is_up = True
     shop.show_when("PENDING", "PENDING", "PROCESSING", in_any_order=True)
-    broker.answers.set()
+    broker.responding.set()
     shop.show_when("SENT", "SENT", "SENT")
-    shop.turn_page()
+    shop.hide_shown_rows()
 
 
-def an_event_is_poison(shop: Shop, store: SqlAlchemyOutboxStore) -> None:
-    print("4. The warehouse has no shelf for teapots and unicorns: its subscriber raises an error.")
-    print(
-        f"   After {QUICK.max_attempts} attempts these events are FAILED. Later events of the same"
-    )
-    print("   order wait; other orders go on.\n")
+def subscriber_failure(shop: Shop, store: SqlAlchemyOutboxStore) -> None:
+    print("4. A subscriber fails: the warehouse has no shelf for teapots or unicorns.")
+    print(f"   After {CONFIG.max_attempts} attempts, those events become dead letters (FAILED).")
+    print("   Later events for the same orders wait. Other orders are not affected.\n")
     shop.place("order-4", "teapot")
     shop.place("order-5", "unicorn")
     shop.place("order-6", "teacup")
     for order_id in ("order-4", "order-5", "order-6"):
         shop.pay(order_id)
     shop.show_when("FAILED", "FAILED", "SENT", "PENDING", "PENDING", "SENT")
-    assert [entry.attempts for entry in store.list_failed()] == [QUICK.max_attempts] * 2
+    assert [entry.attempts for entry in store.list_failed()] == [CONFIG.max_attempts] * 2
 
 
-def an_operator_decides(shop: Shop, warehouse: Warehouse, store: SqlAlchemyOutboxStore) -> None:
-    print("5. An operator reads the dead letters (list_failed):\n")
+def resolve_dead_letters(shop: Shop, warehouse: Warehouse, store: SqlAlchemyOutboxStore) -> None:
+    print("5. An operator lists the dead letters with list_failed():\n")
     teapot, unicorn = store.list_failed()
     for entry in (teapot, unicorn):
-        reason = str(entry.last_error).rpartition("'in-process': ")[2]
+        reason = str(entry.last_error).rpartition("LookupError: ")[2]
         print(f"      {entry.message.aggregate_id}: {reason}")
-    print("\n   builds a shelf for teapots and replays the first; skips the second, which nobody")
-    print("   will ever store. What waited follows, in order.\n")
+    print("\n   The operator adds a teapot shelf, replays the first event and skips the")
+    print("   second. The events that were waiting are then sent.\n")
     warehouse.shelves.add("teapot")
     store.replay([teapot.message.message_id])
     store.skip([unicorn.message.message_id], by="operator", reason="there are no unicorns")
     shop.show_when("SENT", "SKIPPED", "SENT", "SENT", "SENT", "SENT")
 
 
-def check_the_order(broker: SwitchedBroker) -> None:
-    places: dict[str, list[tuple[int | None, int]]] = {}
+def verify_delivery_order(broker: SimulatedBroker) -> None:
+    positions: dict[str, list[tuple[int | None, int]]] = {}
     for message in broker.confirmed:
-        place = message.aggregate_version, message.event_index
-        places.setdefault(message.aggregate_id, []).append(place)
-    assert all(place == sorted(set(place)) for place in places.values())
-    print(
-        f"The broker confirmed {len(broker.confirmed)} events of {len(places)} orders: each once,"
-    )
-    print("and the events of every order in the order in which they were committed.")
+        position = message.aggregate_version, message.event_index
+        positions.setdefault(message.aggregate_id, []).append(position)
+    assert all(seen == sorted(set(seen)) for seen in positions.values())
+    print(f"The broker confirmed {len(broker.confirmed)} events for {len(positions)} orders.")
+    print("There were no duplicates, and each order's events arrived in commit order.")
 
 
 def main(folder: Path) -> None:
-    logging.basicConfig(handlers=[logging.NullHandler()])  # the tables tell the story here
+    logging.basicConfig(handlers=[logging.NullHandler()])  # keep logs out of the demo output
     map_orders()
     engine = create_sqlite_engine(folder / "shop.db")
     metadata.create_all(engine)
@@ -239,12 +235,12 @@ def main(folder: Path) -> None:
     warehouse = Warehouse(shelves={"teacup", "saucer"})
     events = InMemoryEventManager(serializer, longest_call=dt.timedelta(seconds=5))
     events.register_subscriber("warehouse", OrderPlaced, warehouse.take_order)
-    broker = SwitchedBroker(events)
-    broker.answers.set()
+    broker = SimulatedBroker(events)
+    broker.responding.set()
     health = BrokerHealth()
-    relay = OutboxRelay(store=store, publisher=broker, config=QUICK, health=health)
+    relay = OutboxRelay(store=store, publisher=broker, config=CONFIG, health=health)
     eager = EagerOutboxPublisher(
-        store=store, publisher=broker, config=QUICK, health=health, wake_relay=relay.wake
+        store=store, publisher=broker, config=CONFIG, health=health, wake_relay=relay.wake
     )
     sessions = orm.sessionmaker(engine)
     encoding = EventEncoding(serializer=serializer)
@@ -252,12 +248,12 @@ def main(folder: Path) -> None:
     shop = Shop(engine=engine, units_of_work=SqlAlchemyUnitsOfWork(sessions))
 
     with events, relay, eager:
-        all_is_well(shop)
-        broker_is_away(shop, broker)
-        broker_is_back(shop, broker)
-        an_event_is_poison(shop, store)
-        an_operator_decides(shop, warehouse, store)
-    check_the_order(broker)
+        normal_operation(shop)
+        broker_outage(shop, broker)
+        broker_recovery(shop, broker)
+        subscriber_failure(shop, store)
+        resolve_dead_letters(shop, warehouse, store)
+    verify_delivery_order(broker)
     engine.dispose()
 
 

@@ -1,1 +1,1 @@
-"""A service in layers: orders that are placed, paid and shipped, and events that tell it."""
+"""A layered service that manages orders and publishes their events."""

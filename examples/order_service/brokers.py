@@ -1,4 +1,4 @@
-"""The broker behind a URL. Only the client of the one that is used has to be installed.
+"""Selects a broker by URL. Only that broker's client needs to be installed.
 
 kafka://127.0.0.1:29092                        rocketmq://127.0.0.1:9876
 amqp://guest:guest@127.0.0.1:25679/            rocketmq+grpc://127.0.0.1:8081
@@ -12,36 +12,36 @@ from typing import NoReturn
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IEventManager, IEventSerializer, ITopicResolver
 
-Maker = Callable[[str, str | None, IEventSerializer, ITopicResolver], IEventManager]
+Factory = Callable[[str, str | None, IEventSerializer, ITopicResolver], IEventManager]
 
 
 def over_broker(
     url: str, group: str | None, serializer: IEventSerializer, topics: ITopicResolver
 ) -> IEventManager:
-    """Return an event manager over the broker that a URL names; it is not started.
+    """Create an event manager for the broker URL, without starting it.
 
     Args:
-        url: Scheme and address; it may hold a password.
-        group: The processes that share the events among them; ``None`` where none are wanted.
-        serializer: Writes and reads events.
-        topics: Which event goes where.
+        url: Scheme and address. May contain a password.
+        group: The consumer group, or ``None`` for a process that only publishes.
+        serializer: Serializes and deserializes events.
+        topics: Maps events to topics.
 
     Raises:
-        ConfigurationError: There is no such scheme.
+        ConfigurationError: The URL scheme is missing or unsupported.
     """
     scheme, separator, address = url.partition("://")
-    maker = _MAKERS.get(scheme)
-    if maker is None or not separator:
-        # Without a separator all of it is an address, which may hold a password.
-        found = f"begins with {scheme + separator!r}" if separator else "has no scheme"
+    factory = _FACTORIES.get(scheme)
+    if factory is None or not separator:
+        # Without a separator, `scheme` is the whole URL and may contain a password.
+        found = repr(scheme + separator) if separator else "no scheme"
         raise ConfigurationError(
-            [f"shop.broker-url: it {found}; begin with one of {', '.join(_MAKERS)}, and ://"]
+            [f"shop.broker-url: expected one of {'://, '.join(_FACTORIES)}://, got {found}"]
         )
-    return maker(url if scheme in _WHOLE else address, group, serializer, topics)
+    return factory(url if scheme in _FULL_URL_SCHEMES else address, group, serializer, topics)
 
 
 def leave(url: str) -> NoReturn:
-    """End a process that has consumed; the native client of RocketMQ wants it its own way."""
+    """Exit a consumer process. The native RocketMQ client requires ``leave_process``."""
     if url.startswith("rocketmq://"):
         from pragmatic_ddd_rocketmq import leave_process  # noqa: PLC0415
 
@@ -97,7 +97,7 @@ def _rocketmq_grpc(
     return RocketMqGrpcEventManager(config, serializer, topics)
 
 
-_MAKERS: dict[str, Maker] = {
+_FACTORIES: dict[str, Factory] = {
     "kafka": _kafka,
     "amqp": _rabbitmq,
     "amqps": _rabbitmq,
@@ -106,4 +106,4 @@ _MAKERS: dict[str, Maker] = {
     "rocketmq": _rocketmq,
     "rocketmq+grpc": _rocketmq_grpc,
 }
-_WHOLE = ("amqp", "amqps", "redis", "rediss")  # whose clients know the URL
+_FULL_URL_SCHEMES = ("amqp", "amqps", "redis", "rediss")  # these adapters parse the URL

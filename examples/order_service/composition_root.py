@@ -1,4 +1,4 @@
-"""The one place that knows every part: from settings to a container, once per process."""
+"""Builds the dependency container from the settings, once per process."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -42,14 +42,14 @@ from pragmatic_ddd_sqlalchemy import (
     validate_schema,
 )
 
-# One topic: the events of an order keep their order on the broker, too.
+# A single topic keeps each order's events in sequence on the broker.
 TOPICS = ConfigurableTopicResolver(
     MappingConfigurationSource({"event.topic.default": "shop-orders"})
 )
 
 
 def compose(settings: Settings) -> punq.Container:
-    """Return a container with every part of the service; nothing is started or connected."""
+    """Return a container with all components, without starting or connecting them."""
     map_orders()
     engine = make_sqlite_safe(sa.create_engine(settings.database_url))
     serializer = a_serializer()
@@ -86,7 +86,7 @@ def compose(settings: Settings) -> punq.Container:
 
 
 def subscribe(container: punq.Container) -> None:
-    """Let this process hear the events, before its event manager is started."""
+    """Register the subscribers. Call this before starting the event manager."""
     events: IEventManager = container.resolve(IEventManager)
     container.resolve(Warehouse).subscribe_to(events)
     container.resolve(OrderListUpdater).subscribe_to(events)
@@ -98,7 +98,7 @@ def a_serializer() -> OrjsonEventSerializer:
 
 
 def an_event_manager(settings: Settings, serializer: IEventSerializer) -> IEventManager:
-    """Subscribers in this process, or a broker that brings events to other ones."""
+    """Return the broker's event manager, or an in-process one if no broker is configured."""
     if settings.broker_url is None:
         return ThreadPoolEventManager(serializer)
     TOPICS.check(EVENTS)
@@ -106,7 +106,7 @@ def an_event_manager(settings: Settings, serializer: IEventSerializer) -> IEvent
 
 
 def create_schema(container: punq.Container) -> None:
-    """Make the tables that are missing: an example has no migrations."""
+    """Create missing tables. Use migrations in production."""
     engine: sa.Engine = container.resolve(sa.Engine)
     metadata.create_all(engine)
     validate_schema(engine, outbox_message)
@@ -114,14 +114,14 @@ def create_schema(container: punq.Container) -> None:
 
 @contextmanager
 def running(container: punq.Container, *, with_relay: bool) -> Iterator[None]:
-    """Start what has a life, and end it in the reverse order: the others use the event manager."""
+    """Start the event manager and the publishers that use it; stop them in reverse order."""
     events: IEventManager = container.resolve(IEventManager)
     relay: OutboxRelay = container.resolve(OutboxRelay)
-    with ExitStack() as ends:
-        ends.callback(container.resolve(sa.Engine).dispose)
+    with ExitStack() as stack:
+        stack.callback(container.resolve(sa.Engine).dispose)
         events.start()
-        ends.callback(events.shutdown)
+        stack.callback(events.shutdown)
         if with_relay:
-            ends.enter_context(relay)
-        ends.enter_context(container.resolve(EagerOutboxPublisher))
+            stack.enter_context(relay)
+        stack.enter_context(container.resolve(EagerOutboxPublisher))
         yield

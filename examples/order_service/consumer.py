@@ -1,9 +1,9 @@
-"""The consumer process, behind a broker: warehouse and order list hear what the shop does.
+"""The consumer process, which runs the warehouse and order list subscribers.
 
 export SHOP_BROKER_URL=kafka://127.0.0.1:29092 SHOP_CONSUMER_GROUP=shop
 python -m examples.order_service.consumer
 
-Without a broker there is no such process: the subscribers live where the events are.
+Without a broker, the subscribers run in the publishing process instead.
 """
 
 import logging
@@ -30,7 +30,7 @@ def main() -> NoReturn:
     events: IEventManager = container.resolve(IEventManager)
     subscribe(container)
     events.start()
-    print("warehouse and order list listen", flush=True)
+    print("warehouse and order list: listening for events", flush=True)
     stop.wait()
     events.shutdown()
     leave(settings.broker_url)

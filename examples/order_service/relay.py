@@ -1,4 +1,4 @@
-"""The relay as a process of its own.
+"""A standalone relay process.
 
 export OUTBOX_POLL_INTERVAL=1s
 python -m pragmatic_ddd_relay run --app examples.order_service.relay:application

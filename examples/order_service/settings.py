@@ -1,10 +1,10 @@
-"""What may differ from one place to another, from the environment.
+"""Deployment settings, read from environment variables.
 
 SHOP_DATABASE_URL             sqlite:///orders.db (default), postgresql+psycopg://…, mysql+pymysql://…
-SHOP_BROKER_URL               see brokers.py; unset, the subscribers are in the process that sends
-SHOP_CONSUMER_GROUP           of the processes that share the events among them
+SHOP_BROKER_URL               see brokers.py; if unset, subscribers run in the publishing process
+SHOP_CONSUMER_GROUP           required by the consumer process
 
-The outbox reads the keys outbox.* from there, too: OUTBOX_POLL_INTERVAL=1s.
+The outbox.* settings also come from the environment, for example OUTBOX_POLL_INTERVAL=1s.
 """
 
 from typing import Self
@@ -16,12 +16,12 @@ from pragmatic_ddd.application.configuration import EnvironmentConfigurationSour
 
 @attrs.frozen(kw_only=True)
 class Settings:
-    """Settings of every process of the service.
+    """Settings shared by all processes of the service.
 
     Attributes:
-        database_url: Where orders and outbox are; it may hold a password.
-        broker_url: The broker, which may hold a password; ``None``: subscribers in this process.
-        consumer_group: The processes that share the events among them.
+        database_url: Database for orders and the outbox. May contain a password.
+        broker_url: Broker URL, or ``None`` for in-process subscribers. May contain a password.
+        consumer_group: Name of the consumer group.
     """
 
     database_url: str = attrs.field(default="sqlite:///orders.db", repr=False)
@@ -30,9 +30,9 @@ class Settings:
 
     @classmethod
     def from_environment(cls) -> Self:
-        """Read the environment.
+        """Read the settings from environment variables.
 
         Raises:
-            ConfigurationError: Settings are wrong; names each with its value and the rule.
+            ConfigurationError: A setting is missing or invalid.
         """
         return bind(cls, EnvironmentConfigurationSource(), prefix="shop")

@@ -1,6 +1,6 @@
-"""The application process: customers place and pay orders. `python -m examples.order_service.shop`.
+"""The application process: `python -m examples.order_service.shop`.
 
-A web framework would stand where this loop stands: it resolves the service and calls a method.
+In a web application, request handlers would resolve the service and call the same methods.
 """
 
 import datetime as dt
@@ -39,14 +39,14 @@ def main() -> None:
     eager: EagerOutboxPublisher = container.resolve(EagerOutboxPublisher)
     store: IOutboxStore = container.resolve(IOutboxStore)
     with running(container, with_relay=True):
-        trade(orders)
+        run_sample_orders(orders)
         eager.wait_until_idle(dt.timedelta(seconds=10))
-        print("not yet sent:", store.backlog().pending)
+        print("pending events:", store.backlog().pending)
         for order in order_list.page("bob", PageRequest(size=2)).rows:
             print("bob's order:", order.status, order.total)
 
 
-def trade(orders: OrderService) -> None:
+def run_sample_orders(orders: OrderService) -> None:
     shipped = orders.place(PlaceOrder(customer_id="ann", items=(TEACUP,)))
     orders.add_line(AddLine(order_id=shipped, item=SAUCER))
     orders.pay(PayOrder(order_id=shipped, payment_reference="4711"))
@@ -54,11 +54,11 @@ def trade(orders: OrderService) -> None:
     try:
         orders.cancel(CancelOrder(order_id=shipped, reason="changed her mind"))
     except DomainError as error:
-        print("refused:", error)
+        print("rejected:", error)
     a_crate = attrs.evolve(TEACUP, quantity=144)
-    tried = orders.try_place(PlaceOrder(customer_id="bob", items=(a_crate, DOLLAR_SAUCER)))
-    for rule in tried.broken_rules:
-        print("would be refused:", rule)
+    dry_run = orders.try_place(PlaceOrder(customer_id="bob", items=(a_crate, DOLLAR_SAUCER)))
+    for rule in dry_run.broken_rules:
+        print("would be rejected:", rule)
     orders.place(PlaceOrder(customer_id="bob", items=(TEACUP,)))
     paid = orders.place(PlaceOrder(customer_id="bob", items=(SAUCER,)))
     orders.pay(PayOrder(order_id=paid, payment_reference="4712"))

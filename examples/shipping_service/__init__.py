@@ -1,1 +1,1 @@
-"""A shipping service: it hears of paid orders, and prepares a shipment for each, exactly once."""
+"""A shipping service that prepares exactly one shipment for each paid order."""

@@ -1,4 +1,4 @@
-"""The service: one process that consumes. Any number of them share the work.
+"""The shipping consumer. Run several processes to share the work.
 
 export SHIPPING_BROKER_URL=kafka://127.0.0.1:29092
 python -m examples.shipping_service
@@ -51,19 +51,19 @@ def main() -> NoReturn:
         raise SystemExit(str(error)) from None
     map_shipments()
     engine = make_sqlite_safe(sa.create_engine(settings.database_url))
-    metadata.create_all(engine)  # an example has no migrations
+    metadata.create_all(engine)  # use migrations in production
     serializer = OrjsonEventSerializer(EventTypeRegistry(*EVENTS))
     events = over_broker(settings.broker_url, settings.consumer_group, serializer, TOPICS)
     subscribe(events, SqlAlchemyInbox(_units_of_work(engine, serializer), inbox_message))
     with events:
-        print("shipping listens", flush=True)
+        print("shipping: listening for events", flush=True)
         stop.wait()
     engine.dispose()
     leave(settings.broker_url)
 
 
 def _units_of_work(engine: sa.Engine, serializer: OrjsonEventSerializer) -> SqlAlchemyUnitsOfWork:
-    """Return units of work whose own events go into an outbox, as in any other service."""
+    """Return units of work that store this service's events in its outbox."""
     sessions = orm.sessionmaker(engine)
     store = SqlAlchemyOutboxStore(engine, outbox_message)
     SqlAlchemyOutbox(store=store, encoding=EventEncoding(serializer=serializer)).attach(sessions)

@@ -1,6 +1,6 @@
-"""What the shop says, as this service reads it: the fields that it needs, under the same names.
+"""The shop's events, with only the fields that this service needs.
 
-The classes are not shared with the shop: two services agree on names and JSON, not on code.
+The two services share event names and JSON fields, but not these classes.
 """
 
 from pragmatic_ddd import DomainEvent

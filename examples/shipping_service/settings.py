@@ -1,8 +1,8 @@
-"""What may differ from one place to another, from the environment.
+"""Deployment settings, read from environment variables.
 
 SHIPPING_DATABASE_URL     sqlite:///shipping.db (default), postgresql+psycopg://…, mysql+pymysql://…
-SHIPPING_BROKER_URL       where the shop sends; see examples/order_service/brokers.py
-SHIPPING_CONSUMER_GROUP   shipping (default): of the processes of this service
+SHIPPING_BROKER_URL       the shop's broker; see examples/order_service/brokers.py
+SHIPPING_CONSUMER_GROUP   shipping (default)
 """
 
 from typing import Self
@@ -17,9 +17,9 @@ class Settings:
     """Settings of the service.
 
     Attributes:
-        database_url: Where shipments and inbox are; it may hold a password.
-        broker_url: Where events come from; it may hold a password.
-        consumer_group: The processes that share the events among them.
+        database_url: Database for shipments and the inbox. May contain a password.
+        broker_url: Broker to consume from. May contain a password.
+        consumer_group: Name of the consumer group.
     """
 
     database_url: str = attrs.field(default="sqlite:///shipping.db", repr=False)
@@ -28,9 +28,9 @@ class Settings:
 
     @classmethod
     def from_environment(cls) -> Self:
-        """Read the environment.
+        """Read the settings from environment variables.
 
         Raises:
-            ConfigurationError: Settings are wrong; names each with its value and the rule.
+            ConfigurationError: A setting is missing or invalid.
         """
         return bind(cls, EnvironmentConfigurationSource(), prefix="shipping")

@@ -1,4 +1,4 @@
-"""A shipment: what this service keeps of a paid order."""
+"""The shipment aggregate."""
 
 import enum
 
@@ -11,7 +11,7 @@ class ShipmentStatus(enum.Enum):
 
 
 class Shipment(AggregateRoot, name="shipping.shipment"):
-    """Its id is that of its order."""
+    """The shipment for a paid order. It has the same id as the order."""
 
     status: ShipmentStatus = ShipmentStatus.PREPARED
     labels: int = 0

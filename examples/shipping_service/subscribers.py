@@ -1,7 +1,7 @@
-"""What happens here when the shop says something. Each handler is called once for each event.
+"""Idempotent handlers for the shop's events.
 
-The inbox has marked the event in the transaction that ``work`` is: what a handler writes and the
-mark are committed together, or neither is.
+The inbox records each event in the handler's unit of work, so the inbox row and the handler's
+changes commit atomically.
 """
 
 from examples.shipping_service.events import OrderCancelled, OrderPaid

@@ -1,4 +1,4 @@
-"""The tables of this service, in a database of its own: shipments, and beside them the inbox."""
+"""The shipment, inbox and outbox tables in this service's database."""
 
 import sqlalchemy as sa
 from sqlalchemy.orm import registry

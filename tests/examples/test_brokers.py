@@ -1,4 +1,4 @@
-"""The URL by which the examples find their broker."""
+"""Broker URLs in the examples."""
 
 import pytest
 
@@ -11,16 +11,16 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 @pytest.mark.parametrize(
     ("url", "found"),
     [
-        ("shop:topsecret@host:9092", "it has no scheme;"),
-        ("kafka", "it has no scheme;"),
-        ("http://shop:topsecret@host", "it begins with 'http://';"),
+        ("shop:topsecret@host:9092", "got no scheme"),
+        ("kafka", "got no scheme"),
+        ("http://shop:topsecret@host", "got 'http://'"),
     ],
 )
-def test_a_url_of_no_broker_is_refused_and_no_password_is_shown(url: str, found: str) -> None:
+def test_invalid_url_is_rejected_without_showing_the_password(url: str, found: str) -> None:
     serializer = OrjsonEventSerializer(EventTypeRegistry())
 
     with pytest.raises(ConfigurationError, match=found) as caught:
         over_broker(url, None, serializer, TOPICS)
 
-    assert "begin with one of kafka, amqp" in str(caught.value)
+    assert "expected one of kafka://, amqp://" in str(caught.value)
     assert "topsecret" not in str(caught.value)

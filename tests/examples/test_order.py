@@ -1,4 +1,4 @@
-"""The order of the layered example, by itself: its rules, its operations and its events."""
+"""Rules, operations and events of the example's order aggregate."""
 
 from collections.abc import Callable
 
@@ -28,8 +28,8 @@ def an_order() -> Order:
     return Order.place("order-1", "ann", [TEACUP])
 
 
-def told(order: Order) -> list[tuple[str, str | None]]:
-    """Return what the events say, and what they say has caused them."""
+def events_of(order: Order) -> list[tuple[str, str | None]]:
+    """Return the type and operation code of each pending event."""
     return [
         (
             event.event_type.removeprefix("shop.order."),
@@ -39,13 +39,13 @@ def told(order: Order) -> list[tuple[str, str | None]]:
     ]
 
 
-def test_an_order_says_what_happens_to_it_and_why() -> None:
+def test_events_record_their_operation() -> None:
     order = an_order()
     order.add_line(SAUCER)
     order.pay("4711")
     order.ship("1Z")
 
-    assert told(order) == [
+    assert events_of(order) == [
         ("placed", "place"),
         ("line-added", "add-line"),
         ("paid", "pay"),
@@ -54,16 +54,16 @@ def test_an_order_says_what_happens_to_it_and_why() -> None:
     assert str(order.total) == "29.00 EUR"
 
 
-def test_a_cancelled_order_says_who_wanted_it() -> None:
+def test_cancellation_records_its_cause() -> None:
     by_customer, with_account = an_order(), an_order()
     by_customer.cancel("no more")
     with_account.cancel_with_account()
 
-    assert told(by_customer)[-1] == ("cancelled", "cancel")
-    assert told(with_account)[-1] == ("cancelled", "close-account")
+    assert events_of(by_customer)[-1] == ("cancelled", "cancel")
+    assert events_of(with_account)[-1] == ("cancelled", "close-account")
 
 
-DOES: dict[str, Callable[[Order], None]] = {
+ACTIONS: dict[str, Callable[[Order], None]] = {
     "pay": lambda order: order.pay("4711"),
     "ship": lambda order: order.ship("1Z"),
     "cancel": lambda order: order.cancel("no more"),
@@ -77,55 +77,55 @@ DOES: dict[str, Callable[[Order], None]] = {
     [
         ("pay", ["pay", "add"], OrderRules.ALREADY_PAID),
         ("", ["ship"], OrderRules.NOT_PAID),
-        ("pay ship", list(DOES), OrderRules.ALREADY_SHIPPED),
-        ("cancel", list(DOES), OrderRules.ALREADY_CANCELLED),
-        ("close", list(DOES), OrderRules.ALREADY_CANCELLED),
+        ("pay ship", list(ACTIONS), OrderRules.ALREADY_SHIPPED),
+        ("cancel", list(ACTIONS), OrderRules.ALREADY_CANCELLED),
+        ("close", list(ACTIONS), OrderRules.ALREADY_CANCELLED),
     ],
 )
-def test_what_an_order_refuses_leaves_it_as_it_was(
+def test_rejected_operation_leaves_the_order_unchanged(
     before: str, asked: list[str], message: MessageCode
 ) -> None:
     order = an_order()
     for step in before.split():
-        DOES[step](order)
-    was = order.status, list(order.lines), told(order), list(order.triggered_operations)
+        ACTIONS[step](order)
+    was = order.status, list(order.lines), events_of(order), list(order.triggered_operations)
 
     for step in asked:
-        with pytest.raises(BrokenRuleError) as refused:
-            DOES[step](order)
-        assert refused.value.code == message.code
+        with pytest.raises(BrokenRuleError) as caught:
+            ACTIONS[step](order)
+        assert caught.value.code == message.code
 
-    assert (order.status, order.lines, told(order), list(order.triggered_operations)) == was
+    assert (order.status, order.lines, events_of(order), list(order.triggered_operations)) == was
 
 
-def test_an_order_has_at_least_one_line() -> None:
+def test_order_needs_at_least_one_line() -> None:
     with pytest.raises(BrokenRuleAggregateError, match="no-lines"):
         Order.place("order-1", "ann", [])
 
 
-def test_all_that_is_wrong_with_the_lines_is_told_at_once() -> None:
+def test_all_broken_line_rules_are_reported() -> None:
     too_many = attrs.evolve(TEACUP, quantity=MOST_PIECES)
 
-    with pytest.raises(BrokenRuleAggregateError) as refused:
+    with pytest.raises(BrokenRuleAggregateError) as caught:
         Order.place("order-1", "ann", [too_many, DOLLAR_SAUCER])
 
-    assert [(error.code, error.parameters) for error in refused.value] == [
+    assert [(error.code, error.parameters) for error in caught.value] == [
         ("shop.order.too-many-pieces", {"limit": MOST_PIECES, "pieces": MOST_PIECES + 1}),
         ("shop.order.mixed-currencies", {"currencies": "EUR and USD"}),
     ]
 
 
-def test_a_line_that_does_not_fit_is_not_added() -> None:
+def test_invalid_line_is_not_added() -> None:
     order = an_order()
 
     with pytest.raises(BrokenRuleAggregateError, match="mixed-currencies"):
         order.add_line(DOLLAR_SAUCER)
 
     assert [line.as_item() for line in order.lines] == [TEACUP]
-    assert told(order) == [("placed", "place")]
+    assert events_of(order) == [("placed", "place")]
 
 
-def test_every_message_has_its_rule_and_every_operation_asks_its_own() -> None:
+def test_every_message_and_operation_has_a_rule() -> None:
     of_operations = {item.message for rules in RULES_OF.values() for item in rules}
     asked = of_operations | {item.message for item in LINE_RULES}
 
@@ -133,7 +133,7 @@ def test_every_message_has_its_rule_and_every_operation_asks_its_own() -> None:
     assert {OrderOperations.PLACE, *RULES_OF} == set(OrderOperations.operations())
 
 
-def test_no_event_is_forgotten_in_the_registry() -> None:
+def test_all_events_are_registered() -> None:
     raised = {
         event_type
         for event_type in DomainEvent.__subclasses__()
@@ -143,7 +143,7 @@ def test_no_event_is_forgotten_in_the_registry() -> None:
     assert raised == set(EVENTS)
 
 
-def test_money_has_no_fraction_of_a_cent_and_one_currency() -> None:
+def test_money_rejects_fractional_cents_and_mixed_currencies() -> None:
     with pytest.raises(ValueError, match="whole number of cents"):
         Money.of("0.005 EUR")
     with pytest.raises(CurrencyMismatchError, match="cannot add USD to EUR"):

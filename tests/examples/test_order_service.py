@@ -1,4 +1,4 @@
-"""The layered example, put together, on every database."""
+"""The assembled order service on every database."""
 
 import datetime as dt
 import json
@@ -65,7 +65,7 @@ def container(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[punq.C
 
 
 def outbox_of(container: punq.Container, order_id: str) -> list[tuple[str, int, str]]:
-    """Return kind, version and status of an order's rows, once nothing is on its way."""
+    """Return the type, version and status of an order's rows once no send is in flight."""
     eager: EagerOutboxPublisher = container.resolve(EagerOutboxPublisher)
     assert eager.wait_until_idle(dt.timedelta(seconds=20))
     column = outbox_message.c
@@ -84,7 +84,7 @@ def packed(container: punq.Container) -> set[str]:
         return set(connection.scalars(sa.select(packing_list.c.order_id)))
 
 
-def test_what_happens_to_an_order_is_stored_and_sent(container: punq.Container) -> None:
+def test_events_are_stored_and_sent(container: punq.Container) -> None:
     orders: OrderService = container.resolve(OrderService)
 
     order_id = orders.place(PlaceOrder(customer_id="ann", items=(TEACUP,)))
@@ -101,7 +101,7 @@ def test_what_happens_to_an_order_is_stored_and_sent(container: punq.Container) 
     assert packed(container) == {order_id}
 
 
-def test_an_order_comes_back_as_it_was_stored(container: punq.Container) -> None:
+def test_order_round_trips(container: punq.Container) -> None:
     orders: OrderService = container.resolve(OrderService)
     order_id = orders.place(PlaceOrder(customer_id="ann", items=(TEACUP, SAUCER)))
     units_of_work: IUnitsOfWork = container.resolve(IUnitsOfWork)
@@ -114,7 +114,7 @@ def test_an_order_comes_back_as_it_was_stored(container: punq.Container) -> None
         assert order.total == Money.of("29.00 EUR")
 
 
-def test_a_refused_command_changes_nothing(container: punq.Container) -> None:
+def test_rejected_command_changes_nothing(container: punq.Container) -> None:
     orders: OrderService = container.resolve(OrderService)
     order_id = orders.place(PlaceOrder(customer_id="ann", items=(TEACUP,)))
 
@@ -124,7 +124,7 @@ def test_a_refused_command_changes_nothing(container: punq.Container) -> None:
     assert outbox_of(container, order_id) == [("placed", 1, "SENT")]
 
 
-def test_what_is_cancelled_is_not_packed(container: punq.Container) -> None:
+def test_cancelled_order_is_not_packed(container: punq.Container) -> None:
     orders: OrderService = container.resolve(OrderService)
     order_id = orders.place(PlaceOrder(customer_id="ann", items=(TEACUP,)))
     orders.pay(PayOrder(order_id=order_id, payment_reference="4711"))
@@ -138,9 +138,9 @@ def test_what_is_cancelled_is_not_packed(container: punq.Container) -> None:
     assert packed(container) == set()
 
 
-# On SQLite, which has one writer at a time, the second waits for the first and wins nothing.
+# SQLite serializes writers, so this conflict cannot occur there.
 @pytest.mark.parametrize("container", EVERY_DATABASE[1:], indirect=True)
-def test_of_two_people_who_change_an_order_one_must_try_again(container: punq.Container) -> None:
+def test_concurrent_change_raises(container: punq.Container) -> None:
     orders: OrderService = container.resolve(OrderService)
     order_id = orders.place(PlaceOrder(customer_id="ann", items=(TEACUP,)))
     units_of_work: IUnitsOfWork = container.resolve(IUnitsOfWork)
@@ -160,7 +160,7 @@ def listed(container: punq.Container, customer_id: str) -> list[OrderSummary]:
     return list(read_model.page(customer_id, PageRequest()).rows)
 
 
-def test_a_dry_run_says_what_would_be_refused_and_leaves_no_trace(
+def test_dry_run_reports_broken_rules_and_stores_nothing(
     container: punq.Container,
 ) -> None:
     orders: OrderService = container.resolve(OrderService)
@@ -180,7 +180,7 @@ def test_a_dry_run_says_what_would_be_refused_and_leaves_no_trace(
             assert not connection.scalar(sa.select(sa.func.count()).select_from(table))
 
 
-def test_a_closed_account_cancels_what_is_still_in_the_house(container: punq.Container) -> None:
+def test_closing_an_account_cancels_open_orders(container: punq.Container) -> None:
     orders: OrderService = container.resolve(OrderService)
     shipped, paid, placed = (
         orders.place(PlaceOrder(customer_id="ann", items=(TEACUP,))) for _ in range(3)
@@ -211,7 +211,7 @@ def causes_of(container: punq.Container, order_id: str) -> list[str]:
         return [json.loads(headers)["operation-code"] for headers in connection.scalars(statement)]
 
 
-def test_a_customer_leafs_through_the_list_of_orders_newest_first(
+def test_order_list_is_paged_newest_first(
     container: punq.Container,
 ) -> None:
     orders: OrderService = container.resolve(OrderService)
@@ -238,7 +238,7 @@ def test_a_customer_leafs_through_the_list_of_orders_newest_first(
     assert [row.order_id for row in rest.rows] == [first]
 
 
-def test_the_list_mends_itself_when_it_is_told_of_an_order(container: punq.Container) -> None:
+def test_resynchronize_repairs_the_order_list(container: punq.Container) -> None:
     orders: OrderService = container.resolve(OrderService)
     read_model: IOrderList = container.resolve(IOrderList)
     order_id = orders.place(PlaceOrder(customer_id="ann", items=(TEACUP,)))
@@ -258,14 +258,14 @@ def test_the_list_mends_itself_when_it_is_told_of_an_order(container: punq.Conta
     assert listed(container, "ann") == [row]
 
 
-def test_a_url_of_no_broker_is_refused() -> None:
+def test_unknown_broker_scheme_is_rejected() -> None:
     settings = Settings(database_url="sqlite://", broker_url="carrier-pigeon://roof")
 
     with pytest.raises(ConfigurationError, match="'carrier-pigeon://'"):
         an_event_manager(settings, a_serializer())
 
 
-def test_where_no_broker_is_set_the_subscribers_are_in_the_process(
+def test_settings_default_to_no_broker_and_hide_the_database_url(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name in [name for name in os.environ if name.startswith("SHOP_")]:
@@ -278,7 +278,7 @@ def test_where_no_broker_is_set_the_subscribers_are_in_the_process(
     assert "secret" not in repr(settings)
 
 
-def test_what_the_shop_leaves_behind_is_brought_by_a_relay_process(tmp_path: Path) -> None:
+def test_relay_process_sends_pending_events(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/orders.db"
     container = compose(Settings(database_url=url))
     create_schema(container)

@@ -1,4 +1,4 @@
-"""The examples that are run from a command line: they end well and print what they are for."""
+"""The example scripts exit successfully and print the expected output."""
 
 import os
 import shutil
@@ -9,7 +9,7 @@ from pathlib import Path
 _ROOT = Path(__file__).parent.parent.parent
 
 
-def test_the_quickstart_runs_away_from_the_clone(tmp_path: Path) -> None:
+def test_quickstart_runs_outside_the_repository(tmp_path: Path) -> None:
     quickstart = shutil.copy(_ROOT / "examples" / "quickstart.py", tmp_path)
 
     printed = _run(str(quickstart), folder=tmp_path)
@@ -22,21 +22,21 @@ def test_the_quickstart_runs_away_from_the_clone(tmp_path: Path) -> None:
     ]
 
 
-def test_the_quickstart_needs_no_more_than_it_says(tmp_path: Path) -> None:
+def test_quickstart_is_self_contained(tmp_path: Path) -> None:
     source = (_ROOT / "examples" / "quickstart.py").read_text()
 
     assert "examples" not in source
     assert "sqlalchemy,orjson" in source
 
 
-def test_the_demonstration_tells_its_story_in_one_screen(tmp_path: Path) -> None:
+def test_demo_output_fits_on_one_screen(tmp_path: Path) -> None:
     printed = _run("-m", "examples.demo", folder=_ROOT)
 
     assert len(printed.splitlines()) <= 60
     for state in ("PENDING", "SENT", "FAILED", "SKIPPED"):
         assert state in printed
     assert "no shelf for 'teapot'" in printed
-    assert "each once" in printed
+    assert "no duplicates" in printed
 
 
 def _run(*arguments: str, folder: Path) -> str:

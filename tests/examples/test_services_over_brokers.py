@@ -1,4 +1,4 @@
-"""The order service and its listeners, and the shipping service, as processes over each broker."""
+"""The order and shipping services as separate processes on every broker."""
 
 import os
 import secrets
@@ -18,7 +18,7 @@ from tests.acceptance.brokers.catalogue import broker
 from tests.services.disposable import disposable
 
 TOPIC = "shop-orders"
-PATIENCE_SECONDS = 120
+TIMEOUT_SECONDS = 120
 EVERY_BROKER = [
     pytest.param("rocketmq", marks=pytest.mark.service("rocketmq")),
     pytest.param("rocketmq_grpc", marks=pytest.mark.service("rocketmq-grpc", "grpc-python")),
@@ -60,7 +60,7 @@ class Services:
 
     @contextmanager
     def consuming(self, module: str) -> Iterator["subprocess.Popen[str]"]:
-        """Run a consumer that says that it listens; it must end well when it is asked to."""
+        """Start a consumer, wait until it is listening, and check that it exits cleanly."""
         printed = self.folder / f"{module}.log"
         with printed.open("w") as output:
             process = subprocess.Popen(
@@ -70,9 +70,9 @@ class Services:
                 stderr=subprocess.STDOUT,
                 text=True,
             )
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         try:
-            while "listen" not in printed.read_text():
+            while "listening for events" not in printed.read_text():
                 assert process.poll() is None, printed.read_text()
                 assert time.monotonic() < deadline, printed.read_text()
                 time.sleep(0.05)
@@ -82,7 +82,7 @@ class Services:
             process.wait(timeout=60)
         assert process.returncode == 0, printed.read_text()
 
-    def trade(self) -> None:
+    def run_shop(self) -> None:
         """Run the shop once: some orders are placed, paid, shipped, cancelled."""
         done = subprocess.run(
             [self.python, "-m", "examples.order_service.shop"],
@@ -93,15 +93,17 @@ class Services:
             check=False,
         )
         assert done.returncode == 0, done.stdout + done.stderr
-        assert "not yet sent: 0" in done.stdout
+        assert "pending events: 0" in done.stdout
 
-    def trade_until(self, consumer: "subprocess.Popen[str]", has_come: Callable[[], bool]) -> None:
-        """Trade again and again: who joins a group may begin with what is sent from then on."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        while not has_come():
+    def run_shop_until(
+        self, consumer: "subprocess.Popen[str]", is_done: Callable[[], bool]
+    ) -> None:
+        """Run the shop repeatedly, because a new consumer group may skip earlier events."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while not is_done():
             assert time.monotonic() < deadline
             assert consumer.poll() is None
-            self.trade()
+            self.run_shop()
 
 
 @pytest.fixture(params=EVERY_BROKER)
@@ -110,13 +112,13 @@ def services(request: pytest.FixtureRequest, tmp_path: Path) -> Services:
     return Services(request.param, tmp_path)
 
 
-def test_the_listeners_hear_of_orders_over_a_broker(services: Services) -> None:
-    def have_heard() -> bool:
+def test_subscribers_receive_events_through_the_broker(services: Services) -> None:
+    def lists_are_filled() -> bool:
         lists = "warehouse_packing_list", "order_list"
         return all(rows(services.orders, f"SELECT * FROM {name}") for name in lists)
 
     with services.consuming("examples.order_service.consumer") as consumer:
-        services.trade_until(consumer, have_heard)
+        services.run_shop_until(consumer, lists_are_filled)
 
 
 def test_each_paid_order_becomes_one_shipment(services: Services) -> None:
@@ -127,33 +129,33 @@ def test_each_paid_order_becomes_one_shipment(services: Services) -> None:
     def prepared() -> dict[str, int]:
         return dict(rows(services.shipping, "SELECT id, labels FROM shipment"))
 
-    def have_come() -> bool:
+    def has_shipment() -> bool:
         return bool(paid() & prepared().keys())
 
     with services.consuming("examples.shipping_service") as consumer:
-        services.trade_until(consumer, have_come)
+        services.run_shop_until(consumer, has_shipment)
 
     assert set(prepared().values()) == {1}
 
 
 @pytest.mark.service("rabbitmq")
-def test_started_as_the_page_says_nothing_of_the_shop_is_stuck_on_a_new_rabbitmq(
+def test_documented_start_order_delivers_all_events_on_a_new_rabbitmq(
     tmp_path: Path,
 ) -> None:
-    with disposable("rabbitmq", tmp_path / "rabbitmq") as nobody_has_bound_anything_there:
-        services = Services("rabbitmq", tmp_path, nobody_has_bound_anything_there.url)
+    with disposable("rabbitmq", tmp_path / "rabbitmq") as empty_broker:
+        services = Services("rabbitmq", tmp_path, empty_broker.url)
         with (
             services.consuming("examples.order_service.consumer"),
             services.consuming("examples.shipping_service"),
         ):
-            services.trade()
+            services.run_shop()
 
     unsent = "SELECT event_type FROM outbox_message WHERE status <> 'SENT'"
     assert rows(services.orders, unsent) == []
 
 
 def rows(database: Path, statement: str) -> list[tuple[Any, ...]]:
-    """Return what a statement finds; nothing while there is no such table yet."""
+    """Return the query's rows, or an empty list if the table does not exist yet."""
     if not database.exists():
         return []
     with closing(sqlite3.connect(database)) as connection:

@@ -1,4 +1,4 @@
-"""What the outside may ask for: commands, what carries them out, and a list to read."""
+"""The application layer: commands, the service that executes them, and a read model."""
 
 from examples.order_service.application.commands import (
     AddLine,

@@ -1,4 +1,4 @@
-"""What somebody wants done, in the imperative. Checked by the domain, not here."""
+"""Commands are plain data. The domain validates them."""
 
 import attrs
 

@@ -1,7 +1,6 @@
-"""The read model: a customer's orders, as somebody leafs through them.
+"""The read model: a paginated list of a customer's orders.
 
-Kept apart from the aggregates, by a subscriber, so a moment behind them: nothing that decides
-reads it.
+A subscriber updates it after the commit, so it can be stale. Do not base business decisions on it.
 """
 
 from typing import Protocol
@@ -22,11 +21,11 @@ class OrderSummary:
 
 
 class IOrderList(IPageQuery[str, OrderSummary], IReadModelResynchronizer, Protocol):
-    """The orders of the customer with that id, newest first."""
+    """Lists orders by customer id, newest first."""
 
 
 def summary_of(order: Order) -> OrderSummary:
-    """The projection: from the aggregate to its row in the list."""
+    """Project an order to its row in the list."""
     return OrderSummary(
         order_id=order.id,
         customer_id=order.customer_id,
@@ -37,7 +36,7 @@ def summary_of(order: Order) -> OrderSummary:
 
 @attrs.frozen
 class OrderListUpdater:
-    """Writes a row anew whenever something has happened to its order, whatever it was."""
+    """Rebuilds an order's row after each of its events."""
 
     order_list: IOrderList
 

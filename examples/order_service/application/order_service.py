@@ -1,6 +1,6 @@
-"""The application service: one transaction per command, and not a word about events.
+"""The application service, which runs each command in one transaction.
 
-The aggregate raises them; that they are stored, sent and sent in order is the outbox's business.
+It contains no event code: the aggregate collects events, and the outbox stores and sends them.
 """
 
 import attrs
@@ -25,9 +25,9 @@ class OrderService(ApplicationService):
     """Places, pays, ships and cancels orders.
 
     Raises:
-        DomainError: A rule of the order forbids it; nothing was changed.
+        DomainError: The command breaks a business rule. Nothing was changed.
         AggregateNotFoundError: There is no such order.
-        ConcurrencyError: Somebody else changed the order first; nothing was changed, try again.
+        ConcurrencyError: Another transaction changed the order first. Retry the command.
     """
 
     units_of_work: IUnitsOfWork
@@ -37,7 +37,7 @@ class OrderService(ApplicationService):
         return self._create(lambda: _new_order(command)).id
 
     def try_place(self, command: PlaceOrder) -> DryRunResult:
-        """Say which rules would refuse it: for a form that is still being filled in."""
+        """Report broken rules without placing the order, for example to validate a form."""
         return self._try_create(lambda: _new_order(command))
 
     def add_line(self, command: AddLine) -> None:
@@ -53,7 +53,7 @@ class OrderService(ApplicationService):
         self._change(Order, command.order_id, lambda order: order.cancel(command.reason))
 
     def close_account(self, command: CloseAccount) -> int:
-        """Cancel what has not left the house, all of it or nothing; return how many orders."""
+        """Cancel the customer's open orders atomically and return their count."""
         with self.units_of_work() as work:
             orders = work.orders.open_of(command.customer_id)
             for order in orders:

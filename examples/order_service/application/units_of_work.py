@@ -1,4 +1,4 @@
-"""The service's unit of work: the core's, with the repository in the same transaction."""
+"""A unit of work that exposes the order repository."""
 
 from abc import abstractmethod
 from typing import Protocol
@@ -8,7 +8,7 @@ from pragmatic_ddd import IUnitOfWork
 
 
 class IOrderUnitOfWork(IUnitOfWork, Protocol):
-    """One transaction over orders."""
+    """A transaction with access to the order repository."""
 
     @property
     @abstractmethod

@@ -1,7 +1,7 @@
-"""Who listens to orders: the warehouse, which packs what is paid.
+"""The warehouse subscriber, which packs paid orders.
 
-Events arrive at least once, so the same one may come again. What keeps a parcel from being packed
-twice is the list itself: it holds an order once.
+Events are delivered at least once. The packing list is keyed by order id, so a duplicate event
+does not pack an order twice.
 """
 
 import logging
@@ -17,15 +17,15 @@ _logger = logging.getLogger(__name__)
 
 
 class IPackingList(Protocol):
-    """The orders that are to be packed."""
+    """The orders waiting to be packed."""
 
     @abstractmethod
     def put(self, order_id: str) -> bool:
-        """Put an order on the list; return whether it was not on it before."""
+        """Add an order. Return ``False`` if it was already listed."""
 
     @abstractmethod
     def remove(self, order_id: str) -> None:
-        """Take an order off the list, if it is on it."""
+        """Remove an order if it is listed."""
 
 
 @attrs.frozen
@@ -38,9 +38,10 @@ class Warehouse:
 
     def pack(self, paid: OrderPaid) -> None:
         is_new = self.packing_list.put(paid.aggregate_id)
-        _logger.info("order %s %s", paid.aggregate_id, "to pack" if is_new else "came again")
+        outcome = "added to" if is_new else "is already on"
+        _logger.info("order %s %s the packing list", paid.aggregate_id, outcome)
 
     def unpack(self, cancelled: OrderCancelled) -> None:
         self.packing_list.remove(cancelled.aggregate_id)
-        cause = cancelled.operation_code  # by its customer, or with the account
-        _logger.info("order %s not to pack: %s", cancelled.aggregate_id, cause)
+        cause = cancelled.operation_code  # a cancellation or an account closure
+        _logger.info("order %s will not be packed: %s", cancelled.aggregate_id, cause)

@@ -1,4 +1,4 @@
-"""What an order is and what it allows. Knows no database, no broker, only the core."""
+"""The order model and its rules, independent of any database or broker."""
 
 from examples.order_service.domain.money import CurrencyMismatchError, Money
 from examples.order_service.domain.order import Order

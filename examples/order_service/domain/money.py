@@ -1,4 +1,4 @@
-"""Money: an amount in one currency, equal by value."""
+"""The Money value object."""
 
 from decimal import Decimal
 from typing import Self
@@ -12,7 +12,7 @@ _CENT = Decimal("0.01")
 
 
 class CurrencyMismatchError(DomainError):
-    """Amounts of two currencies cannot be added."""
+    """Amounts in different currencies cannot be added."""
 
     def __init__(self, one: str, other: str) -> None:
         super().__init__(one, other)
@@ -25,19 +25,19 @@ class CurrencyMismatchError(DomainError):
 
 def _whole_cents(_: object, attribute: "attrs.Attribute[Decimal]", value: Decimal) -> None:
     if not value.is_finite() or value != value.quantize(_CENT):
-        raise ValueError(f"{attribute.name} {value}: a whole number of cents")
+        raise ValueError(f"{attribute.name} must be a whole number of cents, got {value}")
 
 
 @attrs.frozen
 class Money:
-    """So much of a currency; never negative, never a fraction of a cent."""
+    """A non-negative amount in one currency, in whole cents."""
 
     amount: Decimal = attrs.field(validator=[_whole_cents, validators.ge(Decimal(0))])
     currency: str = attrs.field(validator=validators.matches_re("[A-Z]{3}"))
 
     @classmethod
     def of(cls, text: str) -> Self:
-        """Read ``12.50 EUR``."""
+        """Parse a string such as ``12.50 EUR``."""
         amount, currency = text.split(" ")
         return cls(Decimal(amount), currency)
 

@@ -1,6 +1,6 @@
-"""The aggregate: an order with its lines.
+"""The order aggregate.
 
-Each method asks the rules of its operation, changes the state, and raises its event.
+Each method checks the rules for its operation, changes the state and collects an event.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""A line of an order: lives and is stored with its order, and is reached through it only."""
+"""An order line: an entity that is stored and accessed only through its order."""
 
 from typing import Self
 

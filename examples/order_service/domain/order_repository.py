@@ -1,4 +1,4 @@
-"""Where orders are kept, as the domain asks for them."""
+"""The order repository interface."""
 
 from abc import abstractmethod
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from pragmatic_ddd.ports import IRepository
 
 
 class IOrderRepository(IRepository[Order], Protocol):
-    """Orders, with what the domain wants to know of many of them."""
+    """Adds order queries to the standard repository methods."""
 
     @abstractmethod
     def open_of(self, customer_id: str) -> Sequence[Order]:

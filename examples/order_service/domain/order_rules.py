@@ -1,8 +1,8 @@
-"""Every rule of an order. A refusal names a code: look for it here, its rule is on the same page.
+"""All business rules for orders. Search this file for the code shown in an error.
 
-OrderRules    what is said, by code
-LINE_RULES    what holds for the lines of an order; all that are broken are told at once
-RULES_OF      what each operation asks of the order before it; the first that is broken is told
+OrderRules    error codes and messages
+LINE_RULES    rules for the order lines; all broken rules are reported
+RULES_OF      preconditions for each operation; only the first broken rule is reported
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,20 +22,18 @@ MOST_PIECES = 100
 
 
 class OrderRules(BrokenRuleRegistry):
-    NO_LINES = MessageCode("shop.order.no-lines", "an order has at least one line")
+    NO_LINES = MessageCode("shop.order.no-lines", "an order must have at least one line")
     TOO_MANY_PIECES = MessageCode(
-        "shop.order.too-many-pieces", "an order has at most {limit} pieces, not {pieces}"
+        "shop.order.too-many-pieces", "an order may have at most {limit} units, got {pieces}"
     )
     MIXED_CURRENCIES = MessageCode(
-        "shop.order.mixed-currencies", "an order is in one currency, not in {currencies}"
+        "shop.order.mixed-currencies", "an order must use one currency, got {currencies}"
     )
-    ALREADY_PAID = MessageCode("shop.order.already-paid", "what is paid stays as it was paid")
-    NOT_PAID = MessageCode("shop.order.not-paid", "only what is paid is shipped")
-    ALREADY_SHIPPED = MessageCode(
-        "shop.order.already-shipped", "what has left the house cannot be changed"
-    )
+    ALREADY_PAID = MessageCode("shop.order.already-paid", "the order is already paid")
+    NOT_PAID = MessageCode("shop.order.not-paid", "an order must be paid before shipping")
+    ALREADY_SHIPPED = MessageCode("shop.order.already-shipped", "a shipped order cannot be changed")
     ALREADY_CANCELLED = MessageCode(
-        "shop.order.already-cancelled", "a cancelled order stays cancelled"
+        "shop.order.already-cancelled", "a cancelled order cannot be changed"
     )
 
 

@@ -1,9 +1,9 @@
-"""What an order has come to.
+"""Order states and transitions.
 
 PLACED ──pay──▶ PAID ──ship──▶ SHIPPED
    └────cancel────┴────▶ CANCELLED
 
-What stands in the way of a step is in order_rules.py.
+The rules in order_rules.py enforce these transitions.
 """
 
 import enum

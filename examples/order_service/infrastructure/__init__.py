@@ -1,1 +1,1 @@
-"""Where orders are kept and where their events go."""
+"""SQLAlchemy implementations of the service's ports."""

@@ -1,4 +1,4 @@
-"""How orders become rows. The domain's classes stay plain: they know nothing of this module."""
+"""Imperative mappings, which keep the domain classes independent of SQLAlchemy."""
 
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -8,14 +8,14 @@ from examples.order_service.infrastructure.tables import shop_order, shop_order_
 
 
 def map_orders() -> None:
-    """Map the classes; what is mapped already stays as it is."""
+    """Map the classes unless they are already mapped."""
     if sa.inspect(Order, raiseerr=False) is not None:
         return
     mappers = orm.registry()
     mappers.map_imperatively(
         OrderLine,
         shop_order_line,
-        # The foreign key is the order's business: the line's class has no such attribute.
+        # The foreign key is private because it is not part of the domain model.
         properties={"_order_id": shop_order_line.c.order_id},
     )
     mappers.map_imperatively(

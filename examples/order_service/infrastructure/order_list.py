@@ -1,4 +1,4 @@
-"""The list of orders, in a table of its own."""
+"""Stores the order list in a separate table."""
 
 import attrs
 import sqlalchemy as sa
@@ -23,16 +23,16 @@ class SqlAlchemyOrderList:
     engine: sa.Engine
 
     def page(self, criteria: str, request: PageRequest) -> PageResult[OrderSummary]:
-        is_theirs = order_list.c.customer_id == criteria
+        by_customer = order_list.c.customer_id == criteria
         with orm.Session(self.engine) as session:
-            return _NEWEST_FIRST.page(session, request, where=is_theirs)
+            return _NEWEST_FIRST.page(session, request, where=by_customer)
 
     def resynchronize(self, aggregate_id: object) -> None:
-        """Write the row from the order itself, so that what comes twice or late does no harm."""
+        """Rebuild the row from the order, so that duplicate or late events are harmless."""
         with orm.Session(self.engine) as session, session.begin():
             rows = SqlAlchemyProjectionMaterializer(OrderSummary, order_list, session)
             seen = rows.version_of(aggregate_id)
-            # Asked after the row: a row that is ahead of it has not just been written.
+            # Load the order second, so a higher row version cannot come from a concurrent update.
             order = SqlAlchemyOrderRepository(Order, session).find_by_id(aggregate_id)
             if order is None or (seen is not None and seen > order.version):
                 rows.remove(aggregate_id)

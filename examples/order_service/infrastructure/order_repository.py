@@ -1,4 +1,4 @@
-"""Orders in a SQLAlchemy session. What every repository does, the adapter's base does."""
+"""The SQLAlchemy order repository. The base class provides the standard methods."""
 
 from collections.abc import Sequence
 
@@ -14,5 +14,5 @@ class SqlAlchemyOrderRepository(Repository[Order]):
         column = shop_order.c
         is_open = column.status.in_([OrderStatus.PLACED, OrderStatus.PAID])
         orders = sa.select(Order).where(column.customer_id == customer_id, is_open)
-        # Ids are UUIDv7, which sort by the time at which they were made.
+        # Ids are UUIDv7, which sort by creation time.
         return self.session.scalars(orders.order_by(column.id)).all()

@@ -1,4 +1,4 @@
-"""The warehouse's list, in a table. In a larger company it is another service's database."""
+"""Stores the packing list. In a larger system, a separate service would own this table."""
 
 import attrs
 import sqlalchemy as sa

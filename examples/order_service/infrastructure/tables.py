@@ -1,4 +1,4 @@
-"""The tables: two for orders, the outbox beside them, the list to read, the warehouse's list."""
+"""Tables for orders, order lines, the outbox, the order list and the packing list."""
 
 import sqlalchemy as sa
 
@@ -7,7 +7,7 @@ from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import EnumValueType, ValueObjectType, outbox_table
 
 metadata = sa.MetaData()
-# One column; a shop that sums amounts in SQL takes two, and `sqlalchemy.orm.composite`.
+# Money uses one column. To sum amounts in SQL, use two with `sqlalchemy.orm.composite`.
 _MONEY = ValueObjectType(ValueCodecs().codec(Money))
 _STATUS = EnumValueType(OrderStatus)
 

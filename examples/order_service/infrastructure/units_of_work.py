@@ -1,4 +1,4 @@
-"""Units of work over SQLAlchemy sessions, with the repository of orders in each."""
+"""SQLAlchemy units of work that expose the order repository."""
 
 import attrs
 from sqlalchemy import orm
