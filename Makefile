@@ -1,4 +1,4 @@
-# The front door. Every target sets up what it needs; none of them holds logic.
+# Every target installs what it needs. `make help` lists the targets.
 PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
@@ -6,33 +6,39 @@ GRPC_READY := .venv-grpc/.ready
 LOCK_READY := build/lock/.ready
 COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --quiet --universal \
 	--python-version 3.11 --fork-strategy fewest --no-emit-index-url --generate-hashes $(LOCK)
-# A lock names everything. Left to resolve, pip 23.2 takes "coverage[toml]" for another package than
-# the locked "coverage", and fails from the day on which there is a newer one.
+# The lock files are complete, so pip need not resolve. If it does, pip 23.2 treats "coverage[toml]"
+# as unpinned and fails as soon as a newer "coverage" is released.
 INSTALL_LOCKED := -m pip install --quiet --no-deps --require-hashes -r
 GRPC_EXTRAS = $(addprefix --extra ,mysql orjson postgresql punq rocketmq-grpc sqlalchemy testing)
+SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES))
+QUICK_MYSQL_TESTS := tests/contracts/test_outbox_store.py tests/acceptance/kinds
 
 define REQUIRE_PYTHON
-@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "needs Python 3.11 or newer: make PYTHON=python3.12 ...")'
+@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required; select one with: make PYTHON=python3.12 ...")'
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-mysql check format services services-stop services-status e2e model once faults guards bench docs lock wheel clean
+.PHONY: help setup demo test test-all test-mysql check format services services-stop services-status e2e model once faults guards bench docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
 
-setup: $(READY) $(GRPC_READY) ## Make .venv with everything for working on the project, and .venv-grpc
+setup: $(READY) $(GRPC_READY) ## Install the development environments, .venv and .venv-grpc
 
-demo: $(READY) ## Run the demonstration
+demo: $(READY) ## Run the demo
 	$(BIN)/python -m examples.demo
 
-test: $(READY) $(GRPC_READY) ## Run the tests; those that need a service that is not there are skipped
-	$(BIN)/python -m tests.suites
+test: $(READY) $(GRPC_READY) ## Run the tests, except slow ones and those whose server is not running; CORES=1
+	$(SUITES)
 
-test-mysql: $(READY) ## Run the tests of MariaDB on MySQL 8.4, which micromamba installs; MYSQL=8.0
-	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.on_mysql
+test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests including slow ones, then test-mysql
+	PRAGMATIC_DDD_SERVICES=required $(SUITES) --all
+	$(MAKE) test-mysql
 
-check: $(READY) ## Lint, format, types, import rules, and whether the lock is complete
+test-mysql: $(READY) ## Run the MariaDB tests on MySQL 8.4 (needs micromamba); QUICK=1, MYSQL=8.0
+	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.on_mysql $(if $(QUICK),$(QUICK_MYSQL_TESTS))
+
+check: $(READY) ## Check lint, formatting, types, import rules and installed dependencies
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
@@ -47,36 +53,36 @@ services: ## Start PostgreSQL, MariaDB, RocketMQ, Kafka, RabbitMQ and Redis on t
 	$(REQUIRE_PYTHON)
 	$(PYTHON) tests/services start
 
-services-stop: ## Stop them
+services-stop: ## Stop the servers
 	$(REQUIRE_PYTHON)
 	$(PYTHON) tests/services stop
 
-services-status: ## Say which of them are up
+services-status: ## Show which servers are running
 	$(REQUIRE_PYTHON)
 	$(PYTHON) tests/services status
 
-e2e: $(READY) $(GRPC_READY) services ## Start the services and run the end-to-end story against them
+e2e: $(READY) $(GRPC_READY) services ## Run the end-to-end scenario on every database and broker
 	$(BIN)/python -m tests.acceptance.e2e
 
-model: $(READY) ## Run the model of the outbox; another run with SEED=7, a longer one with EXAMPLES=2000
+model: $(READY) ## Run the model-based outbox test; SEED=7, EXAMPLES=2000
 	$(BIN)/pytest tests/model $(if $(SEED),--hypothesis-seed=$(SEED))
 
-faults: $(READY) $(GRPC_READY) services ## Kill, stop, crowd and cut off real processes; QUICK=1, PARTS="kill outage"
+faults: $(READY) $(GRPC_READY) services ## Inject faults into real processes; QUICK=1, PARTS="kill outage"
 	$(BIN)/python -m tests.acceptance.faults $(if $(QUICK),--quick) $(PARTS)
 
-once: $(READY) services ## Kill consumers that are given duplicates in the wrong order; each effect once; QUICK=1
+once: $(READY) services ## Test the inboxes with duplicates, reordering and killed consumers; QUICK=1
 	$(BIN)/python -m tests.acceptance.once $(if $(QUICK),--quick)
 
-guards: $(READY) services ## Take each guard of a promise out of the code, and see its test fail; PARTS=G4
+guards: $(READY) services ## Remove each guard from the code and check that its test fails; PARTS=G4
 	$(BIN)/python -m tests.acceptance.guards $(PARTS)
 
-bench: $(READY) $(GRPC_READY) services ## Measure what the outbox costs; QUICK=1, STRICT=1, PARTS="drain store"
+bench: $(READY) $(GRPC_READY) services ## Run the benchmarks; QUICK=1, STRICT=1, PARTS="drain store"
 	$(BIN)/python -m tests.benchmarks $(if $(QUICK),--quick) $(if $(STRICT),--strict) $(PARTS)
 
 docs: $(READY) ## Build the documentation into build/docs
 	$(BIN)/sphinx-build -W -E --keep-going -b html -d build/docs/.doctrees docs build/docs/html
 
-lock: $(LOCK_READY) ## Write requirements/*.txt anew; LOCK=--upgrade takes newer versions
+lock: $(LOCK_READY) ## Regenerate requirements/*.txt; LOCK=--upgrade upgrades the versions
 	$(COMPILE) pyproject.toml --extra all requirements/dev.in -o requirements/dev.txt
 	$(COMPILE) --resolution lowest-direct pyproject.toml --extra all requirements/test.in \
 		-o requirements/minimum.txt
@@ -94,16 +100,16 @@ clean: ## Remove .venv, .venv-grpc, build/ and every cache
 $(READY): requirements/dev.txt pyproject.toml
 	$(REQUIRE_PYTHON)
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	@echo 'installing the packages of requirements/dev.txt into .venv: some minutes the first time'
+	@echo 'Installing requirements/dev.txt into .venv (this can take a few minutes)'
 	$(BIN)/python $(INSTALL_LOCKED) requirements/dev.txt
 	$(BIN)/python -m pip install --quiet --no-deps --no-build-isolation -e .
 	@touch $@
 
-# RocketMQ's two clients do not live together: the tests of the second one have their own.
+# RocketMQ's two clients share a package name, so the gRPC client needs a separate environment.
 $(GRPC_READY): requirements/grpc.txt pyproject.toml
 	$(REQUIRE_PYTHON)
 	test -x .venv-grpc/bin/python || $(PYTHON) -m venv .venv-grpc
-	@echo 'installing the packages of requirements/grpc.txt into .venv-grpc: some minutes the first time'
+	@echo 'Installing requirements/grpc.txt into .venv-grpc (this can take a few minutes)'
 	.venv-grpc/bin/python $(INSTALL_LOCKED) requirements/grpc.txt
 	.venv-grpc/bin/python -m pip install --quiet --no-deps --no-build-isolation -e .
 	@touch $@

@@ -1,12 +1,12 @@
-# The servers that the tests need, at the addresses that `make services` uses, for machines where
-# containers are the easier way. Not run on the machine where it was written, which has no Docker.
+# The test servers in containers, at the same addresses as `make services`.
+# This file has not been tested with Docker.
 #
 #   docker compose up --detach --wait
 #
-# To test MySQL in the place of MariaDB:
+# To test MySQL instead of MariaDB:
 #   PRAGMATIC_DDD_MARIADB_URL='mysql+pymysql://test:test@127.0.0.1:33068/test?charset=utf8mb4'
 #
-# Tests that kill Kafka, RabbitMQ or Redis start one of their own, which is not in a container.
+# Tests that kill Kafka, RabbitMQ or Redis start a disposable server outside these containers.
 name: pragmatic-ddd
 
 services:
@@ -31,7 +31,7 @@ services:
       - source: grants
         target: /docker-entrypoint-initdb.d/grants.sql
     ports: ["127.0.0.1:33069:3306"]
-    healthcheck: &mysql-port # it opens when the set-up is over
+    healthcheck: &mysql-port # the port opens after initialization
       test: ["CMD", "bash", "-c", "echo > /dev/tcp/127.0.0.1/3306"]
       interval: 2s
       retries: 60
@@ -173,7 +173,7 @@ configs:
     content: |
       brokerName = broker-a
       brokerClusterName = DefaultCluster
-      # What the name server tells the clients, which are outside.
+      # The address advertised to clients on the host.
       brokerIP1 = 127.0.0.1
       listenPort = 10911
       namesrvAddr = rocketmq-name-server:9876

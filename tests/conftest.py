@@ -1,8 +1,9 @@
-"""What every test run needs: readable failures, quick children, tests that know their services."""
+"""Shared pytest hooks: the ``service`` and ``slow`` markers, and process-wide setup."""
 
 import gc
 import importlib.metadata
 import os
+import re
 import signal
 import tempfile
 from pathlib import Path
@@ -13,7 +14,8 @@ from hypothesis import strategies as st
 
 from tests import servers
 
-_BUILD = Path(__file__).parent.parent / "build"
+_ROOT = Path(__file__).parent.parent
+_BUILD = _ROOT / "build"
 _GRPC_TESTS = Path(__file__).parent / "adapters" / "rocketmq_grpc"
 _HAS_GRPC_CLIENT = any(importlib.metadata.distributions(name="rocketmq-python-client"))
 
@@ -21,10 +23,10 @@ pytest.register_assert_rewrite("pragmatic_ddd.testing")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Have Ctrl-C heard, and each child process read what another one has compiled.
+    """Restore the SIGINT handler and give subprocesses a bytecode cache.
 
-    A shell has what it runs in the background ignore Ctrl-C, and tests press it. What is compiled
-    is in a folder that ends with this run, and where it was killed with the next ``make clean``.
+    A shell starts background jobs with SIGINT ignored, but some tests send it. If writing bytecode
+    is disabled, subprocesses share a temporary cache that is removed after the run.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -36,29 +38,45 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_report_header() -> str | None:
-    """Say which tests this environment leaves to the other one."""
-    return None if _HAS_GRPC_CLIENT else f"{_GRPC_TESTS.name}: left to .venv-grpc"
+    return None if _HAS_GRPC_CLIENT else f"{_GRPC_TESTS.name}: runs only in .venv-grpc"
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Leave the tests of RocketMQ's gRPC client to the environment that has it."""
+    """Ignore the RocketMQ gRPC tests unless their client is installed."""
     return True if collection_path == _GRPC_TESTS and not _HAS_GRPC_CLIENT else None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Have ``-k needs_kafka`` choose the tests of a service, whatever they are called."""
+    """Let ``-k needs_kafka`` select the tests that need that service."""
     for mark in item.iter_markers("service"):
         item.extra_keyword_matches.update(f"needs_{service}" for service in mark.args)
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m deselects anything
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Reject the ``slow`` marker on a test that the documentation or a guard cites."""
+    slow = {item.originalname for item in items if item.get_closest_marker("slow")}
+    if slow and (cited := slow & _cited_tests()):
+        raise pytest.UsageError(
+            "tests cited in the documentation or guards.toml must run in CI; "
+            f"remove the slow marker from: {', '.join(sorted(cited))}"
+        )
+
+
+def _cited_tests() -> set[str]:
+    patterns = ("*.md", "docs/**/*.md", "examples/**/*.md", "tests/**/*.md", "tests/**/guards.toml")
+    texts = (path.read_text("utf-8") for pattern in patterns for path in _ROOT.glob(pattern))
+    return {name for text in texts for name in re.findall(r"(?:::|`)(test_\w+)", text)}
+
+
 def pytest_collection_finish() -> None:
-    """Have no test that looks for garbage look through thousands of collected tests."""
+    """Freeze the collected objects, so that ``gc.collect()`` in a test is fast."""
     _start_hypothesis()
     gc.freeze()
 
 
 def _start_hypothesis() -> None:
-    """Have it look for who holds its random generator while that is not frozen: else it warns."""
+    """Initialize Hypothesis, which warns if it first runs after ``gc.freeze()``."""
 
     @settings(database=None, deadline=None, suppress_health_check=list(HealthCheck))
     @given(st.none())
@@ -69,16 +87,16 @@ def _start_hypothesis() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip a test whose service is not there; fail it where services are required."""
+    """Skip a test whose service is unavailable, or fail it if the service is required."""
     for mark in item.iter_markers("service"):
         for service in mark.args:
             if not servers.answers(service):
-                _miss(service)
+                _skip_or_fail(service)
 
 
-def _miss(service: str) -> None:
+def _skip_or_fail(service: str) -> None:
     target = "setup" if service.endswith("-python") else "services"
-    reason = f"needs {service}; for that there is: make {target}"
+    reason = f"needs {service}; run `make {target}`"
     if servers.is_required(service):
         pytest.fail(reason, pytrace=False)
     pytest.skip(reason)

@@ -1,8 +1,8 @@
-"""Runs the tests of MariaDB on a MySQL of their own: the two differ more than they seem to.
+"""Runs the MariaDB tests on a disposable MySQL server.
 
-    python -m tests.on_mysql [ARGUMENT OF PYTEST ...]       a -k takes the place of -k needs_mariadb
+    python -m tests.on_mysql [PYTEST ARGUMENT ...]
 
-The server is gone afterwards, with what it has stored.
+A ``-k`` argument replaces the default, ``-k needs_mariadb``.
 """
 
 import os
@@ -18,13 +18,13 @@ from tests.services.command_line import complain
 from tests.services.disposable import disposable
 from tests.services.error import ServiceError
 
-_MEMORY = Path("/dev/shm")  # for a temporary folder in it
-_ROOM_BYTES = 4 * 2**30
+_MEMORY = Path("/dev/shm")
+_MIN_FREE_BYTES = 4 * 2**30
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Return pytest's exit code, or 1 where there is no MySQL to be had."""
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the server is ended then, too
+    """Return pytest's exit code, or 1 if MySQL cannot be started."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the server is stopped
     with tempfile.TemporaryDirectory(prefix="mysql-", dir=_in_memory()) as folder:
         try:
             with disposable("mysql", Path(folder)) as mysql:
@@ -35,9 +35,9 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _in_memory() -> Path | None:
-    """Return a folder that is on no disk: for each table that a test makes, MySQL waits for it."""
-    has_room = _MEMORY.is_dir() and shutil.disk_usage(_MEMORY).free >= _ROOM_BYTES
-    return _MEMORY if has_room else None
+    """Return a RAM-backed folder if possible: MySQL syncs to disk for every CREATE TABLE."""
+    has_space = _MEMORY.is_dir() and shutil.disk_usage(_MEMORY).free >= _MIN_FREE_BYTES
+    return _MEMORY if has_space else None
 
 
 def _test(url: str, arguments: Sequence[str]) -> int:

@@ -1,8 +1,7 @@
-"""Where the servers are that some tests need, and whether each of them answers.
+"""Addresses of the test servers, and probes that check whether each one is running.
 
-`make services` starts them at the default addresses; an environment variable names another one.
-The two clients of RocketMQ share a package name, so each has an environment of its own, which
-`make setup` makes; a test that needs the other one's interpreter asks for it as for a service.
+`make services` uses the default addresses; environment variables override them. Each RocketMQ
+client has a separate virtual environment, whose interpreter a test can require like a service.
 """
 
 import contextlib
@@ -48,7 +47,7 @@ def kafka_bootstrap() -> str:
 
 
 def kafka_sasl_bootstrap() -> str:
-    """Return where Kafka asks who one is: SASL PLAIN, users ``test`` and ``restricted``."""
+    """Return Kafka's SASL PLAIN listener, with the users ``test`` and ``restricted``."""
     return os.environ.get("PRAGMATIC_DDD_KAFKA_SASL", "127.0.0.1:29094")
 
 
@@ -80,9 +79,9 @@ def grpc_python() -> Path:
 
 
 def is_required(service: str) -> bool:
-    """Say whether a test without that service fails instead of being skipped.
+    """Return whether a test fails, instead of being skipped, when the service is unavailable.
 
-    `PRAGMATIC_DDD_SERVICES` is `required` for every service, or names some, with commas.
+    `PRAGMATIC_DDD_SERVICES` is `required` for all services, or a comma-separated list.
     """
     required = os.environ.get("PRAGMATIC_DDD_SERVICES", "")
     return required == "required" or service in required.split(",")
@@ -90,7 +89,7 @@ def is_required(service: str) -> bool:
 
 @functools.cache
 def answers(service: str) -> bool:
-    """Say whether the service speaks its protocol at its address; asked once per run.
+    """Return whether the service responds. With `PRAGMATIC_DDD_SERVICES=none`, no server does.
 
     Raises:
         KeyError: No service has that name.
@@ -101,6 +100,11 @@ def answers(service: str) -> bool:
     with contextlib.suppress(OSError):
         return probe()
     return False
+
+
+def unavailable() -> list[str]:
+    """Return the names of the services that do not respond."""
+    return [service for service in _PROBES if not answers(service)]
 
 
 def _postgresql_answers() -> bool:
@@ -118,11 +122,7 @@ def _mariadb_answers() -> bool:
 
 
 def _rocketmq_answers() -> bool:
-    """Ask the name server for its brokers, and connect to the first one.
-
-    Without the native client library, which `make services` provides too, nobody here would
-    hear the answer.
-    """
+    """Check for the native client library, then connect to the first registered broker."""
     if rocketmq_library() is None and ctypes.util.find_library("rocketmq") is None:
         return False
     get_broker_cluster_info = 106
@@ -140,7 +140,7 @@ def _rocketmq_answers() -> bool:
 
 
 def _rocketmq_grpc_answers() -> bool:
-    """Say what a client of HTTP/2 says first: a server that speaks it sends its settings."""
+    """Send the HTTP/2 preface and expect a SETTINGS frame."""
     settings = 4
     with _connect(_address(f"//{rocketmq_grpc_endpoint()}", default_port=8081)) as server:
         server.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + struct.pack("!3xB5x", settings))
@@ -148,7 +148,7 @@ def _rocketmq_grpc_answers() -> bool:
 
 
 def _kafka_answers() -> bool:
-    """Ask which requests it knows, in version 0; the answer repeats the number that we gave."""
+    """Send an ApiVersions request and expect its correlation id in the response."""
     api_versions, number = 18, 7
     request = struct.pack("!hhih", api_versions, 0, number, -1)
     first = kafka_bootstrap().split(",")[0]

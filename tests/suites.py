@@ -1,15 +1,17 @@
-"""Runs the suites of tests side by side: most of what each of them does is wait.
+"""Runs the tests as concurrent pytest processes without overloading the machine.
 
-    python -m tests.suites
+    python -m tests.suites [--all] [--cores N]
 
-What the main one prints is seen at once. What another one prints goes to a file, to be watched
-there, and is printed after the end of all. None is left behind where they are interrupted.
+Each suite is a fixed set of folders, so its tests always run in the same order and its disposable
+servers start only once. Output goes to ``build/tests/<suite>.log`` and is printed on failure.
 """
 
-import json
+import argparse
+import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -18,110 +20,135 @@ import attrs
 from tests import servers
 from tests.script import ROOT
 
-_LOGS = Path("build", "tests")
-# Each of these mostly waits for its servers.
-_FOLDERS = {
-    "kafka_redis": ["tests/adapters/kafka", "tests/adapters/redis"],
-    "rabbitmq_rocketmq": ["tests/adapters/rabbitmq", "tests/adapters/rocketmq"],
-    "sqlalchemy": ["tests/adapters/sqlalchemy"],
+# The load of a suite, in cores. Tests with real timeouts can fail on an overloaded machine.
+_BUSY = 1.0
+_WAITING = 0.5
+
+# In starting order, long suites first. The suite "other" runs everything that is not listed.
+_SUITES = {
+    "sqlalchemy": (_BUSY, ["tests/adapters/sqlalchemy"]),
+    "rocketmq_grpc": (_WAITING, ["tests/adapters/rocketmq_grpc"]),
+    "rocketmq": (_WAITING, ["tests/adapters/rocketmq"]),
+    "kafka": (_WAITING, ["tests/adapters/kafka"]),
+    # One suite, because these use fixed topic and queue names.
+    "docs_examples": (_BUSY, ["tests/docs", "tests/examples"]),
+    "contracts": (_BUSY, ["tests/contracts"]),
+    "rabbitmq": (_WAITING, ["tests/adapters/rabbitmq"]),
+    "redis": (_WAITING, ["tests/adapters/redis"]),
+    "unit": (_WAITING, ["tests/unit"]),
+    "other": (_BUSY, []),
+    "acceptance": (_BUSY, ["tests/acceptance"]),
+    "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
 }
+_LOGS = ROOT / "build" / "tests"
+_POLL_SECONDS = 0.05
 
 
-@attrs.frozen
+@attrs.frozen(eq=False)
 class Suite:
-    """Tests that a process of their own runs.
-
-    Attributes:
-        name: What it is called.
-        command: What runs it.
-        log: What gets its output; None where that is seen at once.
-        memory: Where pytest remembers what has failed.
-    """
+    """A command, the file for its output, and the number of cores that it keeps busy."""
 
     name: str
     command: Sequence[str]
-    log: Path | None = None
-    memory: Path = Path(".pytest_cache")
-
-    def failed_tests(self) -> list[str]:
-        """Return the tests that have failed when they were run last."""
-        try:
-            return sorted(json.loads((ROOT / self.memory / "v/cache/lastfailed").read_text()))
-        except OSError:  # it has not come so far
-            return []
+    log: Path
+    load: float = _BUSY
 
     def start(self) -> subprocess.Popen[bytes]:
-        """Return its process, which runs."""
-        if self.log is None:
-            return self._start(None)
-        print(f"{self.name}: its output is in {self.log}", flush=True)
+        # Without cached bytecode, each of hundreds of subprocesses would compile the project.
+        environment = os.environ | {"PYTHONDONTWRITEBYTECODE": "", "PYTHONUNBUFFERED": "1"}
         with self.log.open("wb") as log:
-            return self._start(log.fileno())
+            return subprocess.Popen(
+                self.command,
+                cwd=ROOT,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
 
-    def _start(self, output: int | None) -> subprocess.Popen[bytes]:
-        return subprocess.Popen(
-            self.command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=output, stderr=output
-        )
+    def output(self) -> str:
+        return self.log.read_text(errors="replace").rstrip()
 
 
 def main() -> int:
-    """Run all tests; returns 0 if they passed."""
+    parser = argparse.ArgumentParser(prog="python -m tests.suites")
+    parser.add_argument("--all", action="store_true", help="include the tests marked slow")
+    parser.add_argument("--cores", type=float, default=_cores(), help="how many cores to use")
+    arguments = parser.parse_args()
     _LOGS.mkdir(parents=True, exist_ok=True)
-    python, grpc_python = sys.executable, str(servers.grpc_python())
-    ignored = [f"--ignore={folder}" for folders in _FOLDERS.values() for folder in folders]
-    return run(
-        _beside("rocketmq_grpc", grpc_python, "tests/adapters/rocketmq_grpc"),
-        *(_beside(name, python, *folders) for name, folders in _FOLDERS.items()),
-        Suite("main", [python, "-m", "pytest", *ignored]),
-    )
+    options = [] if arguments.all else ["-m", "not slow"]
+    suites = [_suite(name, options) for name in _SUITES]
+    print(f"Running {len(suites)} suites; logs are in {_LOGS.relative_to(ROOT)}/", flush=True)
+    if missing := servers.unavailable():
+        print(f"Not available (see `make services`): {', '.join(missing)}", flush=True)
+    # Even a busy suite waits at times, which leaves enough for one more waiting suite.
+    return run(suites, capacity=arguments.cores + _WAITING)
 
 
-def _beside(name: str, python: str, *folders: str) -> Suite:
-    # Each remembers in a folder of its own what has failed: the last one would forget the others'.
-    memory = _LOGS / name
-    command = [python, "-u", "-m", "pytest", "-o", f"cache_dir={memory}", *folders]
-    return Suite(name, command, _LOGS / f"{name}.log", memory)
+def _cores() -> int:
+    return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 
-def run(*suites: Suite) -> int:
-    """Run suites side by side, each to its end; returns 0 if each has ended with 0.
+def _suite(name: str, options: Sequence[str]) -> Suite:
+    load, folders = _SUITES[name]
+    selection = folders or [f"--ignore={path}" for _, paths in _SUITES.values() for path in paths]
+    python = str(servers.grpc_python()) if name == "rocketmq_grpc" else sys.executable
+    pytest = [python, "-m", "pytest", "--durations=10", "-o", f"cache_dir={_LOGS / name}"]
+    return Suite(name, [*pytest, *options, *selection], _LOGS / f"{name}.log", load)
 
-    To be called in the main thread: it has signals of its own.
+
+def run(suites: Sequence[Suite], *, capacity: float) -> int:
+    """Run every suite, keeping the total load within ``capacity``; return the exit code.
+
+    Installs signal handlers, so it must be called from the main thread.
     """
-    received: list[int] = []
-    processes: list[subprocess.Popen[bytes]] = []
+    signals: list[int] = []
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda received, _: signals.append(received))
+    pending, failed = list(suites), []
+    running: dict[Suite, subprocess.Popen[bytes]] = {}
+    try:
+        while (pending or running) and not signals:
+            for suite, process in list(running.items()):
+                if (status := process.poll()) is not None:
+                    del running[suite]
+                    _print_result(suite, status)
+                    if status:
+                        failed.append(suite)
+            for suite in pending.copy():
+                if not running or suite.load + sum(other.load for other in running) <= capacity:
+                    pending.remove(suite)
+                    running[suite] = suite.start()
+            time.sleep(_POLL_SECONDS)
+    finally:
+        # Ctrl-C reaches the whole process group. A second interrupt would abort the teardown.
+        _finish(list(running.values()), interrupt=signal.SIGINT not in signals)
+    _print_failures(failed)
+    return 128 + signals[0] if signals else int(bool(failed))
 
-    def interrupt(number: int, _: object) -> None:
-        received.append(number)
+
+def _finish(processes: Sequence[subprocess.Popen[bytes]], *, interrupt: bool) -> None:
+    if interrupt:
         for process in processes:
             process.send_signal(signal.SIGINT)
-
-    # A terminal interrupts every one of them by itself; a second time would hurt their cleaning up.
-    signal.signal(signal.SIGINT, lambda number, _: received.append(number))
-    signal.signal(signal.SIGTERM, interrupt)
-    try:
-        for suite in suites:
-            processes.append(suite.start())  # noqa: PERF401  # what has begun is to be known
-    except BaseException:
-        interrupt(signal.SIGINT, None)
-        raise
-    if received:
-        interrupt(received[0], None)
-    statuses = [process.wait() for process in processes]
-    if received:
-        return 128 + received[0]
-    _report(suites, statuses)
-    return 1 if any(statuses) else 0
+    for process in processes:
+        process.wait()
 
 
-def _report(suites: Sequence[Suite], statuses: Sequence[int]) -> None:
-    for suite in suites:
-        if suite.log is not None:
-            print(f"\n{suite.name}:\n\n{suite.log.read_text(errors='replace')}")
-    for suite, status in zip(suites, statuses, strict=True):
-        print(f"{suite.name}: {f'failed ({status})' if status else 'passed'}")
-        for test in suite.failed_tests() if status else ():
-            print(f"  {test}")
+def _print_result(suite: Suite, status: int) -> None:
+    result = f"FAILED (exit code {status})" if status else "ok"
+    summary = suite.output().rpartition("\n")[2].strip("= ")
+    print(f"{suite.name:14} {result}  {summary}", flush=True)
+
+
+def _print_failures(failed: Sequence[Suite]) -> None:
+    for suite in failed:
+        print(f"\nOutput of {suite.name}:\n{suite.output()}\n")
+    for suite in failed:
+        print(f"Failed suite: {suite.name}")
+        for line in suite.output().splitlines():
+            if line.startswith(("FAILED tests/", "ERROR tests/")):
+                print(f"  {line}")
 
 
 if __name__ == "__main__":

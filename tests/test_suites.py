@@ -1,112 +1,99 @@
-"""Suites run side by side: each counts, each is read in its turn, and none is left behind."""
+"""The suite runner: scheduling, reporting and interruption."""
 
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from tests.script import ROOT, child_environment
+from tests.services.process import holds
 
-_PATIENCE_SECONDS = 60
 _RUN = """\
 import sys
 from pathlib import Path
 from tests.suites import Suite, run
 
-works, logs = eval(sys.argv[1])
-sys.exit(
-    run(
-        *(
-            Suite(name, [sys.executable, "-c", work], Path(logs[name]) if name in logs else None)
-            for name, work in works.items()
-        )
-    )
-)
+scripts, logs, capacity = eval(sys.argv[1])
+suites = [Suite(name, [sys.executable, "-c", scripts[name]], Path(logs, name)) for name in scripts]
+sys.exit(run(suites, capacity=capacity))
 """
 _ENDLESS = """\
 import time
 try:
-    print("runs", flush=True)
-    # A signal that comes just before a sleep does not end it, and is heard only afterwards.
+    print("running")
+    # Short sleeps: a signal that arrives just before a sleep is handled only after it.
     for _ in range(6000):
         time.sleep(0.1)
 except KeyboardInterrupt:
-    print("interrupted", flush=True)
+    print("interrupted")
 """
 
 
-def started(works: dict[str, str], logs: dict[str, str]) -> subprocess.Popen[str]:
-    return subprocess.Popen(
-        [sys.executable, "-c", _RUN, repr((works, logs))],
+@contextmanager
+def runner(scripts: dict[str, str], logs: Path, capacity: float) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen(
+        [sys.executable, "-c", _RUN, repr((scripts, str(logs), capacity))],
         cwd=ROOT,
         env=child_environment(),
         stdout=subprocess.PIPE,
         text=True,
         start_new_session=True,
-    )
+    ) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
 
 
-def test_one_is_read_after_the_other_though_they_run_side_by_side(tmp_path: Path) -> None:
-    log, meeting = str(tmp_path / "two.log"), str(tmp_path / "meeting")
-    os.mkfifo(meeting)
-    # Each end of a pipe waits for the other.
-    works = {
-        "two": f"print('two', open({meeting!r}, 'w').write('met'))",
-        "one": f"print('one', open({meeting!r}).read())",
+def test_suites_run_concurrently_and_report_their_last_line(tmp_path):
+    pipe = str(tmp_path / "pipe")
+    os.mkfifo(pipe)  # opening one end blocks until the other is opened
+    scripts = {
+        "one": f"print('detail'); print(open({pipe!r}).read())",
+        "two": f"print(open({pipe!r}, 'w').write('met'))",
     }
 
-    with started(works, {"two": log}) as running:
-        printed, _ = running.communicate(timeout=_PATIENCE_SECONDS)
+    with runner(scripts, tmp_path, capacity=2) as process:
+        printed, _ = process.communicate()
 
-    assert running.returncode == 0
-    assert [line for line in printed.splitlines() if line] == [
-        f"two: its output is in {log}",
-        *("one met", "two:", "two 3"),
-        *("two: passed", "one: passed"),
-    ]
+    assert process.returncode == 0
+    results = sorted(line.split() for line in printed.splitlines())
+    assert results == [["one", "ok", "met"], ["two", "ok", "3"]]
 
 
 @pytest.mark.parametrize("failing", ["one", "two"])
-def test_each_of_them_must_pass(tmp_path: Path, failing: str) -> None:
-    works = {name: f"raise SystemExit({int(name == failing)})" for name in ("one", "two")}
+def test_a_failed_suite_fails_the_run_and_the_others_still_run(tmp_path, failing):
+    scripts = dict.fromkeys(("one", "two"), "print('done')")
+    scripts[failing] = "print('traceback'); raise SystemExit('FAILED tests/a.py::test_a')"
 
-    with started(works, {"two": str(tmp_path / "two.log")}) as running:
-        printed, _ = running.communicate(timeout=_PATIENCE_SECONDS)
+    with runner(scripts, tmp_path, capacity=0.5) as process:
+        printed, _ = process.communicate()
 
-    assert running.returncode == 1
-    assert f"\n{failing}: failed (1)\n" in printed
+    assert process.returncode == 1
+    assert "ok  done" in printed
+    assert "traceback" in printed
+    assert printed.endswith(f"Failed suite: {failing}\n  FAILED tests/a.py::test_a\n")
 
 
 @pytest.mark.parametrize(
-    ("end", "status"),
-    [
-        pytest.param(lambda pid: os.killpg(pid, signal.SIGINT), 130, id="by a terminal"),
-        pytest.param(lambda pid: os.kill(pid, signal.SIGTERM), 143, id="by another process"),
-    ],
+    ("send", "number"),
+    [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)],
+    ids=["Ctrl-C", "SIGTERM"],
 )
-def test_whoever_ends_the_run_ends_each_of_them(
-    tmp_path: Path, end: Callable[[int], None], status: int
-) -> None:
-    logs = {name: str(tmp_path / name) for name in ("one", "two")}
-    for log in logs.values():
-        os.mkfifo(log)
+def test_a_signal_interrupts_running_suites_and_starts_no_more(tmp_path, send, number):
+    def logs():
+        return {log.name: log.read_text() for log in tmp_path.iterdir()}
 
-    with started(dict.fromkeys(logs, _ENDLESS), logs) as running, ExitStack() as stack:
-        stack.callback(_kill_all, running.pid)
-        # A pipe is at its end when everybody who writes to it has ended.
-        pipes = [stack.enter_context(Path(log).open()) for log in logs.values()]
-        assert [pipe.readline() for pipe in pipes] == ["runs\n", "runs\n"]
-        end(running.pid)
+    with runner(dict.fromkeys("abc", _ENDLESS), tmp_path, capacity=2) as process:
+        assert holds(lambda: logs() == dict.fromkeys("ab", "running\n"), timedelta(seconds=60))
+        send(process.pid, number)
 
-        assert [pipe.read() for pipe in pipes] == ["interrupted\n", "interrupted\n"]
-        assert running.wait(_PATIENCE_SECONDS) == status
-
-
-def _kill_all(group: int) -> None:
-    with suppress(ProcessLookupError):
-        os.killpg(group, signal.SIGKILL)
+        assert process.wait() == 128 + number
+        assert logs() == dict.fromkeys("ab", "running\ninterrupted\n")

@@ -31,7 +31,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: make check
-      - name: a change has its changelog fragment
+      - name: require a changelog fragment
         if: github.event_name == 'pull_request'
         run: .venv/bin/towncrier check --compare-with "origin/${{ github.base_ref }}"
 
@@ -73,13 +73,26 @@ jobs:
       - run: .venv/bin/nox --session latest-3.14 latest_grpc-3.14
 
   services:
-    name: all services, as on a laptop
+    name: tests with all servers
+    runs-on: ubuntu-24.04
+    container: python:3.11-bookworm
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/run
+
+  test-all:
+    name: slow tests, MySQL and RabbitMQ 4
     runs-on: ubuntu-24.04
     container: python:3.11-bookworm
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
-      - run: .ci/run
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: make test-all
 
   databases:
     name: ${{ matrix.postgresql }}, ${{ matrix.mysql }}

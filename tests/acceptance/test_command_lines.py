@@ -1,5 +1,6 @@
-"""What the programs of this folder are asked for is run, or refused, and never passed over."""
+"""The acceptance programs reject unknown arguments instead of ignoring them."""
 
+import runpy
 import subprocess
 import sys
 
@@ -26,11 +27,15 @@ def started(program: str, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("arguments", [["typo"], ["--typo"]])
 @pytest.mark.parametrize("program", _PROGRAMS)
-def test_an_argument_that_is_not_known_is_refused(program: str, arguments: list[str]) -> None:
-    done = started(program, *arguments)
+def test_an_unknown_argument_is_rejected(program, arguments, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(sys, "argv", [program, *arguments])
 
-    assert (done.returncode, done.stdout) == (2, "")
-    assert "typo" in done.stderr
+    with pytest.raises(SystemExit) as raised:
+        runpy.run_module(f"tests.acceptance.{program}", run_name="__main__")
+
+    printed = capsys.readouterr()
+    assert (raised.value.code, printed.out) == (2, "")
+    assert "typo" in printed.err
 
 
 @pytest.mark.parametrize("program", _PROGRAMS)
@@ -41,7 +46,7 @@ def test_help_is_printed_and_nothing_is_run(program: str) -> None:
     assert done.stdout.startswith(f"usage: python -m tests.acceptance.{program}")
 
 
-def test_a_guard_that_is_not_there_is_refused_with_all_that_are() -> None:
+def test_an_unknown_guard_is_rejected_with_the_list_of_guards() -> None:
     first = Guard.all()[0]
 
     done = started("guards", first.promise, "no such guard")

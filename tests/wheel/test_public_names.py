@@ -1,10 +1,12 @@
-"""What a package offers: `__all__` has every public name, and no name that is not there."""
+"""Each package's `__all__` lists exactly its public names."""
 
 import importlib
 from pathlib import Path
 from types import ModuleType
 
 import pytest
+
+from pragmatic_ddd import errors
 
 _ROOT = Path(__file__).parent.parent.parent
 _PACKAGES = sorted(
@@ -25,6 +27,16 @@ def test_a_package_lists_what_it_offers(name: str) -> None:
 
     assert len(listed) == len(set(listed))
     assert set(listed) == _public_names(package)
+
+
+def test_the_errors_module_exports_every_public_name_that_it_defines() -> None:
+    defined = [
+        name
+        for name in _public_names(errors)
+        if getattr(getattr(errors, name), "__module__", errors.__name__) == errors.__name__
+    ]
+
+    assert sorted(errors.__all__) == sorted(defined)
 
 
 def _public_names(package: ModuleType) -> set[str]:
