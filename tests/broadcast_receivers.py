@@ -1,4 +1,4 @@
-"""Another system, for the contract of messengers: it reads what comes to topics, by envelope."""
+"""A simulated external system that receives envelopes in the messenger contract tests."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,4 +1,4 @@
-"""What every adapter's test of a broker contract needs: events in bytes, and an outbox."""
+"""The serializer and outbox shared by the broker contract tests."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""Databases for tests: engines, an outbox table of its own for each of them, and their time."""
+"""Test engines, temporary databases and temporary outbox tables."""
 
 import datetime as dt
 import functools
@@ -38,7 +38,7 @@ EVERY_DATABASE = [
 
 @contextmanager
 def own_database(name: str, folder: Path) -> Iterator[str]:
-    """Make a database of its own, which no other test and no other run uses; give its URL."""
+    """Create a uniquely named database and yield its URL."""
     if name == "sqlite":
         yield f"sqlite:///{folder}/own.db"
         return
@@ -60,14 +60,14 @@ def mariadb_engine(
     isolation_level: str | None = READ_COMMITTED, *, dialect: str = "mysql"
 ) -> sa.Engine:
     if dialect == "mariadb" and is_mysql():
-        dialect = "mysql"  # which serves both; the other one refuses MySQL
+        dialect = "mysql"  # the mariadb dialect rejects MySQL servers
     url = sa.make_url(servers.mariadb_url())
     return _engine(url.set(drivername=f"{dialect}+pymysql"), isolation_level)
 
 
 @functools.cache
 def is_mysql() -> bool:
-    """Say whether MySQL stands in the place of MariaDB, as in ``make test-mysql``."""
+    """Return whether the MariaDB URL points to MySQL, as in ``make test-mysql``."""
     with sa.create_engine(servers.mariadb_url(), poolclass=sa.NullPool).connect() as connection:
         return "MariaDB" not in connection.exec_driver_sql("SELECT version()").scalar_one()
 
@@ -113,7 +113,7 @@ class OutboxDatabase:
 
 @contextmanager
 def outbox_database(engine: sa.Engine) -> Iterator[OutboxDatabase]:
-    """Create an outbox table with a name of its own, and drop it in the end."""
+    """Create a uniquely named outbox table, and drop it on exit."""
     metadata = sa.MetaData()
     table = outbox_table(metadata, f"outbox_{secrets.token_hex(6)}")
     metadata.create_all(engine)

@@ -1,16 +1,16 @@
-"""Forked children of a script; without pytest, which would take a script longest to import."""
+"""Fork helpers for test scripts. Does not import pytest, which is slow to load."""
 
 import os
 import signal
 import sys
 from collections.abc import Callable, Iterable
 
-# What a child of a script may take; one that hangs is ended by the system, and fails the test.
+# A child that hangs is killed by SIGALRM, which fails the test.
 _LONGEST_CHILD_SECONDS = 40
 
 
 def in_child(work: Callable[[], object]) -> int:
-    """Begin work in a forked child, which ends with 0 if all went well; return its process id."""
+    """Run ``work`` in a forked child that exits with 0 on success; return its pid."""
     child = os.fork()
     if child:
         return child
@@ -24,5 +24,5 @@ def in_child(work: Callable[[], object]) -> int:
 
 
 def exit_codes(children: Iterable[int]) -> list[int]:
-    """Wait for the end of children."""
+    """Wait for the children and return their exit codes."""
     return [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]

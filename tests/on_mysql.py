@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.services.command_line import complain
+from tests.services.command_line import print_error
 from tests.services.disposable import disposable
 from tests.services.error import ServiceError
 
@@ -30,7 +30,7 @@ def main(arguments: Sequence[str]) -> int:
             with disposable("mysql", Path(folder)) as mysql:
                 return _test(mysql.url, arguments)
         except ServiceError as error:
-            complain("mysql", error)
+            print_error("mysql", error)
             return 1
 
 

@@ -1,4 +1,4 @@
-"""Scripts in a process of their own: there a test may fork, be interrupted, and end."""
+"""Runs scripts in a subprocess, for tests that fork, send signals or exit."""
 
 import os
 import subprocess
@@ -16,7 +16,7 @@ needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system can
 
 
 def child_environment(**variables: str) -> dict[str, str]:
-    """Return the environment of this process, in which the code of this checkout is imported."""
+    """Return the current environment with this checkout on ``PYTHONPATH``."""
     return {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'adapters'}", **variables}
 
 
@@ -32,7 +32,7 @@ def run_script(
         script = Path(folder, "script.py")
         script.write_text(textwrap.dedent(setup) + textwrap.dedent(body))
         return subprocess.run(
-            # Forking beside threads is what is tried.
+            # These scripts deliberately fork while threads are running.
             [sys.executable, "-W", "ignore::DeprecationWarning", str(script)],
             cwd=ROOT,
             env=child_environment(**(variables or {})),

@@ -1,10 +1,4 @@
-"""A gate on the way to a server: open, shut, or open with nothing passing through.
-
-client ──▶ TcpGate ──▶ server
-
-What a test does to the gate it does to the connections through it, and to nobody else's: the
-server itself may be shared by many tests.
-"""
+"""A TCP proxy that injects network faults without affecting other clients of the server."""
 
 import contextlib
 import selectors
@@ -24,7 +18,7 @@ _TIMEOUT_SECONDS = 5.0
 
 @attrs.define(eq=False)
 class TcpGate:
-    """Passes bytes on between its clients and one server; a context manager for its life.
+    """Forwards bytes between its clients and one server. Use it as a context manager.
 
     Attributes:
         server: Host and port of the server.
@@ -76,9 +70,9 @@ class TcpGate:
 
     @contextmanager
     def answering(self, *, at_most_bytes: int) -> Iterator[None]:
-        """Let so many bytes of answers pass, and cut the connection that would get the next one.
+        """Forward at most this many response bytes, then close the connection.
 
-        What clients send passes on: the server does what it is asked, and nobody hears of it.
+        Requests still reach the server, so it acts on them without the client seeing the result.
         """
         self._answer_bytes = at_most_bytes
         try:
@@ -103,7 +97,7 @@ class TcpGate:
         return len(self._dropped)
 
     def cut(self) -> None:
-        """Cut every connection; new ones are welcome."""
+        """Close every open connection, but keep accepting new ones."""
         with self._lock:
             pairs, self._pairs = self._pairs, set()
         for pair in pairs:

@@ -1,4 +1,4 @@
-"""Ports that tests pick for servers of their own, while others do the same."""
+"""Port reservation for disposable servers."""
 
 import socket
 
@@ -9,7 +9,7 @@ from tests.services.error import ServiceError
 from tests.services.port import HOST, Port
 
 
-def test_what_is_kept_is_picked_by_nobody_else_and_a_server_may_come_and_go(
+def test_a_reserved_port_can_be_bound_by_a_server_but_not_reserved_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with Port.kept(2) as kept:
@@ -19,7 +19,7 @@ def test_what_is_kept_is_picked_by_nobody_else_and_a_server_may_come_and_go(
             for address in (HOST, ""):  # loopback, every interface
                 with socket.create_server((address, number)):
                     socket.create_connection((HOST, number)).close()
-            with pytest.raises(ServiceError, match="no 1 ports"):
+            with pytest.raises(ServiceError, match="could not find 1 "):
                 Port.free()
 
     monkeypatch.setattr(port, "_FIRST_FREE", kept.number)

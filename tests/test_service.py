@@ -1,4 +1,4 @@
-"""What is said of a service whose port somebody else has."""
+"""The status of a service whose port is in use."""
 
 import os
 import socket
@@ -25,5 +25,5 @@ def test_a_service_whose_port_another_process_has_is_taken(
 
     assert states == [ServiceState.DOWN, ServiceState.TAKEN]
     printed = capsys.readouterr().out
-    assert f"{port.number} by " in printed
+    assert f"{port.number} is in use by " in printed
     assert f"(pid {os.getpid()}) in {Path.cwd()}" in printed

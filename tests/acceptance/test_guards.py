@@ -1,4 +1,4 @@
-"""The list of guards is no older than the code; `make guards` takes each of them out."""
+"""The list of guards matches the code. `make guards` runs the mutations."""
 
 import ast
 
@@ -16,7 +16,7 @@ def test_every_promise_has_a_guard() -> None:
 
 @pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: f"{guard.promise} {guard.guard}")
 def test_a_guard_stands_once_in_the_code(guard: Guard) -> None:
-    assert guard.occurrences() == 1, f"{LIST.name} is behind {guard.file}: {guard.text!r}"
+    assert guard.occurrences() == 1, f"{LIST.name} does not match {guard.file}: {guard.text!r}"
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: f"{guard.promise} {guard.guard}")

@@ -1,4 +1,4 @@
-"""The run of `make once`, in small: what it delivers, and that it sees what is wrong."""
+"""A small version of `make once`, and checks that it detects duplicates and reordering."""
 
 from pathlib import Path
 

@@ -1,8 +1,8 @@
-"""A page of the documentation, and how its code is run: `python -m tests.docs.page PAGE`.
+"""Runs the code on a documentation page: `python -m tests.docs.page PAGE [SERVICE ...]`.
 
-The Python blocks of a page are one program, run from top to bottom. A `text` block right after a
-Python block is what that prints; `...` in it stands for anything. A block after the comment
-`<!-- needs: rocketmq -->` is run where that service is there, one after `<!-- not run -->` never.
+The Python blocks of a page form one program. A `text` block directly after a Python block is its
+expected output, in which `...` matches anything. A block after `<!-- needs: rocketmq -->` runs only
+with that service, and a block after `<!-- not run -->` never runs.
 """
 
 import contextlib

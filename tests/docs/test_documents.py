@@ -1,4 +1,4 @@
-"""README and documentation: their code runs, their tables say what the code says."""
+"""The code in the documentation runs and type-checks, and its links resolve."""
 
 import re
 import subprocess
@@ -74,7 +74,7 @@ def test_the_code_of_a_page_runs_and_prints_what_it_says(
 
 @contextmanager
 def _new_groups(page: Path, services: list[str]) -> Iterator[None]:
-    """Take away the page's groups on RabbitMQ: their queues keep what an earlier run published."""
+    """Delete the page's RabbitMQ queues, which may hold messages from an earlier run."""
     if "rabbitmq" not in services:
         yield
         return
@@ -91,9 +91,10 @@ def _new_groups(page: Path, services: list[str]) -> Iterator[None]:
 def test_what_a_reader_runs_stands_on_the_page(page: Path) -> None:
     is_hidden = [block.is_hidden for block in python_blocks(page) if block.is_run]
 
-    assert is_hidden == sorted(is_hidden), "only what checks or cleans up, at the end, is hidden"
+    assert is_hidden == sorted(is_hidden), "hidden blocks must come after all visible blocks"
 
 
+@pytest.mark.timeout(300)  # mypy with a cold cache
 def test_the_code_of_the_pages_has_the_types_that_it_needs(tmp_path: Path) -> None:
     pytest.importorskip("mypy")
     for page in _PAGES_WITH_CODE:
@@ -105,7 +106,6 @@ def test_the_code_of_the_pages_has_the_types_that_it_needs(tmp_path: Path) -> No
         cwd=_ROOT,
         capture_output=True,
         text=True,
-        timeout=110,
         check=False,
     )
 

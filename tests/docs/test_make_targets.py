@@ -25,7 +25,7 @@ def _targets() -> set[str]:
 
 
 def _named(text: str) -> set[str]:
-    """Return the targets of every `make …` in code; NAME=value is no target."""
+    """Return the targets of every `make …` in code; NAME=value is not a target."""
     code = "\n".join(
         found["inline"] or found["block"]
         for found in _CODE.finditer(text)
@@ -44,7 +44,7 @@ def test_every_target_that_a_page_names_exists(page: Path) -> None:
     assert _named(page.read_text(encoding="utf-8")) - _targets() == set()
 
 
-def test_every_target_is_explained_to_who_contributes() -> None:
+def test_every_target_is_documented_in_contributing() -> None:
     page = (_ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
 
     assert _targets() - _named(page) - {"help", "setup"} == set()

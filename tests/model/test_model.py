@@ -14,7 +14,7 @@ from tests.model.world_clock import WorldClock
 
 _EXAMPLES = 40
 _STEPS = 60
-_PATIENCE_SECONDS = 1200  # a failing run is made as short as it can be
+_PATIENCE_SECONDS = 1200  # shrinking a failure is slow
 
 Repeatable = Callable[[type[OutboxMachine]], int]
 
@@ -52,10 +52,7 @@ def _examples() -> int:
 
 @pytest.fixture
 def repeatable(request: pytest.FixtureRequest) -> Repeatable:
-    """Run the model, and return how many runs came to rest.
-
-    Say with a failure by which command anybody can see it again.
-    """
+    """Run the model and count the completed runs. A failure includes a command to reproduce it."""
     seed = request.config.getoption("--hypothesis-seed")
     examples = _examples()
     chosen = settings(
@@ -74,7 +71,7 @@ def repeatable(request: pytest.FixtureRequest) -> Repeatable:
             run_state_machine_as_test(machine, settings=chosen)
         except BaseException as error:
             seeded = "" if seed is None else f" SEED={seed}"
-            error.add_note(f"See it again: make model{seeded} EXAMPLES={examples}")
+            error.add_note(f"To reproduce: make model{seeded} EXAMPLES={examples}")
             raise
         return machine.came_to_rest
 

@@ -1,5 +1,4 @@
-"""Real servers on loopback for the tests, databases and brokers, without containers.
+"""Runs databases and brokers for the tests, without containers. See README.md.
 
-From a shell ``python3 tests/services start``; from a test ``service("rocketmq-broker").kill()``.
-Standard library only: it has to run before anything is installed.
+Uses only the standard library, because it runs before anything is installed.
 """

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 if not __package__:
-    # Python put this very folder first on its path; what is imported is a package of the checkout.
+    # Replace this folder with the repository root, so that `tests.services` can be imported.
     sys.path[0] = str(Path(__file__).resolve().parents[2])
 
 from tests.services.command_line import main

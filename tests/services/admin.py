@@ -1,7 +1,4 @@
-"""What tests ask of the running RocketMQ: topics of a type, consumer groups, routes.
-
-Each call takes about 10 ms, where RocketMQ's own command line takes a JVM.
-"""
+"""RocketMQ administration over the remoting protocol, which avoids starting a JVM per call."""
 
 import datetime as dt
 import json

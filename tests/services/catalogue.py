@@ -21,7 +21,7 @@ _SERVERS = (
 )
 _TOGETHER = {"rocketmq": (RocketMqNameServer.name, RocketMqBroker.name)}
 
-#: What a service may be called, names of several together included.
+#: The valid service names, including groups.
 NAMES = (*(server.name for server in _SERVERS), *_TOGETHER)
 
 

@@ -1,4 +1,4 @@
-"""Start, stop and kill the real servers that the tests need, and say which are up."""
+"""Start, stop, kill or inspect the test servers."""
 
 import argparse
 import sys
@@ -16,12 +16,12 @@ _LAST_LINES = 20
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Do what the arguments say; returns the exit code."""
+    """Run the command and return its exit code."""
     parser = _parser()
     parsed = parser.parse_args(arguments)
     for name in parsed.names:
         if name not in NAMES:
-            parser.error(f"no service is called {name}; there are {', '.join(NAMES)}")
+            parser.error(f"unknown service {name!r}; expected one of {', '.join(NAMES)}")
     if sys.platform != "linux":
         parser.error("the services run on Linux only")
     actions = {"start": _start, "stop": _stop, "kill": _kill, "status": _status}
@@ -30,7 +30,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 @dataclass(frozen=True)
 class _Task:
-    """Something to do beside other tasks, and what to print when it is done."""
+    """An action, and the line to print when it succeeds."""
 
     name: str
     do: Callable[[], None]
@@ -42,7 +42,7 @@ class _Task:
         try:
             self.do()
         except ServiceError as error:
-            complain(self.name, error)
+            print_error(self.name, error)
             return False
         taken = f"after {time.monotonic() - begun:.1f} s"
         print(f"{self.name:16} {self.outcome} {taken}  {self.detail}".rstrip(), flush=True)
@@ -53,11 +53,11 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="tests/services",
         description=__doc__,
-        epilog="Ports and what may be set: tests/services/README.md.",
+        epilog="See tests/services/README.md for ports and settings.",
     )
     parser.add_argument("action", choices=["start", "stop", "kill", "status"])
     parser.add_argument(
-        "names", nargs="*", metavar="NAME", help=f"{', '.join(NAMES)}; none means all"
+        "names", nargs="*", metavar="NAME", help=f"{', '.join(NAMES)} (default: all)"
     )
     return parser
 
@@ -71,17 +71,17 @@ def _start(chosen: Sequence[Service]) -> bool:
     try:
         debian.install(needs)
     except ServiceError as error:
-        complain("tests/services", error)
+        print_error("tests/services", error)
         return False
-    return _side_by_side(tasks)
+    return _run_concurrently(tasks)
 
 
 def _stop(chosen: Sequence[Service]) -> bool:
-    return _side_by_side([_Task(one.name, one.stop, "down") for one in chosen])
+    return _run_concurrently([_Task(one.name, one.stop, "down") for one in chosen])
 
 
 def _kill(chosen: Sequence[Service]) -> bool:
-    return _side_by_side([_Task(one.name, one.kill, "down") for one in chosen])
+    return _run_concurrently([_Task(one.name, one.kill, "down") for one in chosen])
 
 
 def _status(chosen: Sequence[Service]) -> bool:
@@ -90,17 +90,17 @@ def _status(chosen: Sequence[Service]) -> bool:
         process = one.process
         line = f"{one.name:16} {state:8} {process.pid if process else '-':>8}  {one.url}"
         port = one.taken_port if state is ServiceState.TAKEN else None
-        print(line if port is None else f"{line}  {port.number} by {port.owner()}")
+        print(line if port is None else f"{line}  port {port.number} is in use by {port.owner()}")
     return all(state is ServiceState.UP for state in states)
 
 
-def _side_by_side(tasks: Sequence[_Task]) -> bool:
+def _run_concurrently(tasks: Sequence[_Task]) -> bool:
     with ThreadPoolExecutor(len(tasks)) as pool:
         return all(list(pool.map(_Task.succeeds, tasks)))
 
 
-def complain(name: str, error: ServiceError) -> None:
-    """Print what went wrong, and the end of its log."""
+def print_error(name: str, error: ServiceError) -> None:
+    """Print the error and the last lines of its log."""
     print(f"{name}: {error}", file=sys.stderr)
     if error.log is not None and error.log.exists():
         for line in error.log.read_text(errors="replace").splitlines()[-_LAST_LINES:]:

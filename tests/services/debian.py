@@ -20,7 +20,7 @@ def install(needs: Iterable[Mapping[str, str]]) -> None:
         needs: Package per program, once for each server.
 
     Raises:
-        ServiceError: We may not install; the text says what the user has to.
+        ServiceError: Installation failed, or needs root on Debian.
     """
     packages = _missing(needs)
     if not packages:
@@ -40,10 +40,10 @@ def install(needs: Iterable[Mapping[str, str]]) -> None:
 
 
 def check(needs: Iterable[Mapping[str, str]]) -> None:
-    """Install nothing, and see that nothing is missing.
+    """Check that the programs are installed.
 
     Raises:
-        ServiceError: Something is; the text says what the user has to install.
+        ServiceError: A program is missing. The message lists the packages to install.
     """
     packages = _missing(needs)
     if packages:
@@ -58,7 +58,7 @@ def _missing(needs: Iterable[Mapping[str, str]]) -> list[str]:
 
 def _programs_are_missing(packages: Iterable[str]) -> ServiceError:
     return ServiceError(
-        f"programs are missing; as root on Debian: apt-get install {' '.join(packages)}"
+        f"required programs are missing; on Debian, run as root: apt-get install {' '.join(packages)}"
     )
 
 

@@ -1,4 +1,4 @@
-"""A server for the tests that stop, kill or freeze it: nobody else uses this one."""
+"""Private servers for tests that stop, kill or freeze them."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,12 +20,11 @@ _SERVERS = {
 
 @contextmanager
 def disposable(name: str, folder: Path) -> Iterator[Service]:
-    """Start a second server of that kind on free ports, and kill it in the end.
+    """Start a server on free ports, and kill it on exit.
 
     Args:
         name: ``kafka``, ``mysql``, ``rabbitmq``, ``rabbitmq4``, ``redis`` or ``rocketmq-proxy``.
-        folder: Where its state and its log are to be; what it stored is still there if it is
-            stopped or killed and started again.
+        folder: The folder for its data and log. The data survives a restart.
 
     Raises:
         KeyError: There is no such kind.

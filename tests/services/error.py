@@ -1,4 +1,4 @@
-"""What goes wrong with a service, said in one line for the person who started it."""
+"""The exception raised by the service tools."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ class ServiceError(Exception):
     """A service could not be installed, started or stopped.
 
     Attributes:
-        log: Where more is to be read, or None when the text says all.
+        log: The log file with details, if any.
     """
 
     def __init__(self, text: str, log: Path | None = None) -> None:

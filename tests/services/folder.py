@@ -1,4 +1,4 @@
-"""Where services keep their state: folders made whole or not at all, held by one at a time."""
+"""State folders of the services: atomic creation and locking."""
 
 import fcntl
 import shutil
@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-#: Everything that a service leaves behind is in here, one folder each.
+#: Contains one folder per service.
 STATE = Path(__file__).resolve().parents[2] / "build" / "services"
 
-#: In the folder of a service: its temporary files; there, and empty, whenever it starts.
+#: The subfolder for temporary files, emptied at each start.
 TEMPORARY = "tmp"
 
 
@@ -26,7 +26,7 @@ def make_whole(directory: Path, fill: Callable[[Path], None]) -> None:
 
 @contextmanager
 def exclusive(directory: Path) -> Iterator[None]:
-    """Hold the directory, which is created, against every other thread and process."""
+    """Create the directory and lock it against other threads and processes."""
     directory.mkdir(parents=True, exist_ok=True)
     with (directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -1,4 +1,4 @@
-"""How servers in Java are launched."""
+"""The command line for Java servers."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -7,20 +7,15 @@ from tests.services.folder import TEMPORARY
 
 
 def java(jars: Path, folder: Path, options: Sequence[str]) -> list[str]:
-    """Return the beginning of a command: Java with jars; a class and its arguments are to follow.
+    """Return a ``java`` command, to be followed by the main class and its arguments.
 
-    A JVM that is killed leaves its temporary files behind, and it does not ask ``TMPDIR``.
-
-    Args:
-        jars: The folder of the jars.
-        folder: Where the server's state is.
-        options: What else the JVM is told.
+    Temporary files go into ``folder``: the JVM ignores ``TMPDIR`` and leaves them behind if killed.
     """
     return [
         "java",
         *options,
         "-XX:+UseSerialGC",
-        "-XX:-UsePerfData",  # a file below /tmp, whatever is set
+        "-XX:-UsePerfData",  # would always write to /tmp
         f"-Djava.io.tmpdir={folder / TEMPORARY}",
         "-cp",
         f"{jars}/*",

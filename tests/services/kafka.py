@@ -1,9 +1,6 @@
-"""Kafka, one node that is broker and controller (KRaft), from its Maven packages.
+"""A single Kafka node (KRaft broker and controller), installed from Maven.
 
-    build/services/kafka-jars/<version>     what every node runs from
-
-A node that was killed is fenced until its session is over; a session of a second makes it be back
-in a few seconds, where the default takes ten more.
+A killed node is fenced until its session expires, so a one-second session speeds up restarts.
 """
 
 import signal
@@ -26,7 +23,7 @@ _CLUSTER = "AAAAAAAAQACAAAAAAAAAAQ"
 _JAVA = [
     "-Xms128m",
     "-Xmx384m",
-    "-XX:TieredStopAtLevel=1",  # a start takes two thirds of the processor's time
+    "-XX:TieredStopAtLevel=1",  # saves a third of the CPU time at startup
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
 ]
 _SETTINGS = """\
@@ -61,10 +58,10 @@ broker.session.timeout.ms=1000
 
 
 class Kafka:
-    """One node; who comes without a name may do anything, and so may the user ``test``.
+    """One node. Anonymous clients and the user ``test`` have all permissions.
 
-    Users come by SASL PLAIN on port + 2, with their name as password. ``restricted`` may only
-    connect. That port also accepts OAUTHBEARER with unsigned tokens.
+    Port + 2 accepts SASL PLAIN, with the user name as password, and OAUTHBEARER with unsigned
+    tokens. The user ``restricted`` can only connect.
     """
 
     name = "kafka"
@@ -102,7 +99,7 @@ class Kafka:
         return {}
 
     def answers(self) -> bool:
-        # An ApiVersions request; the answer begins with its size and the number we gave, 1.
+        # An ApiVersions request. The response starts with its size and the correlation id.
         number = 1
         question = struct.pack(">ihhih", 10, 18, 0, number, -1)
         return self._port.answer(question, 8)[4:] == struct.pack(">i", number)

@@ -51,11 +51,11 @@ class MariaDb:
             program.path("mariadbd"),
             "--no-defaults",
             f"--datadir={self._data}",
-            # Its own: a server that starts deletes the temporary tables of others there.
+            # Not shared: at startup, a server deletes all temporary tables in this folder.
             f"--tmpdir={self.folder / TEMPORARY}",
             f"--bind-address={HOST}",
             f"--port={self._port.number}",
-            "--socket=mariadb.sock",  # within the data, so that a long path does not matter
+            "--socket=mariadb.sock",  # relative to the data folder, to keep the path short
             "--skip-name-resolve",
             f"--init-file={self._set_up}",
             *as_root(),
@@ -85,10 +85,10 @@ class MariaDb:
 
 
 def greets(port: Port) -> bool:
-    """Say whether MariaDB or MySQL takes clients there."""
+    """Return whether MariaDB or MySQL sends its handshake on the port."""
     return port.greeting(5)[4:] == _PROTOCOL_VERSION
 
 
 def as_root() -> list[str]:
-    """Return the option without which the server refuses to run for root."""
+    """Return the option that the server needs to run as root."""
     return ["--user=root"] if os.geteuid() == 0 else []

@@ -26,10 +26,10 @@ _DEPENDENCY = """\
 def fetch(directory: Path, *, artifacts: Iterable[str], log: Path) -> None:
     """Put the jars of the artifacts and of their dependencies into the directory.
 
-    One at a time: Maven's own repository is not made for two at once.
+    Calls are serialized, because Maven's local repository does not support concurrent use.
 
     Args:
-        directory: Where they go; it exists.
+        directory: An existing directory.
         artifacts: Each as ``group:artifact:version``.
         log: What Maven prints goes here.
 

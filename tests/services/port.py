@@ -1,4 +1,4 @@
-"""A TCP port on loopback: which one, how to move it, whose it is."""
+"""Loopback TCP ports: configuration, reservation and probing."""
 
 import os
 import random
@@ -18,11 +18,11 @@ _FIRST_FREE, _LAST_FREE = 20_000, 32_768
 
 @dataclass(frozen=True)
 class Port:
-    """A port that an environment variable may move.
+    """A port that an environment variable can override.
 
     Attributes:
         number: Where the server listens.
-        variable: The environment variable that decides about it; None when we picked it.
+        variable: The environment variable that overrides it; None for a randomly chosen port.
     """
 
     number: int
@@ -36,25 +36,17 @@ class Port:
 
     @classmethod
     def free(cls, count: int = 1) -> Self:
-        """Return a port that nobody has, with the ``count`` - 1 that follow it.
-
-        Below those that the kernel gives to clients: one of these could take it at any time.
-
-        Raises:
-            ServiceError: There is none.
-        """
+        """Return the first of ``count`` consecutive free ports, below the ephemeral range."""
         with cls.kept(count) as port:
             return port
 
     @classmethod
     @contextmanager
     def kept(cls, count: int = 1) -> Iterator[Self]:
-        """Keep such a port, and those that follow it, from whoever else looks for a free one.
-
-        As long as the block runs, a server may listen there, end, and come back.
+        """Reserve ``count`` consecutive ports. A server can bind and rebind them in the block.
 
         Raises:
-            ServiceError: There is none.
+            ServiceError: No such range is free.
         """
         candidates = range(_FIRST_FREE, _LAST_FREE - count)
         for first in random.sample(candidates, len(candidates)):
@@ -62,7 +54,7 @@ class Port:
             if keepers:
                 break
         else:
-            raise ServiceError(f"no {count} ports in a row are free")
+            raise ServiceError(f"could not find {count} consecutive free ports")
         try:
             yield cls(first, None)
         finally:
@@ -70,7 +62,7 @@ class Port:
                 keeper.close()
 
     def beside(self, offset: int) -> Self:
-        """Return the port that a server takes in addition, and that moves with this one."""
+        """Return the port at an offset from this one."""
         return type(self)(self.number + offset, self.variable)
 
     @property
@@ -80,11 +72,11 @@ class Port:
 
     @property
     def remedy(self) -> str:
-        """What to do when somebody else has it."""
-        return "end that" + (f", or set {self.variable} to a free one" if self.variable else "")
+        """Advice for when the port is in use."""
+        return "stop it" + (f", or set {self.variable} to a free port" if self.variable else "")
 
     def accepts(self) -> bool:
-        """Whether somebody listens there."""
+        """Return whether the port accepts connections."""
         try:
             socket.create_connection((HOST, self.number), timeout=1).close()
         except OSError:
@@ -92,17 +84,17 @@ class Port:
         return True
 
     def greeting(self, size_bytes: int) -> bytes:
-        """Return the first bytes that the server says unasked; OSError when it says nothing."""
+        """Return the first bytes that the server sends to a new connection."""
         return self.answer(b"", size_bytes)
 
     def answer(self, question: bytes, size_bytes: int) -> bytes:
-        """Return the first bytes of what the server says to that; OSError when it says nothing."""
+        """Send a request and return the first bytes of the response."""
         with socket.create_connection((HOST, self.number), timeout=2) as connection:
             connection.sendall(question)
             return connection.recv(size_bytes, socket.MSG_WAITALL)
 
     def listener(self) -> int | None:
-        """Return the pid of who listens there; None when nobody does or we may not see it."""
+        """Return the pid of the listening process, or None if there is none or it is hidden."""
         sockets = set(_listening(self.number))
         for descriptor in Path("/proc").glob("[0-9]*/fd/*"):
             with suppress(OSError):
@@ -111,7 +103,7 @@ class Port:
         return None
 
     def owner(self) -> str:
-        """Say who listens there, as far as the system lets us see it."""
+        """Describe the listening process."""
         pid = self.listener()
         with suppress(OSError):
             process = Path("/proc") / str(pid)
@@ -121,10 +113,9 @@ class Port:
 
 
 def _keepers(numbers: range) -> list[socket.socket]:
-    """Return a socket on each of the ports that does not listen; none if somebody has one of them.
+    """Bind a socket to each port without listening; return no sockets if any port is in use.
 
-    A server asks for an address that may be used again, and gets it: so does the keeper, once it
-    has it. Another keeper does not ask.
+    SO_REUSEADDR is set after binding, so a server can bind the port but another reservation cannot.
     """
     keepers = []
     for number in numbers:

@@ -40,7 +40,7 @@ class PostgreSql:
 
     def prepare(self) -> None:
         make_whole(self._data, self._create)
-        self._remove_lock_of_the_dead()
+        self._remove_stale_lock()
 
     def command(self) -> Sequence[str]:
         return [
@@ -67,7 +67,7 @@ class PostgreSql:
         return subprocess.run([program.path("pg_isready"), *question], check=False).returncode == 0
 
     def clean_up(self) -> None:
-        """End the sessions of a killed server: they live on, and would forbid its next start."""
+        """Kill the backends of a killed server, which would block its restart."""
         for process in processes_in(self._data, "postgres"):
             process.send(signal.SIGKILL)
 
@@ -86,8 +86,8 @@ class PostgreSql:
             log=self.folder / "log",
         )
 
-    def _remove_lock_of_the_dead(self) -> None:
-        """A killed server that nobody has reaped yet counts as running for PostgreSQL."""
+    def _remove_stale_lock(self) -> None:
+        """Remove a stale lock file: PostgreSQL treats a zombie server as running."""
         lock = self._data / "postmaster.pid"
         if lock.exists() and Process.of(int(lock.read_text().split()[0])) is None:
             lock.unlink()
@@ -99,5 +99,5 @@ class PostgreSql:
         change = ["setpriv", f"--reuid={_USER}", f"--regid={_USER}", "--clear-groups"]
         if all(parent.stat().st_mode & 0o001 for parent in self._data.parents):
             return change
-        # A folder above is closed to others, such as root's own: keep the right to pass it.
+        # A parent folder is private, such as /root: keep the capability to traverse it.
         return [*change, "--inh-caps=+dac_override", "--ambient-caps=+dac_override"]

@@ -1,8 +1,4 @@
-"""Processes that outlive the one which started them: launch, recognise, signal, wait.
-
-A pid alone is no identity, since the kernel gives it out again; with its start time it is one.
-Reads ``/proc``, so Linux only.
-"""
+"""Launches and tracks detached processes. Linux only, because it reads ``/proc``."""
 
 import datetime as dt
 import os
@@ -22,7 +18,7 @@ _POLL_SECONDS = 0.02
 
 @dataclass(frozen=True)
 class Process:
-    """One process, never another one that got its pid later.
+    """A process, identified by pid and start time because pids are reused.
 
     Attributes:
         pid: Its number.
@@ -53,7 +49,7 @@ class Process:
         file.write_text(f"{self.pid} {self.started}\n")
 
     def is_alive(self) -> bool:
-        """Whether it runs; a zombie that nobody has reaped yet does not."""
+        """Return whether the process is running. A zombie is not."""
         return _start_time(self.pid) == self.started
 
     def send(self, how: signal.Signals) -> None:
@@ -91,12 +87,10 @@ def processes_in(directory: Path, program: str) -> list[Process]:
 def launch(
     command: Sequence[str], *, cwd: Path, log: Path, environment: Mapping[str, str]
 ) -> Process:
-    """Start a server that belongs to no one: no signal of a terminal and no exit of ours ends it.
-
-    It is not our child, so nothing has to reap it.
+    """Start a detached server that survives Ctrl-C and the exit of this process.
 
     Raises:
-        ServiceError: The command ended before it could be seen.
+        ServiceError: The command exited immediately.
     """
     # The shell says its pid and becomes the server, which closes the pipe.
     shell = ["setsid", "--fork", "sh", "-c", 'echo $$; exec "$@" >&2', "sh"]
@@ -112,7 +106,7 @@ def launch(
         )
     process = Process.of(int(started.stdout))
     if process is None:
-        raise ServiceError(f"{command[0]} ended at once", log)
+        raise ServiceError(f"{command[0]} exited immediately", log)
     return process
 
 
@@ -140,9 +134,9 @@ def run(
                 check=False,
             )
     except FileNotFoundError as error:
-        raise ServiceError(f"there is no program {command[0]}") from error
+        raise ServiceError(f"{command[0]} was not found; install it or add it to PATH") from error
     if done.returncode:
-        raise ServiceError(f"{Path(command[0]).name} failed ({done.returncode})", log)
+        raise ServiceError(f"{Path(command[0]).name} failed with exit code {done.returncode}", log)
 
 
 def _start_time(pid: int) -> int | None:
@@ -153,5 +147,5 @@ def _start_time(pid: int) -> int | None:
     # The name in parentheses may hold blanks; after it fields are counted from 0, the state.
     fields = stat.rpartition(")")[2].split()
     state, threads, started = fields[0], int(fields[17]), int(fields[19])
-    # A first thread that is a zombie beside others is a process on its way out, ports still open.
+    # A zombie main thread with other live threads is still exiting and holds its ports.
     return None if state in "ZX" and threads <= 1 else started

@@ -1,4 +1,4 @@
-"""RabbitMQ, one node, with an epmd of its own that tells Erlang nodes about each other.
+"""A single RabbitMQ node with a private Erlang port mapper (epmd).
 
     epmd ──┐ port + 1
            └── rabbitmq-server ── AMQP on its port, Erlang's distribution on port + 2
@@ -113,7 +113,7 @@ class RabbitMq:
         for epmd in processes_in(self.folder, "epmd"):
             epmd.send(signal.SIGTERM)
             if not epmd.has_ended(_EPMD_LIMIT):
-                raise ServiceError(f"epmd (pid {epmd.pid}) did not end within {_EPMD_LIMIT}")
+                raise ServiceError(f"epmd (pid {epmd.pid}) did not stop within {_EPMD_LIMIT}")
 
 
 class RabbitMq4(RabbitMq):

@@ -1,8 +1,4 @@
-"""Redis, which appends each write to a file and syncs that once a second.
-
-So a write that was confirmed outlives the server's crash, and the last second of them may not
-outlive the machine's: Redis's own default, and what most installations have.
-"""
+"""Redis with an append-only file that is synced once a second."""
 
 import signal
 from collections.abc import Mapping, Sequence

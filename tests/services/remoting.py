@@ -46,7 +46,7 @@ class ResponseCode(IntEnum):
 
 
 class RemotingError(Exception):
-    """The server understood the request and refused it.
+    """The server understood the request and rejected it.
 
     Attributes:
         code: Its reason, a ``ResponseCode`` where that is known.
@@ -59,7 +59,7 @@ class RemotingError(Exception):
         self.remark = remark
 
     def __str__(self) -> str:
-        return f"RocketMQ refused {self.request.name}: {self.code} {self.remark}"
+        return f"RocketMQ rejected {self.request.name}: {self.code} {self.remark}"
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ def request(
     """Ask a name server or a broker something.
 
     Raises:
-        RemotingError: It refused.
+        RemotingError: It rejected.
         OSError: It is not there, or did not answer in time.
     """
     header = json.dumps(
@@ -111,7 +111,7 @@ def _receive(connection: socket.socket, size: int) -> bytes:
     while len(received) < size:
         chunk = connection.recv(size - len(received))
         if not chunk:
-            raise ConnectionResetError("the connection was closed within an answer")
+            raise ConnectionResetError("the connection closed before the response was complete")
         received += chunk
     return bytes(received)
 

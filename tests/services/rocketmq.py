@@ -133,7 +133,7 @@ class RocketMqBroker:
         return PACKAGES
 
     def prepare(self) -> None:
-        self._refuse_a_name_server_of_others()
+        self._reject_foreign_name_server()
         fetch_jars()
         data = self.folder / "data"
         own = {
@@ -172,12 +172,12 @@ class RocketMqBroker:
     def clean_up(self) -> None:
         return
 
-    def _refuse_a_name_server_of_others(self) -> None:
+    def _reject_foreign_name_server(self) -> None:
         ours = Process.read(STATE / RocketMqNameServer.name / "pid")
         listener = self._name_server.listener()
         if listener is not None and (ours is None or ours.pid != listener):
             raise ServiceError(
-                f"the name server on port {self._name_server.number} is not ours; "
+                f"port {self._name_server.number} is in use by a process from outside this checkout; "
                 f"set {self._name_server.variable} to a free port"
             )
 
@@ -206,7 +206,7 @@ def _registered(name_server: Port) -> str | None:
 
 
 def fetch_jars() -> None:
-    """Have the jars that everything of RocketMQ runs from."""
+    """Download the RocketMQ jars if they are missing."""
     with exclusive(_SHARED):
         fetch = partial(
             maven.fetch,

@@ -65,7 +65,7 @@ def stored_messages(topic: str) -> list[StoredMessage]:
     """
     # It confirms what is in its log; another thread enters that into the queues, which are read.
     if not holds(_is_all_dispatched, _DISPATCH_LIMIT):
-        raise TimeoutError(f"the broker's queues are behind its log after {_DISPATCH_LIMIT}")
+        raise TimeoutError(f"the broker's queues still lag its commit log after {_DISPATCH_LIMIT}")
     return [message for queue in range(_queue_count(topic)) for message in _messages(topic, queue)]
 
 

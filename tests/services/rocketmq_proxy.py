@@ -1,7 +1,7 @@
-"""A RocketMQ proxy of one's own before the broker of all: to be cut off, frozen, killed, restarted.
+"""A disposable RocketMQ proxy that tests can disconnect, freeze, kill and restart.
 
-It runs in cluster mode. There it sends clients to the address that they came by, so that a gate
-may stand before it; one inside a broker sends them to the broker's.
+It runs in cluster mode, where it advertises the address that the client connected to. This
+allows a ``TcpGate`` in front of it.
 """
 
 import json
@@ -27,12 +27,12 @@ class RocketMqProxy:
         settings: Mapping[str, object] | None = None,
         name_server: Port | None = None,
     ) -> None:
-        """Use this folder and this port, and the one behind it.
+        """Configure a proxy that listens on ``port`` and ``port`` + 1.
 
         Args:
             folder: Where its state and its log are.
             port: Where gRPC clients find it.
-            settings: What it is set to beyond what each of these has.
+            settings: Additional proxy settings.
             name_server: The name server to use instead of the shared one.
         """
         self.folder = folder

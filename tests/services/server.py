@@ -1,4 +1,4 @@
-"""Port: what one kind of server knows about itself. ``Service`` gives each of them a life."""
+"""The description of a server that ``Service`` needs in order to run it."""
 
 import signal
 from abc import abstractmethod
@@ -10,27 +10,27 @@ from tests.services.port import Port
 
 
 class IServer(Protocol):
-    """A server that runs in the foreground and says when it is ready."""
+    """A server that runs in the foreground and has a readiness check."""
 
     @property
     @abstractmethod
     def name(self) -> str:
-        """What users call it."""
+        """The name used on the command line."""
 
     @property
     @abstractmethod
     def folder(self) -> Path:
-        """Where its state and its log are."""
+        """The folder for its data and log."""
 
     @property
     @abstractmethod
     def url(self) -> str:
-        """Where clients find it."""
+        """The address for clients."""
 
     @property
     @abstractmethod
     def ports(self) -> Sequence[Port]:
-        """Every port that it takes."""
+        """Every port that it listens on."""
 
     @property
     @abstractmethod
@@ -40,14 +40,14 @@ class IServer(Protocol):
     @property
     @abstractmethod
     def stop_signal(self) -> signal.Signals:
-        """What makes it end cleanly without waiting for its clients."""
+        """The signal for a clean shutdown that does not wait for clients."""
 
     @abstractmethod
     def prepare(self) -> None:
         """Download, create and write what is missing. Called before each launch.
 
         Raises:
-            ServiceError: Something could not be had; nothing half made is left.
+            ServiceError: A step failed. It can be retried.
         """
 
     @abstractmethod
@@ -56,12 +56,12 @@ class IServer(Protocol):
 
     @abstractmethod
     def environment(self) -> Mapping[str, str]:
-        """Return what its environment has beyond ours."""
+        """Return additional environment variables."""
 
     @abstractmethod
     def answers(self) -> bool:
-        """Whether clients can use it now. An OSError means no, too."""
+        """Return whether the server is ready. An ``OSError`` counts as not ready."""
 
     @abstractmethod
     def clean_up(self) -> None:
-        """End what outlives the server's own process. Called while that is not there."""
+        """Stop leftover helper processes. Called only while the server is down."""

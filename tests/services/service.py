@@ -1,12 +1,4 @@
-"""A server with a life: started, stopped, killed, recognised after the process that did it is gone.
-
-    build/services/<name>/pid     pid and start time while it runs
-    build/services/<name>/log     what the server prints
-    build/services/<name>/data    what it keeps; stays when it stops
-    build/services/<name>/tmp     its temporary files; emptied when it starts
-
-A service is whoever the pid file names, in this checkout; it never touches another's.
-"""
+"""The lifecycle of a server, tracked through a pid file in its state folder."""
 
 import datetime as dt
 import shutil
@@ -26,38 +18,35 @@ STOP_LIMIT = dt.timedelta(seconds=45)
 
 
 class ServiceState(StrEnum):
-    """How far a service is."""
+    """The state that ``status`` reports."""
 
     UP = "up"
     STARTING = "starting"
     DOWN = "down"
-    TAKEN = "taken"  # it is down, and somebody else has one of its ports
+    TAKEN = "taken"  # down, and another process uses one of its ports
 
 
 @dataclass(frozen=True)
 class Service:
-    """Starts and ends one server. Safe to call from several threads and processes."""
+    """Starts and stops one server. Thread-safe and process-safe."""
 
     server: IServer
 
     @property
     def name(self) -> str:
-        """What users call it."""
         return self.server.name
 
     @property
     def url(self) -> str:
-        """Where clients find it."""
         return self.server.url
 
     @property
     def folder(self) -> Path:
-        """Where its state and its log are."""
         return self.server.folder
 
     @property
     def log(self) -> Path:
-        """What it printed, over all of its lives."""
+        """The server's output, appended across restarts."""
         return self.folder / "log"
 
     @property
@@ -67,47 +56,46 @@ class Service:
 
     @property
     def state(self) -> ServiceState:
-        """How far it is, asked now."""
         if self.process is None:
             return ServiceState.DOWN if self.taken_port is None else ServiceState.TAKEN
         return ServiceState.UP if self._answers() else ServiceState.STARTING
 
     @property
     def taken_port(self) -> Port | None:
-        """The first of its ports that answers: somebody else's, while the service is down."""
+        """The first of its ports that accepts connections."""
         return next((port for port in self.server.ports if port.accepts()), None)
 
     def start(self) -> None:
-        """Start it unless it runs, and return once it answers.
+        """Start the server if needed, and wait until it responds.
 
         Raises:
-            ServiceError: It is not up; what runs of it is left for the next ``start`` or ``stop``.
+            ServiceError: It exited, or timed out and is still running.
         """
         with exclusive(self.folder):
             process = self.process or self._launch()
             holds(lambda: not process.is_alive() or self._answers(), START_LIMIT)
             if not process.is_alive():
-                raise ServiceError("it ended while starting", self.log)
+                raise ServiceError("the server exited during startup", self.log)
             if not self._answers():
-                raise ServiceError(f"it does not answer after {START_LIMIT}", self.log)
+                raise ServiceError(f"the server did not respond within {START_LIMIT}", self.log)
 
     def stop(self) -> None:
-        """End it cleanly, if it runs, and return once it has ended; what it stored stays.
+        """Shut the server down cleanly and wait for it to exit. Its data is kept.
 
         Raises:
-            ServiceError: It did not obey in time and runs on.
+            ServiceError: It did not exit in time.
         """
         self._end(self.server.stop_signal)
 
     def kill(self) -> None:
-        """End it at once, if it runs, as a crash would; ``start`` recovers what it stored."""
+        """Kill the server to simulate a crash. ``start`` recovers its data."""
         self._end(signal.SIGKILL)
 
     def _launch(self) -> Process:
         self.server.clean_up()
         port = self.taken_port
         if port is not None:
-            raise ServiceError(f"port {port.number} is taken by {port.owner()}; {port.remedy}")
+            raise ServiceError(f"port {port.number} is in use by {port.owner()}; {port.remedy}")
         temporary = self.folder / TEMPORARY
         shutil.rmtree(temporary, ignore_errors=True)
         temporary.mkdir(exist_ok=True)
@@ -134,7 +122,7 @@ class Service:
                 process.send(how)
                 if not process.has_ended(STOP_LIMIT):
                     raise ServiceError(
-                        f"it did not end within {STOP_LIMIT}; "
+                        f"the server did not stop within {STOP_LIMIT}; "
                         f"try: python3 tests/services kill {self.name}"
                     )
             self.server.clean_up()
