@@ -58,7 +58,7 @@ def _missing(needs: Iterable[Mapping[str, str]]) -> list[str]:
 
 def _programs_are_missing(packages: Iterable[str]) -> ServiceError:
     return ServiceError(
-        f"required programs are missing; on Debian, run as root: apt-get install {' '.join(packages)}"
+        f"missing programs; on Debian, run as root: apt-get install {' '.join(packages)}"
     )
 
 

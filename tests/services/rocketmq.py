@@ -177,7 +177,7 @@ class RocketMqBroker:
         listener = self._name_server.listener()
         if listener is not None and (ours is None or ours.pid != listener):
             raise ServiceError(
-                f"port {self._name_server.number} is in use by a process from outside this checkout; "
+                f"port {self._name_server.number} is in use by a process outside this checkout; "
                 f"set {self._name_server.variable} to a free port"
             )
 
