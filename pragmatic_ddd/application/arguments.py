@@ -1,7 +1,7 @@
-"""Checks of what a caller gave: a mistake is named where it was made, not where it hurts.
+"""Argument validation, so that an invalid value fails at the call that passed it.
 
-Validators for the fields of attrs classes, and functions for the arguments of methods. A message
-has the name of what is wrong, what was given, and what to give: ``limit = 0: at least 1``.
+The module has validators for attrs fields and ``check_*`` functions for method arguments. Messages
+give the name, the received value and the expectation: ``limit = 0: must be at least 1``.
 """
 
 import abc
@@ -13,42 +13,35 @@ from typing import Any
 
 import attrs
 
-from pragmatic_ddd.domain.callables import (
-    check_synchronous,
-    is_async,
-)
+from pragmatic_ddd.domain.callables import check_synchronous, is_async
 
 # Any: a field's type must not be inferred from its validator.
 Validator = Callable[[Any, "attrs.Attribute[Any]", Any], None]
 
-_TOLD = (str, bytes, int, float, dt.timedelta, type(None))
+_SCALAR_TYPES = (str, bytes, int, float, dt.timedelta, type(None))
 
 
 def safe_repr(value: object) -> str:
-    """Return a value as a message shows it: short, and of an object only its type.
+    """Format a value for an error message: scalars are truncated, objects show only their type.
 
-    The whole text of an outbox store would be its table with all columns, and more than anybody
-    reads; that of a configuration source could hold a secret.
+    A full ``repr`` can be very long (an outbox store includes its table) or contain a secret
+    (a configuration source).
     """
     if isinstance(value, type):
         return f"<class {value.__qualname__}>"
-    if isinstance(value, _TOLD):
+    if isinstance(value, _SCALAR_TYPES):
         return reprlib.repr(value)
     return f"<{type(value).__qualname__} object>"
 
 
 def redacted_address(value: str) -> str:
-    """Return an address as a message shows it: what stands before an ``@`` may be a password."""
+    """Format an address for an error message, hiding any credentials before the last ``@``."""
     _, at, host = value.rpartition("@")
     return safe_repr(f"…@{host}" if at else value)
 
 
 def implements(port: abc.ABCMeta) -> Validator:
-    """Return a validator: the value has what the port names, whatever its class is.
-
-    Raises:
-        TypeError: Something is missing, or the value is a class.
-    """
+    """Return an attrs validator that applies ``check_port``."""
 
     def check(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
         check_port(attribute.name, value, port)
@@ -57,11 +50,7 @@ def implements(port: abc.ABCMeta) -> Validator:
 
 
 def of_type(kind: type) -> Validator:
-    """Return a validator: the value is of that type; a boolean is no number.
-
-    Raises:
-        TypeError: It is not.
-    """
+    """Return an attrs validator that applies ``check_type``."""
 
     def check(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
         check_type(attribute.name, value, kind)
@@ -70,27 +59,18 @@ def of_type(kind: type) -> Validator:
 
 
 def is_callable() -> Validator:
-    """Return a validator: the value is a function, or can be called like one.
-
-    Raises:
-        TypeError: It cannot be called, or is an ``async def``.
-    """
+    """Return an attrs validator that raises ``TypeError`` for a non-callable or async value."""
 
     def check(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
         if not callable(value):
-            raise TypeError(f"{attribute.name} = {safe_repr(value)}: give a function")
+            raise TypeError(f"{attribute.name} = {safe_repr(value)}: expected a function")
         check_synchronous(attribute.name, value, allow_generator=True)
 
     return check
 
 
 def non_blank() -> Validator:
-    """Return a validator: the value is text that says something.
-
-    Raises:
-        TypeError: It is no text.
-        ValueError: It is blank.
-    """
+    """Return an attrs validator that applies ``check_non_blank``."""
 
     def check(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
         check_non_blank(attribute.name, value)
@@ -99,21 +79,22 @@ def non_blank() -> Validator:
 
 
 def check_port(name: str, value: object, port: abc.ABCMeta) -> None:
-    """Refuse what lacks something that a port names.
+    """Check that a value has every member of a port. It does not need to inherit from the port.
 
     Raises:
-        TypeError: It does, it is a class, or one of the methods is an ``async def``.
+        TypeError: A member is missing, a method is an ``async def``, or the value is a class.
     """
     if isinstance(value, type):
-        raise TypeError(f"{name} = {safe_repr(value)}: give an object made of it")
+        raise TypeError(f"{name} = {safe_repr(value)}: expected an instance, not a class")
     kind: type = type(value)
-    if _has_all(kind, port):
+    if _class_implements(kind, port):
         return
     check_synchronous_methods(name, value, port)
-    missing = [one for one in sorted(port.__abstractmethods__) if not hasattr(value, one)]
+    missing = [member for member in sorted(port.__abstractmethods__) if not hasattr(value, member)]
     if missing:
         raise TypeError(
-            f"{name} = {safe_repr(value)}: give {_a(port)}; this has no {', '.join(missing)}"
+            f"{name} = {safe_repr(value)}: expected {_with_article(port)}; "
+            f"missing {', '.join(missing)}"
         )
 
 
@@ -124,84 +105,85 @@ def check_synchronous_methods(name: str, value: object, port: abc.ABCMeta) -> No
         TypeError: One of the port's methods is an ``async def``.
     """
     kind: type = type(value)
-    if not _has_all(kind, port):
+    if not _class_implements(kind, port):
         for method in sorted(port.__abstractmethods__):
             found = getattr(kind, method, None) or getattr(value, method, None)
             check_synchronous(f"{name}.{method}", found, allow_generator=True)
 
 
 def check_type(name: str, value: object, kind: type) -> None:
-    """Refuse what is of another type, and a boolean where a number is asked for.
+    """Check that a value is an instance of ``kind``.
 
     Raises:
-        TypeError: It is.
+        TypeError: The value has another type, or is a ``bool`` where an ``int`` is expected.
     """
     if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-        raise TypeError(f"{name} = {safe_repr(value)}: give {_a(kind)}")
+        raise TypeError(f"{name} = {safe_repr(value)}: expected {_with_article(kind)}")
 
 
 def check_class(name: str, value: object, base: type) -> None:
-    """Refuse what is no class derived from another one.
+    """Check that a value is ``base`` or one of its subclasses.
 
     Raises:
-        TypeError: It is none.
+        TypeError: The value is not such a class.
     """
     if not isinstance(value, type) or not issubclass(value, base):
-        raise TypeError(
-            f"{name} = {safe_repr(value)}: give a class derived from {base.__qualname__}"
-        )
+        raise TypeError(f"{name} = {safe_repr(value)}: expected a subclass of {base.__qualname__}")
 
 
 def check_count(name: str, value: object) -> None:
-    """Refuse what is no number of things to ask for.
+    """Check that a value is a positive integer.
 
     Raises:
-        TypeError: It is no whole number.
-        ValueError: It is below 1.
+        TypeError: The value is not an integer.
+        ValueError: The value is less than 1.
     """
     check_type(name, value, int)
     if isinstance(value, int) and value < 1:
-        raise ValueError(f"{name} = {safe_repr(value)}: at least 1")
+        raise ValueError(f"{name} = {safe_repr(value)}: must be at least 1")
 
 
 def check_non_blank(name: str, value: object) -> None:
-    """Refuse what says nothing.
+    """Check that a value is a non-blank string.
 
     Raises:
-        TypeError: It is no text.
-        ValueError: It is blank.
+        TypeError: The value is not a string.
+        ValueError: The string is empty or contains only whitespace.
     """
     check_type(name, value, str)
     if isinstance(value, str) and not value.strip():
-        raise ValueError(f"{name} = {safe_repr(value)}: say it, in words")
+        raise ValueError(f"{name} = {safe_repr(value)}: must not be blank")
 
 
 def checked_ids(name: str, values: Iterable[object]) -> list[str]:
-    """Return ids as a list, if they are text, and more than one can be: not one text by itself.
+    """Validate an iterable of string ids and return it as a list.
 
     Raises:
-        TypeError: One is no text; or they are one text, whose letters would be taken for ids.
+        TypeError: An id is not a string, or ``values`` is a single string, whose characters
+            would be mistaken for ids.
     """
     if isinstance(values, (str, bytes)):
-        raise TypeError(f"{name} = {safe_repr(values)}: give a list, such as [{safe_repr(values)}]")
+        raise TypeError(
+            f"{name} = {safe_repr(values)}: expected a list, such as [{safe_repr(values)}]"
+        )
     check_type(name, values, Iterable)
     ids: list[str] = []
     for position, value in enumerate(values):
         if not isinstance(value, str):
-            raise TypeError(f"{name}[{position}] = {safe_repr(value)}: give {_a(str)}")
+            raise TypeError(f"{name}[{position}] = {safe_repr(value)}: expected a str")
         ids.append(value)
     return ids
 
 
 @functools.lru_cache(maxsize=256)
-def _has_all(kind: type, port: abc.ABCMeta) -> bool:
-    """Say whether a class has what a port names: a unit of work is made for each transaction."""
+def _class_implements(kind: type, port: abc.ABCMeta) -> bool:
+    """Check a class against a port. Cached, because every new unit of work checks its ports."""
     return all(
         hasattr(kind, name) and not is_async(getattr(kind, name))
         for name in port.__abstractmethods__
     )
 
 
-def _a(kind: type) -> str:
+def _with_article(kind: type) -> str:
     name = kind.__qualname__
     return f"{'an' if name[0] in 'AEIOUaeiou' else 'a'} {name}"

@@ -42,7 +42,7 @@ _BUCKETS = _EVERYBODY * _BUCKETS_IN_A_PERCENT
 
 def _in_hundredths(_: object, attribute: "attrs.Attribute[float]", value: float) -> None:
     if isinstance(value, bool) or not isinstance(value, (int, float)):
-        raise TypeError(f"{attribute.name} = {safe_repr(value)}: give a number")
+        raise TypeError(f"{attribute.name} = {safe_repr(value)}: expected a number")
     hundredths = value * _BUCKETS_IN_A_PERCENT
     if not 0 <= value <= _EVERYBODY or not math.isclose(hundredths, round(hundredths)):
         raise ValueError(f"{attribute.name} from 0 to 100, in steps of 0.01: {value}")
@@ -161,7 +161,7 @@ def _strangers(source: IConfigurationSource, names: Collection[str]) -> Iterator
             continue
         where = origin_of(source, key)
         if name in names:
-            yield f"{key}{where}: no such setting; is {key}.state meant?"
+            yield f"{key}{where}: unknown setting; did you mean {key}.state?"
         else:
             near = difflib.get_close_matches(name.lower(), names, n=1)
             hint = f"is {near[0]} meant?" if near else f"there are {', '.join(names) or 'none'}"

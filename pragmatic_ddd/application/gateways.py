@@ -49,7 +49,7 @@ _NOT_CONVERTED = (
 
 def _function(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
     if not callable(value):
-        raise TypeError(f"{attribute.name} = {safe_repr(value)}: give a function")
+        raise TypeError(f"{attribute.name} = {safe_repr(value)}: expected a function")
     warn_if_async(attribute.name, value)
 
 
@@ -67,7 +67,7 @@ def _exceptions(_: object, attribute: "attrs.Attribute[Failures]", value: object
     if not isinstance(value, tuple) or not all(
         isinstance(each, type) and issubclass(each, Exception) for each in value
     ):
-        raise TypeError(f"{attribute.name} = {value!r}: give a tuple of classes of exceptions")
+        raise TypeError(f"{attribute.name} = {value!r}: expected a tuple of classes of exceptions")
 
 
 @attrs.frozen(kw_only=True)

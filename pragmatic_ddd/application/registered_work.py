@@ -39,7 +39,7 @@ class Registration(Generic[AggregateT]):
         if self.repository is not None:
             check_port("repository", self.repository, IRepository)
         if self.logic is not None and not callable(self.logic):
-            raise TypeError(f"logic = {safe_repr(self.logic)}: give a function")
+            raise TypeError(f"logic = {safe_repr(self.logic)}: expected a function")
 
     def change(self) -> None:
         """Run the logic."""

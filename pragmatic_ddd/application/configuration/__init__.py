@@ -1,6 +1,8 @@
-"""Settings: from dotted keys, wherever they stand, to frozen, validated config classes.
+"""Read settings from files, mappings or the environment into frozen, validated config classes.
 
-outbox.poll-interval = 5min   ->   OutboxRelayConfig.poll_interval = timedelta(minutes=5)
+For example::
+
+    outbox.poll-interval = 5min   ->   OutboxRelayConfig.poll_interval = timedelta(minutes=5)
 """
 
 from pragmatic_ddd import _moved_modules

@@ -49,7 +49,7 @@ class ProjectorRegistry:
         check_type("source_type", source_type, type)
         check_type("view_type", view_type, type)
         if not callable(projector):
-            raise TypeError(f"projector = {safe_repr(projector)}: give a function")
+            raise TypeError(f"projector = {safe_repr(projector)}: expected a function")
         warn_if_async("projector", projector)
         key = (source_type, view_type)
         if key in self._projectors:

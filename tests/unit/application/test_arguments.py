@@ -56,16 +56,16 @@ def a_serializer() -> OrjsonEventSerializer:
 @pytest.mark.parametrize(
     ("name", "value", "problem"),
     [
-        ("store", None, "store = None: give an IOutboxStore; this has no backlog, claim, .*tidy"),
-        ("store", InMemoryOutboxStore, "store = <class InMemoryOutboxStore>: give an object"),
+        ("store", None, "store = None: expected an IOutboxStore; missing backlog, claim, .*tidy"),
+        ("store", InMemoryOutboxStore, "store = <class InMemoryOutboxStore>: expected an instance"),
         (
             "publisher",
             InMemoryOutboxStore(),
-            "publisher = <InMemoryOutboxStore object>: give an IStoredEventPublisher; this has no ",
+            "publisher = <InMemoryOutboxStore object>: expected an IStoredEventPublisher; missing ",
         ),
-        ("metrics", print, "metrics = .*: give an IEventMetrics; this has no backlog, "),
-        ("config", {"batch_size": 3}, "^config = <dict object>: give an OutboxRelayConfig$"),
-        ("health", None, "^health = None: give a BrokerHealth$"),
+        ("metrics", print, "metrics = .*: expected an IEventMetrics; missing backlog, "),
+        ("config", {"batch_size": 3}, "^config = <dict object>: expected an OutboxRelayConfig$"),
+        ("health", None, "^health = None: expected a BrokerHealth$"),
     ],
 )
 def test_what_is_no_port_is_named_when_the_service_is_made(
@@ -80,8 +80,8 @@ def test_what_is_no_port_is_named_when_the_service_is_made(
 @pytest.mark.parametrize(
     ("name", "value", "problem"),
     [
-        ("pool", {"workers": 3}, "^pool = <dict object>: give an EagerPoolConfig$"),
-        ("wake_relay", "relay.wake", "^wake_relay = 'relay.wake': give a function$"),
+        ("pool", {"workers": 3}, "^pool = <dict object>: expected an EagerPoolConfig$"),
+        ("wake_relay", "relay.wake", "^wake_relay = 'relay.wake': expected a function$"),
     ],
 )
 def test_the_eager_publishers_own_arguments_are_checked_too(
@@ -101,7 +101,7 @@ def test_a_relay_given_as_the_function_that_wakes_it_is_named_in_a_line() -> Non
     with pytest.raises(TypeError) as refused:
         make(store=relay.store, publisher=relay.publisher, wake_relay=relay)
 
-    assert str(refused.value) == "wake_relay = <OutboxRelay object>: give a function"
+    assert str(refused.value) == "wake_relay = <OutboxRelay object>: expected a function"
 
 
 @pytest.mark.parametrize(
@@ -140,7 +140,7 @@ def test_a_relay_given_as_the_function_that_wakes_it_is_named_in_a_line() -> Non
 def test_a_wrong_part_is_named_where_it_is_wired(
     make: Callable[..., object], name: str, wrong: object
 ) -> None:
-    with pytest.raises(TypeError, match=f"^{name} = .*: give an? ") as refused:
+    with pytest.raises(TypeError, match=f"^{name} = .*: expected an? ") as refused:
         make(**_parts(make) | {name: wrong})
 
     assert len(str(refused.value)) < _LONGEST_MESSAGE
@@ -150,14 +150,16 @@ def test_a_wrong_part_is_named_where_it_is_wired(
 def test_a_setting_of_another_type_is_named(config: type[attrs.AttrsInstance]) -> None:
     for field in attrs.fields(config):
         for wrong in ("3", 1.5, True):
-            with pytest.raises(TypeError, match=rf"^{field.name} = {wrong!r}: give an? "):
+            with pytest.raises(TypeError, match=rf"^{field.name} = {wrong!r}: expected an? "):
                 config(**{field.name: wrong})
 
 
 def test_settings_cannot_be_read_from_what_has_none() -> None:
     bind: Callable[..., object] = OutboxRelayConfig.bind
 
-    with pytest.raises(TypeError, match=r"^source = None: give an IConfigurationSource; .* get$"):
+    with pytest.raises(
+        TypeError, match=r"^source = None: expected an IConfigurationSource; .* get$"
+    ):
         bind(None)
 
 
@@ -178,7 +180,7 @@ def _relay() -> OutboxRelay:
     ],
 )
 def test_a_number_is_no_duration(call: Callable[..., object], name: str) -> None:
-    with pytest.raises(TypeError, match=f"^{name} = 10: give a timedelta$"):
+    with pytest.raises(TypeError, match=f"^{name} = 10: expected a timedelta$"):
         call(10)
 
 
@@ -208,7 +210,7 @@ def test_a_value_is_shown_in_short(value: object, text: str) -> None:
 
 
 def test_one_text_is_not_many() -> None:
-    with pytest.raises(TypeError, match=r"message_ids = 'm1': give a list, such as \['m1'\]"):
+    with pytest.raises(TypeError, match=r"message_ids = 'm1': expected a list, such as \['m1'\]"):
         checked_ids("message_ids", "m1")
 
 
@@ -217,9 +219,9 @@ def test_ids_are_text() -> None:
     check: Callable[..., object] = checked_ids
 
     assert check("message_ids", ids) == ["m1", "m2"]
-    with pytest.raises(TypeError, match=r"^message_ids\[1\] = 2: give a str$"):
+    with pytest.raises(TypeError, match=r"^message_ids\[1\] = 2: expected a str$"):
         check("message_ids", ["m1", 2])
-    with pytest.raises(TypeError, match=r"^message_ids = 2: give an Iterable$"):
+    with pytest.raises(TypeError, match=r"^message_ids = 2: expected an Iterable$"):
         check("message_ids", 2)
 
 
@@ -227,20 +229,20 @@ def test_a_count_is_a_whole_number_of_at_least_one() -> None:
     check_count("limit", 1)
 
     for wrong in ("5", 2.0, True, None):
-        with pytest.raises(TypeError, match=f"^limit = {wrong!r}: give an int$"):
+        with pytest.raises(TypeError, match=f"^limit = {wrong!r}: expected an int$"):
             check_count("limit", wrong)
     for too_small in (0, -1):
-        with pytest.raises(ValueError, match=f"^limit = {too_small}: at least 1$"):
+        with pytest.raises(ValueError, match=f"^limit = {too_small}: must be at least 1$"):
             check_count("limit", too_small)
 
 
 def test_words_say_something() -> None:
     check_non_blank("by", "Ada")
 
-    with pytest.raises(TypeError, match=r"^by = None: give a str$"):
+    with pytest.raises(TypeError, match=r"^by = None: expected a str$"):
         check_non_blank("by", None)
     for blank in ("", " \t\n"):
-        with pytest.raises(ValueError, match=r"^by = .*: say it, in words$"):
+        with pytest.raises(ValueError, match=r"^by = .*: must not be blank$"):
             check_non_blank("by", blank)
 
 
@@ -248,7 +250,7 @@ def test_a_class_is_derived_from_what_is_asked_for() -> None:
     check_class("error", ValueError, Exception)
 
     for wrong in (ValueError(), int, "ValueError"):
-        with pytest.raises(TypeError, match=r"^error = .*: give a class derived from Exception$"):
+        with pytest.raises(TypeError, match=r"^error = .*: expected a subclass of Exception$"):
             check_class("error", wrong, Exception)
 
 
@@ -261,7 +263,7 @@ class OwnClock:
 def test_what_an_object_has_by_itself_counts_for_it_alone() -> None:
     check_port("clock", OwnClock(is_complete=True), IClock)
 
-    with pytest.raises(TypeError, match=r"^clock = <OwnClock object>: give an IClock; .* now$"):
+    with pytest.raises(TypeError, match=r"^clock = <OwnClock object>: expected an IClock; .* now$"):
         check_port("clock", OwnClock(is_complete=False), IClock)
 
 

@@ -121,7 +121,7 @@ def test_an_aggregate_that_is_not_there_is_no_answer_of_a_dry_run(
 
 def test_what_makes_no_units_of_work_is_refused() -> None:
     wrong: Any = 5
-    with pytest.raises(TypeError, match="units_of_work = 5: give a function"):
+    with pytest.raises(TypeError, match="units_of_work = 5: expected a function"):
         CommandExecutor(wrong)
     with pytest.raises(TypeError, match="commands = 5"):
         ApplicationService(wrong)

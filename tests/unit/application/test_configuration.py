@@ -98,20 +98,26 @@ def test_every_type_of_a_setting_is_read() -> None:
 @pytest.mark.parametrize(
     ("name", "text", "sentence"),
     [
-        ("batch_size", "many", "outbox.batch-size = 'many': a whole number"),
-        ("batch_size", "1.5", "outbox.batch-size = '1.5': a whole number"),
-        ("share", "half", "outbox.share = 'half': a number"),
-        ("compact", "maybe", "outbox.compact = 'maybe': true or false"),
+        ("batch_size", "many", "outbox.batch-size = 'many': expected an integer"),
+        ("batch_size", "1.5", "outbox.batch-size = '1.5': expected an integer"),
+        ("share", "half", "outbox.share = 'half': expected a number"),
+        ("compact", "maybe", "outbox.compact = 'maybe': expected true or false"),
         ("batch_size", "0", "outbox.batch-size = '0': 'batch_size' must be >= 1: 0"),
         (
             "poll_interval",
             "5",
-            "outbox.poll-interval = '5': a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M",
+            (
+                "outbox.poll-interval = '5': "
+                "expected a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M"
+            ),
         ),
         (
             "poll_interval",
             "9999999999999d",
-            "outbox.poll-interval = '9999999999999d': a duration of less than a billion days",
+            (
+                "outbox.poll-interval = '9999999999999d': "
+                "expected a duration of less than a billion days"
+            ),
         ),
     ],
 )
@@ -171,7 +177,9 @@ def test_a_field_that_no_setting_can_have_is_a_mistake_of_the_program() -> None:
 def test_a_number_from_a_file_is_read_like_its_text() -> None:
     settings: dict[str, Any] = {"outbox.batch-size": 5, "outbox.poll-interval": 5}
 
-    with pytest.raises(ConfigurationError, match=r"^outbox\.poll-interval = 5: a duration"):
+    with pytest.raises(
+        ConfigurationError, match=r"^outbox\.poll-interval = 5: expected a duration"
+    ):
         bind(OutboxRelayConfig, MappingConfigurationSource(settings), prefix="outbox")
     del settings["outbox.poll-interval"]
     config = bind(OutboxRelayConfig, MappingConfigurationSource(settings), prefix="outbox")
@@ -206,7 +214,7 @@ def test_a_mistyped_key_is_reported_with_the_one_that_is_meant(name: str, meant:
     with pytest.raises(ConfigurationError) as error:
         bind(AConfig, source, prefix="outbox")
 
-    assert str(error.value).endswith(f"outbox.{name}: no such setting; is {meant} meant?")
+    assert str(error.value).endswith(f"outbox.{name}: unknown setting; did you mean {meant}?")
 
 
 def test_a_key_that_resembles_none_is_reported_with_all_there_are() -> None:
@@ -215,10 +223,11 @@ def test_a_key_that_resembles_none_is_reported_with_all_there_are() -> None:
     with pytest.raises(ConfigurationError) as error:
         bind(AConfig, source, prefix="outbox")
 
-    assert "outbox.xyz: no such setting; there are outbox.poll-interval, outbox.batch-size" in str(
-        error.value
+    assert (
+        "outbox.xyz: unknown setting; valid keys: outbox.poll-interval, outbox.batch-size"
+        in str(error.value)
     )
-    assert "outbox.batch-size = '0'" in str(error.value), "beside all the other problems"
+    assert "outbox.batch-size = '0'" in str(error.value), "reported with the other problems"
 
 
 def test_keys_of_others_are_not_this_configs_business() -> None:
@@ -322,36 +331,40 @@ def test_a_value_is_read_from_text_or_as_the_type_it_has(
 @pytest.mark.parametrize(
     ("name", "value", "rule"),
     [
-        ("color", "green", "one of r, 2"),
-        ("colors", "red, green", "[1] = 'green': one of r, 2"),
-        ("colors", "red,,2", "a list such as a, b, with something on each side of a comma"),
-        ("colors", 2, "a list such as a, b, with something on each side of a comma"),
-        ("waits", ["1s", 2], "[1] = 2: a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M"),
-        ("limit", 0.1, 'an exact number: where the file has quotes, in quotes: "0.1"'),
-        ("limit", "much", 'an exact number: where the file has quotes, in quotes: "0.1"'),
-        ("limit", "nan", 'an exact number: where the file has quotes, in quotes: "0.1"'),
-        ("limit", True, 'an exact number: where the file has quotes, in quotes: "0.1"'),
+        ("color", "green", "expected one of r, 2"),
+        ("colors", "red, green", "[1] = 'green': expected one of r, 2"),
+        ("colors", "red,,2", "expected a comma-separated list without empty items"),
+        ("colors", 2, "expected a comma-separated list without empty items"),
+        (
+            "waits",
+            ["1s", 2],
+            "[1] = 2: expected a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M",
+        ),
+        ("limit", 0.1, 'expected a decimal number (in TOML, quote it: "0.1")'),
+        ("limit", "much", 'expected a decimal number (in TOML, quote it: "0.1")'),
+        ("limit", "nan", 'expected a decimal number (in TOML, quote it: "0.1")'),
+        ("limit", True, 'expected a decimal number (in TOML, quote it: "0.1")'),
         (
             "since",
             "2026-01-31T12:00:00",
-            "a date and time with its offset from UTC, such as 2026-01-31T12:00:00Z",
+            "expected a date and time with a UTC offset, such as 2026-01-31T12:00:00Z",
         ),
         (
             "since",
             "then",
-            "a date and time with its offset from UTC, such as 2026-01-31T12:00:00Z",
+            "expected a date and time with a UTC offset, such as 2026-01-31T12:00:00Z",
         ),
-        ("day", "yesterday", "a date such as 2026-01-31"),
-        ("day", dt.datetime(2026, 1, 31, tzinfo=dt.UTC), "a date such as 2026-01-31"),
-        ("folder", " ", "a path"),
-        ("folder", 5, "a path"),
-        ("share", "nan", "a number"),
-        ("share", True, "a number"),
-        ("share", [0.5], "a number"),
-        ("count", 5.0, "a whole number"),
-        ("count", True, "a whole number"),
-        ("compact", 1, "true or false"),
-        ("text", 5, "text, in quotes"),
+        ("day", "yesterday", "expected a date such as 2026-01-31"),
+        ("day", dt.datetime(2026, 1, 31, tzinfo=dt.UTC), "expected a date such as 2026-01-31"),
+        ("folder", " ", "expected a path"),
+        ("folder", 5, "expected a path"),
+        ("share", "nan", "expected a number"),
+        ("share", True, "expected a number"),
+        ("share", [0.5], "expected a number"),
+        ("count", 5.0, "expected an integer"),
+        ("count", True, "expected an integer"),
+        ("compact", 1, "expected true or false"),
+        ("text", 5, "expected a quoted string"),
     ],
 )
 def test_a_value_of_another_type_is_refused_with_the_rule(
@@ -367,7 +380,7 @@ def test_a_value_of_another_type_is_refused_with_the_rule(
 def test_a_type_that_no_setting_can_have_is_named(kind: type) -> None:
     odd = attrs.make_class("Odd", {"part": attrs.field(type=kind, default=None)}, frozen=True)
 
-    with pytest.raises(TypeError, match=r"^odd\.part: no setting can have the type"):
+    with pytest.raises(TypeError, match=r"^odd\.part: unsupported setting type"):
         bind(odd, MappingConfigurationSource({"odd.part": "a"}), prefix="odd")
 
 
@@ -462,15 +475,15 @@ def test_the_problems_of_inner_and_outer_configs_are_named_together() -> None:
         )
 
     assert caught.value.problems == (
-        f"shop.made: no such setting; there are shop.{', shop.'.join(_SETTINGS_OF_SHOP)}",
-        "shop.other: no such setting; its own are below it",
-        "shop.title.de: no such setting; shop.title is one, and no table",
+        f"shop.made: unknown setting; valid keys: shop.{', shop.'.join(_SETTINGS_OF_SHOP)}",
+        "shop.other: unknown setting; expected a table of nested settings",
+        "shop.title.de: unknown setting; shop.title is a value, not a table",
         "shop.mail.host must be set",
         "shop.mail.port = '0': 'port' must be >= 1: 0",
-        "shop.backup.hots: no such setting; is shop.backup.host meant?",
+        "shop.backup.hots: unknown setting; did you mean shop.backup.host?",
         "shop.backup.host must be set",
         "shop.fallback: localhost has no port 25",
-        "shop.count = 'x': a whole number",
+        "shop.count = 'x': expected an integer",
     )
 
 
@@ -490,7 +503,7 @@ def test_a_secret_is_not_shown() -> None:
     with pytest.raises(ConfigurationError) as caught:
         bind(Account, MappingConfigurationSource({"a.secret": "swordfish"}), prefix="a")
 
-    assert str(caught.value) == "a.secret is refused; its value is not shown"
+    assert str(caught.value) == "a.secret is invalid (value hidden)"
 
 
 def test_the_rule_that_a_secret_breaks_is_shown_without_it() -> None:
@@ -507,10 +520,10 @@ def test_the_rule_that_a_secret_breaks_is_shown_without_it() -> None:
         bind(Account, MappingConfigurationSource({"a": settings}, name="x"), prefix="a")
 
     assert caught.value.problems == (
-        "a.pin in x: a whole number",
-        "a.life in x: a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M",
-        "a.codes in x: a whole number",
-        "a.color in x: one of r, 2",
+        "a.pin in x: expected an integer",
+        "a.life in x: expected a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M",
+        "a.codes in x: expected an integer",
+        "a.color in x: expected one of r, 2",
     )
 
 
@@ -522,7 +535,7 @@ def test_a_secret_is_not_shown_by_a_check_of_the_whole_either() -> None:
 
         def __attrs_post_init__(self) -> None:
             if self.user == self.secret or not self.secret:
-                raise ValueError(f"{self.secret!r} is no secret")
+                raise ValueError(f"{self.secret!r} is too weak")
 
     def problems(**settings: str) -> tuple[str, ...]:
         with pytest.raises(ConfigurationError) as caught:
@@ -530,9 +543,9 @@ def test_a_secret_is_not_shown_by_a_check_of_the_whole_either() -> None:
         return caught.value.problems
 
     assert problems(user="me", secret="me") == (
-        "a is refused; why is not shown, for it names a secret",
+        "a is invalid (reason hidden because it contains a secret)",
     )
-    assert problems(user="me") == ("a: '' is no secret",)
+    assert problems(user="me") == ("a: '' is too weak",)
 
 
 def test_a_validator_may_compare_with_other_fields() -> None:
@@ -572,11 +585,11 @@ def test_a_problem_names_where_the_setting_stands(
         bind(AConfig, source, prefix="outbox")
 
     assert caught.value.problems == (
-        f"outbox.batchsize in {file}: no such setting; is outbox.batch-size meant?",
-        "outbox.poll-interval = '5': a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M",
-        f"outbox.batch-size = 'many' in {file}: a whole number",
-        "outbox.share = 'half' from SHOP_OUTBOX_SHARE: a number",
-        "outbox.compact = 'maybe' in defaults: true or false",
+        f"outbox.batchsize in {file}: unknown setting; did you mean outbox.batch-size?",
+        "outbox.poll-interval = '5': expected a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M",
+        f"outbox.batch-size = 'many' in {file}: expected an integer",
+        "outbox.share = 'half' from SHOP_OUTBOX_SHARE: expected a number",
+        "outbox.compact = 'maybe' in defaults: expected true or false",
     )
 
 
@@ -596,7 +609,7 @@ def test_the_first_layer_that_has_a_setting_wins() -> None:
 def test_a_layer_must_be_a_source() -> None:
     wrong: Any = [MappingConfigurationSource({}), {"outbox.tag": "a"}.keys()]
 
-    with pytest.raises(TypeError, match=r"^sources\[1\] = .*: give an IConfigurationSource"):
+    with pytest.raises(TypeError, match=r"^sources\[1\] = .*: expected an IConfigurationSource"):
         LayeredConfigurationSource(wrong)
     wrong = MappingConfigurationSource({})
     with pytest.raises(TypeError, match=r"^sources = "):
@@ -634,7 +647,7 @@ def test_tables_of_a_file_become_dotted_keys_and_keep_their_types(tmp_path: Path
 
 
 @pytest.mark.parametrize(
-    ("content", "problem"), [(b"[outbox", "no TOML: "), (b"a = '\xff'", "not valid UTF-8")]
+    ("content", "problem"), [(b"[outbox", "not valid TOML: "), (b"a = '\xff'", "not valid UTF-8")]
 )
 def test_a_file_that_is_no_toml_is_named(content: bytes, problem: str, tmp_path: Path) -> None:
     file = tmp_path / "shop.toml"

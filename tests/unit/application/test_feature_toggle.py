@@ -73,7 +73,7 @@ def test_a_misspelt_state_is_no_feature_without_settings() -> None:
         toggle(stat="on")
 
     assert caught.value.problems == (
-        "feature.new-pricing.stat: no such setting; is feature.new-pricing.state meant?",
+        "feature.new-pricing.stat: unknown setting; did you mean feature.new-pricing.state?",
         "feature.new-pricing.state must be set",
     )
 
@@ -157,12 +157,12 @@ def test_every_wrong_setting_is_named() -> None:
         ConfigurableFeatureToggle.bind(source, _FEATURES)
 
     assert caught.value.problems == (
-        "feature.beta-api in x: no such setting; is feature.beta-api.state meant?",
+        "feature.beta-api in x: unknown setting; did you mean feature.beta-api.state?",
         "feature.new-pricng.state in x: no such feature; is new-pricing meant?",
         "feature.xyz in x: no such feature; there are new-pricing, beta-api",
         "feature.new-pricing.state must be set",
-        "feature.new-pricing.percentage = '12,5' in x: a number",
-        "feature.beta-api.state = 'perhaps' in x: one of off, rollout, on",
+        "feature.new-pricing.percentage = '12,5' in x: expected a number",
+        "feature.beta-api.state = 'perhaps' in x: expected one of off, rollout, on",
     )
 
 
@@ -174,7 +174,7 @@ def test_what_is_no_percentage_is_refused(percentage: float) -> None:
 
 @pytest.mark.parametrize("percentage", ["5", True, None])
 def test_a_percentage_is_a_number(percentage: Any) -> None:  # noqa: ANN401  # a mistake
-    with pytest.raises(TypeError, match=r"^percentage = .*: give a number$"):
+    with pytest.raises(TypeError, match=r"^percentage = .*: expected a number$"):
         FeatureConfig(state=ToggleState.ROLLOUT, percentage=percentage)
 
 
@@ -192,12 +192,12 @@ def test_a_name_that_no_key_can_have_is_refused(name: str) -> None:
 
 
 def test_names_are_a_list() -> None:
-    with pytest.raises(TypeError, match=r"^features = 'beta-api': give a list"):
+    with pytest.raises(TypeError, match=r"^features = 'beta-api': expected a list"):
         ConfigurableFeatureToggle.bind(MappingConfigurationSource({}), "beta-api")
 
 
 def test_the_id_of_a_subject_is_text() -> None:
     wrong: Any = 5
 
-    with pytest.raises(TypeError, match=r"^subject_id = 5: give a str$"):
+    with pytest.raises(TypeError, match=r"^subject_id = 5: expected a str$"):
         toggle(state="on").is_enabled("new-pricing", subject_id=wrong)

@@ -247,14 +247,14 @@ def test_what_was_found_may_not_be_understood() -> None:
 @pytest.mark.parametrize(
     ("field", "wrong", "rule"),
     [
-        ("system", " ", "say it, in words"),
-        ("operation", 5, "give a str"),
-        ("convert", None, "give a function"),
-        ("call", "post", "give a function"),
-        ("convert_back", {}, "give a function"),
-        ("refused", ValueError, "give a tuple of classes of exceptions"),
-        ("not_sent", (KeyboardInterrupt,), "give a tuple of classes of exceptions"),
-        ("no_answer", ("OSError",), "give a tuple of classes of exceptions"),
+        ("system", " ", "must not be blank"),
+        ("operation", 5, "expected a str"),
+        ("convert", None, "expected a function"),
+        ("call", "post", "expected a function"),
+        ("convert_back", {}, "expected a function"),
+        ("refused", ValueError, "expected a tuple of classes of exceptions"),
+        ("not_sent", (KeyboardInterrupt,), "expected a tuple of classes of exceptions"),
+        ("no_answer", ("OSError",), "expected a tuple of classes of exceptions"),
     ],
 )
 def test_a_call_is_checked_when_it_is_made(field: str, wrong: object, rule: str) -> None:
@@ -268,7 +268,7 @@ def test_a_gateway_is_made_of_a_call() -> None:
     for kind in (QueryGateway, WriteGateway, IdempotentWriteGateway):
         with pytest.raises(TypeError, match=r"^external = "):
             kind(wrong)
-    with pytest.raises(TypeError, match=r"^find = 5: give a function$"):
+    with pytest.raises(TypeError, match=r"^find = 5: expected a function$"):
         IdempotentWriteGateway(external(Billing()), find=5)  # type: ignore[arg-type]
 
 

@@ -131,7 +131,7 @@ def test_only_a_duration_that_could_mean_months_is_logged(caplog, text):
 
 
 def test_a_field_with_a_custom_repr_is_not_quoted():
-    with pytest.raises(ConfigurationError, match=r"shop\.secret-key: text"):
+    with pytest.raises(ConfigurationError, match=r"shop\.secret-key: expected a quoted string"):
         bind_all(MappingConfigurationSource({"shop.secret-key": 123456}))
 
 

@@ -72,5 +72,5 @@ def test_another_error_is_passed_on() -> None:
 
 
 def test_it_is_made_of_something_that_publishes_to_topics() -> None:
-    with pytest.raises(TypeError, match="give an ITopicPublisher; this has no publish_to"):
+    with pytest.raises(TypeError, match="expected an ITopicPublisher; missing publish_to"):
         BrokerBroadcastMessenger(object())  # type: ignore[arg-type]  # what is refused

@@ -54,13 +54,13 @@ def test_patience_is_that_of_the_registry() -> None:
 @pytest.mark.parametrize(
     ("sizes", "message"),
     [
-        ({"test": 0}, "segment_size = 0: at least 1"),
-        ({"": 5}, "sequence = '': say it"),
-        (["test"], "segment_sizes = <list object>: give a Mapping"),
+        ({"test": 0}, "segment_size = 0: must be at least 1"),
+        ({"": 5}, "sequence = '': must not be blank"),
+        (["test"], "segment_sizes = <list object>: expected a Mapping"),
     ],
 )
 def test_what_it_is_made_of_is_checked(sizes: dict[str, int], message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
         IdGeneratorRegistry(WatchedAllocator(), sizes)
-    with pytest.raises(TypeError, match="give a str"):
+    with pytest.raises(TypeError, match="expected a str"):
         IdGeneratorRegistry(WatchedAllocator(), {}).generator(7)  # type: ignore[arg-type]

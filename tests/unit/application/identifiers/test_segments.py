@@ -399,14 +399,14 @@ def test_a_generator_that_nobody_needs_is_forgotten() -> None:
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"segment_size": 0}, "segment_size = 0: at least 1"),
-        ({"segment_size": 2.5}, "segment_size = 2.5: give an int"),
-        ({"sequence": " "}, "sequence = ' ': say it"),
-        ({"sequence": 7}, "sequence = 7: give a str"),
-        ({"patience": 5}, "patience = 5: give a timedelta"),
+        ({"segment_size": 0}, "segment_size = 0: must be at least 1"),
+        ({"segment_size": 2.5}, "segment_size = 2.5: expected an int"),
+        ({"sequence": " "}, "sequence = ' ': must not be blank"),
+        ({"sequence": 7}, "sequence = 7: expected a str"),
+        ({"patience": 5}, "patience = 5: expected a timedelta"),
         ({"patience": -dt.timedelta.resolution}, "'patience' must be >= 0:00:00"),
-        ({"allocator": WatchedAllocator}, "give an object made of it"),
-        ({"allocator": object()}, "this has no allocate, would_wait_for_caller"),
+        ({"allocator": WatchedAllocator}, "expected an instance, not a class"),
+        ({"allocator": object()}, "missing allocate, would_wait_for_caller"),
     ],
 )
 def test_what_it_is_made_of_is_checked(given: dict[str, object], message: str) -> None:
@@ -420,7 +420,7 @@ def test_what_it_is_made_of_is_checked(given: dict[str, object], message: str) -
 def test_nothing_cannot_be_reserved(count: int) -> None:
     ids = SegmentIdGenerator(allocator=WatchedAllocator(), sequence="test")
 
-    with pytest.raises(ValueError, match=f"count = {count}: at least 1"):
+    with pytest.raises(ValueError, match=f"count = {count}: must be at least 1"):
         ids.reserve(count)
 
 

@@ -50,9 +50,9 @@ def test_a_number_with_too_many_digits_is_refused_before_texts_sort_wrongly(
     ("given", "message"),
     [
         ({"digits": -1}, "digits = -1: at least 0"),
-        ({"digits": "6"}, "digits = '6': give an int"),
-        ({"prefix": 1}, "prefix = 1: give a str"),
-        ({"numbers": object()}, "this has no next_id"),
+        ({"digits": "6"}, "digits = '6': expected an int"),
+        ({"prefix": 1}, "prefix = 1: expected a str"),
+        ({"numbers": object()}, "missing next_id"),
     ],
 )
 def test_what_it_is_made_of_is_checked(

@@ -73,9 +73,9 @@ def test_what_nobody_projects_is_named(projectors: ProjectorRegistry) -> None:
 @pytest.mark.parametrize(
     ("given", "complaint"),
     [
-        (("Order", Summary, str), r"^source_type = 'Order': give a type$"),
-        ((Order, "Summary", str), r"^view_type = 'Summary': give a type$"),
-        ((Order, Summary, "str"), r"^projector = 'str': give a function$"),
+        (("Order", Summary, str), r"^source_type = 'Order': expected a type$"),
+        ((Order, "Summary", str), r"^view_type = 'Summary': expected a type$"),
+        ((Order, Summary, "str"), r"^projector = 'str': expected a function$"),
     ],
 )
 def test_a_wrong_part_is_named(given: tuple[object, ...], complaint: str) -> None:

@@ -195,11 +195,11 @@ def test_a_read_model_has_one_reconciler() -> None:
 @pytest.mark.parametrize(
     ("parts", "complaint"),
     [
-        ({"read_model": 1}, r"^read_model = 1: give a str$"),
-        ({"aggregates": 1}, r"^aggregates = 1: give an IAggregateVersionResolver"),
-        ({"views": 1}, r"^views = 1: give an IReadModelVersionResolver"),
-        ({"resynchronizer": 1}, r"^resynchronizer = 1: give an IReadModelResynchronizer"),
-        ({"dedup": 1}, r"^dedup = 1: give an IReconcileDedup"),
+        ({"read_model": 1}, r"^read_model = 1: expected a str$"),
+        ({"aggregates": 1}, r"^aggregates = 1: expected an IAggregateVersionResolver"),
+        ({"views": 1}, r"^views = 1: expected an IReadModelVersionResolver"),
+        ({"resynchronizer": 1}, r"^resynchronizer = 1: expected an IReadModelResynchronizer"),
+        ({"dedup": 1}, r"^dedup = 1: expected an IReconcileDedup"),
     ],
 )
 def test_a_wrong_part_is_named(parts: dict[str, object], complaint: str) -> None:
@@ -208,13 +208,15 @@ def test_a_wrong_part_is_named(parts: dict[str, object], complaint: str) -> None
     right = {"read_model": "x", "aggregates": shop, "views": shop, "resynchronizer": shop}
     with pytest.raises(TypeError, match=complaint):
         make(**right | parts)
-    with pytest.raises(ValueError, match=r"^read_model = '': say it, in words$"):
+    with pytest.raises(ValueError, match=r"^read_model = '': must not be blank$"):
         make(**right | {"read_model": ""})
 
 
 def test_what_is_no_reconciler_is_refused() -> None:
     make: Callable[..., object] = ReconciliationManager
-    with pytest.raises(TypeError, match=r"^reconcilers = 'x': give a Reconciler$"):
+    with pytest.raises(TypeError, match=r"^reconcilers = 'x': expected a Reconciler$"):
         make("x")
-    with pytest.raises(TypeError, match=r"^reconcilers = <Reconciler object>: give an Iterable$"):
+    with pytest.raises(
+        TypeError, match=r"^reconcilers = <Reconciler object>: expected an Iterable$"
+    ):
         make(Shop().reconciler())

@@ -110,7 +110,7 @@ def test_a_secret_is_long_and_never_shown() -> None:
     make: Callable[..., object] = ScrollPositionSigner
     with pytest.raises(ValueError, match=r"^secret has 15 bytes: at least 16, such as"):
         make(b"x" * 15)
-    with pytest.raises(TypeError, match=r"^secret = 'a text': give a bytes$"):
+    with pytest.raises(TypeError, match=r"^secret = 'a text': expected a bytes$"):
         make("a text")
 
     assert "sixteen" not in repr(_SIGNER)
@@ -119,7 +119,7 @@ def test_a_secret_is_long_and_never_shown() -> None:
 def test_what_is_no_position_and_no_text_is_refused() -> None:
     write: Callable[..., object] = _SIGNER.text
     read: Callable[..., object] = _SIGNER.position
-    with pytest.raises(TypeError, match=r"^position = None: give a ScrollPosition$"):
+    with pytest.raises(TypeError, match=r"^position = None: expected a ScrollPosition$"):
         write(None)
-    with pytest.raises(TypeError, match=r"^text = None: give a str$"):
+    with pytest.raises(TypeError, match=r"^text = None: expected a str$"):
         read(None)
