@@ -1,4 +1,4 @@
-"""``python -m pragmatic_ddd_relay``: see ``command_line``."""
+"""The entry point of ``python -m pragmatic_ddd_relay``; see ``command_line``."""
 
 import atexit
 import logging
@@ -9,20 +9,18 @@ from typing import NoReturn
 
 from pragmatic_ddd_relay.command_line import main
 
-_LONGEST_GOODBYE_SECONDS = 15.0
+_EXIT_HANDLERS_TIMEOUT_SECONDS = 15.0
 
 
-def _leave(exit_code: int) -> NoReturn:
-    """End the process, whatever a native library thinks of it.
+def _exit_process(exit_code: int) -> NoReturn:
+    """Run the exit handlers, flush all output and exit without interpreter teardown.
 
-    A native client may hang, or crash, in its destructors when the interpreter unloads it, and
-    the process would never end. So what others have registered for the end is called, everything
-    is flushed, and then the operating system is asked to end the process.
+    A native client may hang or crash in its destructors when the interpreter unloads it.
     """
-    # In a thread, because that may hang, too.
-    goodbye = threading.Thread(target=atexit._run_exitfuncs, daemon=True)  # noqa: SLF001
-    goodbye.start()
-    goodbye.join(_LONGEST_GOODBYE_SECONDS)
+    # An exit handler may also hang, so run them in a thread with a timeout.
+    handlers = threading.Thread(target=atexit._run_exitfuncs, daemon=True)  # noqa: SLF001
+    handlers.start()
+    handlers.join(_EXIT_HANDLERS_TIMEOUT_SECONDS)
     logging.shutdown()
     sys.stdout.flush()
     sys.stderr.flush()
@@ -30,4 +28,4 @@ def _leave(exit_code: int) -> NoReturn:
 
 
 if __name__ == "__main__":
-    _leave(main(sys.argv[1:]))
+    _exit_process(main(sys.argv[1:]))

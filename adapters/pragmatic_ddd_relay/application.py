@@ -1,4 +1,4 @@
-"""What the relay process runs: a relay, and what must live around it; made by a factory."""
+"""The application that the relay process runs, and loading it from ``--app module:factory``."""
 
 import importlib
 from collections.abc import Callable, Iterable, Sequence
@@ -11,14 +11,11 @@ from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import ILifecycle
 
-_LONGEST = 1000
+_MAX_LINE_LENGTH = 1000
 
 
-def sentence(error: BaseException) -> str:
-    """Return what the error says, on one line that is not too long to be read.
-
-    Errors of the framework speak for themselves; before others stands their class.
-    """
+def describe_error(error: BaseException) -> str:
+    """Format an error as one line, prefixed with its class unless it is a ``PragmaticError``."""
     name, text = type(error).__name__, str(error)
     if not isinstance(error, PragmaticError):
         text = f"{name}: {text}"
@@ -26,9 +23,9 @@ def sentence(error: BaseException) -> str:
 
 
 def one_line(text: str) -> str:
-    """Return a text on one line that is not too long to be read."""
+    """Collapse text to one line and truncate it to a readable length."""
     line = " ".join(text.split())
-    return line if len(line) <= _LONGEST else f"{line[: _LONGEST - 1]}…"
+    return line if len(line) <= _MAX_LINE_LENGTH else f"{line[: _MAX_LINE_LENGTH - 1]}…"
 
 
 def _as_tuple(lifecycles: Iterable[ILifecycle]) -> tuple[ILifecycle, ...]:
@@ -37,12 +34,12 @@ def _as_tuple(lifecycles: Iterable[ILifecycle]) -> tuple[ILifecycle, ...]:
 
 @attrs.frozen(kw_only=True)
 class RelayApplication:
-    """A relay, and what it needs alive.
+    """A relay and the services that it depends on.
 
     Attributes:
-        relay: Not started: the service runs it.
-        lifecycles: Things with ``start()`` and ``shutdown()``, such as the event manager. Started
-            in this order before the relay runs, shut down in the other order after it has ended.
+        relay: The relay. Do not start it; ``RelayService`` runs it.
+        lifecycles: Objects with ``start()`` and ``shutdown()``, such as the event manager. They
+            are started in order before the relay runs, and shut down in reverse after it stops.
     """
 
     relay: OutboxRelay = attrs.field(validator=of_type(OutboxRelay))
@@ -53,55 +50,61 @@ class RelayApplication:
         for one in value:
             for method in ("start", "shutdown"):
                 if not callable(getattr(one, method, None)):
-                    raise TypeError(f"lifecycles: {safe_repr(one)} has no {method}()")
+                    raise TypeError(
+                        f"lifecycles must have start() and shutdown() methods, "
+                        f"but {safe_repr(one)} has no {method}()"
+                    )
 
 
 def load_application(text: str) -> RelayApplication:
-    """Import a module, call its factory, and return what it makes.
+    """Import a module and call its factory to create the application.
 
     Args:
         text: ``module:factory``, such as ``shop.relay:application``; the factory takes no
             arguments and returns a ``RelayApplication`` or an ``OutboxRelay``.
 
     Raises:
-        ConfigurationError: The text is no ``module:factory``, the module cannot be imported, it
-            has no such factory, or that raises or returns something else; ``__cause__`` is what
-            the module or the factory raised, if it was that.
+        ConfigurationError: ``text`` is malformed, the module cannot be imported, or the factory
+            is missing, raises or returns the wrong type. If the module or the factory raised an
+            exception, it is the ``__cause__``.
     """
     module, colon, name = text.partition(":")
     if not colon or not all(part.isidentifier() for part in [*module.split("."), *name.split(".")]):
-        raise _problem(text, "expected module:factory, such as shop.relay:application")
-    made = _call(text, _find(text, module, name))
-    if isinstance(made, OutboxRelay):
-        return RelayApplication(relay=made)
-    if not isinstance(made, RelayApplication):
-        raise _problem(
-            text, f"it returned {safe_repr(made)}, not a RelayApplication or an OutboxRelay"
+        raise _app_error(text, "expected module:factory, such as shop.relay:application")
+    result = _call(text, _find(text, module, name))
+    if isinstance(result, OutboxRelay):
+        return RelayApplication(relay=result)
+    if not isinstance(result, RelayApplication):
+        raise _app_error(
+            text,
+            f"the factory must return a RelayApplication or OutboxRelay, got {safe_repr(result)}",
         )
-    return made
+    return result
 
 
 def _find(text: str, module: str, name: str) -> Callable[[], object]:
     try:
         imported = importlib.import_module(module)
     except PragmaticError as error:
-        raise _problem(text, sentence(error)) from error
+        raise _app_error(text, describe_error(error)) from error
     except ModuleNotFoundError as error:
         cause = None if _is_missing(module, error) else error
-        raise _problem(text, f"cannot import {module}: {sentence(error)}") from cause
+        raise _app_error(text, f"cannot import {module}: {describe_error(error)}") from cause
     except (Exception, SystemExit) as error:
-        raise _problem(text, f"cannot import {module}: {sentence(error)}") from error
+        raise _app_error(text, f"cannot import {module}: {describe_error(error)}") from error
     try:
         factory: object = attrgetter(name)(imported)
     except AttributeError:
-        raise _problem(text, f"{module} has no {name}") from None
+        raise _app_error(text, f"{module} has no attribute {name}") from None
     if not callable(factory):
-        raise _problem(text, f"{name} is {factory!r}, not a function that makes the application")
+        raise _app_error(
+            text, f"{name} must be a function that creates the application, got {factory!r}"
+        )
     return factory
 
 
 def _is_missing(module: str, error: ModuleNotFoundError) -> bool:
-    """Say whether the module itself, or a package that it is in, does not exist."""
+    """Return whether the module or a parent package is missing, rather than one of its imports."""
     return f"{module}.".startswith(f"{error.name}.")
 
 
@@ -109,10 +112,10 @@ def _call(text: str, factory: Callable[[], object]) -> object:
     try:
         return factory()
     except PragmaticError as error:
-        raise _problem(text, sentence(error)) from error
+        raise _app_error(text, describe_error(error)) from error
     except (Exception, SystemExit) as error:
-        raise _problem(text, f"it raised {sentence(error)}") from error
+        raise _app_error(text, f"the factory raised {describe_error(error)}") from error
 
 
-def _problem(text: str, reason: str) -> ConfigurationError:
+def _app_error(text: str, reason: str) -> ConfigurationError:
     return ConfigurationError([f"--app {text}: {reason}"])

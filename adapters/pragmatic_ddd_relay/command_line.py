@@ -1,11 +1,15 @@
-"""The command line of the relay process, and of who operates the outbox.
+"""The command line for running a relay and operating the outbox.
 
-python -m pragmatic_ddd_relay run --app shop.relay:application
-python -m pragmatic_ddd_relay backlog|failed|replay|skip --app shop.relay:application …
+Usage::
 
-0  ended by a signal, or by ``--once`` with nothing left that is due; all that was asked was done
-1  the process failed, something that is due could not be sent, or a message was passed over
-2  wrong arguments, or no application could be made of ``--app``
+    python -m pragmatic_ddd_relay run --app shop.relay:application
+    python -m pragmatic_ddd_relay backlog|failed|replay|skip --app shop.relay:application …
+
+Exit codes::
+
+    0  the command succeeded, a signal stopped the relay, or --once has no due messages left
+    1  the process failed, due messages could not be sent, or replay or skip ignored a message
+    2  invalid arguments, or --app could not be loaded
 """
 
 import argparse
@@ -20,33 +24,31 @@ from types import TracebackType
 
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IOutboxOperations
-from pragmatic_ddd_relay import commands as operating
-from pragmatic_ddd_relay.application import load_application, sentence
-from pragmatic_ddd_relay.commands import Answer
+from pragmatic_ddd_relay import commands
+from pragmatic_ddd_relay.application import describe_error, load_application
+from pragmatic_ddd_relay.commands import CommandOutput
 from pragmatic_ddd_relay.service import FAILURE, SUCCESS, RelayService
 
-WRONG_USE = 2
+USAGE_ERROR = 2
 
 _LEVELS = ("debug", "info", "warning", "error")
-
-
 _INDENT = "    "
 
 _ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
-_Question = Callable[[IOutboxOperations, argparse.Namespace], Answer]
+_Command = Callable[[IOutboxOperations, argparse.Namespace], CommandOutput]
 
 
 class OneLineFormatter(logging.Formatter):
     """Writes each record on one line, and a traceback indented below it.
 
-    So nothing that a message or an error says can be taken for another record.
+    This keeps the text of a message or an error from being mistaken for another record.
     """
 
     default_time_format = "%Y-%m-%dT%H:%M:%S"
     default_msec_format = "%s.%03dZ"
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        """Return the line."""
+        """Return the message with its line breaks escaped."""
         return super().formatMessage(record).replace("\r", "\\r").replace("\n", "\\n")
 
     def formatException(self, ei: _ExcInfo) -> str:  # noqa: N802
@@ -66,134 +68,147 @@ def main(arguments: Sequence[str]) -> int:
     """Run the command and return the exit code.
 
     Raises:
-        SystemExit: The arguments are wrong, or help was asked for.
+        SystemExit: The arguments are invalid, or help was requested.
     """
-    chosen = _parser().parse_args(arguments)
-    _set_up_logging(chosen.log_level)
+    options = _parser().parse_args(arguments)
+    _set_up_logging(options.log_level)
     try:
-        application = load_application(chosen.app)
+        application = load_application(options.app)
     except ConfigurationError as error:
-        _explain(error)
-        return WRONG_USE
-    if chosen.ask:
-        return _tell(chosen.ask, application.relay.store, chosen)
+        _print_load_error(error)
+        return USAGE_ERROR
+    if options.command:
+        return _run_command(options.command, application.relay.store, options)
     service = RelayService(application=application)
-    return service.run_once() if chosen.once else service.run()
+    return service.run_once() if options.once else service.run()
 
 
-def _tell(ask: _Question, outbox: IOutboxOperations, chosen: argparse.Namespace) -> int:
-    """Print the answer of the outbox; nothing else of the application is started."""
+def _run_command(command: _Command, outbox: IOutboxOperations, options: argparse.Namespace) -> int:
+    """Run an operator command and print its output, without starting the application."""
     try:
-        answer = ask(outbox, chosen)
+        output = command(outbox, options)
     except PragmaticError as error:
-        print(f"error: {sentence(error)}", file=sys.stderr)
+        print(f"error: {describe_error(error)}", file=sys.stderr)
         return FAILURE
-    for remark in answer.remarks:
+    for remark in output.remarks:
         print(remark, file=sys.stderr)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # not every terminal has every character
     try:
-        print(*answer.lines, sep="\n", end="\n" if answer.lines else "", flush=True)
-    except BrokenPipeError:  # as `| head` does: nobody reads on, also not at the end
+        print(*output.lines, sep="\n", end="\n" if output.lines else "", flush=True)
+    except BrokenPipeError:  # e.g. `| head`; keep the flush at exit from failing too
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-    return SUCCESS if answer.is_complete else FAILURE
+    return SUCCESS if output.is_complete else FAILURE
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m pragmatic_ddd_relay",
-        description="Publishes what waits in the outbox; shows and settles what is dead in it.",
+        description="Publish messages from the outbox, and inspect, replay or skip dead letters.",
     )
     app = argparse.ArgumentParser(add_help=False)
     app.add_argument(
         "--app",
         required=True,
         metavar="MODULE:FACTORY",
-        help="function without arguments that returns a RelayApplication or an OutboxRelay",
+        help="a function that takes no arguments and returns a RelayApplication or an OutboxRelay",
     )
-    commands = parser.add_subparsers(required=True, metavar="command")
-    _describe_run(commands.add_parser("run", parents=[app], help="run a relay until a signal"))
-    _describe_backlog(
-        commands.add_parser("backlog", parents=[app], help="count what is not yet sent")
-    )
-    _describe_failed(commands.add_parser("failed", parents=[app], help="list dead letters"))
-    _describe_replay(commands.add_parser("replay", parents=[app], help="send dead letters again"))
-    _describe_skip(commands.add_parser("skip", parents=[app], help="never send dead letters"))
+    add = parser.add_subparsers(required=True, metavar="command").add_parser
+    _describe_run(add("run", parents=[app], help="run a relay"))
+    _describe_backlog(add("backlog", parents=[app], help="count unsent messages"))
+    _describe_failed(add("failed", parents=[app], help="list dead letters"))
+    _describe_replay(add("replay", parents=[app], help="requeue dead letters"))
+    _describe_skip(add("skip", parents=[app], help="skip dead letters to unblock their aggregates"))
     return parser
 
 
 def _describe_run(command: argparse.ArgumentParser) -> None:
-    command.set_defaults(ask=None)
-    command.description = "Runs a relay until SIGTERM or SIGINT."
+    command.set_defaults(command=None)
+    command.description = "Run a relay until it receives SIGTERM or SIGINT."
     command.add_argument(
-        "--once", action="store_true", help="send what is due, apply retention, then exit"
+        "--once", action="store_true", help="send all due messages, apply retention, then exit"
     )
     command.add_argument(
-        "--log-level", choices=_LEVELS, default="info", type=str.lower, help="default: info"
+        "--log-level",
+        choices=_LEVELS,
+        default="info",
+        type=str.lower,
+        help="minimum level to log (default: info)",
     )
 
 
 def _describe_backlog(command: argparse.ArgumentParser) -> None:
-    command.set_defaults(ask=_backlog, log_level="warning")
-    command.description = "Counts what is not yet sent."
+    command.set_defaults(command=_backlog, log_level="warning")
+    command.description = (
+        "Print the number of unsent messages by status, and the age of the oldest."
+    )
 
 
 def _describe_failed(command: argparse.ArgumentParser) -> None:
-    command.set_defaults(ask=_failed, log_level="warning")
+    command.set_defaults(command=_failed, log_level="warning")
     command.description = (
-        "Lists dead letters, one on each line, its columns parted by tabs: message id, type and "
-        "id of the aggregate, event, attempts, when it was stored, last error."
+        "List dead letters, one per line, with tab-separated columns: message id, aggregate type, "
+        "aggregate id, event type, attempts, creation time, last error."
     )
-    command.add_argument("--limit", type=_above_zero, default=100, help="default: 100")
-    command.add_argument("--after-id", type=int, default=0, help="where the last page ended")
+    command.add_argument(
+        "--limit", type=_positive_int, default=100, help="maximum number to list (default: 100)"
+    )
+    command.add_argument(
+        "--after-id",
+        type=int,
+        default=0,
+        help="start after this row id, shown with the previous page",
+    )
 
 
 def _describe_replay(command: argparse.ArgumentParser) -> None:
-    command.set_defaults(ask=_replay, log_level="warning")
-    command.description = "Has dead letters sent again, by the next poll of a relay."
+    command.set_defaults(command=_replay, log_level="warning")
+    command.description = "Requeue dead letters. A relay sends them on its next poll."
     command.add_argument("message_ids", nargs="+", metavar="MESSAGE_ID")
     command.add_argument(
         "--out-of-order",
         action="store_true",
-        help="also those that were skipped, though later events of their aggregate may be out",
+        help="also replay skipped messages, even if later events of their aggregate were sent",
     )
 
 
 def _describe_skip(command: argparse.ArgumentParser) -> None:
-    command.set_defaults(ask=_skip, log_level="warning")
-    command.description = "Has dead letters never sent, so that what waits behind them is."
+    command.set_defaults(command=_skip, log_level="warning")
+    command.description = "Mark dead letters SKIPPED, so that the messages they block are sent."
     command.add_argument("message_ids", nargs="+", metavar="MESSAGE_ID")
-    command.add_argument("--by", required=True, type=_words, help="who decided it")
-    command.add_argument("--reason", required=True, type=_words, help="why; kept with the row")
+    command.add_argument("--by", required=True, type=_non_blank, help="who made the decision")
+    command.add_argument(
+        "--reason", required=True, type=_non_blank, help="the reason, stored with the row"
+    )
 
 
-def _above_zero(text: str) -> int:
+def _positive_int(text: str) -> int:
     number = int(text)
     if number < 1:
-        raise argparse.ArgumentTypeError(f"{text} is not above 0")
+        raise argparse.ArgumentTypeError(f"must be a positive integer, got {text}")
     return number
 
 
-def _words(text: str) -> str:
+def _non_blank(text: str) -> str:
     if not text.strip():
-        raise argparse.ArgumentTypeError("say it in words")
+        raise argparse.ArgumentTypeError("must not be blank")
     return text
 
 
-def _backlog(outbox: IOutboxOperations, _: argparse.Namespace) -> Answer:
-    return operating.backlog(outbox)
+def _backlog(outbox: IOutboxOperations, _: argparse.Namespace) -> CommandOutput:
+    return commands.backlog(outbox)
 
 
-def _failed(outbox: IOutboxOperations, chosen: argparse.Namespace) -> Answer:
-    return operating.failed(outbox, limit=chosen.limit, after_id=chosen.after_id)
+def _failed(outbox: IOutboxOperations, options: argparse.Namespace) -> CommandOutput:
+    return commands.failed(outbox, limit=options.limit, after_id=options.after_id)
 
 
-def _replay(outbox: IOutboxOperations, chosen: argparse.Namespace) -> Answer:
-    return operating.replay(outbox, chosen.message_ids, out_of_order=chosen.out_of_order)
+def _replay(outbox: IOutboxOperations, options: argparse.Namespace) -> CommandOutput:
+    return commands.replay(outbox, options.message_ids, out_of_order=options.out_of_order)
 
 
-def _skip(outbox: IOutboxOperations, chosen: argparse.Namespace) -> Answer:
-    return operating.skip(outbox, chosen.message_ids, by=chosen.by, reason=chosen.reason)
+def _skip(outbox: IOutboxOperations, options: argparse.Namespace) -> CommandOutput:
+    return commands.skip(outbox, options.message_ids, by=options.by, reason=options.reason)
 
 
 def _set_up_logging(level: str) -> None:
@@ -204,7 +219,7 @@ def _set_up_logging(level: str) -> None:
     logging.basicConfig(level=level.upper(), handlers=[handler])
 
 
-def _explain(error: ConfigurationError) -> None:
+def _print_load_error(error: ConfigurationError) -> None:
     cause = error.__cause__
     if cause is not None and not isinstance(cause, PragmaticError):
         traceback.print_exception(cause)

@@ -1,4 +1,4 @@
-"""What an operator asks of the outbox: how much waits, what is dead; replay it, skip it."""
+"""The operator commands: ``backlog``, ``failed``, ``replay`` and ``skip``."""
 
 from collections.abc import Callable, Sequence
 
@@ -9,13 +9,13 @@ from pragmatic_ddd_relay.application import one_line
 
 
 @attrs.frozen(kw_only=True)
-class Answer:
-    """What a command says.
+class CommandOutput:
+    """The output of a command.
 
     Attributes:
-        lines: The result, for a person or the next command.
-        remarks: What else a person should know.
-        is_complete: Whether everything that was asked for was done.
+        lines: The result, for standard output. Scripts may parse it.
+        remarks: Notes for the operator, for standard error.
+        is_complete: Whether the command did everything that was requested.
     """
 
     lines: Sequence[str]
@@ -23,14 +23,14 @@ class Answer:
     is_complete: bool = True
 
 
-def backlog(outbox: IOutboxOperations) -> Answer:
-    """Count what is not yet sent: a name and a number on each line.
+def backlog(outbox: IOutboxOperations) -> CommandOutput:
+    """Count unsent messages, with one name and value per line.
 
     Raises:
         OutboxStoreError: Nothing was changed.
     """
     waiting = outbox.backlog()
-    return Answer(
+    return CommandOutput(
         lines=[
             f"pending {waiting.pending}",
             f"processing {waiting.processing}",
@@ -40,8 +40,8 @@ def backlog(outbox: IOutboxOperations) -> Answer:
     )
 
 
-def failed(outbox: IOutboxOperations, *, limit: int, after_id: int) -> Answer:
-    """List dead letters by id, one on each line, its columns parted by tabs.
+def failed(outbox: IOutboxOperations, *, limit: int, after_id: int) -> CommandOutput:
+    """List dead letters in row order, one per line, with tab-separated columns.
 
     Raises:
         OutboxStoreError: Nothing was changed.
@@ -49,14 +49,16 @@ def failed(outbox: IOutboxOperations, *, limit: int, after_id: int) -> Answer:
     entries = outbox.list_failed(limit=limit, after_id=after_id)
     remarks = []
     if not entries:
-        remarks = ["nothing is dead" if after_id == 0 else f"nothing is dead after {after_id}"]
+        remarks = ["no dead letters" if after_id == 0 else f"no dead letters after id {after_id}"]
     elif len(entries) == limit:
         remarks = [f"there may be more: --after-id {entries[-1].id}"]
-    return Answer(lines=[_columns(one) for one in entries], remarks=remarks)
+    return CommandOutput(lines=[_columns(one) for one in entries], remarks=remarks)
 
 
-def replay(outbox: IOutboxOperations, message_ids: Sequence[str], *, out_of_order: bool) -> Answer:
-    """Have dead letters sent again.
+def replay(
+    outbox: IOutboxOperations, message_ids: Sequence[str], *, out_of_order: bool
+) -> CommandOutput:
+    """Requeue dead letters.
 
     Raises:
         OutboxStoreError: Nothing was changed.
@@ -67,12 +69,14 @@ def replay(outbox: IOutboxOperations, message_ids: Sequence[str], *, out_of_orde
         message_ids,
         states,
         lambda ids: outbox.replay(ids, out_of_order=out_of_order),
-        "replayed {}; the next poll of a relay sends them",
+        "replayed {}; a relay will send them on its next poll",
     )
 
 
-def skip(outbox: IOutboxOperations, message_ids: Sequence[str], *, by: str, reason: str) -> Answer:
-    """Have dead letters never sent.
+def skip(
+    outbox: IOutboxOperations, message_ids: Sequence[str], *, by: str, reason: str
+) -> CommandOutput:
+    """Mark dead letters SKIPPED, which unblocks their aggregates.
 
     Raises:
         OutboxStoreError: Nothing was changed.
@@ -82,7 +86,7 @@ def skip(outbox: IOutboxOperations, message_ids: Sequence[str], *, by: str, reas
         message_ids,
         {OutboxStatus.FAILED},
         lambda ids: outbox.skip(ids, by=by, reason=reason),
-        "skipped {}; the next poll of a relay sends what waited behind them",
+        "skipped {}; a relay will send the unblocked messages on its next poll",
     )
 
 
@@ -91,15 +95,15 @@ def _change(
     message_ids: Sequence[str],
     states: set[OutboxStatus],
     change: Callable[[Sequence[str]], int],
-    said: str,
-) -> Answer:
+    template: str,
+) -> CommandOutput:
     ids = list(dict.fromkeys(message_ids))
     before = {one: outbox.find(one) for one in ids}
     changed = change(ids)
-    return Answer(
-        lines=[said.format(f"{changed} of {len(ids)}")],
+    return CommandOutput(
+        lines=[template.format(f"{changed} of {len(ids)}")],
         remarks=[
-            f"{_printable(one)}: passed over, {_state(entry)}"
+            f"{_printable(one)}: ignored, {_state(entry)}"
             for one, entry in before.items()
             if entry is None or entry.status not in states
         ],
@@ -108,7 +112,7 @@ def _change(
 
 
 def _state(entry: OutboxEntry | None) -> str:
-    return "it is not in the outbox" if entry is None else f"it is {entry.status}"
+    return "not found in the outbox" if entry is None else f"its status is {entry.status}"
 
 
 def _columns(entry: OutboxEntry) -> str:
@@ -126,5 +130,5 @@ def _columns(entry: OutboxEntry) -> str:
 
 
 def _printable(text: str) -> str:
-    """Escape what would end the line or the column, or talk to the terminal."""
+    """Escape line breaks, tabs and terminal control characters."""
     return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)

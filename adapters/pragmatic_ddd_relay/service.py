@@ -1,12 +1,14 @@
-"""The relay as a process: life and death around ``OutboxRelay``.
+"""Runs an ``OutboxRelay`` as a process, with signal handling and graceful shutdown.
 
-    start lifecycles ──▶ relay ──first signal──▶ send in hand ends, the rest goes back
-                                                   └──▶ shut lifecycles down ──▶ exit 0
+::
 
-Everything happens in one working thread. The main thread does nothing but wait for signals:
-Python runs their handlers there, between two steps of Python code, and a call into a native
-client that hangs would keep them from running. It waits for a byte in a pipe that each signal
-leaves: a lock, or a queue, would miss a signal that comes at the moment before it waits.
+    start lifecycles ──▶ relay ──first signal──▶ finish in-flight sends, release the rest
+                                                   └──▶ shut down lifecycles ──▶ exit 0
+
+A worker thread runs the application while the main thread only waits for signals. Python runs
+signal handlers in the main thread between bytecode instructions, so a hanging native call there
+would block them. The main thread waits on a pipe to which each signal writes a byte, because a
+lock or a queue would miss a signal that arrives just before the wait.
 """
 
 import datetime as dt
@@ -24,13 +26,13 @@ import attrs
 from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import ILifecycle
-from pragmatic_ddd_relay.application import RelayApplication, sentence
+from pragmatic_ddd_relay.application import RelayApplication, describe_error
 
 _logger = logging.getLogger(__name__)
 
-_PATIENCE = dt.timedelta(seconds=30)
+_DEFAULT_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=30)
 _FOREVER = dt.timedelta(days=36_500)
-_LONGEST_WAIT_SECONDS = 3600.0  # what every system takes
+_MAX_WAIT_SECONDS = 3600.0  # a select() timeout that every platform accepts
 
 SUCCESS = 0
 FAILURE = 1
@@ -38,34 +40,36 @@ FAILURE = 1
 
 @attrs.define(kw_only=True, eq=False)
 class RelayService:
-    """Runs one relay application until a signal, or once.
+    """Runs a relay application until a signal arrives, or until no messages are due.
 
-    Used once, by the main thread of a process of its own: it keeps the signals to the end.
-    SIGTERM and SIGINT: the send in hand is finished, what was not sent is given back, the
-    lifecycles are shut down. A second signal leaves at once, with 128 + its number.
+    Use it once, from the main thread of a dedicated process: it never restores the previous
+    signal handlers. On SIGTERM or SIGINT it finishes in-flight sends, releases unsent messages and
+    shuts down the lifecycles. A second signal exits immediately, with 128 + the signal number.
 
     Attributes:
-        application: What is run.
-        patience: How long the end may take beyond the event manager's longest call.
-        leave: Ends the process at once, with that exit code.
+        application: The relay and its lifecycles.
+        patience: The shutdown timeout, in addition to the event manager's ``longest_call``.
+        leave: Exits the process immediately with the given code.
     """
 
     application: RelayApplication = attrs.field(validator=of_type(RelayApplication))
-    patience: dt.timedelta = attrs.field(default=_PATIENCE, validator=of_type(dt.timedelta))
+    patience: dt.timedelta = attrs.field(
+        default=_DEFAULT_SHUTDOWN_TIMEOUT, validator=of_type(dt.timedelta)
+    )
     leave: Callable[[int], object] = os._exit
     _pipe: tuple[int, int] = attrs.field(factory=os.pipe, init=False)
     _signal: int | None = attrs.field(default=None, init=False)
     _exit_code: int | None = attrs.field(default=None, init=False)
 
     def run(self) -> int:
-        """Relay until a signal; return the exit code."""
+        """Run the relay until a signal arrives, and return the exit code."""
         return self._run(self._relay_until_stopped)
 
     def run_once(self) -> int:
-        """Run rounds until nothing is due, or a signal, and apply retention; return the exit code.
+        """Send all due messages, apply retention and return the exit code. A signal stops it early.
 
-        The exit code is 1 where something that is due could not be sent: the broker or the
-        database is away.
+        The exit code is 1 if due messages could not be sent because the broker or the database
+        is unavailable.
         """
         return self._run(self._relay_and_maintain)
 
@@ -73,14 +77,14 @@ class RelayService:
         worker = threading.Thread(
             target=self._work, args=(relay,), name="outbox-relay-service", daemon=True
         )
-        self._listen()
+        self._install_signal_handlers()
         worker.start()
         self._wait(lambda: self._signal is not None)
         if self._signal is not None and self._exit_code is None:
-            self._wait_for_the_end(self._signal)
+            self._wait_for_shutdown(self._signal)
         return FAILURE if self._exit_code is None else self._exit_code
 
-    def _listen(self) -> None:
+    def _install_signal_handlers(self) -> None:
         _, writer = self._pipe
         os.set_blocking(writer, False)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
@@ -88,30 +92,30 @@ class RelayService:
             signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        """Take no lock, write no log: the main thread may be in the middle of either."""
+        """Request a stop without locking or logging, as the signal may have interrupted either."""
         if self._signal is not None:
             self.leave(128 + number)
         self._signal = number
         self.application.relay.stop()
 
-    def _wait_for_the_end(self, number: int) -> None:
-        """Wait, bounded, for the working thread, which has been asked to stop."""
-        longest = self.application.relay.publisher.longest_call + self.patience
-        _logger.info("%s: finishing, within %s", signal.Signals(number).name, longest)
-        self._wait(lambda: False, longest)
+    def _wait_for_shutdown(self, number: int) -> None:
+        """Wait for the worker thread to stop, up to the shutdown timeout."""
+        timeout = self.application.relay.publisher.longest_call + self.patience
+        _logger.info("%s received; shutting down within %s", signal.Signals(number).name, timeout)
+        self._wait(lambda: False, timeout)
         if self._exit_code is None:
             _logger.error(
-                "the relay did not end within %s: leaving; its rows come back when their lease "
-                "ends",
-                longest,
+                "the relay did not stop within %s; exiting anyway, and its rows stay claimed "
+                "until their lease expires",
+                timeout,
             )
 
     def _wait(self, condition: Callable[[], bool], timeout: dt.timedelta = _FOREVER) -> None:
-        """Wait until the condition holds, or the working thread has ended."""
+        """Wait until the condition holds or the worker thread has ended."""
         reader, _ = self._pipe
         end = time.monotonic() + timeout.total_seconds()
         while self._exit_code is None and not condition() and (left := end - time.monotonic()) > 0:
-            readable, _, _ = select.select([reader], [], [], min(left, _LONGEST_WAIT_SECONDS))
+            readable, _, _ = select.select([reader], [], [], min(left, _MAX_WAIT_SECONDS))
             if readable:
                 os.read(reader, 4096)
 
@@ -124,11 +128,11 @@ class RelayService:
                 started.append(one)
             exit_code = relay()
         except PragmaticError as error:
-            _logger.error("the relay process failed: %s", sentence(error))  # noqa: TRY400
+            _logger.error("the relay process failed: %s", describe_error(error))  # noqa: TRY400
         except BaseException:  # the thread's outermost frame
             _logger.exception("the relay process failed")
-        all_well = self._shut_down(started)
-        self._exit_code = exit_code if all_well else FAILURE
+        is_clean = self._shut_down(started)
+        self._exit_code = exit_code if is_clean else FAILURE
         os.write(self._pipe[1], b"\0")
 
     def _relay_until_stopped(self) -> int:
@@ -136,17 +140,17 @@ class RelayService:
         return SUCCESS
 
     def _relay_and_maintain(self) -> int:
-        exit_code = self._relay_what_is_due()
+        exit_code = self._drain()
         if self._signal is None:
             self.application.relay.run_maintenance()
         return exit_code
 
-    def _relay_what_is_due(self) -> int:
+    def _drain(self) -> int:
         relay = self.application.relay
         while self._signal is None:
             done = relay.run_once()
             if relay.health.is_away:
-                _logger.error("the broker is away: what is due stays in the outbox")
+                _logger.error("the broker is unavailable: due messages stay in the outbox")
                 return FAILURE
             if not done.claimed:
                 break
@@ -154,7 +158,7 @@ class RelayService:
                 _logger.error("%d messages are due and cannot be sent", done.claimed)
                 return FAILURE
             _logger.info(
-                "relayed: %d sent, %d failed, %d dead, %d given back",
+                "relayed: %d sent, %d failed, %d dead-lettered, %d released",
                 done.sent,
                 done.failed,
                 done.dead,
@@ -166,14 +170,14 @@ class RelayService:
         return SUCCESS
 
     def _shut_down(self, started: Sequence[ILifecycle]) -> bool:
-        all_well = True
+        is_clean = True
         for one in reversed(started):
             try:
                 one.shutdown()
             except PragmaticError as error:
-                _logger.error("%r could not be shut down: %s", one, sentence(error))  # noqa: TRY400
-                all_well = False
+                _logger.error("%r could not be shut down: %s", one, describe_error(error))  # noqa: TRY400
+                is_clean = False
             except BaseException:  # sys.exit() too: the main thread waits for this one
                 _logger.exception("%r could not be shut down", one)
-                all_well = False
-        return all_well
+                is_clean = False
+        return is_clean

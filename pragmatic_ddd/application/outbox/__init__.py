@@ -1,22 +1,21 @@
-"""The outbox path: encoding, unit of work, eager publisher, relay.
+"""The transactional outbox engine: stores events with their transaction, then publishes them.
 
-    OutboxUnitOfWork, OutboxRecorder   store what EventEncoding makes of events
-    EagerOutboxPublisher       sends it after the commit; its threads share a EagerQueue
-    ├── EagerQueue              hands over between threads, under a lock: Lanes knows where the Lane
-    │                          of each aggregate stands, Room how much is left; LaneClaims are the
-    │                          lanes whose next message has no owner
-    ├── EagerWorker            sends a lane by LaneDelivery, hands over a FinishedLane
-    └── Coordinator            writes the Settlement of finished lanes, claims for LaneClaims
-    OutboxRelay                brings the rest; sleeps as RelayPace says
-    ├── RelayRounds            BatchPrefetcher claims, LaneDelivery or PipelinedDelivery sends, Settling
-    │                          writes; a RelayRound says what one of them did
-    ├── StandIn                records and claims while a Batch is slow; started by the Watchdog
-    ├── OutboxMaintenance      tidies, purges, and measures the backlog
-    └── RelayErrors            tells of rounds that failed
+A stored message reaches the broker on one of two paths. Both must hold the claim on its row
+before they send it::
 
-Either delivery asks Answers, which knows BrokerHealth and Backoff, what becomes of a message, and
-gathers that in a Settlement: results for rows of the outbox. Settling a *received* message is
-another thing, and each broker's adapter has a class of its own for it.
+    unit_of_work, encoding       insert events as outbox rows, in the caller's transaction
+    eager/                       sends messages right after their commit
+        publisher                worker threads send; a coordinator thread records the results
+        queue, lanes             the bounded in-memory queue, with one lane per aggregate
+    relay/                       sends messages left by a crash, an outage or a full queue
+        loop                     starts, stops and schedules the rounds
+        batches                  one round: claim a batch, send it, record the results
+        maintenance              retention, rescheduling of blocked rows, backlog metrics
+    delivery/                    used by both paths
+        sending                  sends each aggregate's messages in order
+        failure_classification   treats a failed send as an outage, a retry or a dead letter
+        results                  collects results and writes them to the store in bulk
+        slow_sends, timeouts     keep one slow call from stalling the other aggregates
 """
 
 from pragmatic_ddd import _moved_modules

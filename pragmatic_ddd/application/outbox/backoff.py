@@ -1,4 +1,4 @@
-"""When a failed send is tried again: exponential backoff with jitter and a cap."""
+"""Exponential backoff with jitter, for failed sends and failed relay rounds."""
 
 import datetime as dt
 import logging
@@ -13,19 +13,20 @@ from pragmatic_ddd.ports.metrics import IEventMetrics
 
 _logger = logging.getLogger(__name__)
 
-_LARGEST_DOUBLING = 40  # beyond it every cap is reached; 2**40 s would overflow a timedelta
+_MAX_DOUBLINGS = 40  # reaches any cap, and keeps the arithmetic from overflowing
+_MIN_ROUND_BACKOFF_CAP = dt.timedelta(seconds=1)
 
 
 @attrs.frozen(kw_only=True)
 class Backoff:
-    """Waits ``base``, then twice as long after each further failure, at most ``cap``.
+    """A delay that starts at ``base`` and doubles after each failure, up to ``cap``.
 
-    "Equal jitter": half of each wait is fixed, half is random, so that what failed together
-    does not come back together (Marc Brooker, *Exponential Backoff and Jitter*, AWS, 2015).
+    Half of each delay is random ("equal jitter"), so that messages that failed together are not
+    retried together (Marc Brooker, *Exponential Backoff and Jitter*, AWS, 2015).
 
     Attributes:
-        base: Wait after the first failure, before jitter.
-        cap: Longest wait.
+        base: The delay after the first failure, before jitter.
+        cap: The maximum delay.
     """
 
     base: dt.timedelta = attrs.field(
@@ -36,59 +37,55 @@ class Backoff:
     )
 
     def delay(self, failures: int) -> dt.timedelta:
-        """Return how long to wait after that many failures in a row, from 1; never above the cap.
-
-        Any number is accepted, also one far beyond what arithmetic on durations could hold.
-        """
-        doublings = min(max(failures - 1, 0), _LARGEST_DOUBLING)
+        """Return the delay after ``failures`` consecutive failures, which may be any number."""
+        doublings = min(max(failures - 1, 0), _MAX_DOUBLINGS)
         seconds = min(self.base.total_seconds() * 2.0**doublings, self.cap.total_seconds())
-        return dt.timedelta(seconds=seconds * random.uniform(0.5, 1.0))  # noqa: S311  # no secret
+        return dt.timedelta(seconds=seconds * random.uniform(0.5, 1.0))  # noqa: S311  # jitter
 
 
-_BACKOFF = Backoff(base=dt.timedelta(seconds=1), cap=dt.timedelta(seconds=30))
-_SHORTEST_PAUSE = dt.timedelta(seconds=1)
+_ROUND_BACKOFF = Backoff(base=dt.timedelta(seconds=1), cap=dt.timedelta(seconds=30))
 
 
 @attrs.define(kw_only=True, eq=False)
 class RelayErrors:
-    """Logs and counts the errors of rounds in a row. Used by one thread.
+    """Logs and counts failed relay rounds, and computes the backoff. Not thread-safe.
 
     Attributes:
-        poll_interval: Where the outbox is away, no pause is longer: else a relay that polls
-            every second would come back half a minute after its database.
-        metrics: Told of each.
-        in_a_row: How many there were since the last round without one.
+        poll_interval: Caps the backoff while the database is unavailable. Otherwise a relay that
+            polls every second could resume 30 seconds after the database has recovered.
+        metrics: Counts each error.
+        in_a_row: The number of errors since the last successful round.
     """
 
     poll_interval: dt.timedelta
     metrics: IEventMetrics
     in_a_row: int = attrs.field(default=0, init=False)
 
-    def forget(self) -> None:
-        """Note that a round went well."""
+    def reset(self) -> None:
+        """Reset the backoff after a successful round."""
         self.in_a_row = 0
 
-    def note(self, error: BaseException) -> dt.timedelta:
-        """Tell of an error; return how long to wait before the next round. Never raises."""
+    def record(self, error: BaseException) -> dt.timedelta:
+        """Log and count an error, and return the delay before the next round. Never raises."""
         self.in_a_row += 1
-        pause = _BACKOFF.delay(self.in_a_row)
+        delay = _ROUND_BACKOFF.delay(self.in_a_row)
         if isinstance(error, PragmaticError) and error.retryable:
-            pause = min(pause, max(self.poll_interval, _SHORTEST_PAUSE))
-        self._report(error, pause)
-        return pause
+            delay = min(delay, max(self.poll_interval, _MIN_ROUND_BACKOFF_CAP))
+        self._report(error, delay)
+        return delay
 
-    def _report(self, error: BaseException, pause: dt.timedelta) -> None:
+    def _report(self, error: BaseException, delay: dt.timedelta) -> None:
         known = isinstance(error, PragmaticError)
         if known and self.in_a_row > 1:
             _logger.debug("outbox relay failed %d times in a row: %s", self.in_a_row, error)
         else:
             _logger.error(
-                "outbox relay failed and goes on after %.1f s: %s",
-                pause.total_seconds(),
+                "outbox relay failed; retrying in %.1f s: %s",
+                delay.total_seconds(),
                 error,
                 exc_info=error if not known else None,
             )
         try:
             self.metrics.relay_failed()
-        except Exception:  # not even that may end the thread
-            _logger.exception("the metrics failed")
+        except Exception:  # must not stop the thread
+            _logger.exception("failed to record metrics")

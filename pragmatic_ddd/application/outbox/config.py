@@ -1,4 +1,4 @@
-"""Configuration of the outbox path: writer, eager publisher and relay read the same keys."""
+"""Outbox settings, shared by the writer, the eager publisher and the relay."""
 
 import datetime as dt
 from typing import Self
@@ -12,17 +12,17 @@ from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
-_NOTHING = dt.timedelta()
+_ZERO = dt.timedelta()
 _MARGIN = dt.timedelta(seconds=2)
-_LONGEST = dt.timedelta(hours=1)
+_MAX_DURATION = dt.timedelta(hours=1)
 _MIB = 1024 * 1024
 
 
-def _duration(default: dt.timedelta, longest: dt.timedelta = _LONGEST) -> dt.timedelta:
+def _duration(default: dt.timedelta, maximum: dt.timedelta = _MAX_DURATION) -> dt.timedelta:
     checks = [
         of_type(dt.timedelta),
-        validators.gt(_NOTHING),
-        validators.le(longest),
+        validators.gt(_ZERO),
+        validators.le(maximum),
     ]
     field: dt.timedelta = attrs.field(default=default, validator=checks)
     return field
@@ -33,32 +33,32 @@ def _size(default: int) -> int:
     return field
 
 
-def _count(default: int, most: int) -> int:
-    checks = [of_type(int), validators.ge(1), validators.le(most)]
+def _count(default: int, maximum: int) -> int:
+    checks = [of_type(int), validators.ge(1), validators.le(maximum)]
     field: int = attrs.field(default=default, validator=checks)
     return field
 
 
 @attrs.frozen(kw_only=True)
 class OutboxRelayConfig:
-    """How eagerly the outbox works. Keys are ``outbox.poll-interval`` and so on.
+    """Timing, batching and retry settings, with keys such as ``outbox.poll-interval``.
 
     Attributes:
-        poll_interval: Longest pause between two rounds of the relay. Without a live eager path
-            it is the latency: give a relay of its own 1 s.
-        grace: How long a row that was born owned stays the eager publisher's. Above the longest
-            call of the event manager plus 2 s.
-        batch_size: Most messages claimed in one round.
+        poll_interval: The maximum time between two relay rounds. Without an eager publisher this
+            determines the latency, so use about 1 s for a standalone relay.
+        grace: How long the eager publisher owns a row that was claimed on insert. Must exceed
+            the event manager's ``longest_call`` by more than 2 s.
+        batch_size: The maximum number of messages claimed in one round.
         batch_bytes: A batch takes no further message once its payloads reach this size.
-        max_attempts: Counted tries after which a message ends FAILED.
-        lease: How long a claimed message stays its claimer's. Above the longest call of the
-            event manager plus 2 s.
-        send_timeout: How long one send may hold up other aggregates. After that it is logged and
+        max_attempts: The number of counted attempts after which a message is marked FAILED.
+        lease: How long a claim lasts. Must exceed the event manager's ``longest_call`` by more
+            than 2 s.
+        send_timeout: How long one send may delay other aggregates. After that it is logged and
             another thread continues with them; the send itself is not cancelled.
-        store_timeout: How long one call of the store may take before its connection is replaced.
-            ``None``: a quarter of the lease, but at least 2 s.
-        backoff_base: Wait after the first failure; doubles with each further one.
-        backoff_cap: Longest wait between two tries.
+        store_timeout: How long a call to the store may take before its connection is replaced.
+            ``None`` means a quarter of the lease, but at least 2 s.
+        backoff_base: The delay after the first failure; it doubles with each further failure.
+        backoff_cap: The maximum delay between two attempts.
         retention: How long SENT and SKIPPED rows are kept.
     """
 
@@ -72,7 +72,7 @@ class OutboxRelayConfig:
     store_timeout: dt.timedelta | None = attrs.field(
         default=None,
         validator=validators.optional(
-            [of_type(dt.timedelta), validators.gt(_NOTHING), validators.le(_LONGEST)]
+            [of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)]
         ),
     )
     backoff_base: dt.timedelta = _duration(dt.timedelta(seconds=1))
@@ -86,33 +86,33 @@ class OutboxRelayConfig:
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:
-        """Read the keys ``outbox.*``.
+        """Read the ``outbox.*`` settings.
 
         Raises:
-            ConfigurationError: A setting is wrong; names key, value and rule.
+            ConfigurationError: A setting is invalid. The error gives the key, value and rule.
         """
         return bind(cls, source, prefix="outbox")
 
     @property
     def backoff(self) -> Backoff:
-        """When a failed send is tried again."""
+        """The retry schedule for failed sends."""
         return Backoff(base=self.backoff_base, cap=self.backoff_cap)
 
     def check_against(self, longest_call: dt.timedelta) -> None:
-        """Refuse a lease or a grace in which not even one call to the broker fits safely.
+        """Check that the lease and the grace period safely cover one call to the broker.
 
         Args:
-            longest_call: Upper bound of one call to the event manager.
+            longest_call: The maximum duration of one call to the event manager.
 
         Raises:
-            ConfigurationError: Names each that is too short, with the numbers.
+            ConfigurationError: Either is too short. The error gives the required minimum.
         """
-        least = longest_call + _MARGIN
+        minimum = longest_call + _MARGIN
         problems = [
-            f"outbox.{name} = {value}: above {least}, the event manager's longest call of "
-            f"{longest_call} plus {_MARGIN}"
+            f"outbox.{name} = {value}: must be longer than {minimum} (the event manager's longest "
+            f"call of {longest_call} plus {_MARGIN})"
             for name, value in (("lease", self.lease), ("grace", self.grace))
-            if value <= least
+            if value <= minimum
         ]
         if problems:
             raise ConfigurationError(problems)
@@ -120,13 +120,13 @@ class OutboxRelayConfig:
 
 @attrs.frozen(kw_only=True)
 class EagerPoolConfig:
-    """Size of the eager publisher. Keys are ``outbox.eager.workers`` and so on.
+    """Resource limits of the eager publisher, with keys such as ``outbox.eager.workers``.
 
     Attributes:
-        workers: Threads that send side by side, one aggregate each.
-        queue_size: Most messages held in memory; what does not fit is left to the relay.
+        workers: The number of threads that send concurrently, each for one aggregate at a time.
+        queue_size: The maximum number of messages in memory. Any excess is left to the relay.
         queue_bytes: Once the payloads in memory reach this size, new ones are left to the relay.
-        shutdown_timeout: How long ``shutdown`` lets what is queued go out.
+        shutdown_timeout: How long ``shutdown`` keeps sending queued messages.
     """
 
     workers: int = _count(4, 256)
@@ -136,9 +136,9 @@ class EagerPoolConfig:
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:
-        """Read the keys ``outbox.eager.*``.
+        """Read the ``outbox.eager.*`` settings.
 
         Raises:
-            ConfigurationError: A setting is wrong; names key, value and rule.
+            ConfigurationError: A setting is invalid. The error gives the key, value and rule.
         """
         return bind(cls, source, prefix="outbox.eager")

@@ -1,6 +1,6 @@
-"""Events as outbox messages, and back: the one place where one becomes the other.
+"""Conversion between domain events and outbox messages.
 
-An event is encoded once, when it is stored. The stored bytes are the bytes that are sent.
+An event is encoded once, when it is stored, and the stored bytes are sent unchanged.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -20,7 +20,7 @@ from pragmatic_ddd.ports.message_headers import OCCURRED_AT, OPERATION_CODE
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 
-LONGEST_HEADER = 4096
+MAX_HEADER_LENGTH = 4096
 
 HeaderSource = Callable[[], Mapping[str, str]]
 
@@ -31,18 +31,18 @@ def _no_headers() -> Mapping[str, str]:
 
 @attrs.frozen(kw_only=True)
 class EventEncoding:
-    """Turns events into messages and messages into events. Safe to share between threads.
+    """Encodes events as messages and decodes them again. Thread-safe.
 
     Attributes:
-        serializer: The one serializer of the application.
-        headers: Called for each stored event, in the thread that stores it: correlation and
-            causation ids, trace context, tenant. What all parts of the framework mean alike has
-            its names in ``pragmatic_ddd.ports.message_headers``.
-        largest_payload_bytes: A larger payload is refused when it is stored. The default, 4 MiB
-            less 64 KiB, is what RocketMQ and the default packet size of MySQL take.
+        serializer: The application's event serializer.
+        headers: Returns extra headers, such as correlation and causation ids, trace context or
+            tenant. Called for each event, in the thread that stores it. The standard header
+            names are defined in ``pragmatic_ddd.ports.message_headers``.
+        largest_payload_bytes: Larger payloads are rejected when the event is stored. The default,
+            4 MiB minus 64 KiB, fits RocketMQ's limit and MySQL's default packet size.
 
     Raises:
-        TypeError: Something else was given than is asked for.
+        TypeError: An argument has the wrong type.
     """
 
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
@@ -52,12 +52,12 @@ class EventEncoding:
     )
 
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
-        """Return the message for an event that knows its place.
+        """Encode an event, keeping its sequence position (aggregate version and event index).
 
         Raises:
-            EventSerializationError: A value cannot be written, a header is not short plain
-                text, the one that says when the event occurred says no time, or the payload is
-                too large; names event and field.
+            EventSerializationError: A value cannot be serialized, the payload is too large, a
+                header is too long or not printable, or the occurred-at header is not a
+                timestamp. The error names the event and the field.
         """
         payload = self._payload_of(event)
         return OutboxMessage(
@@ -75,12 +75,12 @@ class EventEncoding:
     def encode_all(
         self, aggregate: AggregateRoot, events: Iterable[DomainEvent], *, version: int
     ) -> list[OutboxMessage]:
-        """Return the messages for the events of one stored change of an aggregate.
+        """Encode the events of one change to an aggregate, assigning their sequence positions.
 
         Args:
-            aggregate: It has just been written in the open transaction.
-            events: What it raised, in order.
-            version: The version that this change gave it; 0 where it has none.
+            aggregate: The aggregate that was just written in the current transaction.
+            events: The events it raised, in order.
+            version: Its version after this change, or 0 if it is not versioned.
 
         Raises:
             EventSerializationError: As for ``encode``.
@@ -89,14 +89,14 @@ class EventEncoding:
             self.encode(event.placed_at(version, index), aggregate_type=aggregate.aggregate_name)
             for index, event in enumerate(events)
         ]
-        return [_with_whole_key(message, aggregate) for message in messages]
+        return [_with_full_key(message, aggregate) for message in messages]
 
     def decode(self, message: OutboxMessage) -> DomainEvent:
-        """Return the event that a message holds.
+        """Decode the event in a message.
 
         Raises:
-            UnknownEventTypeError: Its name or version is not known here (yet).
-            EventDeserializationError: Its payload cannot be read, ever.
+            UnknownEventTypeError: This process does not know the event's name or version (yet).
+            EventDeserializationError: The payload is invalid; retrying will not help.
         """
         event = self.serializer.deserialize(
             message.payload, event_type=message.event_type, event_version=message.event_version
@@ -117,8 +117,8 @@ class EventEncoding:
         raise EventSerializationError(
             event.event_type,
             "",
-            f"{size} bytes of JSON, at most {limit} are sent: make the event smaller or increase "
-            f"largest_payload_bytes",
+            f"{size} bytes of JSON, at most {limit} are allowed: make the event smaller or "
+            f"increase largest_payload_bytes",
         )
 
     def _headers_of(self, event: DomainEvent) -> dict[str, str]:
@@ -131,7 +131,7 @@ class EventEncoding:
                     raise EventSerializationError(
                         event.event_type,
                         f"headers[{name!r}]",
-                        f"expected printable text of at most {LONGEST_HEADER} characters, "
+                        f"expected printable text of at most {MAX_HEADER_LENGTH} characters, "
                         f"got {_header_problem(text)}",
                     )
         if OCCURRED_AT in headers:
@@ -139,13 +139,13 @@ class EventEncoding:
         return headers
 
 
-def _with_whole_key(message: OutboxMessage, aggregate: AggregateRoot) -> OutboxMessage:
+def _with_full_key(message: OutboxMessage, aggregate: AggregateRoot) -> OutboxMessage:
     key = message_key(aggregate, message.aggregate_id)
     return message if key == message.aggregate_id else attrs.evolve(message, aggregate_id=key)
 
 
 def _is_short_text(text: object) -> bool:
-    return isinstance(text, str) and len(text) <= LONGEST_HEADER and text.isprintable()
+    return isinstance(text, str) and len(text) <= MAX_HEADER_LENGTH and text.isprintable()
 
 
 def _header_problem(text: object) -> str:

@@ -1,7 +1,7 @@
-"""A unit of work over repositories: aggregates and their events in one local transaction.
+"""Writing events to the outbox, through a unit of work or directly with a recorder.
 
-For repositories without an ORM session. With SQLAlchemy's ORM, use the unit of work of its
-adapter, or a plain session with the outbox attached.
+``OutboxUnitOfWork`` is for repositories without an ORM session. With the SQLAlchemy ORM, use that
+adapter's unit of work, or a plain session with the outbox attached.
 """
 
 from collections.abc import Callable
@@ -21,24 +21,25 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage, Reservation, Store
 
 @attrs.define(kw_only=True, eq=False)
 class OutboxUnitOfWork(RepositoryUnitOfWork):
-    """Saves what it has loaded or was given, writes the outbox, and announces after the commit.
+    """Saves aggregates and their events in one transaction, then notifies the eager publisher.
 
-    Every aggregate that was added or registered is saved, and of the loaded ones those that
-    raised events. Used by one thread, once.
+    It saves every added or registered aggregate, and every loaded aggregate that raised events.
+    Use each instance once, from one thread.
 
-    Committed inside a transaction that its thread has open already, it joins that: nothing is
-    announced then, because the outer commit may never come, and the events are the relay's.
+    If the thread already has an open transaction, ``commit`` joins it. The events are then left
+    to the relay, because the outer transaction may still be rolled back.
 
     Attributes:
-        transactions: Where the local transaction comes from; the repositories and the store
-            must join it.
-        store: The outbox.
-        encoding: How events are encoded.
-        repositories: By aggregate class; a subclass uses its nearest base's.
-        eager: Told of the stored events after the commit; without it they are the relay's.
+        transactions: Provides the local transaction, which the repositories and the store must
+            join.
+        store: The outbox store.
+        encoding: Encodes the events.
+        repositories: The repository for each aggregate class. A subclass uses the repository of
+            its nearest base class.
+        eager: Publishes the events after the commit. If ``None``, the relay publishes them.
 
     Raises:
-        TypeError: Something else was given than is asked for.
+        TypeError: An argument has the wrong type.
     """
 
     store: IOutboxStore = attrs.field(validator=implements(IOutboxStore))
@@ -56,14 +57,15 @@ class OutboxUnitOfWork(RepositoryUnitOfWork):
     def commit(self) -> None:
         """Save the aggregates and store their events in one transaction, then announce them.
 
-        Logic and rules come before the transaction: what they read, they read on their own.
+        Registered logic and rules run before the transaction begins, so their reads are not
+        part of it.
 
         Raises:
-            ConcurrencyError: Somebody else changed one of the aggregates; nothing was stored.
-            DomainError: Logic has refused, or rules are broken; nothing was stored.
-            EventSerializationError: An event cannot be written; nothing was stored.
-            OutboxStoreError: Nothing was stored, unless the connection was lost in the commit.
-            UnitOfWorkError: It has ended.
+            ConcurrencyError: An aggregate was modified concurrently; nothing was stored.
+            DomainError: The logic rejected the change or a rule is broken; nothing was stored.
+            EventSerializationError: An event cannot be serialized; nothing was stored.
+            OutboxStoreError: Nothing was stored, unless the connection was lost during the commit.
+            UnitOfWorkError: The unit of work has already ended.
         """
         self._changes.end()
         is_outermost = not self.transactions.is_active
@@ -79,7 +81,7 @@ class OutboxUnitOfWork(RepositoryUnitOfWork):
             self.eager.announce(stored, self._reservation)
 
     def _store(self, *, owned: bool) -> list[StoredMessage]:
-        """Save, then store: the rows get their numbers after the aggregates are locked."""
+        """Save the aggregates first, so that row ids are assigned while they are locked."""
         messages: list[OutboxMessage] = []
         for aggregate, events in self._changes.save():
             messages += self.encoding.encode_all(aggregate, events, version=aggregate.version)
@@ -98,12 +100,12 @@ class OutboxUnitOfWork(RepositoryUnitOfWork):
 class OutboxRecorder:
     """Writes events to the outbox inside the caller's transaction.
 
-    What it records has no version: no promised order, and no owner, so the relay or the eager
-    path claims it first. Use aggregates where order matters.
+    Recorded events have no aggregate version, so their order is not guaranteed; use aggregates
+    when order matters. The rows are inserted unclaimed, for the relay or the eager path to claim.
 
     Attributes:
-        encoding: How the application encodes events.
-        write: Takes the message into the caller's transaction.
+        encoding: Encodes the events.
+        write: Inserts a message in the caller's transaction.
     """
 
     encoding: EventEncoding = attrs.field(validator=of_type(EventEncoding))
@@ -113,13 +115,13 @@ class OutboxRecorder:
         """Record one event; it is stored if and only if the caller's transaction commits.
 
         Args:
-            aggregate_type: Stable name of what the event is about, such as ``shop.order``.
-            aggregate_id: Its identity; the event must carry the same.
-            event: The fact.
+            aggregate_type: A stable name for the event's subject, such as ``shop.order``.
+            aggregate_id: The subject's id, which must equal ``event.aggregate_id``.
+            event: The event to record.
 
         Raises:
-            ForeignEventError: The event carries another id; nothing was recorded.
-            EventSerializationError: A value cannot be written; nothing was recorded.
+            ForeignEventError: The event has a different aggregate id; nothing was recorded.
+            EventSerializationError: A value cannot be serialized; nothing was recorded.
             OutboxStoreError: The caller's transaction must be rolled back.
         """
         if event.aggregate_id != aggregate_id:

@@ -33,15 +33,19 @@ def test_a_factory_may_belong_to_something_else() -> None:
         ("shop.relay:", "expected module:factory"),
         ("shop/relay.py:application", "expected module:factory"),
         ("shop.relay:make()", "expected module:factory"),
-        (f"{APPS}:missing", f"{APPS} has no missing"),
-        (f"{APPS}:NOT_CALLABLE", "NOT_CALLABLE is 'text', not a function"),
-        (f"{APPS}:raises", "it raised ZeroDivisionError: a bug in the composition root"),
-        (f"{APPS}:leaves", "it raised SystemExit: 0"),
+        (f"{APPS}:missing", f"{APPS} has no attribute missing"),
+        (
+            f"{APPS}:NOT_CALLABLE",
+            "NOT_CALLABLE must be a function that creates the application, got 'text'",
+        ),
+        (f"{APPS}:raises", "the factory raised ZeroDivisionError: a bug in the composition root"),
+        (f"{APPS}:leaves", "the factory raised SystemExit: 0"),
         (f"{APPS}:is_misconfigured", "OUTBOX_POLL_INTERVAL=1: expected a duration; OUTBOX_LEASE"),
-        (f"{APPS}:returns_text", "it returned 'relay', not a RelayApplication or an OutboxRelay"),
+        (f"{APPS}:returns_text", "must return a RelayApplication or OutboxRelay, got 'relay'"),
         (
             f"{APPS}:has_a_lifecycle_without_an_end",
-            "it raised TypeError: lifecycles: <object o",
+            "the factory raised TypeError: lifecycles must have start() and shutdown() methods, "
+            "but <object o",
         ),
         ("no_such_package.relay:make", "No module named 'no_such_package'"),
         (

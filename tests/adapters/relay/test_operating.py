@@ -117,7 +117,7 @@ def test_dead_letters_come_a_page_at_a_time(operator: Operator) -> None:
     assert page.stderr == "there may be more: --after-id 2\n"
     assert [line.split("\t")[0] for line in rest.stdout.splitlines()] == ["m2"]
     assert (nothing.returncode, nothing.stdout) == (0, "")
-    assert nothing.stderr == "nothing is dead after 99\n"
+    assert nothing.stderr == "no dead letters after id 99\n"
 
 
 def test_a_reader_that_reads_no_further_ends_the_list_in_silence(operator: Operator) -> None:
@@ -141,7 +141,7 @@ def test_a_reader_that_reads_no_further_ends_the_list_in_silence(operator: Opera
 def test_where_nothing_is_dead_it_is_said(operator: Operator) -> None:
     done = operator.asks("failed")
 
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "nothing is dead\n")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", "no dead letters\n")
 
 
 def test_dead_letters_are_replayed(operator: Operator) -> None:
@@ -150,7 +150,7 @@ def test_dead_letters_are_replayed(operator: Operator) -> None:
     done = operator.asks("replay", "m1", "m2", "m1")
 
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout == "replayed 2 of 2; the next poll of a relay sends them\n"
+    assert done.stdout == "replayed 2 of 2; a relay will send them on its next poll\n"
     assert operator.status("m1") == operator.status("m2") == OutboxStatus.PENDING
 
 
@@ -163,8 +163,8 @@ def test_what_was_not_replayed_is_said_and_fails_the_command(operator: Operator)
     assert done.returncode == 1
     assert done.stdout.startswith("replayed 1 of 3;")
     assert done.stderr.splitlines() == [
-        "m2: passed over, it is SKIPPED",
-        r"m\n9: passed over, it is not in the outbox",
+        "m2: ignored, its status is SKIPPED",
+        r"m\n9: ignored, not found in the outbox",
     ]
 
 
@@ -185,7 +185,7 @@ def test_dead_letters_are_skipped_by_somebody_for_a_reason(operator: Operator) -
 
     assert done.returncode == 1
     assert done.stdout.startswith("skipped 1 of 2;")
-    assert done.stderr == "m9: passed over, it is not in the outbox\n"
+    assert done.stderr == "m9: ignored, not found in the outbox\n"
     entry = operator.store.find("m1")
     assert entry is not None
     assert entry.status == OutboxStatus.SKIPPED
@@ -209,9 +209,9 @@ def test_an_outbox_that_cannot_be_read_is_one_sentence(operator: Operator) -> No
     [
         (["replay"], "MESSAGE_ID"),
         (["skip", "m1", "--by", "ann"], "--reason"),
-        (["skip", "m1", "--by", " ", "--reason", "no"], "argument --by: say it in words"),
-        (["skip", "m1", "--by", "ann", "--reason", ""], "argument --reason: say it in words"),
-        (["failed", "--limit", "0"], "argument --limit: 0 is not above 0"),
+        (["skip", "m1", "--by", " ", "--reason", "no"], "argument --by: must not be blank"),
+        (["skip", "m1", "--by", "ann", "--reason", ""], "argument --reason: must not be blank"),
+        (["failed", "--limit", "0"], "argument --limit: must be a positive integer, got 0"),
         (["failed", "--limit", "x"], "argument --limit"),
     ],
 )

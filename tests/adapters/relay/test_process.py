@@ -145,7 +145,7 @@ def test_once_fails_where_something_due_cannot_be_sent(start: Start) -> None:
     process = run(start, "broker_away", "--once")
 
     assert process.exit_code() == 1
-    assert "the broker is away: what is due stays in the outbox" in process.logged()
+    assert "the broker is unavailable: due messages stay in the outbox" in process.logged()
 
 
 def test_once_applies_retention_and_reports_a_partial_outage(start: Start) -> None:
@@ -245,8 +245,8 @@ def test_the_log_level_can_be_chosen(start: Start) -> None:
         ("no_such_package.relay:make", "No module named 'no_such_package'"),
         ("tests.no_such_module:make", "No module named 'tests.no_such_module'"),
         (f"{_APPS}.no_such_module:make", "is not a package"),
-        (f"{_APPS}:missing", f"{_APPS} has no missing"),
-        (f"{_APPS}:returns_text", "it returned 'relay'"),
+        (f"{_APPS}:missing", f"{_APPS} has no attribute missing"),
+        (f"{_APPS}:returns_text", "or OutboxRelay, got 'relay'"),
         (
             f"{_APPS}:is_misconfigured",
             "OUTBOX_POLL_INTERVAL=1: expected a duration; OUTBOX_LEASE=2: no",

@@ -15,7 +15,7 @@ from tests.unit.application.outbox.builders import DEADLINE
 def test_a_call_before_the_sleep_is_remembered() -> None:
     wake_up = WakeUp()
 
-    wake_up.call()
+    wake_up.notify()
 
     assert wake_up.sleep(60)
 
@@ -23,7 +23,7 @@ def test_a_call_before_the_sleep_is_remembered() -> None:
 def test_many_calls_end_one_sleep() -> None:
     wake_up = WakeUp()
     for _ in range(100):
-        wake_up.call()
+        wake_up.notify()
 
     assert wake_up.sleep(60)
     assert not wake_up.sleep(0)
@@ -31,9 +31,9 @@ def test_many_calls_end_one_sleep() -> None:
 
 def test_what_is_forgotten_ends_no_sleep() -> None:
     wake_up = WakeUp()
-    wake_up.call()
+    wake_up.notify()
 
-    wake_up.forget()
+    wake_up.clear()
 
     assert not wake_up.sleep(0)
 
@@ -52,13 +52,13 @@ def test_another_thread_ends_the_sleep() -> None:
     thread = threading.Thread(target=lambda: woken.append(wake_up.sleep(60)))
     thread.start()
 
-    wake_up.call()
+    wake_up.notify()
 
     thread.join(DEADLINE.total_seconds())
     assert woken == [True]
 
 
-@pytest.mark.parametrize("method", [lambda one: one.sleep(0), WakeUp.forget, WakeUp.call])
+@pytest.mark.parametrize("method", [lambda one: one.sleep(0), WakeUp.clear, WakeUp.notify])
 def test_it_may_be_called_at_any_line_of_itself(method: Callable[[WakeUp], object]) -> None:
     """As by a signal handler, which runs in the same thread between any two steps."""
     wake_up = WakeUp()
@@ -66,7 +66,7 @@ def test_it_may_be_called_at_any_line_of_itself(method: Callable[[WakeUp], objec
 
     def trace(frame: FrameType, event: str, argument: object) -> Callable[..., object]:
         if next(calls) < 50:
-            wake_up.call()
+            wake_up.notify()
         return trace
 
     def run() -> None:
@@ -87,7 +87,7 @@ def test_a_signal_handler_ends_the_sleep_of_its_own_thread() -> None:
     wake_up = WakeUp()
 
     def on_alarm(number: int, frame: FrameType | None) -> None:
-        wake_up.call()
+        wake_up.notify()
 
     before = signal.signal(signal.SIGALRM, on_alarm)
     try:
@@ -96,7 +96,7 @@ def test_a_signal_handler_ends_the_sleep_of_its_own_thread() -> None:
             begun = time.monotonic()
             assert wake_up.sleep(20)
             assert time.monotonic() - begun < 10
-            wake_up.forget()
+            wake_up.clear()
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)

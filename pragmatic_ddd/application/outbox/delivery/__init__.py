@@ -1,1 +1,1 @@
-"""What the eager path and the relay share: sending, classifying failures, recording results."""
+"""Sending, failure classification and result recording, shared by the eager path and the relay."""

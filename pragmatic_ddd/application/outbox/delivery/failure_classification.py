@@ -1,11 +1,18 @@
-"""What becomes of a message by what the event manager answers: sent, tried again, or dead.
+"""Classifies a failed send as an outage, a retry or a dead letter.
 
-What this process knows of its broker: whether a failure is the event's fault or an outage.
+=============================  ================================================================
+Error                          Treatment
+=============================  ================================================================
+``BrokerUnavailableError``     Outage: uses no attempt, and suspends sending.
+``PartitionUnavailableError``  Partial outage: uses no attempt, and delays only this aggregate.
+``EventUnconfirmedError``      Uses an attempt only if the broker is confirming other messages.
+                               Three in a row are treated as an outage.
+not ``retryable``              Dead-lettered immediately.
+anything else                  Uses an attempt; dead-lettered after ``max_attempts``.
+=============================  ================================================================
 
-An outage is nobody's fault: it burns no attempts, is logged once, and slows the sending down to
-one probe now and then. When the broker is back the relay takes batches of 1, 2, 4, … again.
-
-A partial outage uses no attempts either, but delays only the aggregates that it affects.
+``ResultClassifier`` decides the result of each message. It asks ``BrokerHealth``, which tracks
+outages across messages, whether a failure uses an attempt.
 """
 
 import datetime as dt
@@ -19,7 +26,7 @@ from collections.abc import Callable
 import attrs
 
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.outbox.delivery.results import Settlement
+from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.threads import in_main_thread
 from pragmatic_ddd.errors import (
@@ -35,20 +42,26 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, Failed
 
 _logger = logging.getLogger(__name__)
 
-_NOTHING = dt.timedelta()
-_UNCONFIRMED_IN_A_ROW = 3
-_REMEMBERED_TRIES = 10_000
+_ZERO = dt.timedelta()
+_UNCONFIRMED_OUTAGE_THRESHOLD = 3
+_MAX_TRACKED_MESSAGES = 10_000
 _PARTITION_WARNING_INTERVAL_SECONDS = 30.0
-_PROBES = Backoff(base=dt.timedelta(seconds=1), cap=dt.timedelta(seconds=30))
+_PROBE_BACKOFF = Backoff(base=dt.timedelta(seconds=1), cap=dt.timedelta(seconds=30))
+# The same cap as for probes, so that aggregates resume soon after their broker recovers.
+_PARTIAL_OUTAGE_BACKOFF_CAP = dt.timedelta(seconds=30)
 
 
 @attrs.define(eq=False)
 class BrokerHealth:
-    """Shared by the eager publisher and the relay of one process. Safe to use from any thread.
+    """A circuit breaker that detects broker outages. Thread-safe.
+
+    An outage is logged once and uses no attempts. While it lasts, only an occasional single
+    message is sent, as a probe. After a probe succeeds, the relay ramps up with batches of 1, 2,
+    4, … messages. Share one instance between the eager publisher and the relay of a process.
 
     Attributes:
-        monotonic: Seconds on a clock that never steps back.
-        setbacks: How often an outage began or a probe failed: a batch that sees it change stops.
+        monotonic: A monotonic clock, in seconds.
+        setbacks: The number of outages and failed probes. A batch stops sending when it changes.
         partition_failures: How many sends have failed because of a partial outage.
     """
 
@@ -58,7 +71,9 @@ class BrokerHealth:
     _next_partition_warning: float = attrs.field(default=-math.inf, init=False)
     _lock: threading.Lock = attrs.field(init=False)
     _confirmations: int = attrs.field(default=0, init=False)
-    _tries: "OrderedDict[str, int]" = attrs.field(factory=OrderedDict, init=False)
+    _confirmations_at_last_try: "OrderedDict[str, int]" = attrs.field(
+        factory=OrderedDict, init=False
+    )
     _unconfirmed_in_a_row: int = attrs.field(default=0, init=False)
     _failed_probes: int = attrs.field(default=0, init=False)
     _next_probe: float | None = attrs.field(default=None, init=False)
@@ -74,54 +89,58 @@ class BrokerHealth:
 
     @property
     def is_away(self) -> bool:
-        """Whether the broker is taken to be out of reach."""
+        """Whether the broker is considered unavailable."""
         return self._next_probe is not None
 
     @property
     def probe_in(self) -> dt.timedelta:
-        """Time until the next probe may be sent; zero when nothing hinders a send."""
+        """The time until the next probe may be sent, or zero if sending is allowed now."""
         next_probe = self._next_probe
         if next_probe is None:
-            return _NOTHING
+            return _ZERO
         return dt.timedelta(seconds=max(0.0, next_probe - self.monotonic()))
 
     def allowance(self, limit: int) -> int:
-        """Return how many messages a batch may have now: none, one probe, a ramp, or ``limit``."""
-        if self._next_probe is None and self._ramp is None:  # as nearly always: no lock for that
+        """Return how many messages may be sent now.
+
+        This is normally ``limit``, and less while ramping up. During an outage it is 0, or 1 for
+        the one caller that is to send the next probe.
+        """
+        if self._next_probe is None and self._ramp is None:  # the common case needs no lock
             return limit
         with self._lock:
             if self._next_probe is None:
                 return limit if self._ramp is None else min(self._ramp, limit)
             if self.monotonic() < self._next_probe:
                 return 0
-            # Taken: nobody else probes until this one has failed or its time is over.
+            # Allow no other probe until this one has finished or timed out.
             self._is_probing = True
-            self._next_probe = self.monotonic() + _PROBES.cap.total_seconds()
+            self._next_probe = self.monotonic() + _PROBE_BACKOFF.cap.total_seconds()
             return 1
 
     def give_back_probe(self) -> None:
-        """Note that a probe, if this was one, has said nothing of the broker: the next may go."""
+        """Release an unused or inconclusive probe, if any, so that the next can be sent now."""
         with self._lock:
             if self._is_probing:
                 self._is_probing = False
                 self._next_probe = self.monotonic()
 
     def confirmed(self) -> None:
-        """Note that the broker confirmed a message."""
+        """Record that the broker confirmed a message, which ends an outage."""
         with self._lock:
-            was_away = self._next_probe is not None
+            was_down = self._next_probe is not None
             self._confirmations += 1
             self._unconfirmed_in_a_row = 0
             self._failed_probes = 0
-            if was_away:
-                self._ramp = 1  # first: who reads without the lock would take a full batch
+            if was_down:
+                self._ramp = 1  # set first, or a lock-free reader could take a full batch
             self._next_probe = None
             self._is_probing = False
-        if was_away:
-            _logger.info("the broker confirms again: sending goes on")
+        if was_down:
+            _logger.info("the broker is available again; sending resumes")
 
     def batch_went_well(self, limit: int) -> None:
-        """Note that the broker coped with a batch: the next may be twice as large."""
+        """Record a successful batch, which doubles the batch size while ramping up."""
         with self._lock:
             if self._ramp is not None:
                 self._ramp *= 2
@@ -129,73 +148,73 @@ class BrokerHealth:
                     self._ramp = None
 
     def failed(self, message_id: str, error: BaseException) -> bool:
-        """Note a failed send and return whether it counts as an attempt of that message.
+        """Record a failed send and return whether it counts as an attempt for that message.
 
-        A broker that is away counts none. Where the client cannot tell, a failure counts only
-        if the broker confirmed another message since the previous try of this one.
+        A failure caused by an outage never counts. An unconfirmed send has an unknown cause, so
+        it counts only if the broker has confirmed another message since this one was last tried.
         """
         if isinstance(error, PartitionUnavailableError):
-            self._note_partial_outage(message_id, error)
+            self._record_partial_outage(message_id, error)
             return False
         if isinstance(error, BrokerUnavailableError):
-            self._set_back(error, sure=True)
+            self._record_outage(error, certain=True)
             return False
         if not isinstance(error, EventUnconfirmedError):
             self.give_back_probe()
             return True
         with self._lock:
-            previous = self._tries.pop(message_id, None)
-            self._tries[message_id] = self._confirmations
-            while len(self._tries) > _REMEMBERED_TRIES:
-                self._tries.popitem(last=False)
+            previous = self._confirmations_at_last_try.pop(message_id, None)
+            self._confirmations_at_last_try[message_id] = self._confirmations
+            while len(self._confirmations_at_last_try) > _MAX_TRACKED_MESSAGES:
+                self._confirmations_at_last_try.popitem(last=False)
             counts = previous is not None and self._confirmations > previous
-        self._set_back(error, sure=False)
+        self._record_outage(error, certain=False)
         return counts
 
-    def _note_partial_outage(self, message_id: str, error: PartitionUnavailableError) -> None:
+    def _record_partial_outage(self, message_id: str, error: PartitionUnavailableError) -> None:
         self.give_back_probe()
         with self._lock:
             self.partition_failures += 1
             # Confirmations from the other brokers are not evidence against this message.
-            self._tries.pop(message_id, None)
+            self._confirmations_at_last_try.pop(message_id, None)
             now = self.monotonic()
             if now < self._next_partition_warning:
                 return
             self._next_partition_warning = now + _PARTITION_WARNING_INTERVAL_SECONDS
         _logger.warning("partial broker outage, affected aggregates wait in the outbox: %s", error)
 
-    def _set_back(self, error: BaseException, *, sure: bool) -> None:
+    def _record_outage(self, error: BaseException, *, certain: bool) -> None:
         with self._lock:
             self._unconfirmed_in_a_row += 1
             is_away = self._next_probe is not None
-            if not (sure or is_away or self._unconfirmed_in_a_row >= _UNCONFIRMED_IN_A_ROW):
+            if not (
+                certain or is_away or self._unconfirmed_in_a_row >= _UNCONFIRMED_OUTAGE_THRESHOLD
+            ):
                 return
             if is_away and not self._is_probing:
-                return  # sent before the outage was noticed: it says nothing new
+                return  # this send began before the outage was detected
             self._is_probing = False
             self._failed_probes += 1
-            pause = _PROBES.delay(self._failed_probes)
-            self._next_probe = self.monotonic() + pause.total_seconds()
+            delay = _PROBE_BACKOFF.delay(self._failed_probes)
+            self._next_probe = self.monotonic() + delay.total_seconds()
             self._ramp = None
-            self.setbacks += 1  # last: who has seen it reads the rest as it is now
+            self.setbacks += 1  # set last, so that a lock-free reader also sees the new state
         if not is_away:
             _logger.warning("cannot send, messages wait in the outbox: %s", error)
 
 
-# As for probes in a full outage: aggregates resume soon after their broker does.
-_PARTIAL_OUTAGE_BACKOFF_CAP = dt.timedelta(seconds=30)
-
-
 @attrs.frozen(kw_only=True)
-class Answers:
-    """Notes them. Safe to use from many threads, for different outcomes.
+class ResultClassifier:
+    """Turns each response from the event manager into a result: sent, retry or dead letter.
+
+    Thread-safe as long as each thread passes its own ``BatchResults``.
 
     Attributes:
-        health: What is known of the broker.
-        backoff: When a failed message is tried again.
-        max_attempts: Counted tries after which a message is dead.
-        metrics: What is counted.
-        path: Who is sending.
+        health: Decides whether a failure counts as an attempt.
+        backoff: The retry schedule.
+        max_attempts: The number of counted attempts after which a message is dead-lettered.
+        metrics: Counts failed sends.
+        path: Identifies the eager path or the relay in logs and metrics.
     """
 
     health: BrokerHealth
@@ -204,8 +223,8 @@ class Answers:
     metrics: IEventMetrics
     path: PublishPath
 
-    def bury_spent(self, claimed: ClaimedMessage, outcome: Settlement) -> bool:
-        """Note that a message is dead whose lease has run out too often; say whether it is."""
+    def dead_letter_if_exhausted(self, claimed: ClaimedMessage, outcome: BatchResults) -> bool:
+        """Dead-letter a message if expired leases used up its attempts; return whether they did."""
         if claimed.taken_over and claimed.attempts >= self.max_attempts:
             error = f"its lease ran out in {claimed.attempts} attempts: its process died or hung"
             outcome.dead.append(FailedTry(claimed=claimed, error=error, counted=False))
@@ -213,42 +232,42 @@ class Answers:
             return True
         return False
 
-    def note(self, claimed: ClaimedMessage, answer: object, outcome: Settlement) -> bool:
-        """Note a receipt, or an error, and return whether the message was confirmed.
+    def classify(self, claimed: ClaimedMessage, response: object, outcome: BatchResults) -> bool:
+        """Add the result of a send to ``outcome`` and return whether it was confirmed.
 
-        Anything but a receipt is no confirmation.
+        Only a ``Receipt`` confirms a message. Any other response is a failure.
         """
-        if isinstance(answer, Receipt):
-            outcome.sent.append(Delivered(claimed=claimed, receipt=answer.text))
+        if isinstance(response, Receipt):
+            outcome.sent.append(Delivered(claimed=claimed, receipt=response.text))
             self.health.confirmed()
             return True
-        if not isinstance(answer, BaseException):
+        if not isinstance(response, BaseException):
             message = claimed.message
-            reason = f"the event manager returned {answer!r} instead of a receipt"
-            answer = EventPublishError(message.message_id, message.event_type, reason)
-        if isinstance(answer, PragmaticError):
-            counted = self._note_failure(claimed, answer, outcome, final=not answer.retryable)
-            self._log_failure(claimed, answer, outcome, counted=counted)
+            reason = f"the event manager returned {response!r} instead of a receipt"
+            response = EventPublishError(message.message_id, message.event_type, reason)
+        if isinstance(response, PragmaticError):
+            counted = self._add_failure(claimed, response, outcome, final=not response.retryable)
+            self._log_failure(claimed, response, outcome, counted=counted)
         else:
             _logger.error(
-                "message %s: unexpected error", claimed.message.message_id, exc_info=answer
+                "message %s: unexpected error", claimed.message.message_id, exc_info=response
             )
-            self._note_failure(claimed, answer, outcome, final=False)
+            self._add_failure(claimed, response, outcome, final=False)
         return False
 
-    def put_off(self, claimed: ClaimedMessage, error: Exception) -> FailedTry:
-        """Have the aggregate wait for a backoff: given back untried, it would be due at once."""
+    def postpone(self, claimed: ClaimedMessage, error: Exception) -> FailedTry:
+        """Return an uncounted failure with a backoff; a released message would be due at once."""
         return FailedTry(
             claimed=claimed,
-            error=_text_of(error),
+            error=_describe(error),
             counted=False,
             retry_in=self.backoff.delay(claimed.failures + 1),
         )
 
-    def _note_failure(
-        self, claimed: ClaimedMessage, error: BaseException, outcome: Settlement, *, final: bool
+    def _add_failure(
+        self, claimed: ClaimedMessage, error: BaseException, outcome: BatchResults, *, final: bool
     ) -> bool:
-        """Note the failure, and return whether it counts as an attempt."""
+        """Add a retry or a dead letter, and return whether it counts as an attempt."""
         message = claimed.message
         counted = final or self.health.failed(message.message_id, error)
         backoff = self.backoff
@@ -256,7 +275,7 @@ class Answers:
             backoff = attrs.evolve(backoff, cap=min(backoff.cap, _PARTIAL_OUTAGE_BACKOFF_CAP))
         failed = FailedTry(
             claimed=claimed,
-            error=_text_of(error),
+            error=_describe(error),
             counted=counted,
             retry_in=backoff.delay(claimed.failures + 1),
         )
@@ -268,16 +287,16 @@ class Answers:
         return counted
 
     def _log_failure(
-        self, claimed: ClaimedMessage, error: Exception, outcome: Settlement, *, counted: bool
+        self, claimed: ClaimedMessage, error: Exception, outcome: BatchResults, *, counted: bool
     ) -> None:
-        """Log what nobody else does: a dead letter is logged as such, an outage once."""
+        """Log a retry. Dead letters are logged when written, and outages by ``BrokerHealth``."""
         is_dead = outcome.dead and outcome.dead[-1].claimed is claimed
         is_outage = self.health.is_away or isinstance(error, PartitionUnavailableError)
         if is_dead or (is_outage and not counted):
             return
         message = claimed.message
         _logger.warning(
-            "message %s (%s) of %s %s failed%s, %d of %d attempts are used up: %s",
+            "message %s (%s) of %s %s failed%s, %d of %d attempts used: %s",
             message.message_id,
             message.event_type,
             message.aggregate_type,
@@ -285,18 +304,18 @@ class Answers:
             "" if counted else " (not counted)",
             claimed.attempts + counted,
             self.max_attempts,
-            _text_of(error),
+            _describe(error),
         )
 
 
 def is_user_interrupt(error: BaseException) -> bool:
-    """Say whether it is Ctrl-C, and not code that raises what Ctrl-C would."""
+    """Return whether the error can be a real Ctrl-C, which only the main thread receives."""
     return isinstance(error, KeyboardInterrupt) and in_main_thread()
 
 
-def _text_of(error: BaseException) -> str:
-    """Return kind and text of an error, also of one that cannot say what it is."""
+def _describe(error: BaseException) -> str:
+    """Return the type and message of an error, even if its ``__str__`` raises."""
     try:
         return f"{type(error).__name__}: {error}"
-    except Exception as another:  # noqa: BLE001  # code of whoever made the error
+    except Exception as another:  # noqa: BLE001  # __str__ is third-party code
         return f"{type(error).__name__}, whose text raises {type(another).__name__}"

@@ -1,4 +1,4 @@
-"""What became of a batch of claimed messages, gathered and then written in few statements."""
+"""The progress and results of a batch, collected in memory and written to the store in bulk."""
 
 import logging
 import threading
@@ -16,17 +16,17 @@ _logger = logging.getLogger(__name__)
 
 
 @attrs.define(eq=False)
-class Settlement:
-    """The outcomes of claimed messages, each in exactly one list. Safe to fill from any thread.
+class BatchResults:
+    """The results of claimed messages, each in exactly one list. ``add`` is thread-safe.
 
     Attributes:
         sent: Confirmed by the broker.
-        untried: Not sent; they go back as they were.
-        failed: Failed, to be tried again.
-        dead: Failed for good.
-        lost: Results that were refused, because another one owns the rows by now; known once
-            it is written.
-        interrupt: Ctrl-C while they were sent: to be raised again once this is written.
+        untried: Not sent; to be released unchanged.
+        failed: Failed; to be retried.
+        dead: Failed permanently; to be dead-lettered.
+        lost: The number of results rejected by fencing because their claim was lost. Set by
+            ``write``.
+        interrupt: A Ctrl-C received while sending, to be re-raised once the results are written.
     """
 
     sent: list[Delivered] = attrs.field(factory=list, init=False)
@@ -41,17 +41,17 @@ class Settlement:
         return len(self.sent) + len(self.untried) + len(self.failed) + len(self.dead)
 
     def tried(self, lane: Sequence[ClaimedMessage]) -> int:
-        """Return how many messages of an aggregate were confirmed, or have failed."""
+        """Return how many messages of a lane were confirmed or have failed."""
         sent = {one.claimed.id for one in self.sent}
         return sum(one.id in sent for one in lane) + self.has_failed(lane)
 
     def has_failed(self, lane: Sequence[ClaimedMessage]) -> bool:
-        """Tell whether a message of an aggregate has failed; there is one at most."""
+        """Return whether a message of a lane has failed. A lane stops at its first failure."""
         failed = {one.claimed.id for one in (*self.failed, *self.dead)}
         return any(one.id in failed for one in lane)
 
     def missing(self, claimed: Sequence[ClaimedMessage]) -> list[ClaimedMessage]:
-        """Return those of the messages of which it knows nothing."""
+        """Return the messages that have no result yet."""
         known = {one.claimed.id for one in self.sent}
         known.update(one.claimed.id for one in (*self.failed, *self.dead))
         known.update(one.id for one in self.untried)
@@ -59,11 +59,11 @@ class Settlement:
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether it holds messages, all of which the broker has confirmed."""
+        """Whether there is at least one message and the broker has confirmed them all."""
         return bool(self.sent) and not (self.untried or self.failed or self.dead)
 
-    def add(self, other: "Settlement") -> None:
-        """Take over what another one holds."""
+    def add(self, other: "BatchResults") -> None:
+        """Merge other results into these."""
         with self._lock:
             self.sent += other.sent
             self.untried += other.untried
@@ -72,63 +72,65 @@ class Settlement:
             self.interrupt = self.interrupt or other.interrupt
 
     def write(self, store: IOutboxStore, metrics: IEventMetrics, path: PublishPath) -> None:
-        """Write every outcome: at most four calls of the store, whatever their number.
+        """Write the results to the store with one call per list, emptying each list in turn.
 
-        Only where some marks were lost, and some not, each is asked for again: which ones were
-        recorded decides what is counted. The order matters: what a dead letter is about to
-        block has been given back by then.
+        The order matters: successors are released before a dead letter blocks them. Further
+        calls are made only if fencing rejects some, but not all, of the confirmations.
 
         Raises:
-            OutboxStoreError: What was written is no longer held here; write again to go on, or
-                let the leases end.
+            OutboxStoreError: The unwritten results remain. Call ``write`` again, or let their
+                leases expire.
         """
         if self.sent:
-            kept = store.mark_sent(self.sent)
-            recorded = self._recorded(kept, store)
+            accepted = store.mark_sent(self.sent)
+            recorded = self._recorded(accepted, store)
             sent, self.sent = self.sent, []
-            self._note_lost(kept, sent, metrics, path)
+            self._report_lost(accepted, sent, metrics, path)
             for delivered in recorded:
                 metrics.published(delivered.claimed.message.event_type, path)
         if self.untried:
-            kept = store.release(self.untried)
+            accepted = store.release(self.untried)
             untried, self.untried = self.untried, []
-            self._note_lost(kept, untried, metrics, path)
+            self._report_lost(accepted, untried, metrics, path)
         if self.failed:
-            kept = store.retry_later(self.failed)
+            accepted = store.retry_later(self.failed)
             failed, self.failed = self.failed, []
-            self._note_lost(kept, failed, metrics, path)
+            self._report_lost(accepted, failed, metrics, path)
         if self.dead:
-            kept = store.mark_failed(self.dead)
+            accepted = store.mark_failed(self.dead)
             dead, self.dead = self.dead, []
-            self._note_lost(kept, dead, metrics, path)
+            self._report_lost(accepted, dead, metrics, path)
             for one in dead:
-                self._bury(one, metrics)
+                self._report_dead_letter(one, metrics)
 
-    def _recorded(self, kept: int, store: IOutboxStore) -> list[Delivered]:
-        """Return what is SENT by our mark. The store counts only, but repeating changes nothing."""
-        if kept in (0, len(self.sent)):
-            return self.sent[:kept]
+    def _recorded(self, accepted: int, store: IOutboxStore) -> list[Delivered]:
+        """Return the confirmations that the store accepted, for the metrics.
+
+        ``mark_sent`` returns only a count, but it is idempotent and can be repeated for each row.
+        """
+        if accepted in (0, len(self.sent)):
+            return self.sent[:accepted]
         return [one for one in self.sent if store.mark_sent([one])]
 
-    def _note_lost(
+    def _report_lost(
         self,
-        kept: int,
+        accepted: int,
         outcomes: list[Delivered] | list[ClaimedMessage] | list[FailedTry],
         metrics: IEventMetrics,
         path: PublishPath,
     ) -> None:
-        lost = len(outcomes) - kept
+        lost = len(outcomes) - accepted
         if lost > 0:
             self.lost += lost
             metrics.lease_lost(path, lost)
             _logger.warning(
-                "%d of %d results came after the lease was over and were refused (%s)",
+                "%d of %d results were rejected because their lease had expired (%s)",
                 lost,
                 len(outcomes),
                 path,
             )
 
-    def _bury(self, failed: FailedTry, metrics: IEventMetrics) -> None:
+    def _report_dead_letter(self, failed: FailedTry, metrics: IEventMetrics) -> None:
         message = failed.claimed.message
         metrics.dead_lettered(message.event_type)
         _logger.error(
@@ -147,12 +149,12 @@ class Sender:
     """The progress of one sending thread, which only ever appends to ``results``.
 
     Attributes:
-        results: Everything that it has finished.
-        call: The (first) message of its latest call to the event manager, and when that began.
+        results: Its results so far.
+        call: The first message and the start time of its latest call to the event manager.
         is_done: Whether it will add no more results.
     """
 
-    results: Settlement = attrs.field(factory=Settlement, init=False)
+    results: BatchResults = attrs.field(factory=BatchResults, init=False)
     call: tuple[ClaimedMessage, float] | None = attrs.field(default=None, init=False)
     is_done: bool = attrs.field(default=False, init=False)
 
@@ -167,14 +169,14 @@ class Batch:
     """Claimed messages that the relay is sending.
 
     Attributes:
-        claimed: All of them.
-        waiting: What no sender has started on. One sender takes a whole item; no aggregate is in
-            two items.
-        concurrency: How many senders the event manager asks for.
-        stopped: Whether no further message may be sent.
-        senders: Every thread that has worked on it.
-        outcome: The results of ``deliver_batch``, complete when that returns.
-        started_at: Reading of ``time.monotonic()``.
+        claimed: All messages in the batch.
+        waiting: The groups of messages that no sender has started on. A sender takes a whole
+            group, and an aggregate is never split across groups.
+        concurrency: The number of concurrent senders that the event manager supports.
+        stopped: Returns whether sending must stop.
+        senders: Every thread that has worked on the batch.
+        outcome: The results of ``deliver_batch``, complete when it returns.
+        started_at: When the batch was created, by ``time.monotonic()``.
     """
 
     claimed: Sequence[ClaimedMessage]
@@ -182,17 +184,17 @@ class Batch:
     concurrency: int
     stopped: Callable[[], bool]
     senders: list[Sender] = attrs.field(factory=list, init=False)
-    outcome: Settlement = attrs.field(factory=Settlement, init=False)
+    outcome: BatchResults = attrs.field(factory=BatchResults, init=False)
     started_at: float = attrs.field(factory=time.monotonic, init=False)
 
     def add_sender(self) -> Sender:
-        """Register a sender, before it takes anything."""
+        """Register a sender. Call this before the sender takes any messages."""
         sender = Sender()
         self.senders.append(sender)
         return sender
 
     def take(self) -> list[ClaimedMessage] | None:
-        """Remove and return the next waiting item, if there is one. Thread-safe."""
+        """Remove and return the next waiting group, if there is one. Thread-safe."""
         try:
             return self.waiting.popleft()
         except IndexError:

@@ -1,10 +1,14 @@
-"""Sending the claimed messages of one aggregate in order: shared by eager path and relay.
+"""Sends claimed messages to the event manager, preserving the order within each aggregate.
 
-Sending the claimed messages of many aggregates in one call, each aggregate's in order.
+A lane is the sequence of one aggregate's messages. A message is sent only after its predecessor
+was confirmed, and after a failure the rest of the lane is released untried::
 
-aggregate 1   a ── b ── c
-aggregate 2   d ── e          one call with a, d, f; when all are answered, one with b, e; then c
-aggregate 3   f
+    aggregate 1   a ── b ── c
+    aggregate 2   d ── e
+    aggregate 3   f
+
+``LaneDelivery`` makes one call per message, and sends lanes concurrently from several threads.
+``PipelinedDelivery`` sends the heads of all lanes in one call: (a, d, f), then (b, e), then (c).
 """
 
 import logging
@@ -16,10 +20,10 @@ from typing import TypeGuard
 import attrs
 
 from pragmatic_ddd.application.outbox.delivery.failure_classification import (
-    Answers,
+    ResultClassifier,
     is_user_interrupt,
 )
-from pragmatic_ddd.application.outbox.delivery.results import Batch, Sender, Settlement
+from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults, Sender
 from pragmatic_ddd.application.threads import StartTask, Task, start_task
 from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
 from pragmatic_ddd.ports.events import IPipelinedEventPublisher, IStoredEventPublisher
@@ -27,11 +31,13 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 
 _logger = logging.getLogger(__name__)
 
+_Lane = deque[ClaimedMessage]
+
 
 def lanes(claimed: Iterable[ClaimedMessage]) -> list[list[ClaimedMessage]]:
     """Group messages by aggregate, keeping their order within each.
 
-    Messages without a version keep no promised order; they are still sent one after another.
+    Unversioned messages have no ordering guarantee, but are also sent sequentially.
     """
     by_aggregate: dict[tuple[str, str], list[ClaimedMessage]] = {}
     for one in claimed:
@@ -40,31 +46,29 @@ def lanes(claimed: Iterable[ClaimedMessage]) -> list[list[ClaimedMessage]]:
 
 
 def ends_in_lease(claimed: ClaimedMessage, longest_call_seconds: float, now: float) -> bool:
-    """Say whether a send that begins now ends before the lease, whatever the broker does."""
+    """Return whether a send that starts now is certain to end before the lease expires."""
     return now + longest_call_seconds < claimed.deadline
 
 
 @attrs.frozen(kw_only=True)
 class LaneDelivery:
-    """Sends lanes: after a failure the rest of that aggregate goes back untried.
-
-    Safe to use from many threads, for different aggregates.
+    """Sends one message per call. Threads may use it concurrently for different aggregates.
 
     Attributes:
-        publisher: Where messages go.
-        answers: What becomes of them.
-        monotonic: The clock of the deadlines, in seconds.
-        start: Has sends done in other threads, beside those of the caller.
+        publisher: The event manager.
+        classifier: Turns its responses into results.
+        monotonic: The clock that lease deadlines refer to, in seconds.
+        start: Runs additional senders in other threads.
     """
 
     publisher: IStoredEventPublisher
-    answers: Answers
+    classifier: ResultClassifier
     monotonic: Callable[[], float] = time.monotonic
     start: StartTask = start_task
     _longest_call_seconds: float = attrs.field(init=False)
 
     @_longest_call_seconds.default
-    def _longest_call_of_the_publisher(self) -> float:
+    def _default_longest_call(self) -> float:
         return self.publisher.longest_call.total_seconds()
 
     def deliver(
@@ -73,11 +77,12 @@ class LaneDelivery:
         *,
         stopped: Callable[[], bool],
         sender: Sender | None = None,
-    ) -> Settlement:
-        """Send the messages of one aggregate in order and return what became of each.
+    ) -> BatchResults:
+        """Send the messages of one aggregate in order and return their results.
 
-        Stops, giving back the rest untried, at the first failure, when ``stopped`` says so,
-        before a send that might end after the lease, and at Ctrl-C, which it notes.
+        Sending stops at the first failure, when ``stopped`` returns true, before a send that
+        could outlast the lease, and on Ctrl-C, which is saved in the results. The remaining
+        messages are reported as untried.
         """
         sender = sender or Sender()
         self._deliver(lane, sender, stopped)
@@ -85,13 +90,13 @@ class LaneDelivery:
 
     def batch_of(self, claimed: Sequence[ClaimedMessage], stopped: Callable[[], bool]) -> Batch:
         """Return a batch in which each aggregate may go to a different thread."""
-        return Batch(claimed, deque(lanes(claimed)), max(1, self._side_by_side()), stopped)
+        return Batch(claimed, deque(lanes(claimed)), max(1, self._concurrency()), stopped)
 
-    def deliver_batch(self, batch: Batch) -> Settlement:
-        """Send many aggregates, as many side by side as the publisher can take.
+    def deliver_batch(self, batch: Batch) -> BatchResults:
+        """Send a batch with as many concurrent lanes as the event manager supports.
 
-        Returns when every message has an outcome. Never raises for one aggregate's sake. Ctrl-C
-        stops every aggregate, and is noted in the outcome; a second one goes on at once.
+        Returns when every message has a result; a failure in one lane is never raised. Ctrl-C
+        stops all lanes and is saved in the results. A second Ctrl-C is raised immediately.
         """
         outcome, claimed = batch.outcome, batch.claimed
 
@@ -104,9 +109,9 @@ class LaneDelivery:
 
         tasks: list[Task] = []
         try:
-            self._begin(tasks, work, most=min(batch.concurrency, len(batch.waiting)))
+            self._start_senders(tasks, work, limit=min(batch.concurrency, len(batch.waiting)))
             work()
-        except KeyboardInterrupt as interrupt:  # between two aggregates: the others are to stop
+        except KeyboardInterrupt as interrupt:  # between two lanes; stop the other threads too
             outcome.interrupt = interrupt
         for task in tasks:
             join(task, outcome)
@@ -129,36 +134,43 @@ class LaneDelivery:
         finally:
             sender.is_done = True
 
-    def _begin(self, tasks: list[Task], work: Callable[[], None], *, most: int) -> None:
-        """Have the work done beside this thread, by as many others as there are to be had."""
-        for number in range(1, most):
-            task = Task(f"outbox-{self.answers.path}-send-{number}", work)
-            tasks.append(task)  # first: Ctrl-C may come while it begins
+    def _start_senders(self, tasks: list[Task], work: Callable[[], None], *, limit: int) -> None:
+        """Start up to ``limit - 1`` additional senders; the calling thread is the first sender."""
+        for number in range(1, limit):
+            task = Task(f"outbox-{self.classifier.path}-send-{number}", work)
+            tasks.append(task)  # append first: Ctrl-C may interrupt begin()
             if not task.begin(self.start):
                 _logger.warning(
-                    "outbox %s sends with %d threads instead of %d: no more can be started",
-                    self.answers.path,
+                    "outbox %s cannot start more threads; sending with %d instead of %d",
+                    self.classifier.path,
                     number,
-                    most,
+                    limit,
                 )
                 return
 
-    def _side_by_side(self) -> int:
-        """Return how many sends the publisher says that it takes: one, where it cannot say."""
+    def _concurrency(self) -> int:
+        """Return the event manager's ``side_by_side``, or 1 if it raises or is invalid."""
         try:
-            said: object = self.publisher.side_by_side
-        except Exception:  # what is claimed has to be sent or given back all the same
-            _logger.exception("outbox %s sends one by one: side_by_side failed", self.answers.path)
+            value: object = self.publisher.side_by_side
+        except Exception:  # the claimed messages must still be sent or released
+            _logger.exception(
+                "outbox %s: side_by_side raised an error; sending sequentially",
+                self.classifier.path,
+            )
             return 1
-        if isinstance(said, int):
-            return said
-        _logger.error("outbox %s sends one by one: side_by_side is %r", self.answers.path, said)
+        if isinstance(value, int):
+            return value
+        _logger.error(
+            "outbox %s: side_by_side must be an int, got %r; sending sequentially",
+            self.classifier.path,
+            value,
+        )
         return 1
 
     def _deliver(
         self, lane: Sequence[ClaimedMessage], sender: Sender, stopped: Callable[[], bool]
     ) -> None:
-        """Add what becomes of one aggregate to an outcome that this thread alone fills."""
+        """Send one lane and append to ``sender.results``, which only this thread modifies."""
         outcome, tried = sender.results, 0
         try:
             for claimed in lane:
@@ -171,83 +183,82 @@ class LaneDelivery:
                 tried += 1
                 if not is_sent:
                     break
-        except Exception as error:  # what breaks its contract must not undo what was sent
+        except Exception as error:  # e.g. from the metrics; keep the confirmations so far
             _logger.exception(
-                "outbox %s failed: the rest of the aggregate goes back", self.answers.path
+                "outbox %s failed; releasing the aggregate's remaining messages",
+                self.classifier.path,
             )
             tried = outcome.tried(lane)
             if tried < len(lane) and not outcome.has_failed(lane):
-                outcome.failed.append(self.answers.put_off(lane[tried], error))
+                outcome.failed.append(self.classifier.postpone(lane[tried], error))
                 tried += 1
-        except KeyboardInterrupt as interrupt:  # a person's: what was sent is to be marked first
+        except KeyboardInterrupt as interrupt:  # re-raised after the results are written
             outcome.interrupt = interrupt
             tried = outcome.tried(lane)
         if tried < len(lane):
             outcome.untried += lane[tried:]
 
-    def _send(self, claimed: ClaimedMessage, outcome: Settlement) -> bool:
-        """Send one message, note what became of it, and return whether it was confirmed."""
-        if self.answers.bury_spent(claimed, outcome):
+    def _send(self, claimed: ClaimedMessage, outcome: BatchResults) -> bool:
+        """Send one message, add its result, and return whether it was confirmed."""
+        if self.classifier.dead_letter_if_exhausted(claimed, outcome):
             return False
-        answer: object
+        response: object
         try:
-            answer = self.publisher.publish_stored(claimed.message)
+            response = self.publisher.publish_stored(claimed.message)
         except BaseException as error:
-            # Code of an adapter or a subscriber that breaks the port's contract, sys.exit()
-            # included: it must not take the other aggregates, or a thread, down with it.
+            # Nothing that an adapter or a subscriber raises, not even SystemExit, may stop
+            # this thread or the other aggregates.
             if is_user_interrupt(error):
                 raise
-            answer = error
-        return self.answers.note(claimed, answer, outcome)
+            response = error
+        return self.classifier.classify(claimed, response, outcome)
 
 
-def join(task: Task, outcome: Settlement) -> None:
-    """Wait for another thread's sends, also after Ctrl-C: the one in hand may be confirmed."""
+def join(task: Task, outcome: BatchResults) -> None:
+    """Wait for a sending task even after one Ctrl-C: its in-flight send may yet be confirmed."""
     while task.is_alive():
         try:
             task.join()
         except KeyboardInterrupt as interrupt:
             if outcome.interrupt is not None:
-                raise  # a person who does not want to wait
+                raise  # a second Ctrl-C
             outcome.interrupt = interrupt
 
 
-_Lane = deque[ClaimedMessage]
-
-
 def is_pipelined(publisher: IStoredEventPublisher) -> TypeGuard[IPipelinedEventPublisher]:
-    """Say whether an event manager takes many messages in one call."""
+    """Return whether an event manager can publish several messages in one call."""
     return callable(getattr(type(publisher), "publish_many", None))
 
 
 @attrs.frozen(kw_only=True)
 class PipelinedDelivery:
-    """Sends wave by wave: after a failure the rest of that aggregate goes back untried.
+    """Sends pipelined batches, each holding the next message of every lane.
 
     Attributes:
-        publisher: Where messages go.
-        answers: What becomes of them.
-        monotonic: The clock of the deadlines, in seconds.
+        publisher: The event manager.
+        classifier: Turns its responses into results.
+        monotonic: The clock that lease deadlines refer to, in seconds.
     """
 
     publisher: IPipelinedEventPublisher
-    answers: Answers
+    classifier: ResultClassifier
     monotonic: Callable[[], float] = time.monotonic
     _longest_call_seconds: float = attrs.field(init=False)
 
     @_longest_call_seconds.default
-    def _longest_call_of_the_publisher(self) -> float:
+    def _default_longest_call(self) -> float:
         return self.publisher.longest_call.total_seconds()
 
     def batch_of(self, claimed: Sequence[ClaimedMessage], stopped: Callable[[], bool]) -> Batch:
         """Return a batch that one thread sends as a whole."""
         return Batch(claimed, deque([list(claimed)]), 1, stopped)
 
-    def deliver_batch(self, batch: Batch) -> Settlement:
-        """Send them and return what became of each. Never raises for one aggregate's sake.
+    def deliver_batch(self, batch: Batch) -> BatchResults:
+        """Send a batch and return its results; a failure in one lane is never raised.
 
-        Stops before a wave when ``stopped`` says so, and at Ctrl-C, which it notes: what is not
-        answered by then goes back untried, as does what might end after its lease.
+        Sending stops between calls when ``batch.stopped`` returns true, and on Ctrl-C, which is
+        saved in the results. Messages that have no response by then, or whose send could outlast
+        the lease, are reported as untried.
         """
         sender = batch.add_sender()
         self.work_on(batch, sender)
@@ -269,80 +280,87 @@ class PipelinedDelivery:
         try:
             while waiting and not stopped():
                 sender.call = waiting[0][0], time.monotonic()
-                waiting = self._send_wave(waiting, outcome)
-        except Exception as error:  # what breaks its contract must not undo what was sent
-            _logger.exception("outbox %s failed: the rest goes back", self.answers.path)
+                waiting = self._send_heads(waiting, outcome)
+        except Exception as error:  # keep the confirmations so far
+            _logger.exception(
+                "outbox %s failed; releasing the remaining messages", self.classifier.path
+            )
             outcome.failed += [
-                self.answers.put_off(lane[0], error)
+                self.classifier.postpone(lane[0], error)
                 for lane in waiting
                 if lane and not outcome.tried([lane[0]])
             ]
-        except KeyboardInterrupt as interrupt:  # a person's: what was sent is to be marked first
+        except KeyboardInterrupt as interrupt:  # re-raised after the results are written
             outcome.interrupt = interrupt
         outcome.untried += outcome.missing(claimed)
 
-    def _send_wave(self, waiting: Sequence[_Lane], outcome: Settlement) -> list[_Lane]:
-        """Send the first message of each aggregate; return the aggregates that go on."""
-        wave = [lane for lane in waiting if self._may_be_sent(lane[0], outcome)]
-        answers = self._publish([lane[0] for lane in wave]) if wave else []
-        going_on = []
-        for lane, answer in zip(wave, answers, strict=True):
-            if self._note(lane[0], answer, outcome):
+    def _send_heads(self, waiting: Sequence[_Lane], outcome: BatchResults) -> list[_Lane]:
+        """Send the first message of each lane and return the lanes that can continue."""
+        sendable = [lane for lane in waiting if self._may_be_sent(lane[0], outcome)]
+        responses = self._publish([lane[0] for lane in sendable]) if sendable else []
+        remaining = []
+        for lane, response in zip(sendable, responses, strict=True):
+            if self._classify(lane[0], response, outcome):
                 lane.popleft()
                 if lane:
-                    going_on.append(lane)
-        return going_on
+                    remaining.append(lane)
+        return remaining
 
-    def _note(self, claimed: ClaimedMessage, answer: object, outcome: Settlement) -> bool:
-        """Note one answer; metrics that fail must not take the others' receipts with them."""
+    def _classify(self, claimed: ClaimedMessage, response: object, outcome: BatchResults) -> bool:
+        """Classify one response, without letting a metrics error discard the other receipts."""
         try:
-            return self.answers.note(claimed, answer, outcome)
+            return self.classifier.classify(claimed, response, outcome)
         except Exception as error:
-            _logger.exception("outbox %s failed: the rest goes back", self.answers.path)
+            _logger.exception(
+                "outbox %s failed; releasing the aggregate's remaining messages",
+                self.classifier.path,
+            )
             if not outcome.tried([claimed]):
-                outcome.failed.append(self.answers.put_off(claimed, error))
+                outcome.failed.append(self.classifier.postpone(claimed, error))
             return False
 
-    def _may_be_sent(self, claimed: ClaimedMessage, outcome: Settlement) -> bool:
-        if self.answers.bury_spent(claimed, outcome):
+    def _may_be_sent(self, claimed: ClaimedMessage, outcome: BatchResults) -> bool:
+        if self.classifier.dead_letter_if_exhausted(claimed, outcome):
             return False
         return ends_in_lease(claimed, self._longest_call_seconds, self.monotonic())
 
     def _publish(self, claimed: Sequence[ClaimedMessage]) -> Sequence[object]:
-        """Return one answer for each message, whatever the event manager does."""
+        """Return exactly one response per message, even if the event manager misbehaves."""
         try:
-            answers = list(self.publisher.publish_many([one.message for one in claimed]))
-        except BaseException as error:  # also of code that breaks the port's contract
+            responses = list(self.publisher.publish_many([one.message for one in claimed]))
+        except BaseException as error:  # including SystemExit
             if is_user_interrupt(error):
                 raise
             if isinstance(error, BrokerUnavailableError):
                 return [error] * len(claimed)
-            _logger.exception("outbox %s: publish_many raised", self.answers.path)
+            _logger.exception("outbox %s: publish_many raised", self.classifier.path)
             return _unconfirmed(claimed, f"publish_many raised {type(error).__name__}")
-        if len(answers) == len(claimed):
-            return answers
-        reason = f"publish_many gave {len(answers)} answers to {len(claimed)} messages"
-        _logger.error("outbox %s: %s", self.answers.path, reason)
+        if len(responses) == len(claimed):
+            return responses
+        reason = f"publish_many returned {len(responses)} results for {len(claimed)} messages"
+        _logger.error("outbox %s: %s", self.classifier.path, reason)
         return _unconfirmed(claimed, reason)
 
 
 Delivery = LaneDelivery | PipelinedDelivery
 
 
-def delivery_through(
+def delivery_for(
     publisher: IStoredEventPublisher,
-    answers: Answers,
+    classifier: ResultClassifier,
     monotonic: Callable[[], float],
     start: StartTask,
 ) -> Delivery:
-    """Return what sends through an event manager: many in one call, where it can do that."""
+    """Choose pipelined delivery if the event manager supports it, and lane delivery otherwise."""
     if is_pipelined(publisher):
-        return PipelinedDelivery(publisher=publisher, answers=answers, monotonic=monotonic)
-    return LaneDelivery(publisher=publisher, answers=answers, monotonic=monotonic, start=start)
+        return PipelinedDelivery(publisher=publisher, classifier=classifier, monotonic=monotonic)
+    return LaneDelivery(
+        publisher=publisher, classifier=classifier, monotonic=monotonic, start=start
+    )
 
 
 def _unconfirmed(claimed: Sequence[ClaimedMessage], reason: str) -> list[EventUnconfirmedError]:
-    """Return what becomes of a wave whose answers are not known: it is no single one's fault."""
+    """Report every message as unconfirmed, since the failure cannot be attributed to one."""
     return [
         EventUnconfirmedError(one.message.message_id, one.message.event_type, reason)
         for one in claimed

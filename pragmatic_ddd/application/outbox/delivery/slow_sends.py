@@ -18,7 +18,7 @@ from typing import TypeVar
 import attrs
 
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
-from pragmatic_ddd.application.outbox.delivery.results import Batch, Sender, Settlement
+from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults, Sender
 from pragmatic_ddd.application.outbox.delivery.sending import Delivery
 from pragmatic_ddd.application.threads import StartTask, Task, WakeUp
 from pragmatic_ddd.ports.metrics import PublishPath
@@ -64,13 +64,15 @@ class StandIn:
     Attributes:
         first: The batch that the relay's thread is sending.
         context: The context variables of the relay's thread, on which handlers may rely.
-        delivery: Sends.
+        delivery: Sends the batches.
         start: Runs a task in another thread.
         send_timeout: When a sender stops counting against the event manager's concurrency.
         lease: How long a claim lasts.
-        record: Writes results; keeps what it cannot write for its next call.
-        claim: Returns the next messages, and their ``Batch.stopped``. ``None``: only record.
-        after_claim: Given how many were claimed, does maintenance and returns the next delay.
+        record: Writes results, keeping any that it cannot write for its next call.
+        claim: Returns the next messages and their ``Batch.stopped``. If ``None``, the stand-in
+            claims nothing.
+        after_claim: Takes the number of messages claimed, runs maintenance and returns the delay
+            until the next claim.
         is_stopping: Whether the relay was asked to stop.
         wake_up: Signalled when something may be due.
         errors: Logs and counts errors.
@@ -83,7 +85,7 @@ class StandIn:
     start: StartTask
     send_timeout: dt.timedelta
     lease: dt.timedelta
-    record: Callable[[Settlement], None]
+    record: Callable[[BatchResults], None]
     claim: Callable[[], tuple[list[ClaimedMessage], Callable[[], bool]]] | None
     after_claim: Callable[[int], dt.timedelta]
     is_stopping: Callable[[], bool]
@@ -111,9 +113,9 @@ class StandIn:
                 try:
                     self._record(release_rest=is_idle)
                     self._claim_if_useful()
-                    self.errors.forget()
+                    self.errors.reset()
                 except BaseException as error:  # noqa: BLE001  # the thread's outermost frame
-                    retry_at = time.monotonic() + self.errors.note(error).total_seconds()
+                    retry_at = time.monotonic() + self.errors.record(error).total_seconds()
             if is_last:
                 return
             self._report_overdue()
@@ -122,14 +124,14 @@ class StandIn:
                 self._claim_at = 0.0
 
     def relay_returned(self) -> None:
-        """Note that the relay's thread has finished its share of the first batch."""
+        """Signal that the relay's thread has finished its share of the first batch."""
         self._has_relay_returned = True
-        self.wake_up.call()
+        self.wake_up.notify()
 
     def abort(self) -> None:
         """End without waiting for sends in flight; their leases will expire."""
         self._is_aborted = True
-        self.wake_up.call()
+        self.wake_up.notify()
 
     def _add(self, batch: Batch) -> None:
         self._batches.append(batch)
@@ -155,7 +157,7 @@ class StandIn:
         return self.first.concurrency + min(overdue, MAX_EXTRA_THREADS) - len(active)
 
     def _record(self, *, release_rest: bool) -> None:
-        results = Settlement()
+        results = BatchResults()
         for batch in list(self._batches):
             is_done = not batch.waiting and all(one.is_done for one in batch.senders)
             for sender in batch.senders:
@@ -171,7 +173,7 @@ class StandIn:
         self.record(results)
         self.lost += results.lost
 
-    def _collect(self, sender: Sender, into: Settlement) -> None:
+    def _collect(self, sender: Sender, into: BatchResults) -> None:
         seen, results = self._seen.setdefault(sender, _Seen()), sender.results
         # Confirmations last: no result is recorded before those of its predecessors.
         counts = len(results.untried), len(results.dead), len(results.failed), len(results.sent)
@@ -195,7 +197,7 @@ class StandIn:
         claimed, stopped = self.claim()
         # A row whose lease expired while it was being sent here: the claim only renews the lease.
         busy = {one.message.aggregate for one in claimed if one.id in self._claims}
-        blocked = Settlement()
+        blocked = BatchResults()
         to_send = []
         for one in claimed:
             if one.id in self._claims:
@@ -213,7 +215,7 @@ class StandIn:
 
     def _release_for_renewal(self) -> None:
         """Avoid further expiries: each counts an attempt, so one hung send would use them all."""
-        released = Settlement()
+        released = BatchResults()
         for row, due_at in list(self._renew_at.items()):
             if time.monotonic() >= due_at:
                 del self._renew_at[row]
@@ -226,7 +228,7 @@ class StandIn:
         if now < self._claim_at or self._is_stopped() or self._is_waiting():
             return False
         if any(batch.claimed[0].taken_over and not self._is_overdue(one) for batch, one in active):
-            return False  # it may be what kills processes, and would take further messages along
+            return False  # a possible poison message: a crash must not affect other messages
         # Without a slow batch, the rest drains and the relay's thread resumes.
         is_slow = any(now - batch.started_at >= SLOW_BATCH_SECONDS for batch, _ in active)
         return is_slow and self._free_threads() > 0
@@ -236,7 +238,7 @@ class StandIn:
             call, seen = sender.call, self._seen.setdefault(sender, _Seen())
             if call is not None and call is not seen.reported and self._is_overdue(sender):
                 seen.reported = call
-                if not self.delivery.answers.health.is_away:  # an outage is logged once
+                if not self.delivery.classifier.health.is_away:  # an outage is logged once
                     log_slow_send(PublishPath.RELAY, call[0], self.send_timeout)
 
     def _start_senders(self) -> None:
@@ -252,7 +254,7 @@ class StandIn:
             try:
                 self.context.copy().run(self.delivery.work_on, batch, sender)
             finally:
-                self.wake_up.call()
+                self.wake_up.notify()
 
         if not Task("outbox-relay-send", work).begin(self.start):
             batch.senders.remove(sender)

@@ -1,6 +1,7 @@
-"""The outbox store as the relay and the eager publisher call it: with a time and a size limit.
+"""Timeouts for sends and store calls.
 
-A background thread that notices calls which take too long.
+``Watchdog`` is a background thread that detects overdue calls. ``with_limits`` uses it to apply
+``outbox.store-timeout`` to a store, and also passes on ``outbox.batch-bytes``.
 
 The watched call stays in its own thread, and starting or ending a watch wakes no other thread, so
 a call that returns in time costs a few microseconds.
@@ -26,8 +27,9 @@ _logger = logging.getLogger(__name__)
 
 _TICK_SECONDS = 0.1
 _IDLE_SECONDS = 2.0
+_MIN_DEFAULT_STORE_TIMEOUT = dt.timedelta(seconds=2)
 
-# Returns the seconds until it is to be called again, or None. Must not block.
+# Returns the seconds until it should be called again, or None. Must not block.
 OnOverdue = Callable[[], float | None]
 
 
@@ -129,14 +131,11 @@ def watchdog() -> Watchdog:
     return Watchdog()
 
 
-_SHORTEST_DEFAULT_TIMEOUT = dt.timedelta(seconds=2)
-
-
-def limited(
+def with_limits(
     store: IOutboxStore, config: OutboxRelayConfig, metrics: IEventMetrics, path: PublishPath
 ) -> IOutboxStore:
     """Return a proxy that runs every method of the store as a ``StoreCall``."""
-    timeout = config.store_timeout or max(config.lease / 4, _SHORTEST_DEFAULT_TIMEOUT)
+    timeout = config.store_timeout or max(config.lease / 4, _MIN_DEFAULT_STORE_TIMEOUT)
     return cast("IOutboxStore", _LimitedStore(store, config, metrics, path, timeout))
 
 
@@ -147,7 +146,7 @@ class _LimitedStore:
     _metrics: IEventMetrics
     _path: PublishPath
     _timeout: dt.timedelta
-    # By method, after a timeout: a statement that is merely slow must get through eventually.
+    # Longer timeouts for methods that timed out, so that a slow statement eventually completes.
     _extended: dict[str, dt.timedelta] = attrs.field(factory=dict, init=False)
 
     def __getattr__(self, name: str) -> object:

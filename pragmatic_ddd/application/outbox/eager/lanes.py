@@ -1,14 +1,14 @@
-"""Where each lane of the eager publisher stands, and which messages were left behind its back.
+"""The eager publisher's lanes: one in-memory queue of messages per aggregate.
 
-put ──▶ ready ──▶ being sent ──▶ ready …        ended, when it has no message left
-  └───▶ to be claimed ──▶ claimed ──▶ ready …
+A message is owned if this process holds the claim on its row. The message at the head of a lane
+determines the lane's next step::
 
-The lane of one aggregate in the eager publisher: its stored messages, in order.
+    schedule ─┬─ owned ────▶ ready ──▶ a worker sends ──▶ results are recorded ──▶ schedule
+              ├─ unowned ──▶ the coordinator tries to claim it ──▶ schedule, or leave to the relay
+              └─ none ─────▶ the lane ends
 
-    waiting ──head is owned──▶ ready ──worker──▶ sending ──▶ settling ──more──▶ ready or waiting
-       └──────head has no owner: claimed by the coordinator, tried again until it gives up──┘
-
-A lane is in one place at a time, so no two threads ever send for the same aggregate.
+A lane is in one state at a time, so two threads never send for the same aggregate. Nothing in
+this module is thread-safe; ``EagerQueue`` provides the lock.
 """
 
 import heapq
@@ -21,27 +21,26 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.outbox.delivery.results import Settlement
+from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
 
-# Another process mostly settles the predecessor within milliseconds; if not, then now and then.
-_CLAIM_PAUSES_SECONDS = (0.005, 0.02, 0.08, 0.3, 1.0)
+# Another process usually finishes the predecessor within milliseconds, so retry quickly at first.
+_CLAIM_BACKOFF_SECONDS = (0.005, 0.02, 0.08, 0.3, 1.0)
 
 
 @attrs.define(eq=False, kw_only=True)
 class Lane:
-    """Messages of one aggregate that this process has stored and not yet settled.
+    """The messages of one aggregate that this process has stored and not yet finished.
 
     Attributes:
-        aggregate: Type and id.
-        waiting: Stored messages by row; those that are being sent are no longer in it.
-        give_up_at: Monotonic seconds from when on what is unowned is left to the relay. It moves
-            only when the lane gets on: who waits behind a message that somebody else holds
-            does not wait for ever because more is stored behind it.
-        claim_at: Monotonic seconds of the next try to claim what is unowned.
-        sending: How many of its messages are being sent or settled.
-        claim_ticket: Its valid place in the queue of claims, if it waits there.
-        size_bytes: The payloads of its messages, including those being sent; kept by ``Lanes``.
+        aggregate: The aggregate's type and id.
+        give_up_at: The monotonic time at which unowned messages are left to the relay. It advances
+            only on progress, so that new arrivals cannot keep a blocked lane waiting forever.
+        waiting: The queued messages in row order, excluding those being sent.
+        claim_at: The monotonic time of the next attempt to claim unowned messages.
+        sending: The number of messages that are being sent or whose results are being recorded.
+        claim_ticket: Identifies the lane's current entry in the claim schedule, if it has one.
+        size_bytes: The total payload size, including messages being sent. Updated by ``Lanes``.
     """
 
     aggregate: tuple[str, str]
@@ -56,7 +55,7 @@ class Lane:
 
     @classmethod
     def of(cls, stored: StoredMessage, give_up_at: float) -> Self:
-        """Return the lane of an aggregate that had none."""
+        """Create a lane from its first message."""
         return cls(
             aggregate=stored.message.aggregate,
             give_up_at=give_up_at,
@@ -70,7 +69,7 @@ class Lane:
         return bool(self.waiting) and self.waiting[0].claim is not None
 
     def add(self, stored: StoredMessage, give_up_at: float) -> int:
-        """Queue a message; return how many messages turn out to be settled and were dropped."""
+        """Queue a message and return how many older ones were dropped as finished elsewhere."""
         self._newest_give_up_at = max(self._newest_give_up_at, give_up_at)
         last = self.waiting[-1] if self.waiting else None
         if last is None or (last.id < stored.id and stored.claim is None):
@@ -88,46 +87,46 @@ class Lane:
         return taken
 
     def unowned_ids(self, limit: int) -> list[int]:
-        """Return the rows to claim, at most ``limit``: those at the head that have no owner."""
+        """Return the row ids of up to ``limit`` unowned messages at the head."""
         unowned = takewhile(lambda stored: stored.claim is None, self.waiting)
         return [stored.id for stored in islice(unowned, limit)]
 
     def accept(self, claimed: Sequence[ClaimedMessage]) -> int:
-        """Take over claims; return how many messages turn out to be settled and were dropped."""
+        """Attach claims and return how many older messages were dropped as finished elsewhere."""
         held = len(self.waiting)
         self._merge([StoredMessage(id=one.id, message=one.message, claim=one) for one in claimed])
-        self.get_on()
+        self.mark_progress()
         return held - len(self.waiting)
 
     @property
-    def is_kept_waiting(self) -> bool:
-        """Whether claiming has failed so often that somebody else may have its messages."""
+    def is_contended(self) -> bool:
+        """Whether repeated failures to claim suggest that a relay has taken the messages."""
         return self._claim_tries > 1
 
     def forget(self, rows: frozenset[int]) -> int:
-        """Drop messages that somebody else has taken; return how many there were."""
+        """Drop messages that a relay has taken, and return how many there were."""
         held = len(self.waiting)
         self.waiting = [one for one in self.waiting if one.id not in rows]
         return held - len(self.waiting)
 
-    def get_on(self) -> None:
-        """Note that a message was claimed or sent: the next may be claimed at once."""
+    def mark_progress(self) -> None:
+        """Reset the claim backoff and extend the deadline after a successful claim or send."""
         self.claim_at = 0.0
         self._claim_tries = 0
         self.give_up_at = max(self.give_up_at, self._newest_give_up_at)
 
     def postpone(self, now: float) -> None:
-        """Set the time of the next try to claim, later each time."""
-        last = len(_CLAIM_PAUSES_SECONDS) - 1
-        self.claim_at = now + _CLAIM_PAUSES_SECONDS[min(self._claim_tries, last)]
+        """Schedule the next attempt to claim, with backoff."""
+        last = len(_CLAIM_BACKOFF_SECONDS) - 1
+        self.claim_at = now + _CLAIM_BACKOFF_SECONDS[min(self._claim_tries, last)]
         self._claim_tries += 1
 
     def _merge(self, arrivals: Sequence[StoredMessage]) -> None:
-        """Put messages where their rows belong, and drop what is settled.
+        """Insert messages in row order, and drop those that were finished elsewhere.
 
-        Threads may announce in another order than they committed in. A message gets an owner
-        only where every older one was sent or has that owner, too: what stands before an owned
-        one without an owner was settled by somebody else.
+        Threads may announce their commits out of order. A row can be claimed only if every older
+        row is finished or has the same owner, so an unowned message ahead of an owned one no
+        longer needs to be sent.
         """
         by_id = {one.id: one for one in (*self.waiting, *arrivals)}
         newest_owned = max((one.id for one in by_id.values() if one.claim is not None), default=0)
@@ -145,92 +144,91 @@ def _owned_at_head(waiting: Iterable[StoredMessage]) -> Iterable[ClaimedMessage]
 
 @attrs.frozen(kw_only=True)
 class DueClaim:
-    """A lane whose head has no owner, taken out of the queue of claims.
+    """A lane whose unowned head is due to be claimed.
 
     Attributes:
-        lane: The lane; it is the coordinator's until it is ``claimed`` or given up.
-        ids: The rows to claim, read while no other thread could change the lane.
-        is_hopeless: Whether its time is over.
-        is_kept_waiting: Whether somebody else may have its messages by now.
+        lane: The coordinator holds it until it calls ``claimed`` or ``abandon`` on the queue.
+        ids: The rows to claim, read under the queue's lock.
+        is_expired: Whether the lane's ``give_up_at`` has passed.
+        is_contended: Whether a relay may have taken the messages.
     """
 
     lane: Lane
     ids: Sequence[int]
-    is_hopeless: bool
-    is_kept_waiting: bool
+    is_expired: bool
+    is_contended: bool
 
 
 @attrs.define(eq=False)
-class LaneClaims:
-    """Lanes in the order of their next try. Its user holds the lock."""
+class _ClaimSchedule:
+    """Lanes ordered by the time of their next attempt to claim."""
 
-    # Monotonic seconds of the try, ticket and lane: a heap. A lane that has gone elsewhere has
-    # another ticket by then, or none.
+    # A heap of (monotonic time, ticket, lane). An entry is stale if the lane's ticket has changed.
     _queue: list[tuple[float, int, Lane]] = attrs.field(factory=list, init=False)
     _tickets: "itertools.count[int]" = attrs.field(factory=itertools.count, init=False)
 
     def next_at(self) -> float | None:
-        """Return the monotonic second of the next try; ``None``: there is none."""
+        """Return the monotonic time of the next attempt, if there is one."""
         return self._queue[0][0] if self._queue else None
 
     def put(self, lane: Lane) -> None:
-        """Queue a lane for its next try."""
+        """Schedule a lane's next attempt."""
         lane.claim_ticket = next(self._tickets)
         heapq.heappush(self._queue, (lane.claim_at, lane.claim_ticket, lane))
 
     def take_due(self, limit: int, *, now: float, even_early: bool) -> list[DueClaim]:
-        """Take the lanes whose try is due, with at most ``limit`` messages.
+        """Remove and return the lanes that are due.
 
         Args:
-            limit: Most messages.
-            now: Monotonic seconds.
-            even_early: Take those as well whose time has not yet come.
+            limit: The maximum number of messages across all lanes.
+            now: The current monotonic time.
+            even_early: Include lanes that are not due yet.
         """
         due: list[DueClaim] = []
-        room = limit
-        while self._queue and room > 0:
+        remaining = limit
+        while self._queue and remaining > 0:
             if self._queue[0][0] > now and not even_early:
                 break
             _, ticket, lane = heapq.heappop(self._queue)
             if ticket == lane.claim_ticket:
                 lane.claim_ticket = None
-                ids = lane.unowned_ids(room)
+                ids = lane.unowned_ids(remaining)
                 due.append(
                     DueClaim(
                         lane=lane,
                         ids=ids,
-                        is_hopeless=now >= lane.give_up_at,
-                        is_kept_waiting=lane.is_kept_waiting,
+                        is_expired=now >= lane.give_up_at,
+                        is_contended=lane.is_contended,
                     )
                 )
-                room -= len(ids)
+                remaining -= len(ids)
         return due
 
     def clear(self) -> None:
-        """Forget all of them."""
+        """Remove all lanes."""
         self._queue.clear()
 
 
 @attrs.define(eq=False, kw_only=True)
 class Lanes:
-    """The lanes, one for each aggregate. Its user, the ``EagerQueue``, holds the lock.
+    """Holds the lane of each aggregate and moves it between states.
 
     Attributes:
-        on_ready: Called for each lane that may be sent from now on.
-        on_waiting: Called for each lane that is to be claimed from now on.
-        let_go: Called with how many messages take no room any more.
-        size_bytes: The payloads in all lanes.
+        on_ready: Called when a lane becomes ready to send.
+        on_waiting: Called when a lane needs a claim.
+        free_capacity: Called with the number of messages that were dropped.
+        size_bytes: The total payload size of all lanes.
     """
 
     on_ready: Callable[[], None]
     on_waiting: Callable[[], None]
-    let_go: Callable[[int], None]
+    free_capacity: Callable[[int], None]
     size_bytes: int = attrs.field(default=0, init=False)
     _by_aggregate: dict[tuple[str, str], Lane] = attrs.field(factory=dict, init=False)
     _ready: deque[Lane] = attrs.field(factory=deque, init=False)
-    _claims: LaneClaims = attrs.field(factory=LaneClaims, init=False)
+    _claims: _ClaimSchedule = attrs.field(factory=_ClaimSchedule, init=False)
     _left_behind: set[tuple[str, str]] = attrs.field(factory=set, init=False)
-    _passed: bool = attrs.field(default=False, init=False)
+    _unblocked: bool = attrs.field(default=False, init=False)
 
     def put(self, one: StoredMessage, give_up_at: float) -> None:
         """Add a message to the lane of its aggregate."""
@@ -238,15 +236,15 @@ class Lanes:
         lane = self._by_aggregate.get(aggregate)
         if lane is None:
             lane = self._by_aggregate[aggregate] = Lane.of(one, give_up_at)
-            self.place(lane)
+            self.schedule(lane)
             return
         self._resize(lane, lane.size_bytes + len(one.message.payload))
-        self._let_go_settled(lane, lane.add(one, give_up_at))
+        self._free_dropped(lane, lane.add(one, give_up_at))
         if lane.claim_ticket is not None and lane.is_owned:
-            self.place(lane)
+            self.schedule(lane)
 
-    def place(self, lane: Lane) -> None:
-        """Put a lane that nobody holds where its next message belongs."""
+    def schedule(self, lane: Lane) -> None:
+        """Queue a lane for sending or claiming, or end it if empty. No thread may be using it."""
         lane.claim_ticket = None
         self._resize(lane, sum(len(one.message.payload) for one in lane.waiting))
         if not lane.waiting:
@@ -259,53 +257,53 @@ class Lanes:
             self.on_waiting()
 
     def take_ready(self) -> Lane | None:
-        """Take the lane that may be sent next; ``None``: there is none."""
+        """Take the next lane that is ready to send, if there is one."""
         return self._ready.popleft() if self._ready else None
 
     def next_claim_at(self) -> float | None:
-        """Return the monotonic second of the next claim; ``None``: there is none to make."""
+        """Return the monotonic time of the next attempt to claim, if there is one."""
         return self._claims.next_at()
 
     def take_due(self, limit: int, *, now: float, even_early: bool) -> list[DueClaim]:
-        """Take the lanes whose head is to be claimed; see ``LaneClaims``."""
+        """Take the lanes that are due to be claimed; see ``_ClaimSchedule.take_due``."""
         return self._claims.take_due(limit, now=now, even_early=even_early)
 
     def claimed(
         self, lane: Lane, claims: Sequence[ClaimedMessage], taken: frozenset[int], now: float
     ) -> None:
-        """Let a lane go on with what was claimed for it; see ``EagerQueue.claimed``."""
+        """Apply the result of a claim to a lane; see ``EagerQueue.claimed``."""
         if dropped := lane.forget(taken):
-            self.let_go(dropped)
+            self.free_capacity(dropped)
         if claims:
-            self._let_go_settled(lane, lane.accept(claims))
+            self._free_dropped(lane, lane.accept(claims))
         else:
             lane.postpone(now)
-        self.place(lane)
+        self.schedule(lane)
 
     def drop(self, lane: Lane) -> list[StoredMessage]:
-        """Remove what waits in a lane; return it, not yet let go."""
+        """Remove and return a lane's waiting messages, without freeing their capacity."""
         dropped = list(lane.waiting)
         lane.waiting.clear()
-        if not lane.sending:  # otherwise it ends when they are settled: nobody can pass it before
+        if not lane.sending:  # otherwise keep it, so that nothing overtakes the in-flight messages
             self._end(lane)
         return dropped
 
-    def drop_everything(self) -> list[StoredMessage]:
-        """Remove what waits in any lane; return it, not yet let go."""
+    def drop_all(self) -> list[StoredMessage]:
+        """Remove and return all waiting messages, without freeing their capacity."""
         dropped = [one for lane in list(self._by_aggregate.values()) for one in self.drop(lane)]
         self._ready.clear()
         self._claims.clear()
         return dropped
 
     def leave_behind(self, stored: Sequence[StoredMessage]) -> None:
-        """Note messages that are not taken, and stand behind those of a lane."""
+        """Remember which lanes block these messages, which were left to the relay."""
         aggregates = (one.message.aggregate for one in stored)
         self._left_behind.update(one for one in aggregates if one in self._by_aggregate)
 
-    def take_passed(self) -> bool:
-        """Say whether, since the last call, a lane has ended that had left messages behind."""
-        passed, self._passed = self._passed, False
-        return passed
+    def take_unblocked(self) -> bool:
+        """Return whether a lane that blocked the relay has ended since the last call."""
+        unblocked, self._unblocked = self._unblocked, False
+        return unblocked
 
     def _resize(self, lane: Lane, size_bytes: int) -> None:
         self.size_bytes += size_bytes - lane.size_bytes
@@ -316,69 +314,69 @@ class Lanes:
         self._by_aggregate.pop(lane.aggregate, None)
         if lane.aggregate in self._left_behind:
             self._left_behind.remove(lane.aggregate)
-            self._passed = True
+            self._unblocked = True
 
-    def _let_go_settled(self, lane: Lane, count: int) -> None:
-        """Free the room of dropped messages; without a version, one may be unsent after all."""
+    def _free_dropped(self, lane: Lane, count: int) -> None:
+        """Free the capacity of dropped messages. Unversioned ones may still need the relay."""
         if count:
-            self.let_go(count)
+            self.free_capacity(count)
             self._left_behind.add(lane.aggregate)
 
 
 @attrs.frozen(kw_only=True)
 class FinishedLane:
-    """A lane whose messages have been sent, or not, and wait to be settled.
+    """The results that a worker passes to the coordinator for recording.
 
     Attributes:
-        lane: The lane; ``None`` for early results of a lane that is still being sent.
-        outcome: What became of the messages.
-        all_sent: Whether every one of them was confirmed.
+        lane: The lane, or ``None`` for early results of a lane that is still being sent.
+        outcome: The results.
+        all_sent: Whether every message was confirmed.
     """
 
     lane: Lane | None
-    outcome: Settlement
+    outcome: BatchResults
     all_sent: bool
 
 
 @attrs.define(eq=False)
-class Room:
-    """Counts against a bound. Its user holds the lock.
+class Capacity:
+    """Counts held and reserved messages against the queue's limit.
 
     Attributes:
-        capacity: Most messages held and reserved together.
-        monotonic: The clock of the reservations, in seconds.
-        held: Messages that are queued, being sent or not yet settled.
+        limit: The maximum number of held and reserved messages combined.
+        monotonic: The clock by which reservations expire, in seconds.
+        held: The number of messages that are queued, in flight or waiting to be recorded.
     """
 
-    capacity: int
+    limit: int
     monotonic: Callable[[], float] = time.monotonic
     held: int = attrs.field(default=0, init=False)
     _reserved: dict[str, tuple[int, float]] = attrs.field(factory=dict, init=False)
     _reserved_count: int = attrs.field(default=0, init=False)
 
-    def reserve(self, token: str, count: int, lapse: float) -> bool:
-        """Keep room for ``count`` messages until ``lapse``; return whether there was any."""
-        if not self.is_left_for(count):
+    def reserve(self, token: str, count: int, expires_at: float) -> bool:
+        """Reserve capacity for ``count`` messages and return whether it was available."""
+        if not self.is_available_for(count):
             return False
-        self._reserved[token] = (count, lapse)
+        self._reserved[token] = (count, expires_at)
         self._reserved_count += count
         return True
 
-    def redeem(self, token: str) -> bool:
-        """Give up the room kept under that token; return whether there was any."""
+    def unreserve(self, token: str) -> bool:
+        """Remove a reservation and return whether it still existed."""
         count, _ = self._reserved.pop(token, (0, 0.0))
         self._reserved_count -= count
         return count > 0
 
-    def is_left_for(self, count: int) -> bool:
-        """Say whether there is room; reservations that have lapsed keep none."""
+    def is_available_for(self, count: int) -> bool:
+        """Return whether ``count`` messages fit, discarding expired reservations if necessary."""
         if self._fits(count):
             return True
         now = self.monotonic()
-        for token, (_, lapse) in list(self._reserved.items()):
-            if lapse < now:  # a transaction that ended without telling
-                self.redeem(token)
+        for token, (_, expires_at) in list(self._reserved.items()):
+            if expires_at < now:  # its transaction ended without calling announce() or cancel()
+                self.unreserve(token)
         return self._fits(count)
 
     def _fits(self, count: int) -> bool:
-        return self.held + self._reserved_count + count <= self.capacity
+        return self.held + self._reserved_count + count <= self.limit

@@ -1,4 +1,4 @@
-"""The shared state of the eager publisher: its lanes, under a lock. No input, no output."""
+"""The bounded queue between committing threads, eager workers and the coordinator."""
 
 import queue
 import sys
@@ -8,98 +8,112 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.outbox.delivery.results import Settlement
-from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane, Lane, Lanes, Room
+from pragmatic_ddd.application.outbox.delivery.results import BatchResults
+from pragmatic_ddd.application.outbox.eager.lanes import (
+    Capacity,
+    DueClaim,
+    FinishedLane,
+    Lane,
+    Lanes,
+)
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
 
 
 @attrs.define(eq=False)
 class EagerQueue:
-    """The lanes, the room that they take, and the hand-over between threads. Thread-safe.
+    """Guards the lanes with a lock, and wakes the thread that has work. Performs no I/O.
+
+    Committing threads call ``reserve`` and ``put``. Workers call ``next_run`` and ``finish``. The
+    coordinator calls ``take_finished`` and ``advance`` to record results, and ``due_claims`` and
+    ``claimed`` to claim rows.
 
     Attributes:
-        capacity: Most messages held and reserved together.
-        monotonic: The clock of the claims, in seconds.
-        capacity_bytes: Payload size at which only messages with a reservation are still taken.
+        max_messages: The maximum number of held and reserved messages combined.
+        monotonic: The clock for claims and reservations, in seconds.
+        max_bytes: Once the payloads reach this size, only reserved messages are accepted.
     """
 
-    capacity: int
+    max_messages: int
     monotonic: Callable[[], float] = time.monotonic
-    capacity_bytes: int = sys.maxsize
+    max_bytes: int = sys.maxsize
     _lock: threading.RLock = attrs.field(factory=threading.RLock, init=False)
-    # A ticket for each ready lane, and one that goes round among the workers when all is over. A
-    # queue in C wakes a thread in half the time of a condition, and one only.
+    # Holds a token for each ready lane, plus one that the workers pass on at shutdown. SimpleQueue
+    # is written in C and wakes exactly one thread, in half the time that a Condition takes.
     _for_workers: "queue.SimpleQueue[None]" = attrs.field(factory=queue.SimpleQueue, init=False)
     _for_coordinator: threading.Condition = attrs.field(init=False)
     _for_idleness: threading.Condition = attrs.field(init=False)
     _lanes: Lanes = attrs.field(init=False)
     _finished: list[FinishedLane] = attrs.field(factory=list, init=False)
-    _room: Room = attrs.field(
-        default=attrs.Factory(lambda self: Room(self.capacity, self.monotonic), takes_self=True),
+    _capacity: Capacity = attrs.field(
+        default=attrs.Factory(
+            lambda self: Capacity(self.max_messages, self.monotonic), takes_self=True
+        ),
         init=False,
     )
     _sending: int = attrs.field(default=0, init=False)
     _closing: bool = attrs.field(default=False, init=False)
     _aborted: bool = attrs.field(default=False, init=False)
-    _given_up: bool = attrs.field(default=False, init=False)
+    _abandoned: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._for_coordinator = threading.Condition(self._lock)
         self._for_idleness = threading.Condition(self._lock)
         self._lanes = Lanes(
-            on_ready=self._wake_a_worker,
-            on_waiting=self._wake_the_coordinator,
-            let_go=self.let_go,
+            on_ready=self._wake_worker,
+            on_waiting=self._wake_coordinator,
+            free_capacity=self.free_capacity,
         )
 
     @property
     def is_closing(self) -> bool:
-        """Whether nothing new is taken any more."""
+        """Whether new messages are rejected."""
         return self._closing
 
     @property
     def is_aborted(self) -> bool:
-        """Whether what is queued is not to be sent any more."""
+        """Whether queued messages must no longer be sent."""
         return self._aborted
 
-    def reserve(self, token: str, count: int, lapse: float) -> bool:
-        """Keep room for ``count`` messages until ``lapse``; return whether there was any."""
+    def reserve(self, token: str, count: int, expires_at: float) -> bool:
+        """Reserve capacity for ``count`` messages and return whether it was available."""
         with self._lock:
             return (
                 not self._closing
                 and self._has_bytes_left()
-                and self._room.reserve(token, count, lapse)
+                and self._capacity.reserve(token, count, expires_at)
             )
 
-    def redeem(self, token: str) -> bool:
-        """Give up the room kept under that token; return whether there was any."""
+    def unreserve(self, token: str) -> bool:
+        """Remove a reservation and return whether it still existed."""
         with self._lock:
-            return self._room.redeem(token)
+            return self._capacity.unreserve(token)
 
     def put(self, stored: Sequence[StoredMessage], *, token: str | None, give_up_at: float) -> bool:
-        """Queue messages; return whether they were taken, which is all or none of them."""
+        """Queue all of the messages or none, and return whether they were accepted."""
         with self._lock:
-            kept = token is not None and self._room.redeem(token)
-            fits = kept or (self._has_bytes_left() and self._room.is_left_for(len(stored)))
+            is_reserved = token is not None and self._capacity.unreserve(token)
+            fits = is_reserved or (
+                self._has_bytes_left() and self._capacity.is_available_for(len(stored))
+            )
             if self._closing or not fits:
                 return False
-            self._room.held += len(stored)
+            self._capacity.held += len(stored)
             for one in stored:
                 self._lanes.put(one, give_up_at)
             return True
 
     def leave_behind(self, stored: Sequence[StoredMessage]) -> None:
-        """Note that these are left to the relay: nobody can take them before their lanes end."""
+        """Record messages left to the relay, which cannot claim them until their lanes end."""
         with self._lock:
             self._lanes.leave_behind(stored)
 
-    def take_passed(self) -> bool:
-        """Say whether, since the last call, a lane has ended that had left messages behind."""
+    def take_unblocked(self) -> bool:
+        """Return whether a lane that blocked the relay has ended since the last call."""
         with self._lock:
-            return self._lanes.take_passed()
+            return self._lanes.take_unblocked()
 
     def next_run(self) -> tuple[Lane, list[ClaimedMessage]] | None:
-        """Wait for a lane whose messages may be sent, and take them; ``None`` when all is over."""
+        """Wait for a ready lane and take its owned messages. Return ``None`` at shutdown."""
         while True:
             self._for_workers.get()
             with self._lock:
@@ -107,29 +121,30 @@ class EagerQueue:
                 if lane is not None:
                     self._sending += 1
                     return lane, lane.take_owned()
-                if self._is_over():
+                if self._is_shut_down():
                     self._for_workers.put(None)
                     return None
 
-    def finish(self, lane: Lane, outcome: Settlement) -> None:
-        """Hand over what became of a lane's messages."""
+    def finish(self, lane: Lane, outcome: BatchResults) -> None:
+        """Pass a lane and its results to the coordinator."""
         all_sent = len(outcome.sent) == len(outcome)
         with self._lock:
             self._sending -= 1
             self._finished.append(FinishedLane(lane=lane, outcome=outcome, all_sent=all_sent))
             self._for_coordinator.notify()
 
-    def record(self, confirmed: Settlement) -> None:
-        """Hand over confirmations of a lane that is still being sent."""
+    def record(self, confirmed: BatchResults) -> None:
+        """Pass the coordinator the confirmations of a lane that is still being sent."""
         with self._lock:
             self._finished.append(FinishedLane(lane=None, outcome=confirmed, all_sent=True))
             self._for_coordinator.notify()
 
     def take_finished(self, *, wait: bool = True) -> list[FinishedLane] | None:
-        """Wait for lanes to settle or to claim; ``None`` when all is over.
+        """Wait until the coordinator has work, and return the lanes that have results.
 
-        An empty list means that there is something to claim or to give up, or nothing at all
-        without ``wait``.
+        Returns:
+            ``None`` at shutdown. The list is empty if there are only lanes to claim or abandon,
+            or if ``wait`` is false and there are no results.
         """
         with self._lock:
             if wait:
@@ -140,24 +155,25 @@ class EagerQueue:
             return finished
 
     def advance(self, done: FinishedLane) -> list[StoredMessage]:
-        """Let a settled lane go on; return its messages that are given up, after a failure.
+        """Continue a lane whose results are recorded, or abandon it if any message was not sent.
 
-        What is given up takes room until it is ``let_go``.
+        Returns:
+            The abandoned messages. The caller must call ``free_capacity`` for them.
         """
         with self._lock:
             lane = done.lane
             if lane is None:
                 return []
-            self.let_go(lane.sending)
+            self.free_capacity(lane.sending)
             lane.sending = 0
             if not done.all_sent:
                 return self._lanes.drop(lane)
-            lane.get_on()
-            self._lanes.place(lane)
+            lane.mark_progress()
+            self._lanes.schedule(lane)
             return []
 
     def due_claims(self, limit: int) -> list[DueClaim]:
-        """Take the lanes whose head is to be claimed now, with at most ``limit`` messages."""
+        """Take the lanes that are due to be claimed, with at most ``limit`` messages in total."""
         with self._lock:
             if self._lanes.next_claim_at() is None:
                 return []
@@ -166,74 +182,74 @@ class EagerQueue:
     def claimed(
         self, lane: Lane, claims: Sequence[ClaimedMessage], taken: frozenset[int] = frozenset()
     ) -> None:
-        """Let a lane go on with what was claimed for it; with nothing, it tries again later.
+        """Apply the result of a claim to a lane. If nothing was claimed, schedule a retry.
 
         Args:
-            lane: One that was due to be claimed.
-            claims: What is its own now.
-            taken: Rows that somebody else has: their room is needed, and nobody waits for them.
+            lane: A lane from ``due_claims``.
+            claims: The messages that were claimed for it.
+            taken: Rows that a relay has taken. They are dropped to free their capacity.
         """
         with self._lock:
             self._lanes.claimed(lane, claims, taken, self.monotonic())
 
-    def give_up(self, lane: Lane) -> list[StoredMessage]:
-        """Remove a lane that was due to be claimed; return its messages, not yet let go."""
+    def abandon(self, lane: Lane) -> list[StoredMessage]:
+        """Drop a lane from ``due_claims`` and return its messages, which still hold capacity."""
         with self._lock:
             return self._lanes.drop(lane)
 
-    def give_up_everything(self) -> list[StoredMessage]:
-        """Remove every message that is not being sent; return them, not yet let go."""
+    def abandon_all(self) -> list[StoredMessage]:
+        """Remove and return all messages that are not being sent. They still hold capacity."""
         with self._lock:
-            self._given_up = True
-            return self._lanes.drop_everything()
+            self._abandoned = True
+            return self._lanes.drop_all()
 
-    def let_go(self, count: int) -> None:
-        """Free the room of messages that were settled, dropped or given back."""
+    def free_capacity(self, count: int) -> None:
+        """Free the capacity of messages that were recorded, dropped or released."""
         with self._lock:
-            self._room.held -= count
-            if self._room.held:
+            self._capacity.held -= count
+            if self._capacity.held:
                 return
             self._for_idleness.notify_all()
             if self._closing:
-                self._wake_everybody()
+                self._wake_all()
 
     def wait_until_idle(self, timeout_seconds: float) -> bool:
-        """Wait until nothing is held; return whether that was reached in time."""
+        """Wait until the queue holds no messages. Return false on timeout."""
         with self._lock:
-            return self._for_idleness.wait_for(lambda: not self._room.held, timeout_seconds)
+            return self._for_idleness.wait_for(lambda: not self._capacity.held, timeout_seconds)
 
     def pause(self, seconds: float) -> None:
-        """Wait that long, or until it is aborted."""
+        """Sleep for ``seconds``, or until the queue is aborted."""
         with self._lock:
             self._for_coordinator.wait_for(lambda: self._aborted, seconds)
 
     def close(self, *, abort: bool = False) -> None:
-        """Take nothing new; with ``abort``, send nothing of what is queued either."""
+        """Reject new messages. With ``abort``, also stop sending the queued ones."""
         with self._lock:
             self._closing = True
             self._aborted = self._aborted or abort
-            self._wake_everybody()
+            self._wake_all()
 
     def _has_bytes_left(self) -> bool:
-        return self._lanes.size_bytes < self.capacity_bytes
+        return self._lanes.size_bytes < self.max_bytes
 
-    def _wake_a_worker(self) -> None:
+    def _wake_worker(self) -> None:
         self._for_workers.put(None)
 
-    def _wake_the_coordinator(self) -> None:
+    def _wake_coordinator(self) -> None:
         self._for_coordinator.notify()
 
-    def _wake_everybody(self) -> None:
+    def _wake_all(self) -> None:
         self._for_workers.put(None)
         self._for_coordinator.notify_all()
         self._for_idleness.notify_all()
 
     def _has_work(self) -> bool:
-        must_settle = bool(self._finished) or self._must_give_up()
-        return must_settle or self._claim_is_due() or self._has_ended()
+        must_write = bool(self._finished) or self._must_abandon()
+        return must_write or self._claim_is_due() or self._has_ended()
 
-    def _must_give_up(self) -> bool:
-        return self._aborted and not self._given_up
+    def _must_abandon(self) -> bool:
+        return self._aborted and not self._abandoned
 
     def _claim_is_due(self) -> bool:
         due_at = self._lanes.next_claim_at()
@@ -243,8 +259,8 @@ class EagerQueue:
         due_at = self._lanes.next_claim_at()
         return None if due_at is None else max(0.0, due_at - self.monotonic())
 
-    def _is_over(self) -> bool:
-        return self._aborted or (self._closing and not self._room.held)
+    def _is_shut_down(self) -> bool:
+        return self._aborted or (self._closing and not self._capacity.held)
 
     def _has_ended(self) -> bool:
-        return self._is_over() and not self._sending and not self._must_give_up()
+        return self._is_shut_down() and not self._sending and not self._must_abandon()

@@ -1,18 +1,12 @@
-"""The rounds of a relay: claim a batch, send it, write what became of it.
+"""One relay round: claim a batch, send it and record the results.
 
-once()    claim ── send ── settle
-next()    claim ── send ─┬─ settle         what the broker has confirmed is written beside the
-                         └─ claim ── send  next claims, which may run beside a send, too
+``RelayRounds.once`` runs the three steps in sequence. ``RelayRounds.next`` overlaps consecutive
+rounds for throughput: ``BatchPrefetcher`` claims the next batches during a send, and
+``ResultWriter`` records a fully confirmed batch in the background::
 
-A relay's next batches, claimed while the present one is sent; how many, it learns.
-
-full batches ──▶ one more at a time      one that is not full ──▶ one less
-an empty outbox ──▶ as many as there may be
-
-Two claims at once keep a database busy that would otherwise wait for this process in between.
-They are as strange to each other as those of two relays. But where the backlog is of few
-aggregates, what is in hand leaves nothing for them: then they come back with little or nothing,
-and cost more than they save.
+    batch 1   claim ── send ─── record
+    batch 2            claim ── send ─── record
+    batch 3                     claim ── send ─── record
 """
 
 import contextvars
@@ -27,7 +21,7 @@ import attrs
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
-from pragmatic_ddd.application.outbox.delivery.results import Batch, Settlement
+from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults
 from pragmatic_ddd.application.outbox.delivery.sending import Delivery, join
 from pragmatic_ddd.application.outbox.delivery.slow_sends import SLOW_BATCH_SECONDS, StandIn
 from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
@@ -38,19 +32,28 @@ from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 
 _logger = logging.getLogger(__name__)
 
+_MAX_PREFETCH_DEPTH = 2  # a third adds no throughput
+_FULL_BATCHES_TO_RAISE_DEPTH = 16
+# Do not prefetch if sending the previous batch took more than this fraction of the lease.
+_MAX_LEASE_FRACTION = 0.1
+# Prefetch only one batch if sending takes this many times as long as claiming.
+_SLOW_SEND_RATIO = 4
+
+Claim = Callable[[], list[ClaimedMessage]]
+
 
 @attrs.frozen(kw_only=True)
 class RelayRound:
-    """What one round did.
+    """The message counts of one relay round.
 
     Attributes:
-        claimed: Messages taken.
-        sent: Confirmed by the broker.
-        failed: Failed, to be tried again.
-        dead: Ended FAILED.
-        untried: Given back as they were.
-        lost: Results of any kind that were refused, because another one owns the rows by now.
-        full: Whether the batch was full, so that more is probably due.
+        claimed: Messages claimed.
+        sent: Messages confirmed by the broker.
+        failed: Messages that failed and will be retried.
+        dead: Messages dead-lettered (marked FAILED).
+        untried: Messages released unchanged.
+        lost: Results of any kind that were rejected because the relay had lost its claim.
+        full: Whether the batch was full, in which case more messages are probably due.
     """
 
     claimed: int = 0
@@ -62,8 +65,8 @@ class RelayRound:
     full: bool = False
 
     @classmethod
-    def of(cls, outcome: Settlement, *, full: bool) -> "RelayRound":
-        """Return what a batch has come to, before it is written."""
+    def of(cls, outcome: BatchResults, *, full: bool) -> "RelayRound":
+        """Summarize the results of a batch. Call this before they are written."""
         return cls(
             claimed=len(outcome),
             sent=len(outcome.sent),
@@ -74,19 +77,9 @@ class RelayRound:
         )
 
 
-Claim = Callable[[], list[ClaimedMessage]]
-
-
 @attrs.define(eq=False)
-class ClaimAhead:
-    """Claims one batch at a time. For one thread.
-
-    What it takes is of other aggregates than the batch that is being sent: a claim passes over
-    whatever stands behind a row that somebody owns. So the two need not know of each other.
-
-    Attributes:
-        start: Has it done in another thread.
-    """
+class _Prefetch:
+    """One claim that runs in a background thread."""
 
     start: StartTask = attrs.field(default=start_task)
     _task: Task | None = attrs.field(default=None, init=False)
@@ -94,19 +87,19 @@ class ClaimAhead:
     _error: BaseException | None = attrs.field(default=None, init=False)
 
     def begin(self, claim: Claim) -> bool:
-        """Begin a claim, once the one before is taken; return whether there was a thread for it."""
+        """Start the claim and return whether a thread was available."""
         self._task = Task("outbox-claim-ahead", lambda: self._run(claim))
         return self._task.begin(self.start)
 
     def take(self) -> list[ClaimedMessage]:
-        """Wait for the claim that was begun, and return its messages; none if none was begun.
+        """Wait for the claim and return its messages, or an empty list if none was started.
 
         Raises:
-            OutboxStoreError: The claim has failed.
+            OutboxStoreError: The claim failed.
         """
         if self._task is None:
             return []
-        self._task.join()  # Ctrl-C ends this wait: then the next call waits
+        self._task.join()  # after Ctrl-C, the next call resumes waiting
         self._task = None
         error, self._error = self._error, None
         claimed, self._claimed = self._claimed, []
@@ -117,99 +110,100 @@ class ClaimAhead:
     def _run(self, claim: Claim) -> None:
         try:
             self._claimed = claim()
-        except BaseException as error:  # noqa: BLE001  # raised where it is taken
+        except BaseException as error:  # noqa: BLE001  # re-raised by take()
             self._error = error
-
-
-_MOST = 2  # a third wins nothing more
-_FULL_BEFORE_ONE_MORE = 16
 
 
 @attrs.define(eq=False)
 class BatchPrefetcher:
-    """Claims batches, and hands them out one after the other. For one thread.
+    """Claims the next batches while the current one is being sent. Not thread-safe.
+
+    Prefetching cannot reorder messages. A claim skips every row behind a claimed one, so
+    concurrent claims get different aggregates, just as the claims of two relays do.
+
+    Two concurrent claims keep the database busy. But if the backlog has few aggregates, they
+    return little and cost more than they save. The prefetch depth therefore adapts: a partial
+    batch lowers it, a run of full batches raises it, and an empty outbox resets it to the maximum.
 
     Attributes:
-        start: Has them done in other threads.
+        start: Runs a claim in another thread.
     """
 
     start: StartTask = attrs.field(default=start_task)
-    _claims: deque[ClaimAhead] = attrs.field(factory=deque, init=False)
-    _most: int = attrs.field(default=_MOST, init=False)
+    _claims: deque[_Prefetch] = attrs.field(factory=deque, init=False)
+    _depth: int = attrs.field(default=_MAX_PREFETCH_DEPTH, init=False)
     _full_in_a_row: int = attrs.field(default=0, init=False)
 
     def begin(self, claim: Claim, *, one_only: bool = False) -> None:
-        """Begin as many claims as are worth it; those that are under way count."""
-        most = min(1, self._most) if one_only else self._most
-        while len(self._claims) < most:
-            one = ClaimAhead(self.start)
-            self._claims.append(one)  # first: what begins is taken, even after Ctrl-C
+        """Start claims until the number outstanding reaches the prefetch depth."""
+        limit = min(1, self._depth) if one_only else self._depth
+        while len(self._claims) < limit:
+            one = _Prefetch(self.start)
+            self._claims.append(one)  # append first, so that Ctrl-C cannot orphan the claim
             if not one.begin(claim):
-                self._claims.pop()  # no thread is to be had: the next round claims for itself
+                self._claims.pop()  # no thread is available; the next round claims directly
                 return
 
     def take(self) -> list[ClaimedMessage]:
-        """Wait for the claim that was begun first, and return its messages.
-
-        Where it has brought none, the next one is waited for; none at all if none was begun.
+        """Wait for the oldest claim that yields messages. Return an empty list if none does.
 
         Raises:
-            OutboxStoreError: The claim has failed. The others are still to be taken.
+            OutboxStoreError: A claim failed. The remaining claims must still be taken.
         """
         while self._claims:
             try:
-                claimed = self._claims[0].take()  # Ctrl-C: the next call waits for it again
+                claimed = self._claims[0].take()  # stays queued if Ctrl-C interrupts the wait
             except Exception:
                 self._claims.popleft()
                 raise
             self._claims.popleft()
             if claimed:
                 return claimed
-            self._note_not_full()
+            self._lower_depth()
         return []
 
     def take_all(self, into: list[ClaimedMessage]) -> None:
-        """Wait for all claims, and add their messages to a list; one that has failed has none.
+        """Wait for all claims and append their messages to ``into``, skipping failed claims.
 
-        Where Ctrl-C ends the wait, those that were taken are in the list, and the others are
-        still to be taken.
+        After Ctrl-C, ``into`` holds the messages collected so far, and the remaining claims must
+        still be taken.
         """
         while self._claims:
             try:
                 into += self.take()
-            except Exception as error:  # noqa: BLE001  # the others' are to be given back
-                _logger.warning("a claim has failed, of which nothing was needed: %s", error)
+            except Exception as error:  # noqa: BLE001  # the other claims must still be released
+                _logger.warning("a prefetch that was no longer needed failed: %s", error)
 
-    def learn_from(self, claimed: int, size: int) -> None:
-        """Note how many messages a claim has brought, of how many it might have."""
-        if not claimed:  # whatever comes next is another backlog
-            self._most, self._full_in_a_row = _MOST, 0
+    def adjust_depth(self, claimed: int, size: int) -> None:
+        """Adjust the depth after a claim for ``size`` messages returned ``claimed`` of them."""
+        if not claimed:  # the next backlog may have different aggregates
+            self._depth, self._full_in_a_row = _MAX_PREFETCH_DEPTH, 0
         elif claimed < size:
-            self._note_not_full()
-        elif self._most < _MOST:
+            self._lower_depth()
+        elif self._depth < _MAX_PREFETCH_DEPTH:
             self._full_in_a_row += 1
-            if self._full_in_a_row == _FULL_BEFORE_ONE_MORE:
-                self._most, self._full_in_a_row = self._most + 1, 0
+            if self._full_in_a_row == _FULL_BATCHES_TO_RAISE_DEPTH:
+                self._depth, self._full_in_a_row = self._depth + 1, 0
 
-    def _note_not_full(self) -> None:
-        self._most, self._full_in_a_row = max(0, self._most - 1), 0
+    def _lower_depth(self) -> None:
+        self._depth, self._full_in_a_row = max(0, self._depth - 1), 0
 
 
 @attrs.define(eq=False)
-class Settling:
-    """Writes one batch after the other, in order. For one thread; it holds what is not written.
+class ResultWriter:
+    """Writes the results of batches in order, keeping any it cannot write. Not thread-safe.
 
-    A batch whose every message was confirmed holds back nothing: it may be written in a thread
-    of its own, while the next batch is claimed and sent. Any other is written at once, so that
-    no claim takes what waits behind a message that has failed.
+    A fully confirmed batch blocks no later message, so it can be written in the background while
+    the next batch is claimed and sent. Any other batch is written immediately, so that no claim
+    takes the successors of a failed message.
 
     Attributes:
-        store: Where results go.
-        metrics: What is counted.
-        path: Who has sent.
-        start: Has it done in another thread.
-        confirmed_token: The claim token of the batch that is being written beside, if any.
-        left: What could not be written yet.
+        store: The outbox store.
+        metrics: Counts the results.
+        path: Identifies the sending path in logs and metrics.
+        start: Runs a write in another thread.
+        confirmed_token: The claim token of the batch being written in the background, if any.
+        unwritten: Results that could not be written yet.
     """
 
     store: IOutboxStore
@@ -217,35 +211,35 @@ class Settling:
     path: PublishPath
     start: StartTask = attrs.field(default=start_task)
     confirmed_token: str | None = attrs.field(default=None, init=False)
-    left: Settlement = attrs.field(factory=Settlement, init=False)
+    unwritten: BatchResults = attrs.field(factory=BatchResults, init=False)
     _task: Task | None = attrs.field(default=None, init=False)
 
-    def write(self, outcome: Settlement) -> None:
-        """Write it before returning.
+    def write(self, outcome: BatchResults) -> None:
+        """Write all earlier results and then these, in the calling thread.
 
         Raises:
-            OutboxStoreError: What could not be written is written by the next call.
+            OutboxStoreError: The unwritten results are kept for the next call.
         """
-        self._write_left_before(outcome)
+        self._finish_before(outcome)
         self._write(outcome)
 
-    def write_beside(self, outcome: Settlement) -> None:
-        """Begin to write it, once all others are written.
+    def write_in_background(self, outcome: BatchResults) -> None:
+        """Write all earlier results and then these, in the background if that is safe.
 
         Raises:
-            OutboxStoreError: As for ``write``, about the others.
+            OutboxStoreError: As for ``write``.
         """
         if not (self.store.settles_beside_claims and outcome.is_confirmed):
             self.write(outcome)
             return
-        self._write_left_before(outcome)
+        self._finish_before(outcome)
         token = outcome.sent[0].claimed.claim_token
-        task = self._task = Task("outbox-settle", lambda: self._write_quietly(outcome))
+        task = self._task = Task("outbox-settle", lambda: self._write_or_log(outcome))
         try:
             has_begun = task.begin(self.start)
         except BaseException:  # Ctrl-C
-            if task.is_called_off:
-                self.left.add(outcome)
+            if task.is_cancelled:
+                self.unwritten.add(outcome)
             raise
         if has_begun:
             self.confirmed_token = token
@@ -253,71 +247,66 @@ class Settling:
             self._write(outcome)
 
     def finish(self) -> None:
-        """Wait until everything is written; what could not be is tried once more.
+        """Wait for the background write, then retry any unwritten results once.
 
         Raises:
             OutboxStoreError: As for ``write``.
         """
         if self._task is not None:
-            self._task.join()  # Ctrl-C ends this wait: then the next call waits
+            self._task.join()  # after Ctrl-C, the next call resumes waiting
             self._task = None
             self.confirmed_token = None
-        left, self.left = self.left, Settlement()
-        if left:
-            self._write(left)
+        unwritten, self.unwritten = self.unwritten, BatchResults()
+        if unwritten:
+            self._write(unwritten)
 
-    def _write_left_before(self, outcome: Settlement) -> None:
+    def _finish_before(self, outcome: BatchResults) -> None:
         try:
             self.finish()
         except BaseException:
-            self.left.add(outcome)
+            self.unwritten.add(outcome)
             raise
 
-    def _write(self, outcome: Settlement) -> None:
+    def _write(self, outcome: BatchResults) -> None:
         try:
             self._write_even_if_interrupted(outcome)
         except BaseException:
-            self.left.add(outcome)
+            self.unwritten.add(outcome)
             raise
 
-    def _write_even_if_interrupted(self, outcome: Settlement) -> None:
+    def _write_even_if_interrupted(self, outcome: BatchResults) -> None:
         try:
             outcome.write(self.store, self.metrics, self.path)
-        except KeyboardInterrupt:  # once more: who pressed Ctrl-C may well end the process now
+        except KeyboardInterrupt:  # retry now, because the process is probably about to exit
             outcome.write(self.store, self.metrics, self.path)
             raise
 
-    def _write_quietly(self, outcome: Settlement) -> None:
+    def _write_or_log(self, outcome: BatchResults) -> None:
         try:
             outcome.write(self.store, self.metrics, self.path)
         except BaseException as error:  # the thread's outermost frame
-            self.left.add(outcome)
+            self.unwritten.add(outcome)
             if not isinstance(error, Exception):
                 raise
-            _logger.warning("results could not be written, which is tried once more: %s", error)
-
-
-# A batch that took longer has none claimed beside it.
-_SHARE_OF_LEASE = 0.1
-_CLAIMS_PER_BATCH = 4
+            _logger.warning("results could not be written and will be retried: %s", error)
 
 
 @attrs.define(kw_only=True, eq=False)
 class RelayRounds:
-    """Does one round after the other, for one thread.
+    """Runs the rounds of one relay. Not thread-safe.
 
     Attributes:
-        store: The outbox.
-        delivery: Sends.
-        threads: Do what is done beside the caller's thread, and end with ``once`` and ``end``.
-        metrics: What is counted.
-        health: How much may be sent.
-        config: Batch size and lease.
-        is_stopping: Asked before each send: whether the rest of the batch is to be given back.
-        after_round: Does maintenance, and returns the delay until the next round.
-        wake_up: Signalled when something may be due.
-        monotonic: In seconds.
-        settling: Writes the results.
+        store: The outbox store.
+        delivery: Sends the batches.
+        threads: The pool for background work. ``once`` and ``end`` stop its threads.
+        metrics: Counts results and errors.
+        health: Limits the batch size during and after an outage.
+        config: The outbox settings.
+        is_stopping: Checked before each send. If true, the rest of the batch is released.
+        after_round: Runs maintenance and returns the delay until the next round.
+        wake_up: Signalled when messages may be due.
+        monotonic: A monotonic clock, in seconds.
+        writer: Writes the results.
     """
 
     store: IOutboxStore
@@ -330,24 +319,24 @@ class RelayRounds:
     after_round: Callable[[RelayRound], dt.timedelta]
     wake_up: WakeUp
     monotonic: Callable[[], float] = time.monotonic
-    settling: Settling = attrs.field(init=False)
-    _ahead: BatchPrefetcher = attrs.field(init=False)
+    writer: ResultWriter = attrs.field(init=False)
+    _prefetcher: BatchPrefetcher = attrs.field(init=False)
     _last_batch_took: float = attrs.field(default=0.0, init=False)
     _last_claim_took: float = attrs.field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
         start = self.threads.start
-        self.settling = Settling(self.store, self.metrics, PublishPath.RELAY, start=start)
-        self._ahead = BatchPrefetcher(start=start)
+        self.writer = ResultWriter(self.store, self.metrics, PublishPath.RELAY, start=start)
+        self._prefetcher = BatchPrefetcher(start=start)
 
     def once(self) -> RelayRound:
-        """Do a round of which nothing is left to be done.
+        """Run one round to completion, leaving no work in the background.
 
         Raises:
             OutboxStoreError: The database failed; results that could not be written are kept.
-            KeyboardInterrupt: Ctrl-C while messages were sent; what is known has been written.
+            KeyboardInterrupt: Ctrl-C during sending; the results so far have been written.
         """
-        self.settling.finish()
+        self.writer.finish()
         setbacks = self.health.setbacks
         claimed, size = self._claim()
         if not claimed:
@@ -356,140 +345,142 @@ class RelayRounds:
             done, outcome = self._send(claimed, size, setbacks, may_claim=False)
         finally:
             self.threads.end()
-        self._settle(outcome, self.settling.write)
+        self._record(outcome, self.writer.write)
         return attrs.evolve(done, lost=outcome.lost)
 
     def next(self) -> RelayRound:
-        """Do a round, and leave to the next what may as well be done beside it.
+        """Run one round, possibly leaving a write and prefetches running in the background.
 
-        Nothing is claimed before everything is written, but what the broker has confirmed.
+        All earlier results are written before a claim starts, except a fully confirmed batch.
 
         Raises:
             OutboxStoreError: As for ``once``.
             KeyboardInterrupt: As for ``once``.
         """
-        if self.settling.confirmed_token is None:
-            self.settling.finish()
+        if self.writer.confirmed_token is None:
+            self.writer.finish()
         setbacks = self.health.setbacks
-        self._give_back_in_an_outage()
-        claimed, size = self._take_ahead(), self.config.batch_size
+        self._release_during_outage()
+        claimed, size = self._take_prefetched(), self.config.batch_size
         if not claimed:
             claimed, size = self._claim()
-        self._learn_from(claimed, size)
+        self._adjust_prefetch_depth(claimed, size)
         if not claimed:
-            self.settling.finish()
+            self.writer.finish()
             return RelayRound()
-        self._make_ready_for(claimed)
+        self._prepare_to_send(claimed)
         done, outcome = self._send(claimed, size, setbacks, may_claim=True)
-        beside = outcome.interrupt is None
-        self._settle(outcome, self.settling.write_beside if beside else self.settling.write)
-        self._give_back_in_an_outage()
+        may_overlap = outcome.interrupt is None
+        self._record(outcome, self.writer.write_in_background if may_overlap else self.writer.write)
+        self._release_during_outage()
         return done
 
     def end(self) -> None:
-        """Write what is left, and give back what will not be sent.
+        """Write the remaining results and release the prefetched batches.
 
         Raises:
-            OutboxStoreError: The database failed: the rest comes back with its lease.
+            OutboxStoreError: The remaining rows stay claimed until their lease expires.
         """
         try:
-            self.settling.finish()
+            self.writer.finish()
         finally:
             try:
-                self._give_back_what_is_ahead()
+                self._release_prefetched()
             finally:
                 self.threads.end()
 
-    def _take_ahead(self) -> list[ClaimedMessage]:
+    def _take_prefetched(self) -> list[ClaimedMessage]:
         try:
-            return self._ahead.take()
+            return self._prefetcher.take()
         except Exception:
-            self._give_back_what_is_ahead()  # not to be owned while the relay makes a pause
+            self._release_prefetched()  # hold no claims while the relay backs off
             raise
 
     def _claim(self) -> tuple[list[ClaimedMessage], int]:
-        """Return a batch, and how many messages it might have had."""
+        """Claim a batch and return it with the size that was requested."""
         size = self.health.allowance(self.config.batch_size)
         if not size:
             return [], size
         claimed: list[ClaimedMessage] = []
         try:
-            claimed = self._claim_pending(size, self.settling.confirmed_token)
+            claimed = self._claim_pending(size, self.writer.confirmed_token)
         finally:
             if not claimed:
                 self.health.give_back_probe()
         return claimed, size
 
     def _claim_pending(self, size: int, confirmed_token: str | None) -> list[ClaimedMessage]:
-        begun = self.monotonic()
+        started = self.monotonic()
         claimed = self.store.claim_pending(
             batch_size=size, lease=self.config.lease, confirmed_token=confirmed_token
         )
-        self._last_claim_took = self.monotonic() - begun
+        self._last_claim_took = self.monotonic() - started
         return claimed
 
-    def _learn_from(self, claimed: list[ClaimedMessage], size: int) -> None:
-        if not claimed or not claimed[0].taken_over:  # which would have come alone
-            self._ahead.learn_from(len(claimed), size)
+    def _adjust_prefetch_depth(self, claimed: list[ClaimedMessage], size: int) -> None:
+        if not claimed or not claimed[0].taken_over:  # a taken-over row is always claimed alone
+            self._prefetcher.adjust_depth(len(claimed), size)
 
-    def _make_ready_for(self, claimed: list[ClaimedMessage]) -> None:
-        """Do what is to be done before these are sent; if that fails, they are to be given back."""
+    def _prepare_to_send(self, claimed: list[ClaimedMessage]) -> None:
+        """Isolate a taken-over message, or start prefetching. On error, mark the batch untried."""
         try:
-            if claimed[0].taken_over:  # what may kill the process would take others along
-                self._give_back_what_is_ahead()
-                self.settling.finish()  # the marks, too
-            elif self._gains_from_claiming_ahead(claimed):
-                token = self.settling.confirmed_token
-                self._ahead.begin(
+            if claimed[0].taken_over:
+                # It may have crashed its previous owner. Hold no other claims or unwritten results,
+                # so that another crash affects only this message.
+                self._release_prefetched()
+                self.writer.finish()  # including a background write
+            elif self._should_prefetch(claimed):
+                token = self.writer.confirmed_token
+                self._prefetcher.begin(
                     lambda: self._claim_pending(self.config.batch_size, token),
-                    one_only=self._sends_for_long(),
+                    one_only=self._is_send_bound(),
                 )
         except BaseException:
-            self.settling.left.untried += claimed
+            self.writer.unwritten.untried += claimed
             raise
 
-    def _gains_from_claiming_ahead(self, claimed: list[ClaimedMessage]) -> bool:
-        """Say whether the next batch should be claimed while this one is sent.
+    def _should_prefetch(self, claimed: list[ClaimedMessage]) -> bool:
+        """Return whether to claim the next batch while this one is being sent.
 
-        Not where this one holds many messages of each aggregate: there would be none of others.
-        Nor where sending takes long, because leases run while they wait.
+        Prefetching does not help if this batch has many messages per aggregate, which suggests
+        that no other aggregates are due, or if sending is so slow that leases could expire.
         """
         size = self.config.batch_size
         if len(claimed) < size or not self.store.settles_beside_claims:
             return False
         if self.health.is_away or self.is_stopping():
             return False
-        if self._last_batch_took > self.config.lease.total_seconds() * _SHARE_OF_LEASE:
+        if self._last_batch_took > self.config.lease.total_seconds() * _MAX_LEASE_FRACTION:
             return False
         return 2 * len({one.message.aggregate for one in claimed}) > size
 
-    def _sends_for_long(self) -> bool:
-        """Say whether the next batch will be there in time, and one more only in the way."""
-        return self._last_batch_took > self._last_claim_took * _CLAIMS_PER_BATCH
+    def _is_send_bound(self) -> bool:
+        """Return whether sending is so much slower than claiming that one prefetch is enough."""
+        return self._last_batch_took > self._last_claim_took * _SLOW_SEND_RATIO
 
     def _send(
         self, claimed: list[ClaimedMessage], size: int, setbacks: int, *, may_claim: bool
-    ) -> tuple[RelayRound, Settlement]:
-        """Send a batch; return what happened, and the results that are still to be written."""
-        begun, partition_failures = self.monotonic(), self.health.partition_failures
+    ) -> tuple[RelayRound, BatchResults]:
+        """Send a batch and return its summary and its unwritten results."""
+        started, partition_failures = self.monotonic(), self.health.partition_failures
         batch = self.delivery.batch_of(claimed, self._stopped_since(setbacks))
         unwritten = self._deliver(batch, may_claim=may_claim)
-        self._last_batch_took = self.monotonic() - begun
+        self._last_batch_took = self.monotonic() - started
         done = RelayRound.of(batch.outcome, full=self._is_full(claimed, size))
         if 0 < done.failed <= self.health.partition_failures - partition_failures:
-            self.health.batch_went_well(self.config.batch_size)  # as well as it can for now
+            self.health.batch_went_well(self.config.batch_size)  # ramp up despite a partial outage
         return done, unwritten
 
     def _stopped_since(self, setbacks: int) -> Callable[[], bool]:
-        """Stop also if the broker has gone away since ``setbacks`` was read, before the claim."""
+        """Return a check for shutdown or a new outage. Read ``setbacks`` before claiming."""
 
         def stopped() -> bool:
             return self.is_stopping() or self.health.setbacks != setbacks
 
         return stopped
 
-    def _deliver(self, batch: Batch, *, may_claim: bool) -> Settlement:
-        """Send, with a stand-in if it takes long; return the results that are not yet written."""
+    def _deliver(self, batch: Batch, *, may_claim: bool) -> BatchResults:
+        """Send a batch, starting a stand-in if it is slow, and return the unwritten results."""
         if getattr(self.store, "has_single_connection", False):
             # A stand-in would end the transaction of a running handler.
             return self.delivery.deliver_batch(batch)
@@ -521,7 +512,7 @@ class RelayRounds:
                 stand_in.abort()
                 task.join()
             raise
-        rest = Settlement()
+        rest = BatchResults()
         rest.lost, rest.interrupt = stand_in.lost, outcome.interrupt
         return rest
 
@@ -533,7 +524,7 @@ class RelayRounds:
             start=self.threads.start,
             send_timeout=self.config.send_timeout,
             lease=self.config.lease,
-            record=lambda results: self._settle(results, self.settling.write),
+            record=lambda results: self._record(results, self.writer.write),
             claim=self._claim_for_stand_in if may_claim else None,
             after_claim=lambda count: self.after_round(RelayRound(claimed=count)),
             is_stopping=self.is_stopping,
@@ -544,14 +535,14 @@ class RelayRounds:
     def _claim_for_stand_in(self) -> tuple[list[ClaimedMessage], Callable[[], bool]]:
         stopped = self._stopped_since(self.health.setbacks)
         # Prefetched batches have aged, and predate the results that were recorded since.
-        self._give_back_what_is_ahead()
+        self._release_prefetched()
         return self._claim()[0], stopped
 
-    def _settle(self, outcome: Settlement, write: Callable[[Settlement], None]) -> None:
+    def _record(self, outcome: BatchResults, write: Callable[[BatchResults], None]) -> None:
         confirmed, untried = outcome.is_confirmed, 0 < len(outcome.untried) == len(outcome)
         try:
             write(outcome)
-        finally:  # where it cannot be written, too: the person is not to ask twice
+        finally:  # re-raise Ctrl-C even if the write failed
             if outcome.interrupt is not None:
                 raise outcome.interrupt
         if untried:
@@ -559,15 +550,15 @@ class RelayRounds:
         if confirmed:
             self.health.batch_went_well(self.config.batch_size)
 
-    def _give_back_in_an_outage(self) -> None:
-        """Keep nothing that may not be sent: only a probe may, now and then."""
+    def _release_during_outage(self) -> None:
+        """Release prefetched batches during an outage, when only probes may be sent."""
         if self.health.is_away:
-            self._give_back_what_is_ahead()
+            self._release_prefetched()
 
-    def _give_back_what_is_ahead(self) -> None:
-        self._ahead.take_all(self.settling.left.untried)
-        if self.settling.left:
-            self.settling.finish()
+    def _release_prefetched(self) -> None:
+        self._prefetcher.take_all(self.writer.unwritten.untried)
+        if self.writer.unwritten:
+            self.writer.finish()
 
     def _is_full(self, claimed: list[ClaimedMessage], size: int) -> bool:
         if len(claimed) >= size or claimed[0].taken_over:

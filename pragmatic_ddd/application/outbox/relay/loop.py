@@ -1,11 +1,13 @@
-"""The relay: claims due messages, publishes them, settles them; the net under the eager path.
+"""The relay's main loop: runs rounds while messages are due, and sleeps otherwise.
 
-    start() ──▶ round ──found some──▶ round … ──otherwise──▶ sleep until due, woken or poll ──┐
-                  ▲                                                                           │
-                  └───────────────────────────────────────────────────────────────────────────┘
+::
 
-One thread decides; lanes of different aggregates may be sent side by side. Any number of relays
-may run on any number of hosts, without a coordinator.
+    start() ──▶ round ──nothing claimed──▶ sleep until a message is due, wake() or the next poll
+                ▲   │ claimed                │
+                └───┴────────────────────────┘
+
+One thread drives the loop, although different aggregates may be sent concurrently. Relays
+coordinate only through their claims, so any number can run on any number of hosts.
 """
 
 import datetime as dt
@@ -22,14 +24,17 @@ from pragmatic_ddd.application.arguments import check_type, implements, of_type
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery.failure_classification import Answers, BrokerHealth
-from pragmatic_ddd.application.outbox.delivery.sending import Delivery, delivery_through
-from pragmatic_ddd.application.outbox.delivery.timeouts import limited
+from pragmatic_ddd.application.outbox.delivery.failure_classification import (
+    BrokerHealth,
+    ResultClassifier,
+)
+from pragmatic_ddd.application.outbox.delivery.sending import Delivery, delivery_for
+from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.threads import (
-    OneThread,
+    JoinableThread,
     ReusedThreads,
     WakeUp,
     in_main_thread,
@@ -40,19 +45,19 @@ from pragmatic_ddd.ports.outbox import IOutboxStore
 
 _logger = logging.getLogger(__name__)
 
-_NOTHING = dt.timedelta()
-_SHORTEST_SLEEP = dt.timedelta(milliseconds=1)
+_ZERO = dt.timedelta()
+_MIN_SLEEP = dt.timedelta(milliseconds=1)
 
 
 @attrs.frozen(kw_only=True, eq=False)
 class RelayPace:
-    """Decides about the pause between two rounds.
+    """Computes the delay between two rounds.
 
     Attributes:
-        poll_interval: The longest pause.
-        store: Knows when the next message is due.
-        health: Knows when a broker that is away is to be tried again.
-        maintenance: Knows when a chore is due.
+        poll_interval: The maximum delay.
+        store: Reports when the next message is due.
+        health: Reports when the next probe is due during an outage.
+        maintenance: Reports when the next maintenance job is due.
     """
 
     poll_interval: dt.timedelta
@@ -60,45 +65,45 @@ class RelayPace:
     health: BrokerHealth
     maintenance: OutboxMaintenance
 
-    def pause_after(self, done: RelayRound) -> dt.timedelta:
+    def delay_after(self, done: RelayRound) -> dt.timedelta:
         """Return how long to sleep after a round.
 
         Raises:
-            OutboxStoreError: The database could not be asked what is due.
+            OutboxStoreError: The query for the next due message failed.
         """
         if done.claimed and not self.health.is_away:
-            # More may be due even if the batch was not full: a claim leaves out what it cannot
-            # yet prove to be in order, and rows that were taken over come apart.
-            return _NOTHING
-        pause = self.poll_interval
+            # More may be due even if the batch was not full: a claim skips rows that it cannot
+            # yet prove to be in order, and rows with an expired lease are claimed separately.
+            return _ZERO
+        delay = self.poll_interval
         probe_in = self.health.probe_in
-        if done.claimed or probe_in > _NOTHING:
-            return max(min(pause, probe_in), _SHORTEST_SLEEP)
+        if done.claimed or probe_in > _ZERO:
+            return max(min(delay, probe_in), _MIN_SLEEP)
         # A probe that is due but has nothing to send waits like any other round.
-        pause = min(pause, self.maintenance.due_in())
+        delay = min(delay, self.maintenance.due_in())
         next_due = self.store.next_due_in()
         if next_due is not None:
-            pause = min(pause, next_due)
-        return max(pause, _SHORTEST_SLEEP)
+            delay = min(delay, next_due)
+        return max(delay, _MIN_SLEEP)
 
 
 @attrs.define(kw_only=True, eq=False)
 class OutboxRelay:
-    """Brings what is due in the outbox to the broker. Any number may run, on any hosts.
+    """Publishes due messages from the outbox. Any number of relays can run, on any hosts.
 
-    ``run_once`` is one round in the caller's thread; ``start`` runs rounds in a thread of its
-    own until ``shutdown``. The thread survives every error.
+    ``run_once`` runs one round in the calling thread. ``start`` runs rounds in a background
+    thread until ``shutdown``; that thread logs errors and keeps running.
 
     Attributes:
-        store: The outbox.
+        store: The outbox store.
         publisher: The event manager, already started.
-        config: How eagerly it works.
-        health: What is known of the broker; share it with the eager publisher of the process.
-        metrics: What is counted.
+        config: The timing, batching and retry settings.
+        health: Tracks broker outages; share it with the eager publisher in the same process.
+        metrics: Receives the publishing and backlog metrics.
 
     Raises:
-        ConfigurationError: Lease or grace is too short for the publisher's longest call.
-        TypeError: Something else was given than is asked for.
+        ConfigurationError: The lease or grace period is too short for ``publisher.longest_call``.
+        TypeError: An argument has the wrong type.
     """
 
     store: IOutboxStore = attrs.field(validator=implements(IOutboxStore))
@@ -112,9 +117,9 @@ class OutboxRelay:
     _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
     _maintenance: OutboxMaintenance = attrs.field(init=False)
     _pace: RelayPace = attrs.field(init=False)
-    _calls: WakeUp = attrs.field(init=False)
+    _wake_up: WakeUp = attrs.field(init=False)
     _stopping: bool = attrs.field(default=False, init=False)
-    # Reentrant: a signal handler may shut down the relay that runs in its own thread.
+    # Reentrant: a signal handler may call shutdown() in the thread that runs the relay.
     _running: threading.RLock = attrs.field(init=False)
     _is_running: bool = attrs.field(init=False)
     _rounds: RelayRounds = attrs.field(init=False)
@@ -122,7 +127,7 @@ class OutboxRelay:
 
     def __attrs_post_init__(self) -> None:
         self.config.check_against(self.publisher.longest_call)
-        self._limited_store = limited(self.store, self.config, self.metrics, PublishPath.RELAY)
+        self._limited_store = with_limits(self.store, self.config, self.metrics, PublishPath.RELAY)
         self._maintenance = OutboxMaintenance(
             store=self._limited_store,
             metrics=self.metrics,
@@ -135,11 +140,11 @@ class OutboxRelay:
             health=self.health,
             maintenance=self._maintenance,
         )
-        self._begin_idle()
-        reset_in_child(self._begin_idle)
+        self._reset()
+        reset_in_child(self._reset)
 
-    def _begin_idle(self) -> None:
-        self._calls = WakeUp()
+    def _reset(self) -> None:
+        self._wake_up = WakeUp()
         self._running = threading.RLock()
         self._is_running = False
         self._thread = None
@@ -153,32 +158,34 @@ class OutboxRelay:
             config=self.config,
             is_stopping=lambda: self._stopping,
             after_round=self._after_round,
-            wake_up=self._calls,
+            wake_up=self._wake_up,
             monotonic=self.monotonic,
         )
 
     def _new_delivery(self, threads: ReusedThreads) -> Delivery:
-        answers = Answers(
+        classifier = ResultClassifier(
             health=self.health,
             backoff=self.config.backoff,
             max_attempts=self.config.max_attempts,
             metrics=self.metrics,
             path=PublishPath.RELAY,
         )
-        return delivery_through(self.publisher, answers, self.monotonic, threads.start)
+        return delivery_for(self.publisher, classifier, self.monotonic, threads.start)
 
     def run_once(self) -> RelayRound:
-        """Do one round: one batch, in a number of statements that does not depend on its size.
+        """Claim one batch, send it and record the results.
+
+        The number of SQL statements does not depend on the size of the batch.
 
         Raises:
-            RuntimeError: It runs already, in this thread or another one.
-            OutboxStoreError: The database failed. Results that could not be written are
-                written by the next round; other rows come back with their lease.
-            KeyboardInterrupt: Ctrl-C while messages were sent: what was confirmed has been
-                marked, and the rest given back, unless the database failed, too.
+            RuntimeError: The relay is already running, in this thread or another.
+            OutboxStoreError: The database failed. The next round writes any unwritten results;
+                other claimed rows become available when their lease expires.
+            KeyboardInterrupt: Ctrl-C during sending. Confirmed messages have been marked SENT and
+                the rest released, unless the database also failed.
         """
         if self._is_running or not self._running.acquire(blocking=False):
-            raise RuntimeError("this relay runs already")
+            raise RuntimeError("this relay is already running")
         try:
             return self._rounds.once()
         finally:
@@ -193,30 +200,30 @@ class OutboxRelay:
         attrs.evolve(self._maintenance).catch_up(stopped=lambda: self._stopping)
 
     def start(self) -> None:
-        """Run rounds in a thread until ``shutdown``, or the end of the interpreter.
+        """Run rounds in a background thread until ``shutdown`` or interpreter exit.
 
-        A second call does nothing; a forked child may start its own.
+        A second call does nothing, except in a forked child, where it starts a new thread.
 
         Raises:
-            RuntimeError: It was shut down before.
+            RuntimeError: The relay has been shut down.
         """
         if self._stopping:
-            raise RuntimeError("this relay was shut down: make a new one")
+            raise RuntimeError("this relay was shut down and cannot be restarted; create a new one")
         if self._thread is None:
-            self._thread = OneThread("outbox-relay", self.run)
+            self._thread = JoinableThread("outbox-relay", self.run)
             self._thread.start()
             call_at_exit(self.shutdown)
 
     def run(self) -> None:
-        """Run rounds in the caller's thread until another one calls ``stop`` or ``shutdown``.
+        """Run rounds in the calling thread until ``stop`` or ``shutdown`` is called.
 
         Raises:
-            RuntimeError: It runs already.
+            RuntimeError: The relay is already running.
         """
         if self._is_running or not self._running.acquire(blocking=False):
             if self._stopping:
-                return  # shutdown() has looked in just before the first round
-            raise RuntimeError("this relay runs already")
+                return  # shutdown() took the lock just before the first round
+            raise RuntimeError("this relay is already running")
         try:
             self._is_running = True
             self._run()
@@ -225,25 +232,26 @@ class OutboxRelay:
             self._running.release()
 
     def wake(self) -> None:
-        """Cut the present sleep short: something is due. A hint; polling is the truth."""
-        self._calls.call()
+        """End the relay's current sleep. This only reduces latency; polling finds every message."""
+        self._wake_up.notify()
 
     def stop(self) -> None:
-        """Ask it to stop, without waiting: what is not yet sent of its batch is given back.
+        """Ask the relay to stop, without waiting. It releases the unsent part of its batch.
 
-        Takes no lock, so a signal handler may call it, in whatever thread the relay runs.
+        This takes no lock, so a signal handler can call it whichever thread runs the relay.
         """
         self._stopping = True
-        self._calls.call()
+        self._wake_up.notify()
 
     def shutdown(self, timeout: dt.timedelta = dt.timedelta(seconds=30)) -> bool:
-        """Stop, and wait until the batch in hand is settled. A second call does nothing.
+        """Stop the relay and wait until the results of its batch are recorded. Idempotent.
 
         Args:
-            timeout: How long to wait for a publish that is under way.
+            timeout: How long to wait for in-flight sends.
 
         Returns:
-            Whether it has ended; otherwise its rows come back when their lease ends.
+            Whether the relay has stopped. If not, its rows become available to other relays when
+            their lease expires.
         """
         check_type("timeout", timeout, dt.timedelta)
         self.stop()
@@ -252,7 +260,7 @@ class OutboxRelay:
             return False
         self._running.release()
         if self._is_running:
-            return False  # in this very thread: it ends once this call has returned
+            return False  # called from the relay's thread, which stops after this call returns
         if self._thread is not None:
             self._thread.join(max(0.0, deadline - time.monotonic()))
         return self._thread is None or not self._thread.is_alive()
@@ -271,35 +279,35 @@ class OutboxRelay:
 
     def _run(self) -> None:
         size, interval = self.config.batch_size, self.config.poll_interval
-        _logger.info("outbox relay runs: batch %d, poll interval %s", size, interval)
+        _logger.info("outbox relay started: batch size %d, poll interval %s", size, interval)
         try:
             self._run_rounds()
-        finally:  # after Ctrl-C, too
+        finally:  # also after Ctrl-C
             try:
                 self._rounds.end()
             except Exception:
-                _logger.exception("outbox relay stops without having written all results")
+                _logger.exception("outbox relay could not write all results before stopping")
         _logger.info("outbox relay has stopped")
 
     def _run_rounds(self) -> None:
         errors = RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics)
         while not self._stopping:
-            self._calls.forget()
+            self._wake_up.clear()
             try:
-                pause = self._after_round(self._rounds.next())
-                errors.forget()
+                delay = self._after_round(self._rounds.next())
+                errors.reset()
             except BaseException as error:  # the thread's outermost frame
                 if not isinstance(error, Exception) and in_main_thread():
-                    raise  # a person's, or a signal handler's
-                pause = errors.note(error)
-            self._sleep(pause, may_be_woken=not errors.in_a_row)
+                    raise  # Ctrl-C, or SystemExit from a signal handler
+                delay = errors.record(error)
+            self._sleep(delay, may_be_woken=not errors.in_a_row)
 
     def _after_round(self, done: RelayRound) -> dt.timedelta:
         self._maintenance.step(round_was_full=done.full)
-        return self._pace.pause_after(done)
+        return self._pace.delay_after(done)
 
-    def _sleep(self, pause: dt.timedelta, *, may_be_woken: bool) -> None:
-        end = time.monotonic() + pause.total_seconds()
+    def _sleep(self, delay: dt.timedelta, *, may_be_woken: bool) -> None:
+        end = time.monotonic() + delay.total_seconds()
         while not self._stopping and (left := end - time.monotonic()) > 0.0:
-            if self._calls.sleep(left) and may_be_woken:
+            if self._wake_up.sleep(left) and may_be_woken:
                 return

@@ -92,7 +92,7 @@ def eventually(condition: Callable[[], object], *, within: dt.timedelta = DEADLI
         time.sleep(0.001)
 
 
-class Person:
+class CtrlC:
     """Presses Ctrl-C, for real and until it is noticed, when the main thread waits for a task."""
 
     def __init__(self) -> None:
@@ -119,26 +119,26 @@ class Person:
 
 
 @contextlib.contextmanager
-def a_person() -> Iterator[Person]:
-    person, join = Person(), Task.join
+def simulated_ctrl_c() -> Iterator[CtrlC]:
+    user, join = CtrlC(), Task.join
 
     def noting(task: Task) -> None:
         if threading.current_thread() is threading.main_thread():
-            person.waits.put(None)
+            user.waits.put(None)
         join(task)
 
-    before = signal.signal(signal.SIGINT, person.notices)
+    before = signal.signal(signal.SIGINT, user.notices)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Task, "join", noting)
-        yield person
+        yield user
     signal.signal(signal.SIGINT, before)
 
 
 @contextlib.contextmanager
 def ctrl_c_at_wait(number: int = 1) -> Iterator[None]:
     """Have Ctrl-C pressed when the main thread waits for a task for the so many-th time."""
-    with a_person() as person:
-        thread = threading.Thread(target=person.presses, args=(number,))
+    with simulated_ctrl_c() as user:
+        thread = threading.Thread(target=user.presses, args=(number,))
         thread.start()
         with pytest.raises(KeyboardInterrupt):
             yield
@@ -233,7 +233,7 @@ def failing(*names: str, times: int = 1) -> Callable[[str], None]:
 
 
 @attrs.define(eq=False)
-class SettlingStore(WatchedStore):
+class ConcurrentStore(WatchedStore):
     """One that gains from it, as databases do."""
 
     @property

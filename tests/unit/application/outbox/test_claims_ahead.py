@@ -67,10 +67,10 @@ def test_two_batches_come_in_the_order_in_which_they_were_begun() -> None:
     batches = [a_batch(number) for number in range(3)]
     claim = one_after_the_other(batches)
 
-    ahead._most = 1
+    ahead._depth = 1
     ahead.begin(claim)
     waited_for(ahead)
-    ahead._most = 2
+    ahead._depth = 2
     ahead.begin(claim)
 
     assert ahead.take() == batches[0]
@@ -98,11 +98,11 @@ def test_what_is_under_way_counts() -> None:
 def test_a_batch_that_is_not_full_means_one_less() -> None:
     ahead = BatchPrefetcher()
 
-    ahead.learn_from(_SIZE - 1, _SIZE)
+    ahead.adjust_depth(_SIZE - 1, _SIZE)
     assert begun(ahead) == 1
-    ahead.learn_from(_SIZE - 1, _SIZE)
+    ahead.adjust_depth(_SIZE - 1, _SIZE)
     assert begun(ahead) == 0
-    ahead.learn_from(_SIZE - 1, _SIZE)
+    ahead.adjust_depth(_SIZE - 1, _SIZE)
     assert begun(ahead) == 0
     assert begun(ahead, one_only=True) == 0
 
@@ -118,26 +118,26 @@ def test_claims_that_bring_nothing_mean_less() -> None:
 
 def test_full_batches_in_a_row_mean_one_more() -> None:
     ahead = BatchPrefetcher()
-    ahead.learn_from(1, _SIZE)
-    ahead.learn_from(1, _SIZE)
+    ahead.adjust_depth(1, _SIZE)
+    ahead.adjust_depth(1, _SIZE)
 
     for _ in range(15):
-        ahead.learn_from(_SIZE, _SIZE)
+        ahead.adjust_depth(_SIZE, _SIZE)
     assert begun(ahead) == 0
-    ahead.learn_from(_SIZE, _SIZE)
+    ahead.adjust_depth(_SIZE, _SIZE)
     assert begun(ahead) == 1
     for _ in range(16):
-        ahead.learn_from(_SIZE, _SIZE)
+        ahead.adjust_depth(_SIZE, _SIZE)
     assert begun(ahead) == 2
 
 
 def test_one_that_is_not_full_ends_the_row() -> None:
     ahead = BatchPrefetcher()
-    ahead.learn_from(1, _SIZE)
-    ahead.learn_from(1, _SIZE)
+    ahead.adjust_depth(1, _SIZE)
+    ahead.adjust_depth(1, _SIZE)
 
     for size in (*[_SIZE] * 15, 1, *[_SIZE] * 15):
-        ahead.learn_from(size, _SIZE)
+        ahead.adjust_depth(size, _SIZE)
 
     assert begun(ahead) == 0
 
@@ -148,10 +148,10 @@ def test_there_is_one_at_most_where_one_is_asked_for() -> None:
 
 def test_after_an_empty_outbox_there_are_as_many_as_there_may_be() -> None:
     ahead = BatchPrefetcher()
-    ahead.learn_from(1, _SIZE)
-    ahead.learn_from(1, _SIZE)
+    ahead.adjust_depth(1, _SIZE)
+    ahead.adjust_depth(1, _SIZE)
 
-    ahead.learn_from(0, _SIZE)
+    ahead.adjust_depth(0, _SIZE)
 
     assert begun(ahead) == 2
 
@@ -160,10 +160,10 @@ def test_one_that_fails_leaves_the_others_to_be_taken() -> None:
     ahead = BatchPrefetcher()
     batch = a_batch(1)
     claim = one_after_the_other([OutboxStoreError("away"), batch])
-    ahead._most = 1
+    ahead._depth = 1
     ahead.begin(claim)
     waited_for(ahead)
-    ahead._most = 2
+    ahead._depth = 2
     ahead.begin(claim)
 
     with pytest.raises(OutboxStoreError, match="away"):
@@ -198,7 +198,7 @@ def test_without_a_thread_nothing_is_claimed_ahead_and_nothing_learnt() -> None:
 def test_ctrl_c_while_all_are_taken_loses_none() -> None:
     ahead, gate = BatchPrefetcher(), threading.Event()
     batches = [a_batch(1), a_batch(2)]
-    ahead._most = 1
+    ahead._depth = 1
     ahead.begin(lambda: batches[0])
     waited_for(ahead)
 
@@ -206,7 +206,7 @@ def test_ctrl_c_while_all_are_taken_loses_none() -> None:
         assert gate.wait(DEADLINE.total_seconds())
         return batches[1]
 
-    ahead._most = 2
+    ahead._depth = 2
     ahead.begin(waits)
     taken: list[ClaimedMessage] = []
     with ctrl_c_at_wait(2):

@@ -90,7 +90,7 @@ def test_lease_and_grace_must_leave_room_for_one_call() -> None:
     assert len(caught.value.problems) == 2
     for name, problem in zip(("lease", "grace"), caught.value.problems, strict=True):
         assert f"outbox.{name} = 0:00:12" in problem
-        assert "above 0:00:12" in problem
+        assert "must be longer than 0:00:12" in problem
         assert "0:00:10 plus 0:00:02" in problem
 
 

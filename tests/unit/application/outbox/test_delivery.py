@@ -7,8 +7,8 @@ import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.outbox.delivery.failure_classification import Answers
-from pragmatic_ddd.application.outbox.delivery.results import Batch, Settlement
+from pragmatic_ddd.application.outbox.delivery.failure_classification import ResultClassifier
+from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults
 from pragmatic_ddd.application.outbox.delivery.sending import LaneDelivery, lanes
 from pragmatic_ddd.errors import UnknownEventTypeError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, PublishPath, Receipt
@@ -27,10 +27,10 @@ from pragmatic_ddd_local import CountingMetrics
 from tests.unit.application.outbox.builders import (
     DEADLINE,
     a_claim,
-    a_person,
     deliver_all,
     eventually,
     seconds,
+    simulated_ctrl_c,
 )
 
 
@@ -48,7 +48,7 @@ def metrics() -> CountingMetrics:
 def delivery(publisher: ScriptedPublisher, metrics: CountingMetrics) -> LaneDelivery:
     return LaneDelivery(
         publisher=publisher,
-        answers=Answers(
+        classifier=ResultClassifier(
             health=BrokerHealth(),
             backoff=Backoff(base=seconds(1), cap=seconds(60)),
             max_attempts=10,
@@ -67,7 +67,7 @@ def rows(claims: list[ClaimedMessage]) -> list[int]:
     return [one.id for one in claims]
 
 
-def sent(outcome: Settlement) -> list[int]:
+def sent(outcome: BatchResults) -> list[int]:
     return [one.claimed.id for one in outcome.sent]
 
 
@@ -261,7 +261,7 @@ def test_a_failure_that_does_not_count_is_logged_too_unless_it_is_an_outage(
 
     (record,) = caplog.records
     assert "m1" in record.getMessage()
-    assert "failed (not counted), 0 of 10 attempts are used up" in record.getMessage()
+    assert "failed (not counted), 0 of 10 attempts used" in record.getMessage()
     caplog.clear()
     with publisher.always(unavailable()):
         for number in range(2, 5):
@@ -321,11 +321,11 @@ def test_ctrl_c_while_it_waits_for_another_thread_has_it_wait_again(
     def step(message: OutboxMessage, confirm: Callable[[], Receipt]) -> Receipt:
         both_send.wait(DEADLINE.total_seconds())
         if threading.current_thread() is not threading.main_thread():
-            person.presses()
-            person.sees_main_wait()
+            user.presses()
+            user.sees_main_wait()
         return confirm()
 
-    with a_person() as person, publisher.always(step):
+    with simulated_ctrl_c() as user, publisher.always(step):
         outcome = deliver_all(delivery, [a_claim(1, of="a"), a_claim(2, of="b")], stopped=never)
 
     assert outcome.interrupt is not None
@@ -355,7 +355,7 @@ def test_no_more_are_sent_side_by_side_than_the_publisher_says(
 ) -> None:
     publisher.side_by_side = 2
     gate = threading.Event()
-    results: list[Settlement] = []
+    results: list[BatchResults] = []
 
     def run() -> None:
         claims = [a_claim(row, of=str(row)) for row in range(5)]
@@ -404,7 +404,7 @@ def test_it_goes_on_with_fewer_threads_where_no_more_can_be_started(
     outcome = deliver_all(delivery, [a_claim(row, of=str(row)) for row in range(5)], stopped=never)
 
     assert len(outcome.sent) == 5
-    assert "no more can be started" in caplog.text
+    assert "cannot start more threads" in caplog.text
 
 
 class UnspeakableError(Exception):
@@ -448,7 +448,7 @@ def test_an_interrupt_raised_in_a_thread_does_not_end_it(
         raise KeyboardInterrupt
 
     publisher.on("m1", interrupt)
-    outcomes: list[Settlement] = []
+    outcomes: list[BatchResults] = []
     thread = threading.Thread(
         target=lambda: outcomes.append(delivery.deliver([a_claim(1)], stopped=never))
     )

@@ -554,7 +554,7 @@ def test_what_another_process_holds_for_too_long_is_left_to_the_relay(
 
     push(eager, a_message("ours", version=2))
     eventually(lambda: "claim" in store.names())
-    eager._board.monotonic = lambda: now() + 3.2
+    eager._queue.monotonic = lambda: now() + 3.2
 
     assert is_idle(eager)
     assert woken.is_set()
@@ -708,7 +708,7 @@ def test_shutdown_gives_back_in_one_call_what_does_not_go_out_in_time(
     results: list[bool] = []
     thread = threading.Thread(target=lambda: results.append(eager.shutdown()))
     thread.start()
-    eventually(lambda: eager._board.is_aborted)
+    eventually(lambda: eager._queue.is_aborted)
 
     gate.set()
     thread.join(DEADLINE.total_seconds())
@@ -777,7 +777,7 @@ def test_shutdown_ends_a_lane_after_the_send_in_hand(
     eventually(lambda: publisher.tried)
     ending = threading.Thread(target=eager.shutdown)
     ending.start()
-    eventually(lambda: eager._board.is_aborted)
+    eventually(lambda: eager._queue.is_aborted)
 
     gate.set()
     ending.join(DEADLINE.total_seconds())
@@ -806,7 +806,7 @@ def test_shutdown_gives_back_what_is_being_claimed_when_its_time_is_over(
     assert claims.wait(DEADLINE.total_seconds())
     ending = threading.Thread(target=eager.shutdown)
     ending.start()
-    eventually(lambda: eager._board.is_aborted)
+    eventually(lambda: eager._queue.is_aborted)
 
     gate.set()
     ending.join(DEADLINE.total_seconds())
@@ -822,7 +822,7 @@ def test_a_result_that_could_not_be_written_is_written_at_the_very_end(
     eager = make_eager(shutdown_timeout=0.01)
 
     def away_until_the_end(name: str) -> None:
-        if name == "mark_sent" and not eager._board.is_aborted:
+        if name == "mark_sent" and not eager._queue.is_aborted:
             raise OutboxStoreError("the connection was lost")
 
     store.before = away_until_the_end

@@ -3,7 +3,7 @@ from collections.abc import Mapping
 import pytest
 
 from pragmatic_ddd.application.outbox import EventEncoding, OutboxRecorder
-from pragmatic_ddd.application.outbox.encoding import LONGEST_HEADER
+from pragmatic_ddd.application.outbox.encoding import MAX_HEADER_LENGTH
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import EventSerializationError, ForeignEventError
 from pragmatic_ddd.ports import OutboxMessage
@@ -80,7 +80,7 @@ def test_headers_are_those_of_the_moment_and_the_operation() -> None:
     assert message.headers == {"tenant": "acme", "operation-code": "order.pay"}
 
 
-@pytest.mark.parametrize("value", ["two\nlines", "x" * (LONGEST_HEADER + 1), 7])
+@pytest.mark.parametrize("value", ["two\nlines", "x" * (MAX_HEADER_LENGTH + 1), 7])
 def test_a_header_that_is_no_short_plain_text_is_refused(value: object) -> None:
     headers: dict[str, object] = {"tenant": value}
 
@@ -127,7 +127,7 @@ def test_an_occurrence_that_says_when_is_kept(text: str) -> None:
 def test_a_payload_that_no_broker_takes_is_refused_when_it_is_stored() -> None:
     encoding = EventEncoding(serializer=OneSerializer(b"12345"), largest_payload_bytes=4)
 
-    with pytest.raises(EventSerializationError, match="5 bytes of JSON, at most 4 are sent"):
+    with pytest.raises(EventSerializationError, match="5 bytes of JSON, at most 4 are allowed"):
         encoding.encode(OrderPaid(aggregate_id="o1"), aggregate_type="shop.order")
 
 

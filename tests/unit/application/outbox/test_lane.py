@@ -126,7 +126,7 @@ def test_a_lane_that_gets_on_claims_at_once() -> None:
     for _ in range(5):
         lane.postpone(100.0)
 
-    lane.get_on()
+    lane.mark_progress()
 
     assert lane.claim_at == 0.0
     lane.postpone(100.0)
@@ -140,5 +140,5 @@ def test_a_lane_that_does_not_get_on_is_given_up_whatever_is_stored_behind_it() 
     lane.add(unowned(2), 55.0)
     assert lane.give_up_at == 30.0
 
-    lane.get_on()
+    lane.mark_progress()
     assert lane.give_up_at == 55.0

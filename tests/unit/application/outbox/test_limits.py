@@ -17,7 +17,7 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, waits_for
 from pragmatic_ddd_local import CountingMetrics
 from tests.unit.application.outbox.builders import (
     DEADLINE,
-    SettlingStore,
+    ConcurrentStore,
     a_message,
     eventually,
     push,
@@ -37,7 +37,7 @@ def relay_over(store, settings):
 
 
 def test_prefetched_batches_have_the_byte_limit_too():
-    store = SettlingStore()
+    store = ConcurrentStore()
     store.store([sized(str(number), 1 if number < 4 else 50) for number in range(12)])
 
     with relay_over(store, {"outbox.batch-size": "4", "outbox.batch-bytes": "100"}) as relay:
@@ -47,7 +47,7 @@ def test_prefetched_batches_have_the_byte_limit_too():
 
 
 def test_the_eager_queue_leaves_to_the_relay_what_exceeds_its_bytes():
-    store, publisher, gate = SettlingStore(), ScriptedPublisher(), threading.Event()
+    store, publisher, gate = ConcurrentStore(), ScriptedPublisher(), threading.Event()
     publisher.on("first", waits_for(gate))
     publisher.on("second", fails())
     pool, metrics = EagerPoolConfig(queue_bytes=100), CountingMetrics()
@@ -63,11 +63,11 @@ def test_the_eager_queue_leaves_to_the_relay_what_exceeds_its_bytes():
     assert rejected.claim is None
     assert metrics.count("left_to_relay") == 1
     assert sent_by(publisher) == ["first", "later"]
-    assert eager._board._lanes.size_bytes == 0
+    assert eager._queue._lanes.size_bytes == 0
 
 
 def test_an_overdue_call_of_any_store_is_reported_and_gets_more_time_next(caplog):
-    store, timeouts = SettlingStore(), []
+    store, timeouts = ConcurrentStore(), []
     relay = relay_over(store, {"outbox.store-timeout": "50ms"})
 
     def hang_until_counted(_):
@@ -86,7 +86,7 @@ def test_an_overdue_call_of_any_store_is_reported_and_gets_more_time_next(caplog
 
 def test_run_maintenance_purges_everything_past_retention_each_time():
     clock = SettableClock()
-    store = SettlingStore(clock)
+    store = ConcurrentStore(clock)
     relay = relay_over(store, {"outbox.batch-size": "3000"})
     store.store([sized(str(number), 1) for number in range(2100)])
     relay.run_once()

@@ -38,7 +38,7 @@ gate = threading.Event()
 
 def hold_every_lock():
     # What a forked child would find locked for ever.
-    locks = [eager._board._lock, eager._starting, health._lock, relay._running]
+    locks = [eager._queue._lock, eager._starting, health._lock, relay._running]
     held = threading.Event()
 
     def hold():

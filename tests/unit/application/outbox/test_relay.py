@@ -551,7 +551,7 @@ def test_results_that_are_lost_at_the_end_are_logged(
 
     assert relay.shutdown()
 
-    assert "stops without having written all results" in caplog.text
+    assert "could not write all results before stopping" in caplog.text
 
 
 def interrupts(_: OutboxMessage, __: Callable[[], Receipt]) -> Receipt:
@@ -694,7 +694,7 @@ def test_it_does_not_run_twice_at_once(relay: OutboxRelay, store: WatchedStore) 
     relay.start()
     eventually(lambda: store.calls)
 
-    with pytest.raises(RuntimeError, match="runs already"):
+    with pytest.raises(RuntimeError, match="is already running"):
         relay.run()
 
 
@@ -726,7 +726,7 @@ def test_a_lease_that_is_too_short_for_one_call_is_refused_with_the_numbers(
     with pytest.raises(ConfigurationError) as caught:
         OutboxRelay(store=store, publisher=publisher)
 
-    assert "outbox.lease = 0:01:00: above 0:01:00" in str(caught.value)
+    assert "outbox.lease = 0:01:00: must be longer than 0:01:00" in str(caught.value)
     assert "0:00:58 plus 0:00:02" in str(caught.value)
 
 
@@ -798,6 +798,6 @@ def test_a_relay_that_runs_does_no_round_for_somebody_else(
     relay.start()
     assert gate.is_reached.wait(DEADLINE.total_seconds())
 
-    with pytest.raises(RuntimeError, match="runs already"):
+    with pytest.raises(RuntimeError, match="is already running"):
         relay.run_once()
     gate.open()

@@ -10,7 +10,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.relay.batches import ClaimAhead, RelayRounds
+from pragmatic_ddd.application.outbox.relay.batches import RelayRounds, _Prefetch
 from pragmatic_ddd.application.threads import Task
 from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, OutboxStatus, Receipt
@@ -19,8 +19,8 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, unavailable
 from pragmatic_ddd.testing.messages import A_MINUTE
 from tests.unit.application.outbox.builders import (
     DEADLINE,
+    ConcurrentStore,
     Gate,
-    SettlingStore,
     a_message,
     eventually,
     failing,
@@ -40,8 +40,8 @@ def clock() -> SettableClock:
 
 
 @pytest.fixture
-def store(clock: SettableClock) -> SettlingStore:
-    return SettlingStore(clock)
+def store(clock: SettableClock) -> ConcurrentStore:
+    return ConcurrentStore(clock)
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def publisher() -> ScriptedPublisher:
 
 
 @pytest.fixture
-def relay(store: SettlingStore, publisher: ScriptedPublisher) -> Iterator[OutboxRelay]:
+def relay(store: ConcurrentStore, publisher: ScriptedPublisher) -> Iterator[OutboxRelay]:
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
     yield relay
     relay.shutdown()
@@ -78,33 +78,33 @@ class ClockOfEachThread(threading.local):
         return self.now
 
 
-def store_unique(store: SettlingStore, names: Sequence[str] = _NAMES) -> None:
+def store_unique(store: ConcurrentStore, names: Sequence[str] = _NAMES) -> None:
     store.store([a_message(name, of=name) for name in names])
 
 
-def store_lapsed(store: SettlingStore, clock: SettableClock, *names: str) -> None:
+def store_expired(store: ConcurrentStore, clock: SettableClock, *names: str) -> None:
     """Store messages whose holder has died."""
     store.store([a_message(name, of=name) for name in names])
     store.claim_pending(batch_size=len(names), lease=A_MINUTE)
     clock.advance(A_MINUTE)
 
 
-def claims_of(store: SettlingStore) -> int:
+def claims_of(store: ConcurrentStore) -> int:
     return store.names().count("claim_pending")
 
 
-def ahead_of(relay: OutboxRelay) -> Sequence[ClaimAhead]:
-    return list(relay._rounds._ahead._claims)
+def prefetches_of(relay: OutboxRelay) -> Sequence[_Prefetch]:
+    return list(relay._rounds._prefetcher._claims)
 
 
-def claimed_ahead(store: SettlingStore, held: Held, names: Sequence[str] = _NAMES) -> None:
+def claimed_ahead(store: ConcurrentStore, held: Held, names: Sequence[str] = _NAMES) -> None:
     """Wait until all are claimed while the first batch is being sent."""
     assert held.has_begun.wait(DEADLINE.total_seconds())
     eventually(lambda: {status(store, name) for name in names} == {OutboxStatus.PROCESSING})
 
 
 def test_the_next_batch_is_claimed_while_one_is_being_sent(
-    store: SettlingStore, publisher: ScriptedPublisher, relay: OutboxRelay
+    store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store_unique(store)
     held = Held()
@@ -120,7 +120,7 @@ def test_the_next_batch_is_claimed_while_one_is_being_sent(
 
 
 def test_a_hot_aggregate_is_not_claimed_ahead(
-    store: SettlingStore, publisher: ScriptedPublisher, relay: OutboxRelay
+    store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store.store([a_message(name, version=place) for place, name in enumerate(_NAMES, 1)])
     held = Held()
@@ -136,7 +136,7 @@ def test_a_hot_aggregate_is_not_claimed_ahead(
 
 
 def test_an_outage_gives_back_what_was_claimed_ahead(
-    store: SettlingStore, publisher: ScriptedPublisher, relay: OutboxRelay
+    store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store_unique(store, _SIX)
     held = Held()
@@ -157,7 +157,7 @@ def test_an_outage_gives_back_what_was_claimed_ahead(
 
 
 def test_an_outage_that_the_eager_path_meets_gives_it_back_too(
-    store: SettlingStore, publisher: ScriptedPublisher
+    store: ConcurrentStore, publisher: ScriptedPublisher
 ) -> None:
     store_unique(store)
     health = BrokerHealth(monotonic=lambda: 0.0)  # no probe is ever due
@@ -179,7 +179,7 @@ def test_an_outage_that_the_eager_path_meets_gives_it_back_too(
 
 
 def test_a_relay_that_ends_gives_back_what_it_has_claimed_ahead(
-    store: SettlingStore, publisher: ScriptedPublisher, relay: OutboxRelay
+    store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store_unique(store, _SIX)
     held = Held()
@@ -196,7 +196,7 @@ def test_a_relay_that_ends_gives_back_what_it_has_claimed_ahead(
 
 
 def test_a_claim_ahead_that_fails_is_made_again(
-    store: SettlingStore, publisher: ScriptedPublisher, relay: OutboxRelay
+    store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store_unique(store)
     held = Held()
@@ -221,7 +221,7 @@ def test_after_a_batch_that_took_long_nothing_is_claimed_ahead() -> None:
     def now() -> float:
         return next(ticks)
 
-    store = SettlingStore(SettableClock(), monotonic=now)
+    store = ConcurrentStore(SettableClock(), monotonic=now)
     store.store([a_message(str(number), of=str(number)) for number in range(8)])
     publisher = ScriptedPublisher(longest_call=seconds(1))
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG, monotonic=now)
@@ -249,7 +249,7 @@ def test_beside_batches_that_take_much_longer_than_a_claim_only_one_is_claimed(
         clock.now += send_takes
         return confirm()
 
-    store = SettlingStore(SettableClock(), monotonic=clock.read)
+    store = ConcurrentStore(SettableClock(), monotonic=clock.read)
     store.store([a_message(str(number), of=str(number)) for number in range(12)])
     store.before = claims_for_a_second
     publisher = ScriptedPublisher(longest_call=seconds(1))
@@ -263,16 +263,16 @@ def test_beside_batches_that_take_much_longer_than_a_claim_only_one_is_claimed(
     relay.start()
 
     assert held.has_begun.wait(DEADLINE.total_seconds())
-    eventually(lambda: not any(one._task and one._task.is_alive() for one in ahead_of(relay)))
+    eventually(lambda: not any(one._task and one._task.is_alive() for one in prefetches_of(relay)))
     assert claims_of(store) == claims
     held.may_end.set()
     assert relay.shutdown()
 
 
 def test_what_has_lapsed_is_sent_when_all_marks_are_written(
-    store: SettlingStore, publisher: ScriptedPublisher, clock: SettableClock
+    store: ConcurrentStore, publisher: ScriptedPublisher, clock: SettableClock
 ) -> None:
-    store_lapsed(store, clock, "suspect")
+    store_expired(store, clock, "suspect")
     clock.advance(-A_MINUTE)  # so that these were due before it, and nothing is behind it
     store.store([a_message(name, of=name) for name in ("m1", "m2")])
     clock.advance(A_MINUTE)
@@ -299,9 +299,9 @@ def test_what_has_lapsed_is_sent_when_all_marks_are_written(
 
 
 def test_nothing_is_claimed_beside_what_has_lapsed(
-    store: SettlingStore, publisher: ScriptedPublisher, clock: SettableClock
+    store: ConcurrentStore, publisher: ScriptedPublisher, clock: SettableClock
 ) -> None:
-    store_lapsed(store, clock, *_NAMES)
+    store_expired(store, clock, *_NAMES)
     held = Held()
     publisher.on("m2", held)
     rounds = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)._rounds
@@ -316,9 +316,9 @@ def test_nothing_is_claimed_beside_what_has_lapsed(
 
 
 def test_nothing_is_in_hand_beside_what_has_lapsed(
-    store: SettlingStore, publisher: ScriptedPublisher, clock: SettableClock
+    store: ConcurrentStore, publisher: ScriptedPublisher, clock: SettableClock
 ) -> None:
-    store_lapsed(store, clock, "suspect")
+    store_expired(store, clock, "suspect")
     clock.advance(-A_MINUTE)
     store_unique(store, ["m1", "m2"])  # due before it
     clock.advance(A_MINUTE + seconds(1))
@@ -338,35 +338,35 @@ def test_nothing_is_in_hand_beside_what_has_lapsed(
     assert sorted(sent_by(publisher)) == [*_NAMES, "suspect"]
 
 
-def learnt(relay: OutboxRelay) -> int:
-    return relay._rounds._ahead._most
+def prefetch_depth(relay: OutboxRelay) -> int:
+    return relay._rounds._prefetcher._depth
 
 
 def test_a_batch_that_is_not_full_has_it_claim_less_ahead(
-    store: SettlingStore, publisher: ScriptedPublisher
+    store: ConcurrentStore, publisher: ScriptedPublisher
 ) -> None:
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
-    assert learnt(relay) == 2
+    assert prefetch_depth(relay) == 2
     store_unique(store, ["m1"])
 
     relay._rounds.next()
-    assert learnt(relay) == 1
+    assert prefetch_depth(relay) == 1
     relay._rounds.next()
-    assert learnt(relay) == 2, "the outbox is empty"
+    assert prefetch_depth(relay) == 2, "the outbox is empty"
 
 
 def test_what_comes_alone_says_nothing_of_the_backlog(
-    store: SettlingStore, publisher: ScriptedPublisher, clock: SettableClock
+    store: ConcurrentStore, publisher: ScriptedPublisher, clock: SettableClock
 ) -> None:
-    store_lapsed(store, clock, "suspect")
+    store_expired(store, clock, "suspect")
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
 
     assert relay._rounds.next().sent == 1
-    assert learnt(relay) == 2
+    assert prefetch_depth(relay) == 2
 
 
 def test_a_claim_ahead_that_fails_leaves_nothing_owned_and_says_nothing_of_the_backlog(
-    store: SettlingStore, publisher: ScriptedPublisher
+    store: ConcurrentStore, publisher: ScriptedPublisher
 ) -> None:
     store_unique(store, _SIX)
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
@@ -375,21 +375,23 @@ def test_a_claim_ahead_that_fails_leaves_nothing_owned_and_says_nothing_of_the_b
     with ThreadPoolExecutor(1) as pool:
         done = pool.submit(relay._rounds.next)
         assert held.has_begun.wait(DEADLINE.total_seconds())
-        eventually(lambda: not any(one._task and one._task.is_alive() for one in ahead_of(relay)))
+        eventually(
+            lambda: not any(one._task and one._task.is_alive() for one in prefetches_of(relay))
+        )
         held.may_end.set()
         assert done.result().sent == 2
-    ahead_of(relay)[0]._error = OutboxStoreError("away")
+    prefetches_of(relay)[0]._error = OutboxStoreError("away")
 
     with pytest.raises(OutboxStoreError, match="away"):
         relay._rounds.next()
 
     owned = {3, 4, 5, 6} - store.unclaimed([3, 4, 5, 6])
     assert len(owned) == 2, "of the claim that failed"
-    assert learnt(relay) == 2
+    assert prefetch_depth(relay) == 2
 
 
 def test_a_claim_ahead_knows_which_batch_is_being_marked(
-    store: SettlingStore, publisher: ScriptedPublisher, monkeypatch: pytest.MonkeyPatch
+    store: ConcurrentStore, publisher: ScriptedPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store_unique(store, _SIX)
     rounds = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)._rounds
@@ -401,9 +403,9 @@ def test_a_claim_ahead_knows_which_batch_is_being_marked(
         return claim(size, confirmed_token)
 
     monkeypatch.setattr(RelayRounds, "_claim_pending", lambda _, *given: noting(*given))
-    rounds._ahead._most = 1
+    rounds._prefetcher._depth = 1
     rounds.next()
-    first = rounds.settling.confirmed_token
+    first = rounds.writer.confirmed_token
     rounds.next()
     rounds.next()
     rounds.end()
@@ -413,7 +415,7 @@ def test_a_claim_ahead_knows_which_batch_is_being_marked(
 
 
 def test_an_outage_that_begins_while_a_batch_is_claimed_stops_it(
-    store: SettlingStore, publisher: ScriptedPublisher
+    store: ConcurrentStore, publisher: ScriptedPublisher
 ) -> None:
     store_unique(store)
     health = BrokerHealth(monotonic=lambda: 0.0)  # no probe is ever due
@@ -433,7 +435,7 @@ def test_an_outage_that_begins_while_a_batch_is_claimed_stops_it(
 
 @pytest.mark.parametrize("has_begun", [True, False])
 def test_ctrl_c_while_a_claim_ahead_begins_gives_back_that_and_the_batch_in_hand(
-    store: SettlingStore, publisher: ScriptedPublisher, *, has_begun: bool
+    store: ConcurrentStore, publisher: ScriptedPublisher, *, has_begun: bool
 ) -> None:
     store_unique(store)
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
@@ -446,7 +448,7 @@ def test_ctrl_c_while_a_claim_ahead_begins_gives_back_that_and_the_batch_in_hand
             threads[0].join()
         raise KeyboardInterrupt
 
-    relay._rounds._ahead.start = interrupted
+    relay._rounds._prefetcher.start = interrupted
 
     with pytest.raises(KeyboardInterrupt):
         relay.run()
@@ -475,12 +477,12 @@ class InPairs:
         return Receipt(message.message_id)
 
 
-def store_pairs(store: SettlingStore, count: int) -> None:
+def store_pairs(store: ConcurrentStore, count: int) -> None:
     names = [f"m{number}" for number in range(2 * count)]
     store.store([a_message(name, of=name) for name in names])
 
 
-def test_it_keeps_its_threads_from_batch_to_batch_and_leaves_none(store: SettlingStore) -> None:
+def test_it_keeps_its_threads_from_batch_to_batch_and_leaves_none(store: ConcurrentStore) -> None:
     store_pairs(store, 30)
     publisher = InPairs()
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
@@ -493,7 +495,7 @@ def test_it_keeps_its_threads_from_batch_to_batch_and_leaves_none(store: Settlin
     eventually(lambda: not any(one.is_alive() for one in publisher.threads))
 
 
-def test_a_single_round_leaves_no_thread(store: SettlingStore) -> None:
+def test_a_single_round_leaves_no_thread(store: ConcurrentStore) -> None:
     store_pairs(store, 1)
     publisher = InPairs()
 

@@ -119,7 +119,7 @@ def test_many_ends_in_between_lose_no_task(threads: ReusedThreads) -> None:
 
 def test_what_never_began_leaves_its_thread_to_others(threads: ReusedThreads) -> None:
     def interrupted(task: Task) -> None:
-        task._call_off()
+        task._cancel()
         threads.start(task)
 
     assert not Task(_NAME, lambda: None).begin(interrupted)

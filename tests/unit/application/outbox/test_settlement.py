@@ -2,7 +2,7 @@ import logging
 
 import pytest
 
-from pragmatic_ddd.application.outbox.delivery.results import Settlement
+from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, Delivered, FailedTry, OutboxStatus, PublishPath
 from pragmatic_ddd_local import CountingMetrics
@@ -32,23 +32,23 @@ def claimed(store: WatchedStore, count: int) -> list[ClaimedMessage]:
     return claims
 
 
-def one_of_each(store: WatchedStore) -> Settlement:
+def one_of_each(store: WatchedStore) -> BatchResults:
     sent, untried, failed, dead = claimed(store, 4)
-    settlement = Settlement()
-    settlement.sent.append(Delivered(claimed=sent, receipt="receipt"))
-    settlement.untried.append(untried)
-    settlement.failed.append(FailedTry(claimed=failed, error="no", retry_in=seconds(5)))
-    settlement.dead.append(FailedTry(claimed=dead, error="never"))
-    return settlement
+    results = BatchResults()
+    results.sent.append(Delivered(claimed=sent, receipt="receipt"))
+    results.untried.append(untried)
+    results.failed.append(FailedTry(claimed=failed, error="no", retry_in=seconds(5)))
+    results.dead.append(FailedTry(claimed=dead, error="never"))
+    return results
 
 
 def test_every_outcome_is_written_with_one_call_each(
     store: WatchedStore, metrics: CountingMetrics
 ) -> None:
-    settlement = one_of_each(store)
-    assert len(settlement) == 4
+    results = one_of_each(store)
+    assert len(results) == 4
 
-    settlement.write(store, metrics, PublishPath.RELAY)
+    results.write(store, metrics, PublishPath.RELAY)
 
     assert store.names() == ["mark_sent", "release", "retry_later", "mark_failed"]
     assert [status(store, f"m{number}") for number in range(4)] == [
@@ -59,11 +59,11 @@ def test_every_outcome_is_written_with_one_call_each(
     ]
     assert metrics.count("published", path=PublishPath.RELAY) == 1
     assert metrics.count("dead_lettered") == 1
-    assert len(settlement) == 0
+    assert len(results) == 0
 
 
 def test_nothing_to_write_is_no_call(store: WatchedStore, metrics: CountingMetrics) -> None:
-    Settlement().write(store, metrics, PublishPath.EAGER)
+    BatchResults().write(store, metrics, PublishPath.EAGER)
 
     assert store.calls == []
 
@@ -72,12 +72,12 @@ def test_nothing_to_write_is_no_call(store: WatchedStore, metrics: CountingMetri
 def test_after_an_error_only_the_rest_is_written(
     store: WatchedStore, metrics: CountingMetrics, name: str
 ) -> None:
-    settlement = one_of_each(store)
+    results = one_of_each(store)
     store.before = failing(name)
 
     with pytest.raises(OutboxStoreError):
-        settlement.write(store, metrics, PublishPath.RELAY)
-    settlement.write(store, metrics, PublishPath.RELAY)
+        results.write(store, metrics, PublishPath.RELAY)
+    results.write(store, metrics, PublishPath.RELAY)
 
     assert sorted(store.names()) == sorted(
         ["mark_sent", "release", "retry_later", "mark_failed", name]
@@ -91,15 +91,15 @@ def test_results_that_came_too_late_are_counted_and_logged(
 ) -> None:
     late, in_time = claimed(store, 2)
     store.release([late])
-    settlement = Settlement()
-    settlement.sent += [Delivered(claimed=one, receipt="") for one in (late, in_time)]
+    results = BatchResults()
+    results.sent += [Delivered(claimed=one, receipt="") for one in (late, in_time)]
 
-    settlement.write(store, metrics, PublishPath.EAGER)
+    results.write(store, metrics, PublishPath.EAGER)
 
-    assert settlement.lost == 1
+    assert results.lost == 1
     assert metrics.count("lease_lost", path=PublishPath.EAGER) == 1
     assert [record.getMessage() for record in caplog.records] == [
-        "1 of 2 results came after the lease was over and were refused (eager)"
+        "1 of 2 results were rejected because their lease had expired (eager)"
     ]
     assert status(store, late.message.message_id) is OutboxStatus.PENDING
 
@@ -110,8 +110,8 @@ def test_only_what_is_recorded_as_sent_is_counted_as_published(
     store.store([a_message(of=name, event_type=name) for name in ("late", "in.time", "as.well")])
     claims = store.claim_pending(batch_size=3, lease=seconds(60))
     store.release(claims[:1])
-    settlement = Settlement()
-    settlement.sent += [Delivered(claimed=one, receipt="") for one in claims]
+    results = BatchResults()
+    results.sent += [Delivered(claimed=one, receipt="") for one in claims]
     asked: list[str] = []
 
     def fails_at_the_third(name: str) -> None:
@@ -121,9 +121,9 @@ def test_only_what_is_recorded_as_sent_is_counted_as_published(
 
     store.before = fails_at_the_third
     with pytest.raises(OutboxStoreError):
-        settlement.write(store, metrics, PublishPath.RELAY)
+        results.write(store, metrics, PublishPath.RELAY)
     assert metrics.count("published") == 0
-    settlement.write(store, metrics, PublishPath.RELAY)
+    results.write(store, metrics, PublishPath.RELAY)
 
     counted = {name: metrics.count("published", event_type=name) for name in ("late", "in.time")}
     assert counted == {"late": 0, "in.time": 1}
@@ -137,10 +137,10 @@ def test_a_mark_that_was_lost_alone_is_asked_for_once(
     (late,) = claimed(store, 1)
     store.release([late])
     store.calls.clear()
-    settlement = Settlement()
-    settlement.sent.append(Delivered(claimed=late, receipt=""))
+    results = BatchResults()
+    results.sent.append(Delivered(claimed=late, receipt=""))
 
-    settlement.write(store, metrics, PublishPath.RELAY)
+    results.write(store, metrics, PublishPath.RELAY)
 
     assert store.names() == ["mark_sent"]
     assert metrics.count("published") == 0
@@ -150,10 +150,10 @@ def test_a_dead_letter_is_an_error_with_its_ids(
     store: WatchedStore, metrics: CountingMetrics, caplog: pytest.LogCaptureFixture
 ) -> None:
     (claim,) = claimed(store, 1)
-    settlement = Settlement()
-    settlement.dead.append(FailedTry(claimed=claim, error="EventRejectedError: too large"))
+    results = BatchResults()
+    results.dead.append(FailedTry(claimed=claim, error="EventRejectedError: too large"))
 
-    settlement.write(store, metrics, PublishPath.EAGER)
+    results.write(store, metrics, PublishPath.EAGER)
 
     (record,) = caplog.records
     assert record.levelno == logging.ERROR
@@ -164,7 +164,7 @@ def test_a_dead_letter_is_an_error_with_its_ids(
 
 
 def test_one_takes_over_what_another_holds(store: WatchedStore) -> None:
-    total = Settlement()
+    total = BatchResults()
 
     total.add(one_of_each(store))
 

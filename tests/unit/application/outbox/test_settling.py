@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.application.outbox.delivery.results import Settlement
-from pragmatic_ddd.application.outbox.relay.batches import Settling
+from pragmatic_ddd.application.outbox.delivery.results import BatchResults
+from pragmatic_ddd.application.outbox.relay.batches import ResultWriter
 from pragmatic_ddd.application.threads import Task, start_task
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxStatus, PublishPath
@@ -18,8 +18,8 @@ from pragmatic_ddd.testing.messages import A_MINUTE, delivered, failed
 from pragmatic_ddd_local import CountingMetrics
 from tests.unit.application.outbox.builders import (
     DEADLINE,
+    ConcurrentStore,
     Gate,
-    SettlingStore,
     a_message,
     ctrl_c_at_wait,
     eventually,
@@ -31,13 +31,13 @@ from tests.unit.application.outbox.builders import (
 
 
 @pytest.fixture
-def store() -> SettlingStore:
-    return SettlingStore(SettableClock())
+def store() -> ConcurrentStore:
+    return ConcurrentStore(SettableClock())
 
 
 @pytest.fixture
-def settling(store: SettlingStore) -> Settling:
-    return Settling(store, CountingMetrics(), PublishPath.RELAY)
+def writer(store: ConcurrentStore) -> ResultWriter:
+    return ResultWriter(store, CountingMetrics(), PublishPath.RELAY)
 
 
 @pytest.fixture
@@ -46,94 +46,94 @@ def publisher() -> ScriptedPublisher:
 
 
 @pytest.fixture
-def relay(store: SettlingStore, publisher: ScriptedPublisher) -> Iterator[OutboxRelay]:
+def relay(store: ConcurrentStore, publisher: ScriptedPublisher) -> Iterator[OutboxRelay]:
     config = OutboxRelayConfig(batch_size=2, poll_interval=dt.timedelta(minutes=5))
     relay = OutboxRelay(store=store, publisher=publisher, config=config)
     yield relay
     relay.shutdown()
 
 
-def confirmed(claimed: list[ClaimedMessage]) -> Settlement:
-    outcome = Settlement()
+def confirmed(claimed: list[ClaimedMessage]) -> BatchResults:
+    outcome = BatchResults()
     outcome.sent += delivered(*claimed)
     return outcome
 
 
-def claim(store: SettlingStore, batch_size: int) -> list[ClaimedMessage]:
+def claim(store: ConcurrentStore, batch_size: int) -> list[ClaimedMessage]:
     return store.claim_pending(batch_size=batch_size, lease=A_MINUTE)
 
 
 def test_what_is_confirmed_is_written_while_others_claim_its_successors(
-    store: SettlingStore, settling: Settling
+    store: ConcurrentStore, writer: ResultWriter
 ) -> None:
     store.store([a_message("m1"), a_message("m2", version=2)])
     gate = store.before = Gate("mark_sent")
     first = claim(store, 1)
 
-    settling.write_beside(confirmed(first))
+    writer.write_in_background(confirmed(first))
 
     assert gate.is_reached.wait(DEADLINE.total_seconds())
     (second,) = store.claim_pending(
-        batch_size=1, lease=A_MINUTE, confirmed_token=settling.confirmed_token
+        batch_size=1, lease=A_MINUTE, confirmed_token=writer.confirmed_token
     )
     gate.open()
-    settling.finish()
+    writer.finish()
     assert second.message.message_id == "m2"
     assert status(store, "m1") is OutboxStatus.SENT
-    assert settling.confirmed_token is None
+    assert writer.confirmed_token is None
 
 
 def test_a_batch_with_a_failure_is_written_before_anything_else(
-    store: SettlingStore, settling: Settling
+    store: ConcurrentStore, writer: ResultWriter
 ) -> None:
     store.store([a_message("m1", of="a"), a_message("m2", of="b")])
     first, second = claim(store, 2)
     outcome = confirmed([first])
     outcome.failed += failed(second)
 
-    settling.write_beside(outcome)
+    writer.write_in_background(outcome)
 
-    assert settling.confirmed_token is None
+    assert writer.confirmed_token is None
     assert status(store, "m1") is OutboxStatus.SENT
     assert status(store, "m2") is OutboxStatus.PENDING
 
 
 def test_what_could_not_be_written_beside_is_written_before_the_next(
-    store: SettlingStore, settling: Settling
+    store: ConcurrentStore, writer: ResultWriter
 ) -> None:
     store.store([a_message("m1", of="a"), a_message("m2", of="b")])
     first, second = claim(store, 1), claim(store, 1)
     store.before = failing("mark_sent")
 
-    settling.write_beside(confirmed(first))
-    settling.write_beside(confirmed(second))
-    settling.finish()
+    writer.write_in_background(confirmed(first))
+    writer.write_in_background(confirmed(second))
+    writer.finish()
 
     assert status(store, "m1") is OutboxStatus.SENT
     assert status(store, "m2") is OutboxStatus.SENT
-    assert not settling.left
+    assert not writer.unwritten
 
 
 def test_while_the_outbox_is_away_nothing_is_forgotten(
-    store: SettlingStore, settling: Settling
+    store: ConcurrentStore, writer: ResultWriter
 ) -> None:
     store.store([a_message("m1", of="a"), a_message("m2", of="b")])
     first, second = claim(store, 1), claim(store, 1)
     store.before = failing("mark_sent", times=3)
 
-    settling.write_beside(confirmed(first))
+    writer.write_in_background(confirmed(first))
     with pytest.raises(OutboxStoreError):
-        settling.write_beside(confirmed(second))
+        writer.write_in_background(confirmed(second))
     with pytest.raises(OutboxStoreError):
-        settling.finish()
+        writer.finish()
 
-    settling.finish()
+    writer.finish()
     assert status(store, "m1") is OutboxStatus.SENT
     assert status(store, "m2") is OutboxStatus.SENT
 
 
 def test_ctrl_c_beside_a_mark_that_fails_forgets_neither(
-    store: SettlingStore, settling: Settling
+    store: ConcurrentStore, writer: ResultWriter
 ) -> None:
     store.store([a_message("m1", of="a"), a_message("m2", of="b")])
     first, second = claim(store, 1), claim(store, 1)
@@ -144,20 +144,20 @@ def test_ctrl_c_beside_a_mark_that_fails_forgets_neither(
         fails_once(name)
 
     store.before = before
-    settling.write_beside(confirmed(first))
+    writer.write_in_background(confirmed(first))
     assert gate.is_reached.wait(DEADLINE.total_seconds())
     with ctrl_c_at_wait():
-        settling.write_beside(confirmed(second))
+        writer.write_in_background(confirmed(second))
     gate.open()
 
-    settling.finish()
+    writer.finish()
     assert status(store, "m1") is OutboxStatus.SENT
     assert status(store, "m2") is OutboxStatus.SENT
 
 
 @pytest.mark.parametrize("has_begun", [True, False])
 def test_ctrl_c_while_it_is_handed_over_has_it_written_once(
-    store: SettlingStore, settling: Settling, *, has_begun: bool
+    store: ConcurrentStore, writer: ResultWriter, *, has_begun: bool
 ) -> None:
     gate = store.before = Gate("mark_sent")
     late: list[Task] = []
@@ -170,11 +170,11 @@ def test_ctrl_c_while_it_is_handed_over_has_it_written_once(
         raise KeyboardInterrupt
 
     store.store([a_message("m1")])
-    settling.start = interrupted
+    writer.start = interrupted
     with pytest.raises(KeyboardInterrupt):
-        settling.write_beside(confirmed(claim(store, 1)))
+        writer.write_in_background(confirmed(claim(store, 1)))
     gate.open()
-    settling.finish()
+    writer.finish()
     if not has_begun:
         late[0].run()
 
@@ -183,7 +183,7 @@ def test_ctrl_c_while_it_is_handed_over_has_it_written_once(
 
 
 def test_without_threads_to_be_had_it_is_written_at_once(
-    store: SettlingStore, settling: Settling, monkeypatch: pytest.MonkeyPatch
+    store: ConcurrentStore, writer: ResultWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_thread(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
@@ -191,14 +191,14 @@ def test_without_threads_to_be_had_it_is_written_at_once(
     store.store([a_message("m1")])
     monkeypatch.setattr(threading.Thread, "start", no_thread)
 
-    settling.write_beside(confirmed(claim(store, 1)))
+    writer.write_in_background(confirmed(claim(store, 1)))
 
     assert status(store, "m1") is OutboxStatus.SENT
-    assert settling.confirmed_token is None
+    assert writer.confirmed_token is None
 
 
 def test_the_relay_sends_an_aggregate_on_while_its_batch_is_being_written(
-    store: SettlingStore, publisher: ScriptedPublisher, relay: OutboxRelay
+    store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store.store([a_message(f"m{number}", version=number) for number in range(1, 7)])
     gate = store.before = Gate("mark_sent")
@@ -215,7 +215,7 @@ def test_the_relay_sends_an_aggregate_on_while_its_batch_is_being_written(
 
 
 def test_the_relay_takes_nothing_from_behind_a_failure_that_is_not_yet_written(
-    store: SettlingStore, publisher: ScriptedPublisher, relay: OutboxRelay
+    store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store.store([a_message(f"m{number}", version=number) for number in range(1, 5)])
     publisher.on("m2", fails())
@@ -230,7 +230,7 @@ def test_the_relay_takes_nothing_from_behind_a_failure_that_is_not_yet_written(
 
 
 def test_what_is_being_written_when_the_relay_ends_is_waited_for(
-    store: SettlingStore, relay: OutboxRelay
+    store: ConcurrentStore, relay: OutboxRelay
 ) -> None:
     store.store([a_message("m1")])
     gate = store.before = Gate("mark_sent")

@@ -8,7 +8,7 @@ import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.outbox.delivery.failure_classification import Answers
+from pragmatic_ddd.application.outbox.delivery.failure_classification import ResultClassifier
 from pragmatic_ddd.application.outbox.delivery.sending import LaneDelivery
 from pragmatic_ddd.ports import OutboxMessage, PublishPath, Receipt
 from pragmatic_ddd_local import CountingMetrics
@@ -36,7 +36,7 @@ def test_what_was_claimed_is_sent_all_the_same(
 ) -> None:
     delivery = LaneDelivery(
         publisher=OddPublisher(said),
-        answers=Answers(
+        classifier=ResultClassifier(
             health=BrokerHealth(),
             backoff=Backoff(base=seconds(1), cap=seconds(60)),
             max_attempts=10,

@@ -21,14 +21,14 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, waits_for
 from pragmatic_ddd_local import CountingMetrics
 from tests.unit.application.outbox.builders import (
     DEADLINE,
-    SettlingStore,
+    ConcurrentStore,
     a_message,
-    a_person,
     eventually,
     failing,
     push,
     seconds,
     sent_by,
+    simulated_ctrl_c,
     status,
 )
 
@@ -42,7 +42,7 @@ class Pipelined(ScriptedPublisher):
 
 @pytest.fixture
 def store():
-    return SettlingStore()
+    return ConcurrentStore()
 
 
 @pytest.fixture
@@ -122,7 +122,7 @@ def test_run_once_records_finished_results_and_waits_for_the_rest(store, gate):
 
 def test_a_send_that_outlasts_its_lease_is_not_repeated_by_the_same_relay(gate):
     clock = SettableClock()
-    store, publisher = SettlingStore(clock), blocking(gate, "a.1")
+    store, publisher = ConcurrentStore(clock), blocking(gate, "a.1")
     store.store(messages("a.1", "a.2"))
     with relay_over(store, publisher) as relay:
         eventually(lambda: publisher.tried)
@@ -138,7 +138,7 @@ def test_a_send_that_outlasts_its_lease_is_not_repeated_by_the_same_relay(gate):
 def test_a_send_that_hangs_for_several_leases_uses_one_attempt(gate):
     clock, claimed_at = SettableClock(), []
 
-    class Store(SettlingStore):
+    class Store(ConcurrentStore):
         def claim_pending(self, **options: object):
             now = clock.now()
             claimed = super().claim_pending(**options)
@@ -162,7 +162,7 @@ def test_a_send_that_hangs_for_several_leases_uses_one_attempt(gate):
 def test_the_store_sees_the_context_variables_of_the_caller(gate):
     tenant, seen = contextvars.ContextVar("tenant"), set()
 
-    class Store(SettlingStore):
+    class Store(ConcurrentStore):
         def mark_sent(self, delivered):
             seen.add(tenant.get(None))
             gate.set()
@@ -209,12 +209,12 @@ def test_extra_threads_see_the_context_variables_of_the_caller(store, gate):
 def test_ctrl_c_waits_for_the_send_of_an_extra_thread_and_releases_the_rest(store, gate):
     store.store(messages("a.1", "b.1", "b.2"))
     relay = relay_over(store, blocking(gate, "a.1"))
-    with a_person() as person:
+    with simulated_ctrl_c() as user:
 
         def handle(_, confirm):
             gate.set()
-            person.presses()
-            person.sees_main_wait()
+            user.presses()
+            user.sees_main_wait()
             return confirm()
 
         relay.publisher.on("b.1", handle)

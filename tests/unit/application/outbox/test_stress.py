@@ -152,14 +152,14 @@ def test_after_any_faults_everything_is_sent_in_order_and_nothing_is_held(seed: 
     assert eager.shutdown()
     for relay in relays:
         assert relay.shutdown()
-    board = eager._board
+    queue = eager._queue
     assert (
-        board._room.held,
-        board._sending,
-        board._lanes._by_aggregate,
-        list(board._lanes._ready),
+        queue._capacity.held,
+        queue._sending,
+        queue._lanes._by_aggregate,
+        list(queue._lanes._ready),
     ) == (0, 0, {}, [])
-    assert board._room._reserved_count == 0
+    assert queue._capacity._reserved_count == 0
     assert len(everything) > 200, "a story with enough events to tell"
     assert all(_status(store, one) is OutboxStatus.SENT for one in everything)
     _assert_in_order(publisher.delivered_ids(), writers.written)

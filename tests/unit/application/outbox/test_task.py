@@ -37,7 +37,7 @@ def test_without_a_thread_it_is_called_off() -> None:
 
     assert not task.begin(no_more)
 
-    assert task.is_called_off
+    assert task.is_cancelled
     assert not task.is_alive()
     task.join()
 
@@ -55,7 +55,7 @@ def test_ctrl_c_before_it_has_begun_calls_it_off_for_good() -> None:
         task.begin(interrupted)
     late[0].run()
 
-    assert task.is_called_off
+    assert task.is_cancelled
     assert not task.is_alive()
     assert done == []
 
@@ -77,7 +77,7 @@ def test_ctrl_c_after_it_has_begun_lets_it_go_on() -> None:
     with pytest.raises(KeyboardInterrupt):
         task.begin(interrupted)
 
-    assert not task.is_called_off
+    assert not task.is_cancelled
     assert task.is_alive()
     gate.set()
     task.join()
@@ -96,7 +96,7 @@ def test_what_fails_is_over_and_logged(
 
     assert not task.is_alive()
     (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
-    assert "a-task has failed" in record.message
+    assert "task a-task failed" in record.message
 
 
 def test_the_thread_is_free_before_who_waits_goes_on() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from pragmatic_ddd.application.threads import OneThread, join_all, start_thread
+from pragmatic_ddd.application.threads import JoinableThread, join_all, start_thread
 from tests.forked import exit_codes, in_child
 from tests.unit.application.outbox.builders import DEADLINE
 
@@ -28,7 +28,7 @@ def waiting(gate: threading.Event) -> threading.Thread:
 
 
 def test_it_is_alive_until_its_work_is_done(gate: threading.Event) -> None:
-    assert not OneThread("never started", list).is_alive()
+    assert not JoinableThread("never started", list).is_alive()
 
     thread = waiting(gate)
     assert thread.is_alive()

@@ -10,8 +10,8 @@ import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.outbox.delivery.failure_classification import Answers
-from pragmatic_ddd.application.outbox.delivery.results import Settlement
+from pragmatic_ddd.application.outbox.delivery.failure_classification import ResultClassifier
+from pragmatic_ddd.application.outbox.delivery.results import BatchResults
 from pragmatic_ddd.application.outbox.delivery.sending import PipelinedDelivery
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
@@ -28,7 +28,7 @@ from tests.unit.application.outbox.builders import a_claim, deliver_all, seconds
 
 
 @attrs.define
-class Waves(IPipelinedEventPublisher):
+class PipelinedPublisher(IPipelinedEventPublisher):
     """Takes what it is given, but for the messages that it has other answers for."""
 
     answers: dict[str, object] = attrs.field(factory=dict)
@@ -57,20 +57,20 @@ class Waves(IPipelinedEventPublisher):
 
 
 @pytest.fixture
-def publisher() -> Waves:
-    return Waves()
+def publisher() -> PipelinedPublisher:
+    return PipelinedPublisher()
 
 
 @pytest.fixture
-def delivery(publisher: Waves) -> PipelinedDelivery:
-    answers = Answers(
+def delivery(publisher: PipelinedPublisher) -> PipelinedDelivery:
+    classifier = ResultClassifier(
         health=BrokerHealth(),
         backoff=Backoff(base=seconds(1), cap=seconds(60)),
         max_attempts=10,
         metrics=CountingMetrics(),
         path=PublishPath.RELAY,
     )
-    return PipelinedDelivery(publisher=publisher, answers=answers, monotonic=lambda: 100.0)
+    return PipelinedDelivery(publisher=publisher, classifier=classifier, monotonic=lambda: 100.0)
 
 
 def never() -> bool:
@@ -82,7 +82,7 @@ def two_aggregates() -> list[ClaimedMessage]:
     return [a_claim(row, of="a" if row < 4 else "b") for row in range(1, 6)]
 
 
-def rows(outcome: Settlement) -> tuple[list[int], list[int], list[int], list[int]]:
+def rows(outcome: BatchResults) -> tuple[list[int], list[int], list[int], list[int]]:
     """Return the rows sent, failed, dead and untried."""
     return (
         sorted(one.claimed.id for one in outcome.sent),
@@ -97,7 +97,7 @@ def id_of(row: int) -> str:
 
 
 def test_each_call_has_the_next_message_of_each_aggregate(
-    delivery: PipelinedDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
@@ -107,7 +107,7 @@ def test_each_call_has_the_next_message_of_each_aggregate(
 
 
 def test_a_failure_gives_back_its_aggregate_and_no_other(
-    delivery: PipelinedDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     publisher.answers[id_of(1)] = EventPublishError(id_of(1), "topic", "not now")
 
@@ -116,7 +116,9 @@ def test_a_failure_gives_back_its_aggregate_and_no_other(
     assert rows(outcome) == ([4, 5], [1], [], [2, 3])
 
 
-def test_what_is_refused_for_good_is_dead(delivery: PipelinedDelivery, publisher: Waves) -> None:
+def test_what_is_refused_for_good_is_dead(
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+) -> None:
     publisher.answers[id_of(5)] = EventRejectedError(id_of(5), "topic", "too large")
 
     outcome = deliver_all(delivery, two_aggregates(), stopped=never)
@@ -126,7 +128,7 @@ def test_what_is_refused_for_good_is_dead(delivery: PipelinedDelivery, publisher
 
 @pytest.mark.parametrize("answer", [None, "ok", ValueError("a bug"), SystemExit(1)])
 def test_anything_but_a_receipt_is_no_confirmation(
-    delivery: PipelinedDelivery, publisher: Waves, answer: object
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher, answer: object
 ) -> None:
     publisher.answers[id_of(4)] = answer
 
@@ -134,7 +136,7 @@ def test_anything_but_a_receipt_is_no_confirmation(
 
 
 def test_answers_that_cannot_be_told_apart_confirm_nothing(
-    delivery: PipelinedDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     publisher.forgets = 1
 
@@ -153,12 +155,15 @@ def test_answers_that_cannot_be_told_apart_confirm_nothing(
     ],
 )
 def test_a_call_that_raises_is_no_confirmation_and_nobodys_fault(
-    delivery: PipelinedDelivery, publisher: Waves, error: Exception, monkeypatch: pytest.MonkeyPatch
+    delivery: PipelinedDelivery,
+    publisher: PipelinedPublisher,
+    error: Exception,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def breaks(_: object, __: object) -> Sequence[Receipt | Exception]:
         raise error
 
-    monkeypatch.setattr(Waves, "publish_many", breaks)
+    monkeypatch.setattr(PipelinedPublisher, "publish_many", breaks)
 
     outcome = deliver_all(delivery, two_aggregates(), stopped=never)
 
@@ -167,7 +172,7 @@ def test_a_call_that_raises_is_no_confirmation_and_nobodys_fault(
 
 
 def test_ctrl_c_keeps_what_was_confirmed_and_gives_back_the_rest(
-    delivery: PipelinedDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     publisher.answers[id_of(2)] = KeyboardInterrupt()
 
@@ -177,14 +182,16 @@ def test_ctrl_c_keeps_what_was_confirmed_and_gives_back_the_rest(
     assert outcome.interrupt is not None
 
 
-def test_no_wave_begins_once_it_is_to_stop(delivery: PipelinedDelivery, publisher: Waves) -> None:
+def test_no_wave_begins_once_it_is_to_stop(
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
+) -> None:
     outcome = deliver_all(delivery, two_aggregates(), stopped=lambda: len(publisher.waves) == 1)
 
     assert rows(outcome) == ([1, 4], [], [], [2, 3, 5])
 
 
 def test_what_might_end_after_its_lease_goes_back(
-    delivery: PipelinedDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     late = [attrs.evolve(one, deadline=103.0) for one in two_aggregates()[:3]]
 
@@ -195,7 +202,7 @@ def test_what_might_end_after_its_lease_goes_back(
 
 
 def test_what_has_lapsed_too_often_is_buried_unsent(
-    delivery: PipelinedDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     spent = attrs.evolve(a_claim(1, of="a"), taken_over=True, attempts=10)
 
@@ -206,13 +213,13 @@ def test_what_has_lapsed_too_often_is_buried_unsent(
 
 
 def test_metrics_that_fail_lose_nothing(
-    delivery: PipelinedDelivery, publisher: Waves, caplog: pytest.LogCaptureFixture
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Broken(CountingMetrics):
         def publish_failed(self, *_: object, **__: object) -> None:
             raise RuntimeError("no such label")
 
-    broken = attrs.evolve(delivery, answers=attrs.evolve(delivery.answers, metrics=Broken()))
+    broken = attrs.evolve(delivery, classifier=attrs.evolve(delivery.classifier, metrics=Broken()))
     publisher.answers[id_of(1)] = EventPublishError(id_of(1), "topic", "not now")
 
     outcome = deliver_all(broken, two_aggregates(), stopped=never)
@@ -221,7 +228,7 @@ def test_metrics_that_fail_lose_nothing(
     assert [record.levelno for record in caplog.records].count(logging.ERROR) == 1
 
 
-def test_the_relay_calls_such_an_event_manager_with_many(publisher: Waves) -> None:
+def test_the_relay_calls_such_an_event_manager_with_many(publisher: PipelinedPublisher) -> None:
     store = InMemoryOutboxStore(SettableClock())
     store.store([a_message(f"m{number}", of=str(number % 2)) for number in range(4)])
 
@@ -232,7 +239,7 @@ def test_the_relay_calls_such_an_event_manager_with_many(publisher: Waves) -> No
 
 
 def test_a_clock_that_cannot_be_read_loses_nothing(
-    delivery: PipelinedDelivery, publisher: Waves
+    delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     def breaks() -> float:
         raise OSError("no clock")
