@@ -50,6 +50,218 @@ _JOIN_MARGIN = dt.timedelta(seconds=1)
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=5))
 
 
+def _no_relay() -> None: ...
+
+
+@attrs.define(kw_only=True, eq=False)
+class EagerOutboxPublisher:
+    """Publishes this process's events within milliseconds of their commit. Thread-safe.
+
+    Its threads start with the first event, are recreated in a forked child, and never keep the
+    interpreter alive. At exit, it sends queued messages for up to ``pool.shutdown_timeout`` and
+    releases the rest to the relay.
+
+    Attributes:
+        store: The outbox store.
+        publisher: The event manager, already started.
+        config: The outbox settings; use the same ones as the relay.
+        pool: The thread and memory limits.
+        health: Tracks broker outages; share it with the relay in the same process.
+        metrics: Receives the publishing metrics.
+        wake_relay: Called when messages are left to the relay; typically ``relay.wake``.
+
+    Raises:
+        ConfigurationError: The lease or grace period is too short for ``publisher.longest_call``.
+        TypeError: An argument has the wrong type.
+    """
+
+    store: IOutboxStore = attrs.field(validator=implements(IOutboxStore))
+    publisher: IStoredEventPublisher = attrs.field(validator=implements(IStoredEventPublisher))
+    config: OutboxRelayConfig = attrs.field(
+        factory=OutboxRelayConfig.default_config, validator=of_type(OutboxRelayConfig)
+    )
+    pool: EagerPoolConfig = attrs.field(factory=EagerPoolConfig, validator=of_type(EagerPoolConfig))
+    health: BrokerHealth = attrs.field(factory=BrokerHealth, validator=of_type(BrokerHealth))
+    metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
+    wake_relay: Callable[[], None] = attrs.field(default=_no_relay, validator=is_callable())
+    monotonic: Callable[[], float] = time.monotonic
+    _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
+    _delivery: LaneDelivery = attrs.field(init=False)
+    _queue: EagerQueue = attrs.field(init=False)
+    _starting: threading.Lock = attrs.field(init=False)
+    _threads: list[threading.Thread] = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.config.check_against(self.publisher.longest_call)
+        self._limited_store = with_limits(self.store, self.config, self.metrics, PublishPath.EAGER)
+        self._delivery = LaneDelivery(
+            publisher=self.publisher,
+            classifier=ResultClassifier(
+                health=self.health,
+                backoff=self.config.backoff,
+                max_attempts=self.config.max_attempts,
+                metrics=self.metrics,
+                path=PublishPath.EAGER,
+            ),
+            monotonic=self.monotonic,
+        )
+        self._reset()
+        reset_in_child(self._reset)
+
+    def _reset(self) -> None:
+        self._queue = EagerQueue(self.pool.queue_size, self.monotonic, self.pool.queue_bytes)
+        self._starting = threading.Lock()
+        self._threads = []
+
+    def reserve(self, count: int) -> Reservation | None:
+        """Reserve queue capacity for events that are about to be inserted.
+
+        Returns:
+            A reservation with which the store claims the rows on insert, or ``None`` if the queue
+            is full, the publisher is shutting down or the broker is unavailable. In that case the
+            rows are inserted unclaimed, and the relay can take them immediately.
+        """
+        if self.health.probe_in > _ZERO:
+            return None
+        token = os.urandom(16).hex()
+        if not self._queue.reserve(token, count, self._end_of_grace()):
+            return None
+        return Reservation(claim_token=token, grace=self.config.grace)
+
+    def cancel(self, reservation: Reservation) -> None:
+        """Cancel a reservation whose transaction did not commit. Never raises."""
+        self._queue.unreserve(reservation.claim_token)
+
+    def announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
+        """Queue committed messages, without waiting for them to be sent. Never raises.
+
+        Call this after the outermost commit, with the messages in the order they were stored.
+        Messages that cannot be queued stay in the outbox for the relay.
+        """
+        try:
+            self._announce(stored, reservation)
+        except Exception:  # the commit succeeded, so the caller must not see an error
+            _logger.exception("eager publisher failed: %d events left to the relay", len(stored))
+            self._leave_to_relay(len(stored))
+
+    def wait_until_idle(self, timeout: dt.timedelta) -> bool:
+        """Wait until no messages are queued or in flight. Return ``False`` on timeout."""
+        check_type("timeout", timeout, dt.timedelta)
+        return self._queue.wait_until_idle(timeout.total_seconds())
+
+    def shutdown(self) -> bool:
+        """Send queued messages for up to ``pool.shutdown_timeout``, release the rest and stop.
+
+        The publisher accepts no reservations or messages afterwards. A second call only waits for
+        work that the first left unfinished. Safe to call from a signal handler.
+
+        Returns:
+            Whether all threads have stopped. If not, a call is hanging, and a relay can claim its
+            rows once their grace period expires.
+        """
+        queue = self._queue
+        was_shut_down = queue.is_aborted
+        queue.close()
+        if not was_shut_down:
+            queue.wait_until_idle(self.pool.shutdown_timeout.total_seconds())
+        queue.close(abort=True)
+        # A second call waits, too: the first may have come from a signal handler that had
+        # interrupted a transaction, whose locks kept the results from being written.
+        has_ended = join_all(self.publisher.longest_call + _JOIN_MARGIN, list(self._threads))
+        if not has_ended and not was_shut_down:
+            _logger.warning(
+                "eager publisher is shutting down, but a call to the event manager or the outbox "
+                "has not returned within %s; a relay takes its messages after the grace period",
+                self.publisher.longest_call,
+            )
+        return has_ended
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self.shutdown()
+
+    def _end_of_grace(self) -> float:
+        return self.monotonic() + self.config.grace.total_seconds()
+
+    def _announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
+        token = None if reservation is None else reservation.claim_token
+        if not stored:
+            if token is not None:
+                self._queue.unreserve(token)
+            return
+        if token is None and self.health.is_away:
+            self._leave_to_relay(len(stored))
+            return
+        if self._queue.put(stored, token=token, give_up_at=self._end_of_grace()):
+            self._start_threads()
+            return
+        self._queue.leave_behind(stored)
+        owned = [one.claim for one in stored if one.claim is not None]
+        if owned:
+            # Owned rows are rejected only during shutdown or after their grace period, too late
+            # for the coordinator. If this release fails, their claims expire with the grace period.
+            self._limited_store.release(owned)
+        self._leave_to_relay(len(stored))
+
+    def _leave_to_relay(self, count: int) -> None:
+        try:
+            if count:
+                self.metrics.left_to_relay(count)
+            self.wake_relay()
+        except Exception:  # the relay polls, so nothing is lost
+            _logger.exception("eager publisher could not wake the relay")
+
+    def _start_threads(self) -> None:
+        if len(self._threads) > self.pool.workers:
+            return
+        with self._starting:
+            if not self._threads:
+                self._start("outbox-eager-coordinator", self._coordinator(self._queue).run)
+                call_at_exit(self.shutdown)
+            while len(self._threads) <= self.pool.workers:
+                self._start(f"outbox-eager-{len(self._threads)}", self._worker(self._queue).run)
+
+    def _replace_worker(self) -> bool:
+        """Start a worker in place of one whose send is overdue; return whether it did."""
+        with self._starting:
+            alive = [one for one in self._threads if one.is_alive()]
+            if self._queue.is_aborted or len(alive) > self.pool.workers + MAX_EXTRA_THREADS:
+                return False
+            self._threads = alive
+            self._start(f"outbox-eager-{len(alive)}", self._worker(self._queue).run)
+            return True
+
+    def _start(self, name: str, target: Callable[[], None]) -> None:
+        self._threads.append(start_thread(name, target))
+
+    def _coordinator(self, queue: EagerQueue) -> "Coordinator":
+        return Coordinator(
+            queue=queue,
+            store=self._limited_store,
+            config=self.config,
+            health=self.health,
+            metrics=self.metrics,
+            leave_to_relay=self._leave_to_relay,
+        )
+
+    def _worker(self, queue: EagerQueue) -> "EagerWorker":
+        return EagerWorker(
+            queue=queue,
+            delivery=self._delivery,
+            send_timeout=self.config.send_timeout,
+            replace=self._replace_worker,
+            health=self.health,
+            leave_to_relay=self._leave_to_relay,
+        )
+
+
 @attrs.define(kw_only=True, eq=False)
 class EagerWorker:
     """A thread that takes lanes from the queue, sends them and returns their results.
@@ -253,216 +465,4 @@ class Coordinator:
             "eager publisher cannot write its results and will retry: %s",
             error,
             exc_info=not known,
-        )
-
-
-def _no_relay() -> None: ...
-
-
-@attrs.define(kw_only=True, eq=False)
-class EagerOutboxPublisher:
-    """Publishes this process's events within milliseconds of their commit. Thread-safe.
-
-    Its threads start with the first event, are recreated in a forked child, and never keep the
-    interpreter alive. At exit, it sends queued messages for up to ``pool.shutdown_timeout`` and
-    releases the rest to the relay.
-
-    Attributes:
-        store: The outbox store.
-        publisher: The event manager, already started.
-        config: The outbox settings; use the same ones as the relay.
-        pool: The thread and memory limits.
-        health: Tracks broker outages; share it with the relay in the same process.
-        metrics: Receives the publishing metrics.
-        wake_relay: Called when messages are left to the relay; typically ``relay.wake``.
-
-    Raises:
-        ConfigurationError: The lease or grace period is too short for ``publisher.longest_call``.
-        TypeError: An argument has the wrong type.
-    """
-
-    store: IOutboxStore = attrs.field(validator=implements(IOutboxStore))
-    publisher: IStoredEventPublisher = attrs.field(validator=implements(IStoredEventPublisher))
-    config: OutboxRelayConfig = attrs.field(
-        factory=OutboxRelayConfig.default_config, validator=of_type(OutboxRelayConfig)
-    )
-    pool: EagerPoolConfig = attrs.field(factory=EagerPoolConfig, validator=of_type(EagerPoolConfig))
-    health: BrokerHealth = attrs.field(factory=BrokerHealth, validator=of_type(BrokerHealth))
-    metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
-    wake_relay: Callable[[], None] = attrs.field(default=_no_relay, validator=is_callable())
-    monotonic: Callable[[], float] = time.monotonic
-    _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
-    _delivery: LaneDelivery = attrs.field(init=False)
-    _queue: EagerQueue = attrs.field(init=False)
-    _starting: threading.Lock = attrs.field(init=False)
-    _threads: list[threading.Thread] = attrs.field(init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self.config.check_against(self.publisher.longest_call)
-        self._limited_store = with_limits(self.store, self.config, self.metrics, PublishPath.EAGER)
-        self._delivery = LaneDelivery(
-            publisher=self.publisher,
-            classifier=ResultClassifier(
-                health=self.health,
-                backoff=self.config.backoff,
-                max_attempts=self.config.max_attempts,
-                metrics=self.metrics,
-                path=PublishPath.EAGER,
-            ),
-            monotonic=self.monotonic,
-        )
-        self._reset()
-        reset_in_child(self._reset)
-
-    def _reset(self) -> None:
-        self._queue = EagerQueue(self.pool.queue_size, self.monotonic, self.pool.queue_bytes)
-        self._starting = threading.Lock()
-        self._threads = []
-
-    def reserve(self, count: int) -> Reservation | None:
-        """Reserve queue capacity for events that are about to be inserted.
-
-        Returns:
-            A reservation with which the store claims the rows on insert, or ``None`` if the queue
-            is full, the publisher is shutting down or the broker is unavailable. In that case the
-            rows are inserted unclaimed, and the relay can take them immediately.
-        """
-        if self.health.probe_in > _ZERO:
-            return None
-        token = os.urandom(16).hex()
-        if not self._queue.reserve(token, count, self._end_of_grace()):
-            return None
-        return Reservation(claim_token=token, grace=self.config.grace)
-
-    def cancel(self, reservation: Reservation) -> None:
-        """Cancel a reservation whose transaction did not commit. Never raises."""
-        self._queue.unreserve(reservation.claim_token)
-
-    def announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
-        """Queue committed messages, without waiting for them to be sent. Never raises.
-
-        Call this after the outermost commit, with the messages in the order they were stored.
-        Messages that cannot be queued stay in the outbox for the relay.
-        """
-        try:
-            self._announce(stored, reservation)
-        except Exception:  # the commit succeeded, so the caller must not see an error
-            _logger.exception("eager publisher failed: %d events left to the relay", len(stored))
-            self._leave_to_relay(len(stored))
-
-    def wait_until_idle(self, timeout: dt.timedelta) -> bool:
-        """Wait until no messages are queued or in flight. Return ``False`` on timeout."""
-        check_type("timeout", timeout, dt.timedelta)
-        return self._queue.wait_until_idle(timeout.total_seconds())
-
-    def shutdown(self) -> bool:
-        """Send queued messages for up to ``pool.shutdown_timeout``, release the rest and stop.
-
-        The publisher accepts no reservations or messages afterwards. A second call only waits for
-        work that the first left unfinished. Safe to call from a signal handler.
-
-        Returns:
-            Whether all threads have stopped. If not, a call is hanging, and a relay can claim its
-            rows once their grace period expires.
-        """
-        queue = self._queue
-        was_shut_down = queue.is_aborted
-        queue.close()
-        if not was_shut_down:
-            queue.wait_until_idle(self.pool.shutdown_timeout.total_seconds())
-        queue.close(abort=True)
-        # A second call waits, too: the first may have come from a signal handler that had
-        # interrupted a transaction, whose locks kept the results from being written.
-        has_ended = join_all(self.publisher.longest_call + _JOIN_MARGIN, list(self._threads))
-        if not has_ended and not was_shut_down:
-            _logger.warning(
-                "eager publisher is shutting down, but a call to the event manager or the outbox "
-                "has not returned within %s; a relay takes its messages after the grace period",
-                self.publisher.longest_call,
-            )
-        return has_ended
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self.shutdown()
-
-    def _end_of_grace(self) -> float:
-        return self.monotonic() + self.config.grace.total_seconds()
-
-    def _announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
-        token = None if reservation is None else reservation.claim_token
-        if not stored:
-            if token is not None:
-                self._queue.unreserve(token)
-            return
-        if token is None and self.health.is_away:
-            self._leave_to_relay(len(stored))
-            return
-        if self._queue.put(stored, token=token, give_up_at=self._end_of_grace()):
-            self._start_threads()
-            return
-        self._queue.leave_behind(stored)
-        owned = [one.claim for one in stored if one.claim is not None]
-        if owned:
-            # Owned rows are rejected only during shutdown or after their grace period, too late
-            # for the coordinator. If this release fails, their claims expire with the grace period.
-            self._limited_store.release(owned)
-        self._leave_to_relay(len(stored))
-
-    def _leave_to_relay(self, count: int) -> None:
-        try:
-            if count:
-                self.metrics.left_to_relay(count)
-            self.wake_relay()
-        except Exception:  # the relay polls, so nothing is lost
-            _logger.exception("eager publisher could not wake the relay")
-
-    def _start_threads(self) -> None:
-        if len(self._threads) > self.pool.workers:
-            return
-        with self._starting:
-            if not self._threads:
-                self._start("outbox-eager-coordinator", self._coordinator(self._queue).run)
-                call_at_exit(self.shutdown)
-            while len(self._threads) <= self.pool.workers:
-                self._start(f"outbox-eager-{len(self._threads)}", self._worker(self._queue).run)
-
-    def _replace_worker(self) -> bool:
-        """Start a worker in place of one whose send is overdue; return whether it did."""
-        with self._starting:
-            alive = [one for one in self._threads if one.is_alive()]
-            if self._queue.is_aborted or len(alive) > self.pool.workers + MAX_EXTRA_THREADS:
-                return False
-            self._threads = alive
-            self._start(f"outbox-eager-{len(alive)}", self._worker(self._queue).run)
-            return True
-
-    def _start(self, name: str, target: Callable[[], None]) -> None:
-        self._threads.append(start_thread(name, target))
-
-    def _coordinator(self, queue: EagerQueue) -> Coordinator:
-        return Coordinator(
-            queue=queue,
-            store=self._limited_store,
-            config=self.config,
-            health=self.health,
-            metrics=self.metrics,
-            leave_to_relay=self._leave_to_relay,
-        )
-
-    def _worker(self, queue: EagerQueue) -> EagerWorker:
-        return EagerWorker(
-            queue=queue,
-            delivery=self._delivery,
-            send_timeout=self.config.send_timeout,
-            replace=self._replace_worker,
-            health=self.health,
-            leave_to_relay=self._leave_to_relay,
         )

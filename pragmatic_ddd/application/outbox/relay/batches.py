@@ -77,220 +77,6 @@ class RelayRound:
         )
 
 
-@attrs.define(eq=False)
-class _Prefetch:
-    """One claim that runs in a background thread."""
-
-    start: StartTask = attrs.field(default=start_task)
-    _task: Task | None = attrs.field(default=None, init=False)
-    _claimed: list[ClaimedMessage] = attrs.field(factory=list, init=False)
-    _error: BaseException | None = attrs.field(default=None, init=False)
-
-    def begin(self, claim: Claim) -> bool:
-        """Start the claim and return whether a thread was available."""
-        self._task = Task("outbox-claim-ahead", lambda: self._run(claim))
-        return self._task.begin(self.start)
-
-    def take(self) -> list[ClaimedMessage]:
-        """Wait for the claim and return its messages, or an empty list if none was started.
-
-        Raises:
-            OutboxStoreError: The claim failed.
-        """
-        if self._task is None:
-            return []
-        self._task.join()  # after Ctrl-C, the next call resumes waiting
-        self._task = None
-        error, self._error = self._error, None
-        claimed, self._claimed = self._claimed, []
-        if error is not None:
-            raise error
-        return claimed
-
-    def _run(self, claim: Claim) -> None:
-        try:
-            self._claimed = claim()
-        except BaseException as error:  # noqa: BLE001  # re-raised by take()
-            self._error = error
-
-
-@attrs.define(eq=False)
-class BatchPrefetcher:
-    """Claims the next batches while the current one is being sent. Not thread-safe.
-
-    Prefetching cannot reorder messages. A claim skips every row behind a claimed one, so
-    concurrent claims get different aggregates, just as the claims of two relays do.
-
-    Two concurrent claims keep the database busy. But if the backlog has few aggregates, they
-    return little and cost more than they save. The prefetch depth therefore adapts: a partial
-    batch lowers it, a run of full batches raises it, and an empty outbox resets it to the maximum.
-
-    Attributes:
-        start: Runs a claim in another thread.
-    """
-
-    start: StartTask = attrs.field(default=start_task)
-    _claims: deque[_Prefetch] = attrs.field(factory=deque, init=False)
-    _depth: int = attrs.field(default=_MAX_PREFETCH_DEPTH, init=False)
-    _full_in_a_row: int = attrs.field(default=0, init=False)
-
-    def begin(self, claim: Claim, *, one_only: bool = False) -> None:
-        """Start claims until the number outstanding reaches the prefetch depth."""
-        limit = min(1, self._depth) if one_only else self._depth
-        while len(self._claims) < limit:
-            one = _Prefetch(self.start)
-            self._claims.append(one)  # append first, so that Ctrl-C cannot orphan the claim
-            if not one.begin(claim):
-                self._claims.pop()  # no thread is available; the next round claims directly
-                return
-
-    def take(self) -> list[ClaimedMessage]:
-        """Wait for the oldest claim that yields messages. Return an empty list if none does.
-
-        Raises:
-            OutboxStoreError: A claim failed. The remaining claims must still be taken.
-        """
-        while self._claims:
-            try:
-                claimed = self._claims[0].take()  # stays queued if Ctrl-C interrupts the wait
-            except Exception:
-                self._claims.popleft()
-                raise
-            self._claims.popleft()
-            if claimed:
-                return claimed
-            self._lower_depth()
-        return []
-
-    def take_all(self, into: list[ClaimedMessage]) -> None:
-        """Wait for all claims and append their messages to ``into``, skipping failed claims.
-
-        After Ctrl-C, ``into`` holds the messages collected so far, and the remaining claims must
-        still be taken.
-        """
-        while self._claims:
-            try:
-                into += self.take()
-            except Exception as error:  # noqa: BLE001  # the other claims must still be released
-                _logger.warning("a prefetch that was no longer needed failed: %s", error)
-
-    def adjust_depth(self, claimed: int, size: int) -> None:
-        """Adjust the depth after a claim for ``size`` messages returned ``claimed`` of them."""
-        if not claimed:  # the next backlog may have different aggregates
-            self._depth, self._full_in_a_row = _MAX_PREFETCH_DEPTH, 0
-        elif claimed < size:
-            self._lower_depth()
-        elif self._depth < _MAX_PREFETCH_DEPTH:
-            self._full_in_a_row += 1
-            if self._full_in_a_row == _FULL_BATCHES_TO_RAISE_DEPTH:
-                self._depth, self._full_in_a_row = self._depth + 1, 0
-
-    def _lower_depth(self) -> None:
-        self._depth, self._full_in_a_row = max(0, self._depth - 1), 0
-
-
-@attrs.define(eq=False)
-class ResultWriter:
-    """Writes the results of batches in order, keeping any it cannot write. Not thread-safe.
-
-    A fully confirmed batch blocks no later message, so it can be written in the background while
-    the next batch is claimed and sent. Any other batch is written immediately, so that no claim
-    takes the successors of a failed message.
-
-    Attributes:
-        store: The outbox store.
-        metrics: Counts the results.
-        path: Identifies the sending path in logs and metrics.
-        start: Runs a write in another thread.
-        confirmed_token: The claim token of the batch being written in the background, if any.
-        unwritten: Results that could not be written yet.
-    """
-
-    store: IOutboxStore
-    metrics: IEventMetrics
-    path: PublishPath
-    start: StartTask = attrs.field(default=start_task)
-    confirmed_token: str | None = attrs.field(default=None, init=False)
-    unwritten: BatchResults = attrs.field(factory=BatchResults, init=False)
-    _task: Task | None = attrs.field(default=None, init=False)
-
-    def write(self, outcome: BatchResults) -> None:
-        """Write all earlier results and then these, in the calling thread.
-
-        Raises:
-            OutboxStoreError: The unwritten results are kept for the next call.
-        """
-        self._finish_before(outcome)
-        self._write(outcome)
-
-    def write_in_background(self, outcome: BatchResults) -> None:
-        """Write all earlier results and then these, in the background if that is safe.
-
-        Raises:
-            OutboxStoreError: As for ``write``.
-        """
-        if not (self.store.settles_beside_claims and outcome.is_confirmed):
-            self.write(outcome)
-            return
-        self._finish_before(outcome)
-        token = outcome.sent[0].claimed.claim_token
-        task = self._task = Task("outbox-settle", lambda: self._write_or_log(outcome))
-        try:
-            has_begun = task.begin(self.start)
-        except BaseException:  # Ctrl-C
-            if task.is_cancelled:
-                self.unwritten.add(outcome)
-            raise
-        if has_begun:
-            self.confirmed_token = token
-        else:
-            self._write(outcome)
-
-    def finish(self) -> None:
-        """Wait for the background write, then retry any unwritten results once.
-
-        Raises:
-            OutboxStoreError: As for ``write``.
-        """
-        if self._task is not None:
-            self._task.join()  # after Ctrl-C, the next call resumes waiting
-            self._task = None
-            self.confirmed_token = None
-        unwritten, self.unwritten = self.unwritten, BatchResults()
-        if unwritten:
-            self._write(unwritten)
-
-    def _finish_before(self, outcome: BatchResults) -> None:
-        try:
-            self.finish()
-        except BaseException:
-            self.unwritten.add(outcome)
-            raise
-
-    def _write(self, outcome: BatchResults) -> None:
-        try:
-            self._write_even_if_interrupted(outcome)
-        except BaseException:
-            self.unwritten.add(outcome)
-            raise
-
-    def _write_even_if_interrupted(self, outcome: BatchResults) -> None:
-        try:
-            outcome.write(self.store, self.metrics, self.path)
-        except KeyboardInterrupt:  # retry now, because the process is probably about to exit
-            outcome.write(self.store, self.metrics, self.path)
-            raise
-
-    def _write_or_log(self, outcome: BatchResults) -> None:
-        try:
-            outcome.write(self.store, self.metrics, self.path)
-        except BaseException as error:  # the thread's outermost frame
-            self.unwritten.add(outcome)
-            if not isinstance(error, Exception):
-                raise
-            _logger.warning("results could not be written and will be retried: %s", error)
-
-
 @attrs.define(kw_only=True, eq=False)
 class RelayRounds:
     """Runs the rounds of one relay. Not thread-safe.
@@ -319,8 +105,8 @@ class RelayRounds:
     after_round: Callable[[RelayRound], dt.timedelta]
     wake_up: WakeUp
     monotonic: Callable[[], float] = time.monotonic
-    writer: ResultWriter = attrs.field(init=False)
-    _prefetcher: BatchPrefetcher = attrs.field(init=False)
+    writer: "ResultWriter" = attrs.field(init=False)
+    _prefetcher: "BatchPrefetcher" = attrs.field(init=False)
     _last_batch_took: float = attrs.field(default=0.0, init=False)
     _last_claim_took: float = attrs.field(default=0.0, init=False)
 
@@ -564,3 +350,217 @@ class RelayRounds:
         if len(claimed) >= size or claimed[0].taken_over:
             return True
         return sum(len(one.message.payload) for one in claimed) >= self.config.batch_bytes
+
+
+@attrs.define(eq=False)
+class ResultWriter:
+    """Writes the results of batches in order, keeping any it cannot write. Not thread-safe.
+
+    A fully confirmed batch blocks no later message, so it can be written in the background while
+    the next batch is claimed and sent. Any other batch is written immediately, so that no claim
+    takes the successors of a failed message.
+
+    Attributes:
+        store: The outbox store.
+        metrics: Counts the results.
+        path: Identifies the sending path in logs and metrics.
+        start: Runs a write in another thread.
+        confirmed_token: The claim token of the batch being written in the background, if any.
+        unwritten: Results that could not be written yet.
+    """
+
+    store: IOutboxStore
+    metrics: IEventMetrics
+    path: PublishPath
+    start: StartTask = attrs.field(default=start_task)
+    confirmed_token: str | None = attrs.field(default=None, init=False)
+    unwritten: BatchResults = attrs.field(factory=BatchResults, init=False)
+    _task: Task | None = attrs.field(default=None, init=False)
+
+    def write(self, outcome: BatchResults) -> None:
+        """Write all earlier results and then these, in the calling thread.
+
+        Raises:
+            OutboxStoreError: The unwritten results are kept for the next call.
+        """
+        self._finish_before(outcome)
+        self._write(outcome)
+
+    def write_in_background(self, outcome: BatchResults) -> None:
+        """Write all earlier results and then these, in the background if that is safe.
+
+        Raises:
+            OutboxStoreError: As for ``write``.
+        """
+        if not (self.store.settles_beside_claims and outcome.is_confirmed):
+            self.write(outcome)
+            return
+        self._finish_before(outcome)
+        token = outcome.sent[0].claimed.claim_token
+        task = self._task = Task("outbox-settle", lambda: self._write_or_log(outcome))
+        try:
+            has_begun = task.begin(self.start)
+        except BaseException:  # Ctrl-C
+            if task.is_cancelled:
+                self.unwritten.add(outcome)
+            raise
+        if has_begun:
+            self.confirmed_token = token
+        else:
+            self._write(outcome)
+
+    def finish(self) -> None:
+        """Wait for the background write, then retry any unwritten results once.
+
+        Raises:
+            OutboxStoreError: As for ``write``.
+        """
+        if self._task is not None:
+            self._task.join()  # after Ctrl-C, the next call resumes waiting
+            self._task = None
+            self.confirmed_token = None
+        unwritten, self.unwritten = self.unwritten, BatchResults()
+        if unwritten:
+            self._write(unwritten)
+
+    def _finish_before(self, outcome: BatchResults) -> None:
+        try:
+            self.finish()
+        except BaseException:
+            self.unwritten.add(outcome)
+            raise
+
+    def _write(self, outcome: BatchResults) -> None:
+        try:
+            self._write_even_if_interrupted(outcome)
+        except BaseException:
+            self.unwritten.add(outcome)
+            raise
+
+    def _write_even_if_interrupted(self, outcome: BatchResults) -> None:
+        try:
+            outcome.write(self.store, self.metrics, self.path)
+        except KeyboardInterrupt:  # retry now, because the process is probably about to exit
+            outcome.write(self.store, self.metrics, self.path)
+            raise
+
+    def _write_or_log(self, outcome: BatchResults) -> None:
+        try:
+            outcome.write(self.store, self.metrics, self.path)
+        except BaseException as error:  # the thread's outermost frame
+            self.unwritten.add(outcome)
+            if not isinstance(error, Exception):
+                raise
+            _logger.warning("results could not be written and will be retried: %s", error)
+
+
+@attrs.define(eq=False)
+class _Prefetch:
+    """One claim that runs in a background thread."""
+
+    start: StartTask = attrs.field(default=start_task)
+    _task: Task | None = attrs.field(default=None, init=False)
+    _claimed: list[ClaimedMessage] = attrs.field(factory=list, init=False)
+    _error: BaseException | None = attrs.field(default=None, init=False)
+
+    def begin(self, claim: Claim) -> bool:
+        """Start the claim and return whether a thread was available."""
+        self._task = Task("outbox-claim-ahead", lambda: self._run(claim))
+        return self._task.begin(self.start)
+
+    def take(self) -> list[ClaimedMessage]:
+        """Wait for the claim and return its messages, or an empty list if none was started.
+
+        Raises:
+            OutboxStoreError: The claim failed.
+        """
+        if self._task is None:
+            return []
+        self._task.join()  # after Ctrl-C, the next call resumes waiting
+        self._task = None
+        error, self._error = self._error, None
+        claimed, self._claimed = self._claimed, []
+        if error is not None:
+            raise error
+        return claimed
+
+    def _run(self, claim: Claim) -> None:
+        try:
+            self._claimed = claim()
+        except BaseException as error:  # noqa: BLE001  # re-raised by take()
+            self._error = error
+
+
+@attrs.define(eq=False)
+class BatchPrefetcher:
+    """Claims the next batches while the current one is being sent. Not thread-safe.
+
+    Prefetching cannot reorder messages. A claim skips every row behind a claimed one, so
+    concurrent claims get different aggregates, just as the claims of two relays do.
+
+    Two concurrent claims keep the database busy. But if the backlog has few aggregates, they
+    return little and cost more than they save. The prefetch depth therefore adapts: a partial
+    batch lowers it, a run of full batches raises it, and an empty outbox resets it to the maximum.
+
+    Attributes:
+        start: Runs a claim in another thread.
+    """
+
+    start: StartTask = attrs.field(default=start_task)
+    _claims: deque[_Prefetch] = attrs.field(factory=deque, init=False)
+    _depth: int = attrs.field(default=_MAX_PREFETCH_DEPTH, init=False)
+    _full_in_a_row: int = attrs.field(default=0, init=False)
+
+    def begin(self, claim: Claim, *, one_only: bool = False) -> None:
+        """Start claims until the number outstanding reaches the prefetch depth."""
+        limit = min(1, self._depth) if one_only else self._depth
+        while len(self._claims) < limit:
+            one = _Prefetch(self.start)
+            self._claims.append(one)  # append first, so that Ctrl-C cannot orphan the claim
+            if not one.begin(claim):
+                self._claims.pop()  # no thread is available; the next round claims directly
+                return
+
+    def take(self) -> list[ClaimedMessage]:
+        """Wait for the oldest claim that yields messages. Return an empty list if none does.
+
+        Raises:
+            OutboxStoreError: A claim failed. The remaining claims must still be taken.
+        """
+        while self._claims:
+            try:
+                claimed = self._claims[0].take()  # stays queued if Ctrl-C interrupts the wait
+            except Exception:
+                self._claims.popleft()
+                raise
+            self._claims.popleft()
+            if claimed:
+                return claimed
+            self._lower_depth()
+        return []
+
+    def take_all(self, into: list[ClaimedMessage]) -> None:
+        """Wait for all claims and append their messages to ``into``, skipping failed claims.
+
+        After Ctrl-C, ``into`` holds the messages collected so far, and the remaining claims must
+        still be taken.
+        """
+        while self._claims:
+            try:
+                into += self.take()
+            except Exception as error:  # noqa: BLE001  # the other claims must still be released
+                _logger.warning("a prefetch that was no longer needed failed: %s", error)
+
+    def adjust_depth(self, claimed: int, size: int) -> None:
+        """Adjust the depth after a claim for ``size`` messages returned ``claimed`` of them."""
+        if not claimed:  # the next backlog may have different aggregates
+            self._depth, self._full_in_a_row = _MAX_PREFETCH_DEPTH, 0
+        elif claimed < size:
+            self._lower_depth()
+        elif self._depth < _MAX_PREFETCH_DEPTH:
+            self._full_in_a_row += 1
+            if self._full_in_a_row == _FULL_BATCHES_TO_RAISE_DEPTH:
+                self._depth, self._full_in_a_row = self._depth + 1, 0
+
+    def _lower_depth(self) -> None:
+        self._depth, self._full_in_a_row = max(0, self._depth - 1), 0

@@ -49,44 +49,6 @@ _ZERO = dt.timedelta()
 _MIN_SLEEP = dt.timedelta(milliseconds=1)
 
 
-@attrs.frozen(kw_only=True, eq=False)
-class RelayPace:
-    """Computes the delay between two rounds.
-
-    Attributes:
-        poll_interval: The maximum delay.
-        store: Reports when the next message is due.
-        health: Reports when the next probe is due during an outage.
-        maintenance: Reports when the next maintenance job is due.
-    """
-
-    poll_interval: dt.timedelta
-    store: IOutboxStore
-    health: BrokerHealth
-    maintenance: OutboxMaintenance
-
-    def delay_after(self, done: RelayRound) -> dt.timedelta:
-        """Return how long to sleep after a round.
-
-        Raises:
-            OutboxStoreError: The query for the next due message failed.
-        """
-        if done.claimed and not self.health.is_away:
-            # More may be due even if the batch was not full: a claim skips rows that it cannot
-            # yet prove to be in order, and rows with an expired lease are claimed separately.
-            return _ZERO
-        delay = self.poll_interval
-        probe_in = self.health.probe_in
-        if done.claimed or probe_in > _ZERO:
-            return max(min(delay, probe_in), _MIN_SLEEP)
-        # A probe that is due but has nothing to send waits like any other round.
-        delay = min(delay, self.maintenance.due_in())
-        next_due = self.store.next_due_in()
-        if next_due is not None:
-            delay = min(delay, next_due)
-        return max(delay, _MIN_SLEEP)
-
-
 @attrs.define(kw_only=True, eq=False)
 class OutboxRelay:
     """Publishes due messages from the outbox. Any number of relays can run, on any hosts.
@@ -116,7 +78,7 @@ class OutboxRelay:
     monotonic: Callable[[], float] = time.monotonic
     _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
     _maintenance: OutboxMaintenance = attrs.field(init=False)
-    _pace: RelayPace = attrs.field(init=False)
+    _pace: "RelayPace" = attrs.field(init=False)
     _wake_up: WakeUp = attrs.field(init=False)
     _stopping: bool = attrs.field(default=False, init=False)
     # Reentrant: a signal handler may call shutdown() in the thread that runs the relay.
@@ -311,3 +273,41 @@ class OutboxRelay:
         while not self._stopping and (left := end - time.monotonic()) > 0.0:
             if self._wake_up.sleep(left) and may_be_woken:
                 return
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class RelayPace:
+    """Computes the delay between two rounds.
+
+    Attributes:
+        poll_interval: The maximum delay.
+        store: Reports when the next message is due.
+        health: Reports when the next probe is due during an outage.
+        maintenance: Reports when the next maintenance job is due.
+    """
+
+    poll_interval: dt.timedelta
+    store: IOutboxStore
+    health: BrokerHealth
+    maintenance: OutboxMaintenance
+
+    def delay_after(self, done: RelayRound) -> dt.timedelta:
+        """Return how long to sleep after a round.
+
+        Raises:
+            OutboxStoreError: The query for the next due message failed.
+        """
+        if done.claimed and not self.health.is_away:
+            # More may be due even if the batch was not full: a claim skips rows that it cannot
+            # yet prove to be in order, and rows with an expired lease are claimed separately.
+            return _ZERO
+        delay = self.poll_interval
+        probe_in = self.health.probe_in
+        if done.claimed or probe_in > _ZERO:
+            return max(min(delay, probe_in), _MIN_SLEEP)
+        # A probe that is due but has nothing to send waits like any other round.
+        delay = min(delay, self.maintenance.due_in())
+        next_due = self.store.next_due_in()
+        if next_due is not None:
+            delay = min(delay, next_due)
+        return max(delay, _MIN_SLEEP)
