@@ -68,7 +68,7 @@ class TalkingLifecycle:
     name: str
     fails_to_start: bool = False
     fails_to_end: bool = False
-    error: type[Exception] = RuntimeError
+    error: type[BaseException] = RuntimeError
 
     def start(self) -> None:
         say(f"start {self.name}")
@@ -162,6 +162,11 @@ def cannot_start() -> RelayApplication:
 def cannot_end() -> RelayApplication:
     lifecycles = [TalkingLifecycle("a"), TalkingLifecycle("b", fails_to_end=True)]
     return RelayApplication(relay=a_relay(), lifecycles=lifecycles)
+
+
+def exits_during_shutdown() -> RelayApplication:
+    lifecycle = TalkingLifecycle("a", fails_to_end=True, error=SystemExit)
+    return RelayApplication(relay=a_relay(), lifecycles=[lifecycle])
 
 
 def cannot_end_as_expected() -> RelayApplication:

@@ -1,4 +1,4 @@
-"""A module whose import says what is not installed."""
+"""A module that reports a missing optional dependency when it is imported."""
 
 from pragmatic_ddd.errors import MissingDependencyError
 

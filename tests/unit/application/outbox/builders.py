@@ -1,4 +1,4 @@
-"""What the tests of the outbox path build their stories from."""
+"""Message builders, instrumented stores and synchronization tools for the outbox tests."""
 
 import contextlib
 import datetime as dt
@@ -85,27 +85,27 @@ def unowned(row: int, *, of: str = "1") -> StoredMessage:
 
 
 def eventually(condition: Callable[[], object], *, within: dt.timedelta = DEADLINE) -> None:
-    """Wait for what another thread is about to do; fail when it does not happen in time."""
+    """Poll until the condition holds, and fail on timeout."""
     deadline = time.monotonic() + within.total_seconds()
     while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.001)
 
 
 class CtrlC:
-    """Presses Ctrl-C, for real and until it is noticed, when the main thread waits for a task."""
+    """Sends a real SIGINT while the main thread waits for a task, until it is handled."""
 
     def __init__(self) -> None:
         self.waits: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._is_noticed = threading.Event()
 
     def presses(self, waits: int = 1) -> None:
-        """Press when the main thread waits for the so many-th time."""
+        """Interrupt the nth wait of the main thread."""
         for _ in range(waits):
             self.sees_main_wait()
         main = threading.main_thread().ident
         assert main is not None
-        while not self._is_noticed.wait(0.01):  # at the very moment before a wait it is not
+        while not self._is_noticed.wait(0.01):  # a signal just before the wait does not end it
             signal.pthread_kill(main, signal.SIGINT)
 
     def sees_main_wait(self) -> None:
@@ -136,7 +136,7 @@ def simulated_ctrl_c() -> Iterator[CtrlC]:
 
 @contextlib.contextmanager
 def ctrl_c_at_wait(number: int = 1) -> Iterator[None]:
-    """Have Ctrl-C pressed when the main thread waits for a task for the so many-th time."""
+    """Interrupt the main thread's nth wait for a task with Ctrl-C."""
     with simulated_ctrl_c() as user:
         thread = threading.Thread(target=user.presses, args=(number,))
         thread.start()
@@ -171,7 +171,7 @@ def status(store: InMemoryOutboxStore, message_id: str) -> OutboxStatus:
 
 @attrs.define(eq=False)
 class WatchedStore(InMemoryOutboxStore):
-    """An outbox that remembers what was asked of it, and fails when it is told to.
+    """A store that records its calls and can be made to fail.
 
     Attributes:
         calls: Method and number of rows, in order.
@@ -234,7 +234,7 @@ def failing(*names: str, times: int = 1) -> Callable[[str], None]:
 
 @attrs.define(eq=False)
 class ConcurrentStore(WatchedStore):
-    """One that gains from it, as databases do."""
+    """A store that can write results concurrently with claims, like a database server."""
 
     @property
     def settles_beside_claims(self) -> bool:
@@ -242,7 +242,7 @@ class ConcurrentStore(WatchedStore):
 
 
 class Gate:
-    """Holds up the first call of a store's method until it is opened; for ``before``."""
+    """Blocks the first call of a store's method until it is opened; for ``before``."""
 
     def __init__(self, name: str) -> None:
         self._name = name

@@ -1,4 +1,4 @@
-"""Forks, signals and the end of the interpreter, each in a process of its own."""
+"""Forks, signals and interpreter exit, each tested in a subprocess."""
 
 import subprocess
 import time

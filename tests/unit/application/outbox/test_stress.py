@@ -1,4 +1,4 @@
-"""Everything at once, with an outbox and a broker that fail at random; seeded, and bounded."""
+"""The eager publisher and two relays together, with seeded random store and broker failures."""
 
 import random
 import threading

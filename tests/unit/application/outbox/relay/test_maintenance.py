@@ -1,3 +1,5 @@
+"""Scheduling and error handling of the relay's maintenance jobs."""
+
 import datetime as dt
 
 import pytest

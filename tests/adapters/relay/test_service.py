@@ -306,3 +306,10 @@ def test_wrong_arguments_are_explained(start: Start, arguments: list[str], reaso
 
     assert process.exit_code() == 2
     assert reason in process.logged()
+
+
+def test_the_process_ends_and_says_that_it_has_failed(start: Start) -> None:
+    process = run(start, "exits_during_shutdown", "--once")
+
+    assert process.exit_code() == 1
+    assert "could not be shut down" in process.logged()

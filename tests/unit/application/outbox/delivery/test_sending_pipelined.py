@@ -1,4 +1,4 @@
-"""Many aggregates in one call: each in its order, none kept by another one's failure."""
+"""PipelinedDelivery: many aggregates per call, each in order and isolated from the others."""
 
 import datetime as dt
 import logging

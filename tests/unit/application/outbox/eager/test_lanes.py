@@ -1,3 +1,5 @@
+"""The per-aggregate queue of the eager publisher."""
+
 from pragmatic_ddd.application.outbox.eager.lanes import Lane
 from tests.unit.application.outbox.builders import a_claim, owned, unowned
 

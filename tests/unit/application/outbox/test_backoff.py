@@ -1,3 +1,5 @@
+"""Exponential backoff with jitter and a cap."""
+
 import datetime as dt
 
 import pytest

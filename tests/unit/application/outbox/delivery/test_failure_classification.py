@@ -1,3 +1,5 @@
+"""BrokerHealth: which failures count as attempts, probing and ramping up."""
+
 import logging
 
 import attrs

@@ -1,3 +1,5 @@
+"""EagerOutboxPublisher: ordering, capacity, outages and shutdown."""
+
 import logging
 import threading
 import time

@@ -1,3 +1,5 @@
+"""OutboxRelay: rounds, sleeping, error handling and shutdown."""
+
 import datetime as dt
 import logging
 import threading

@@ -1,4 +1,4 @@
-"""Batches that are claimed while the one before is being sent."""
+"""Relay rounds that prefetch the next batches while one is being sent."""
 
 import datetime as dt
 import itertools

@@ -1,3 +1,5 @@
+"""EagerQueue: capacity, and passing lanes between threads."""
+
 import threading
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""How many batches are claimed beside one that is being sent."""
+"""BatchPrefetcher: the order of prefetched batches, errors and the adaptive depth."""
 
 import threading
 from collections.abc import Callable, Sequence

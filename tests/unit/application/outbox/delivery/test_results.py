@@ -1,3 +1,5 @@
+"""BatchResults: writing results in bulk, and counting those rejected by fencing."""
+
 import logging
 
 import pytest

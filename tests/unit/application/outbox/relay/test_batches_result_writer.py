@@ -1,4 +1,4 @@
-"""Results written beside the next claim: when that is done, and what holds when it fails."""
+"""ResultWriter: when results are written in the background, and what happens if that fails."""
 
 import datetime as dt
 import threading
