@@ -1,31 +1,38 @@
-"""``python -m pragmatic_ddd_relay backlog``, ``failed``, ``replay`` and ``skip``, as processes."""
+"""The operator commands of ``python -m pragmatic_ddd_relay``."""
 
 import datetime as dt
+import io
+import logging
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
 import pytest
 
 from pragmatic_ddd.ports import FailedTry, OutboxMessage, OutboxStatus
 from pragmatic_ddd.testing.messages import a_message
+from pragmatic_ddd_relay.command_line import main
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, metadata
 from tests.adapters.relay.shop import outbox_in
 from tests.script import ROOT, child_environment
 
 _TIMEOUT_SECONDS = 40
+_APP = ["--app", "tests.adapters.relay.shop:application"]
 
 
 class Operator:
-    """Asks of the outbox in a file."""
+    """Runs commands against an outbox in a SQLite file."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
         self.store: SqlAlchemyOutboxStore = outbox_in(file)
         metadata.create_all(self.store.engine)
 
-    def are_dead(self, *messages: OutboxMessage, error: str = "EventPublishError: no") -> None:
+    def add_dead_letters(
+        self, *messages: OutboxMessage, error: str = "EventPublishError: no"
+    ) -> None:
         self.store.store(messages)
         claimed = self.store.claim_pending(batch_size=100, lease=dt.timedelta(minutes=1))
         assert len(claimed) == len(messages)
@@ -36,10 +43,27 @@ class Operator:
         assert entry is not None
         return entry.status
 
-    def asks(self, *arguments: str, encoding: str = "utf-8") -> subprocess.CompletedProcess[str]:
-        app = ["--app", "tests.adapters.relay.shop:application"]
+    def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Run a command in this process, which saves importing SQLAlchemy again."""
+        out, err = io.StringIO(), io.StringIO()
+        with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err):
+            patch.setenv("OUTBOX_FILE", str(self._file))
+            patch.setattr("tests.adapters.relay.shop.outbox_in", lambda _: self.store)
+            patch.setattr(logging.root, "handlers", [])  # so that main() logs to stderr
+            level = logging.root.level
+            try:
+                code = main([*arguments, *_APP])
+            except SystemExit as error:
+                code = error.code
+            finally:
+                logging.root.setLevel(level)
+        return subprocess.CompletedProcess(arguments, code, out.getvalue(), err.getvalue())
+
+    def run_process(
+        self, *arguments: str, encoding: str = "utf-8"
+    ) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [sys.executable, "-m", "pragmatic_ddd_relay", *arguments, *app],
+            [sys.executable, "-m", "pragmatic_ddd_relay", *arguments, *_APP],
             cwd=ROOT,
             env=child_environment(OUTBOX_FILE=str(self._file), PYTHONIOENCODING=encoding),
             capture_output=True,
@@ -57,10 +81,10 @@ def operator(tmp_path: Path) -> Iterator[Operator]:
 
 
 def test_the_backlog_is_counted_without_starting_anything(operator: Operator) -> None:
-    operator.are_dead(a_message("m1", of="a"))
+    operator.add_dead_letters(a_message("m1", of="a"))
     operator.store.store([a_message("m2", of="b"), a_message("m3", of="c")])
 
-    done = operator.asks("backlog")
+    done = operator.run("backlog")
 
     assert (done.returncode, done.stderr) == (0, "")
     *counts, age = done.stdout.splitlines()
@@ -71,14 +95,14 @@ def test_the_backlog_is_counted_without_starting_anything(operator: Operator) ->
 
 
 def test_dead_letters_are_listed_one_on_each_line_in_columns(operator: Operator) -> None:
-    operator.are_dead(
+    operator.add_dead_letters(
         a_message("m1", of="a\tb\x1b[2J"), error="RuntimeError: first\nsecond " + "x" * 3000
     )
-    operator.are_dead(a_message("m2", of="é"))
+    operator.add_dead_letters(a_message("m2", of="é"))
     entry = operator.store.find("m1")
     assert entry is not None
 
-    done = operator.asks("failed")
+    done = operator.run("failed")
 
     assert (done.returncode, done.stderr) == (0, "")
     first, second = done.stdout.splitlines()
@@ -98,20 +122,20 @@ def test_dead_letters_are_listed_one_on_each_line_in_columns(operator: Operator)
 
 
 def test_what_the_terminal_cannot_show_is_escaped(operator: Operator) -> None:
-    operator.are_dead(a_message("m1", of="é"))
+    operator.add_dead_letters(a_message("m1", of="é"))
 
-    done = operator.asks("failed", encoding="ascii")
+    done = operator.run_process("failed", encoding="ascii")
 
     assert done.returncode == 0, done.stderr
     assert done.stdout.split("\t")[2] == r"\xe9"
 
 
 def test_dead_letters_come_a_page_at_a_time(operator: Operator) -> None:
-    operator.are_dead(*[a_message(f"m{number}", of=str(number)) for number in range(3)])
+    operator.add_dead_letters(*[a_message(f"m{number}", of=str(number)) for number in range(3)])
 
-    page = operator.asks("failed", "--limit", "2")
-    rest = operator.asks("failed", *page.stderr.split()[-2:])
-    nothing = operator.asks("failed", "--after-id", "99")
+    page = operator.run("failed", "--limit", "2")
+    rest = operator.run("failed", *page.stderr.split()[-2:])
+    nothing = operator.run("failed", "--after-id", "99")
 
     assert [line.split("\t")[0] for line in page.stdout.splitlines()] == ["m0", "m1"]
     assert page.stderr == "there may be more: --after-id 2\n"
@@ -121,8 +145,8 @@ def test_dead_letters_come_a_page_at_a_time(operator: Operator) -> None:
 
 
 def test_a_reader_that_reads_no_further_ends_the_list_in_silence(operator: Operator) -> None:
-    operator.are_dead(*[a_message(f"m{number}", of=str(number)) for number in range(50)])
-    operator.are_dead(a_message("m", of="a"), error="x" * 4000)
+    operator.add_dead_letters(*[a_message(f"m{number}", of=str(number)) for number in range(50)])
+    operator.add_dead_letters(a_message("m", of="a"), error="x" * 4000)
     command = f"{sys.executable} -m pragmatic_ddd_relay failed --app tests.adapters.relay.shop:"
 
     done = subprocess.run(
@@ -139,15 +163,15 @@ def test_a_reader_that_reads_no_further_ends_the_list_in_silence(operator: Opera
 
 
 def test_where_nothing_is_dead_it_is_said(operator: Operator) -> None:
-    done = operator.asks("failed")
+    done = operator.run("failed")
 
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "no dead letters\n")
 
 
 def test_dead_letters_are_replayed(operator: Operator) -> None:
-    operator.are_dead(a_message("m1", of="a"), a_message("m2", of="b"))
+    operator.add_dead_letters(a_message("m1", of="a"), a_message("m2", of="b"))
 
-    done = operator.asks("replay", "m1", "m2", "m1")
+    done = operator.run("replay", "m1", "m2", "m1")
 
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout == "replayed 2 of 2; a relay will send them on its next poll\n"
@@ -155,10 +179,10 @@ def test_dead_letters_are_replayed(operator: Operator) -> None:
 
 
 def test_what_was_not_replayed_is_said_and_fails_the_command(operator: Operator) -> None:
-    operator.are_dead(a_message("m1", of="a"), a_message("m2", of="b"))
+    operator.add_dead_letters(a_message("m1", of="a"), a_message("m2", of="b"))
     operator.store.skip(["m2"], by="ann", reason="no")
 
-    done = operator.asks("replay", "m1", "m2", "m\n9")
+    done = operator.run("replay", "m1", "m2", "m\n9")
 
     assert done.returncode == 1
     assert done.stdout.startswith("replayed 1 of 3;")
@@ -169,19 +193,21 @@ def test_what_was_not_replayed_is_said_and_fails_the_command(operator: Operator)
 
 
 def test_what_was_skipped_is_replayed_where_that_is_asked_for(operator: Operator) -> None:
-    operator.are_dead(a_message("m1"))
+    operator.add_dead_letters(a_message("m1"))
     operator.store.skip(["m1"], by="ann", reason="no")
 
-    done = operator.asks("replay", "m1", "--out-of-order")
+    done = operator.run("replay", "m1", "--out-of-order")
 
     assert (done.returncode, done.stderr) == (0, "")
     assert operator.status("m1") == OutboxStatus.PENDING
 
 
 def test_dead_letters_are_skipped_by_somebody_for_a_reason(operator: Operator) -> None:
-    operator.are_dead(a_message("m1"))
+    operator.add_dead_letters(a_message("m1"))
 
-    done = operator.asks("skip", "m1", "m9", "--by", "ann", "--reason", "there are no unicorns")
+    done = operator.run_process(
+        "skip", "m1", "m9", "--by", "ann", "--reason", "there are no unicorns"
+    )
 
     assert done.returncode == 1
     assert done.stdout.startswith("skipped 1 of 2;")
@@ -196,7 +222,7 @@ def test_dead_letters_are_skipped_by_somebody_for_a_reason(operator: Operator) -
 def test_an_outbox_that_cannot_be_read_is_one_sentence(operator: Operator) -> None:
     metadata.drop_all(operator.store.engine)
 
-    done = operator.asks("failed")
+    done = operator.run("failed")
 
     assert (done.returncode, done.stdout) == (1, "")
     (line,) = done.stderr.splitlines()
@@ -218,9 +244,9 @@ def test_an_outbox_that_cannot_be_read_is_one_sentence(operator: Operator) -> No
 def test_wrong_arguments_change_nothing(
     operator: Operator, arguments: list[str], reason: str
 ) -> None:
-    operator.are_dead(a_message("m1"))
+    operator.add_dead_letters(a_message("m1"))
 
-    done = operator.asks(*arguments)
+    done = operator.run(*arguments)
 
     assert done.returncode == 2
     assert reason in done.stderr

@@ -46,7 +46,8 @@ def test_it_is_alive_until_its_work_is_done(gate: threading.Event) -> None:
 
 def test_who_was_interrupted_waits_again(gate: threading.Event) -> None:
     thread = waiting(gate)
-    noticed = threading.Event()
+    noticed, may_press = threading.Event(), threading.Lock()
+    may_press.acquire()
 
     def notice(*_: object) -> None:
         if not noticed.is_set():
@@ -54,15 +55,20 @@ def test_who_was_interrupted_waits_again(gate: threading.Event) -> None:
             raise KeyboardInterrupt
 
     def press() -> None:
+        may_press.acquire()
         main = threading.main_thread().ident
         assert main is not None
         while not noticed.wait(0.01):
             signal.pthread_kill(main, signal.SIGINT)
 
+    def join() -> None:
+        may_press.release()
+        join_all(DEADLINE, [thread])
+
     before = signal.signal(signal.SIGINT, notice)
     pressing = start_thread("presses Ctrl-C", press)
     with pytest.raises(KeyboardInterrupt):
-        join_all(DEADLINE, [thread])
+        join()
     pressing.join()
     signal.signal(signal.SIGINT, before)
 
@@ -109,12 +115,13 @@ def test_what_is_forgotten_ends_no_sleep() -> None:
     assert not wake_up.sleep(0)
 
 
-def test_a_sleep_that_nobody_ends_takes_its_time() -> None:
+def test_a_sleep_that_nobody_ends_takes_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"{WakeUp.__module__}._MAX_WAIT_SECONDS", 0.1)
     begun = time.monotonic()
 
-    assert not WakeUp().sleep(1.2)
+    assert not WakeUp().sleep(0.25)
 
-    assert time.monotonic() - begun >= 1.2
+    assert time.monotonic() - begun >= 0.25
 
 
 def test_another_thread_ends_the_sleep() -> None:

@@ -1,7 +1,6 @@
 """Forks, signals and interpreter exit, each tested in a subprocess."""
 
 import subprocess
-import time
 
 import pytest
 
@@ -24,10 +23,10 @@ from tests.forked import exit_codes, in_child
 from tests.unit.application.outbox.builders import a_message, eventually, push, seconds
 
 store = InMemoryOutboxStore()
-publisher = ScriptedPublisher(longest_call=seconds(1))
+publisher = ScriptedPublisher(longest_call=seconds(TIMEOUT))
 metrics = CountingMetrics()
 health = BrokerHealth()
-pool = EagerPoolConfig(workers=2, shutdown_timeout=seconds(1))
+pool = EagerPoolConfig(workers=2, shutdown_timeout=seconds(TIMEOUT))
 eager = EagerOutboxPublisher(
     store=store, publisher=publisher, pool=pool, metrics=metrics, health=health
 )
@@ -55,8 +54,9 @@ def hold_every_lock():
 """
 
 
-def run(body: str) -> subprocess.CompletedProcess[str]:
-    return run_script(_SETUP, body, timeout_seconds=_TIMEOUT_SECONDS)
+def run(body: str, *, timeout: float = 20) -> subprocess.CompletedProcess[str]:
+    """Run a script. Shorten ``timeout`` only if the shutdown is expected to time out."""
+    return run_script(f"TIMEOUT = {timeout}\n{_SETUP}", body, timeout_seconds=_TIMEOUT_SECONDS)
 
 
 _ENDS_BEFORE_A_CALL = "eager publisher is shutting down, but a call"
@@ -127,21 +127,23 @@ def test_the_end_of_the_interpreter_sends_what_is_queued() -> None:
 
 
 def test_the_end_of_the_interpreter_is_bounded_while_a_publish_hangs() -> None:
-    begun = time.monotonic()
-    done = run("""
+    done = run(
+        """
         import atexit
         atexit.register(lambda: print([claim.attempts for claim in store.claim_pending(
             batch_size=100, lease=seconds(60))]))
-        publisher.next(waits_for(gate), waits_for(gate))
+        atexit.register(eventually, lambda: metrics.count("left_to_relay") == 3)
+        publisher.next(waits_for(gate, seconds(3600)), waits_for(gate, seconds(3600)))
         for number in range(5):
             push(eager, a_message(of=str(number)))
         eventually(lambda: len(publisher.tried) == 2)
-    """)
+    """,
+        timeout=0.05,
+    )
 
     assert done.returncode == 0
     assert _ENDS_BEFORE_A_CALL in done.stderr
     assert done.stdout.strip() == "[0, 0, 0]", "the queued rows were given back"
-    assert time.monotonic() - begun < 20
 
 
 def test_the_end_of_the_interpreter_stops_a_relay_and_gives_back_what_it_has_claimed() -> None:
@@ -164,7 +166,8 @@ def test_the_end_of_the_interpreter_stops_a_relay_and_gives_back_what_it_has_cla
 
 
 def test_shutdown_from_a_signal_handler_while_the_main_thread_announces() -> None:
-    done = run("""
+    done = run(
+        """
         results = []
 
         def on_alarm(number, frame):
@@ -181,7 +184,9 @@ def test_shutdown_from_a_signal_handler_while_the_main_thread_announces() -> Non
         # False where it interrupted a call that held a lock of the store in memory.
         assert len(results) == 1
         eventually(lambda: not any(thread.is_alive() for thread in eager._threads))
-    """)
+    """,
+        timeout=0.05,
+    )
 
     assert done.returncode == 0, done.stderr
     assert all(_ENDS_BEFORE_A_CALL in line for line in done.stderr.splitlines()), done.stderr

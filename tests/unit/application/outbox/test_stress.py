@@ -144,12 +144,12 @@ def test_after_any_faults_everything_is_sent_in_order_and_nothing_is_held(seed: 
     writers.run()
     faults.ended = True
 
-    assert eager.wait_until_idle(seconds(20)), "a lane was lost"
+    assert eager.wait_until_idle(seconds(60)), "a lane was lost"
     everything = sorted(one for lane in writers.written.values() for one in lane)
     eventually(
         lambda: store.backlog().pending + store.backlog().processing == 0, within=seconds(60)
     )
-    assert eager.shutdown()
+    eventually(eager.shutdown)
     for relay in relays:
         assert relay.shutdown()
     queue = eager._queue

@@ -21,6 +21,7 @@ from pragmatic_ddd.testing.faults import ScriptedPublisher, fails, waits_for
 from pragmatic_ddd_local import CountingMetrics
 from tests.unit.application.outbox.builders import (
     DEADLINE,
+    FAR_AWAY,
     ConcurrentStore,
     a_message,
     eventually,
@@ -100,6 +101,7 @@ def test_a_slow_send_is_logged_once_and_earlier_results_are_recorded(store, gate
         wait_until_sent(store, "a.1", "b.1")
         store.store(messages("b.2"))
         wait_until_sent(store, "b.2")
+        eventually(lambda: "message a.2" in caplog.text)
         gate.set()
 
     assert status(store, "a.2") is OutboxStatus.SENT
@@ -145,7 +147,9 @@ def test_a_send_that_hangs_for_several_leases_uses_one_attempt(gate):
             claimed_at.extend(now for _ in claimed)
             return claimed
 
-    store, publisher = Store(clock), blocking(gate, "a.1")
+    # A frozen deadline keeps the short lease from running out before the send starts.
+    store, publisher = Store(clock, monotonic=lambda: FAR_AWAY), blocking(gate, "a.1")
+    publisher.longest_call = _SHORT
     store.store(messages("a.1"))
     lease = publisher.longest_call + seconds(2.1)
     with relay_over(store, publisher, lease=lease):
@@ -230,6 +234,7 @@ def test_extra_threads_are_limited_and_stop_releases_the_rest(store, gate, caplo
     store.store(messages(*names))
     with relay_over(store, blocking(gate, *names)) as relay:
         eventually(lambda: caplog.text.count("still being sent") >= most)
+        eventually(lambda: len(relay.publisher.tried) >= most)
         time.sleep(0.2)  # time for a thread too many
         relay.stop()
         gate.set()
@@ -266,6 +271,7 @@ def test_the_eager_publisher_replaces_a_blocked_worker(store, gate, caplog):
         push(eager, *messages("a.1", "a.2"))
         push(eager, *messages("b.1"))
         wait_until_sent(store, "a.1", "b.1")
+        eventually(lambda: "message a.2" in caplog.text)
         gate.set()
         assert eager.wait_until_idle(DEADLINE)
         eventually(lambda: sum(one.is_alive() for one in eager._threads) == 2)

@@ -14,6 +14,7 @@ from pragmatic_ddd.application.outbox import (
     OutboxRelayConfig,
 )
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
+from pragmatic_ddd.application.threads import JoinableThread
 from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports import Delivered, OutboxMessage, OutboxStatus, PublishPath, Receipt
 from pragmatic_ddd.testing.faults import (
@@ -51,6 +52,18 @@ def publisher() -> ScriptedPublisher:
     return ScriptedPublisher(longest_call=seconds(1))
 
 
+@pytest.fixture(autouse=True)
+def set_join_timeout(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Set how long ``shutdown`` waits for threads beyond the longest call; generous by default."""
+
+    def set_to(timeout: float) -> None:
+        margin = f"{EagerOutboxPublisher.__module__}._JOIN_MARGIN"
+        monkeypatch.setattr(margin, seconds(timeout))
+
+    set_to(DEADLINE.total_seconds())
+    return set_to
+
+
 @pytest.fixture
 def metrics() -> CountingMetrics:
     return CountingMetrics()
@@ -77,7 +90,7 @@ def make_eager(
         *,
         workers: int = 4,
         queue_size: int = 1000,
-        shutdown_timeout: float = 5.0,
+        shutdown_timeout: float = 30.0,
         wake_relay: Callable[[], None] = lambda: None,
         config: OutboxRelayConfig | None = None,
     ) -> EagerOutboxPublisher:
@@ -755,7 +768,7 @@ def test_what_waits_to_be_claimed_is_left_to_the_relay_in_an_outage(
 def test_shutdown_does_not_wait_for_what_another_process_holds(
     make_eager: MakeEager, store: WatchedStore, metrics: CountingMetrics
 ) -> None:
-    eager = make_eager(shutdown_timeout=25.0)
+    eager = make_eager(shutdown_timeout=600.0, config=OutboxRelayConfig(grace=seconds(600)))
     store_owned(store, a_message("theirs"))
     push(eager, a_message("ours", version=2))
     eventually(lambda: "claim" in store.names())
@@ -763,7 +776,7 @@ def test_shutdown_does_not_wait_for_what_another_process_holds(
 
     assert eager.shutdown()
 
-    assert time.monotonic() - begun < 20
+    assert time.monotonic() - begun < 300
     assert metrics.count("left_to_relay") == 1
 
 
@@ -837,12 +850,15 @@ def test_a_result_that_could_not_be_written_is_written_at_the_very_end(
 
 
 def test_shutdown_gives_the_rest_back_and_says_so_when_a_publish_hangs(
+    *,
     make_eager: MakeEager,
     store: WatchedStore,
     publisher: ScriptedPublisher,
     gate: threading.Event,
     caplog: pytest.LogCaptureFixture,
+    set_join_timeout: Callable[[float], None],
 ) -> None:
+    set_join_timeout(0)
     publisher.longest_call = seconds(0.01)
     eager = make_eager(workers=1, shutdown_timeout=0.01)
     publisher.next(waits_for(gate))
@@ -851,6 +867,7 @@ def test_shutdown_gives_the_rest_back_and_says_so_when_a_publish_hangs(
 
     assert not eager.shutdown()
 
+    eventually(lambda: eager._queue._capacity.held == 1)
     assert store.names().count("release") == 1
     assert len(store.claim_pending(batch_size=9, lease=DEADLINE)) == 2
     assert not eager.shutdown(), "nor does the second call wait for it"
@@ -873,10 +890,11 @@ def test_a_shutdown_that_follows_one_that_is_complete_does_nothing(
 ) -> None:
     push(eager, a_message())
     assert eager.shutdown()
+    eventually(lambda: not any(map(threading.Thread.is_alive, eager._threads)))
     calls = list(store.calls)
     waits: list[object] = []
     monkeypatch.setattr(EagerQueue, "wait_until_idle", lambda *_: waits.append("idle"))
-    monkeypatch.setattr(threading.Thread, "join", lambda *_: waits.append("thread"))
+    monkeypatch.setattr(JoinableThread, "join", lambda *_: waits.append("thread"))
 
     assert eager.shutdown()
 
@@ -885,14 +903,20 @@ def test_a_shutdown_that_follows_one_that_is_complete_does_nothing(
 
 
 def test_a_second_shutdown_waits_for_what_the_first_could_not_finish(
-    make_eager: MakeEager, store: WatchedStore
+    make_eager: MakeEager,
+    store: WatchedStore,
+    publisher: ScriptedPublisher,
+    set_join_timeout: Callable[[float], None],
 ) -> None:
+    set_join_timeout(0)
+    publisher.longest_call = seconds(0.01)
     eager = make_eager(shutdown_timeout=0.01)
     can_write = threading.Event()
     store.before = lambda name: name != "mark_sent" or can_write.wait(DEADLINE.total_seconds())
     push(eager, a_message("m1"))
     eventually(lambda: "mark_sent" in store.names())
     assert not eager.shutdown()
+    set_join_timeout(DEADLINE.total_seconds())
     threading.Timer(0.1, can_write.set).start()
 
     assert eager.shutdown()
@@ -908,8 +932,12 @@ def test_a_publisher_that_was_never_used_has_no_threads_and_shuts_down(
 
 
 def test_shutdown_from_one_of_its_own_threads_does_not_wait_for_itself(
-    make_eager: MakeEager, store: WatchedStore, publisher: ScriptedPublisher
+    make_eager: MakeEager,
+    store: WatchedStore,
+    publisher: ScriptedPublisher,
+    set_join_timeout: Callable[[float], None],
 ) -> None:
+    set_join_timeout(0)
     eager = make_eager(shutdown_timeout=0.01)
     results: list[bool] = []
 

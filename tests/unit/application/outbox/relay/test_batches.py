@@ -10,6 +10,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.relay.batches import RelayRounds, _Prefetch
 from pragmatic_ddd.application.threads import Task
 from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
@@ -29,7 +30,9 @@ from tests.unit.application.outbox.builders import (
     status,
 )
 
-_CONFIG = OutboxRelayConfig(batch_size=2, poll_interval=dt.timedelta(minutes=5))
+_CONFIG = OutboxRelayConfig(
+    batch_size=2, poll_interval=dt.timedelta(minutes=5), send_timeout=dt.timedelta(minutes=5)
+)
 _NAMES = ["m1", "m2", "m3", "m4"]
 _SIX = [*_NAMES, "m5", "m6"]
 
@@ -196,8 +199,12 @@ def test_a_relay_that_ends_gives_back_what_it_has_claimed_ahead(
 
 
 def test_a_claim_ahead_that_fails_is_made_again(
-    store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
+    store: ConcurrentStore,
+    publisher: ScriptedPublisher,
+    relay: OutboxRelay,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(Backoff, "delay", lambda *_: seconds(0.01))
     store_unique(store)
     held = Held()
     publisher.on("m1", held)
