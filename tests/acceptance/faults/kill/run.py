@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from pragmatic_ddd.application.outbox.delivery import results as settlement
+from pragmatic_ddd.application.outbox.delivery import results
 from tests.acceptance.faults.broker.journal import Copy, copies
 from tests.acceptance.faults.broker.server import Conduct
 from tests.acceptance.faults.crew import Crew
@@ -25,7 +25,7 @@ from tests.acceptance.faults.rows import UnsentRow
 from tests.acceptance.faults.verdict import Verdict
 
 ALLOWED_SECONDS = POLL.total_seconds() + 1.0
-_OF_DEAD_LETTERS = f"{settlement.__name__}: "
+_OF_DEAD_LETTERS = f"{results.__name__}: "
 
 
 @attrs.frozen(kw_only=True)

@@ -120,7 +120,7 @@ class TravellingRelay(OutboxRelay):
             left -= step
 
     def _is_woken(self, may_be_woken: bool) -> bool:
-        return may_be_woken and self._calls.sleep(0.0)
+        return may_be_woken and self._wake_up.sleep(0.0)
 
 
 class _WarningsCounted(logging.Handler):
