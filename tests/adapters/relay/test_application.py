@@ -45,8 +45,8 @@ def test_a_factory_may_belong_to_something_else() -> None:
         (
             f"{APPS}:has_a_lifecycle_without_an_end",
             (
-                "the factory raised TypeError: lifecycles must have start() and shutdown() methods, "
-                "but <object o"
+                "the factory raised TypeError: lifecycles must have start() and shutdown() "
+                "methods, but <object o"
             ),
         ),
         ("no_such_package.relay:make", "No module named 'no_such_package'"),
