@@ -1,4 +1,4 @@
-"""Registers the core services in a punq container; the ports stay the application's."""
+"""Registers the core services in a punq container. The application registers the ports."""
 
 from pragmatic_ddd_punq.core_services import register_core_services
 

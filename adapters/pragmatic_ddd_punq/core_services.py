@@ -1,12 +1,14 @@
-"""The core services in a punq container: the outbox path over the application's ports.
+"""Registers the outbox services in a punq container.
 
-container = punq.Container()
-container.register(IOutboxStore, instance=SqlAlchemyOutboxStore(engine))
-container.register(IEventManager, instance=events)
-container.register(IEventSerializer, instance=serializer)
-register_core_services(container)
+For example::
 
-relay: OutboxRelay = container.resolve(OutboxRelay)
+    container = punq.Container()
+    container.register(IOutboxStore, instance=SqlAlchemyOutboxStore(engine))
+    container.register(IEventManager, instance=events)
+    container.register(IEventSerializer, instance=serializer)
+    register_core_services(container)
+
+    relay: OutboxRelay = container.resolve(OutboxRelay)
 """
 
 import logging
@@ -43,81 +45,35 @@ _logger = logging.getLogger(__name__)
 ServiceT = TypeVar("ServiceT")
 
 
-@attrs.frozen
-class Registrations:
-    """Reads a container's registrations without making anything.
-
-    Attributes:
-        container: The application's container.
-    """
-
-    container: punq.Container
-
-    def has(self, service: type) -> bool:
-        """Tell whether somebody has registered that service."""
-        return bool(self._scopes(service))
-
-    def require(self, ports: Sequence[type], *, needed: Sequence[type]) -> None:
-        """Refuse to go on where a needed port is missing, or made anew for each who asks.
-
-        Args:
-            ports: All ports that the application is to register; every fault is named.
-            needed: Those without which the present service cannot be made.
-
-        Raises:
-            ConfigurationError: Names every port that is at fault.
-        """
-        faults = {port: fault for port in ports if (fault := self._fault(port)) is not None}
-        if any(port in faults for port in needed):
-            raise ConfigurationError(list(faults.values()))
-
-    def _fault(self, port: type) -> str | None:
-        scopes = self._scopes(port)
-        if not scopes:
-            return (
-                f"{port.__name__} is not registered: "
-                f"container.register({port.__name__}, instance=...)"
-            )
-        if scopes[-1] is not punq.Scope.singleton:
-            return (
-                f"{port.__name__} is made anew for each who asks, but all must share it: register "
-                f"an instance, or with scope=punq.Scope.singleton"
-            )
-        return None
-
-    def _scopes(self, service: type) -> list[punq.Scope]:
-        context = self.container.registrations.build_context(service)
-        return [one.scope for one in context.all_registrations(service)]
-
-
 _PORTS = (IOutboxStore, IEventManager, IEventSerializer)
 
 
 def register_core_services(
     container: punq.Container, *, headers: HeaderSource | None = None
 ) -> None:
-    """Register the services of the outbox path, each made once, when it is first asked for.
+    """Register the outbox services as lazily created singletons.
 
-    Registers ``EventEncoding``, ``OutboxRelayConfig``, ``EagerPoolConfig``, ``BrokerHealth``,
-    ``OutboxRelay`` and ``EagerOutboxPublisher``, which wakes the relay and shares what it knows
-    of the broker; ``SystemClock`` as ``IClock``; ``NoMetrics`` as ``IEventMetrics``. What the
-    application has registered itself, before or after this call, is used instead.
+    This registers ``EventEncoding``, ``OutboxRelayConfig``, ``EagerPoolConfig``, ``BrokerHealth``,
+    ``OutboxRelay`` and ``EagerOutboxPublisher``, as well as ``SystemClock`` for ``IClock`` and
+    ``NoMetrics`` for ``IEventMetrics``. The eager publisher wakes the relay and shares its
+    ``BrokerHealth``. The application's own registrations take precedence, whether they are made
+    before or after this call.
 
-    The application registers ``IOutboxStore``, ``IEventManager`` and ``IEventSerializer``, before
-    or after this call, as instances or singletons; and ``IConfigurationSource``, if the
-    configurations are to be read from settings.
+    The application must register ``IOutboxStore``, ``IEventManager`` and ``IEventSerializer`` as
+    instances or singletons, before or after this call. To read the configs from settings, also
+    register an ``IConfigurationSource``.
 
-    Nothing is started here: the application starts its event manager and its relay, and shuts
-    the eager publisher down.
+    This function starts nothing. The application starts the event manager and the relay, and
+    shuts down the eager publisher.
 
     Args:
         container: The application's container.
-        headers: Called for each stored event: correlation ids, trace context, tenant. Not used
-            if the application registers its own ``EventEncoding``.
+        headers: Returns extra headers for each stored event, such as correlation ids, trace
+            context or a tenant. Ignored if the application registers its own ``EventEncoding``.
 
     Raises:
-        ConfigurationError: Not here, but when a service is first asked for: a port is missing
-            or made anew for each who asks, all such ports are named; or a setting is wrong.
+        ConfigurationError: Raised when a service is first resolved, not by this call, if a setting
+            is invalid or a port is missing or is not a singleton. All such ports are listed.
     """
     core = _CoreServices(container=container, headers=headers)
     factories: dict[type, Callable[[], object]] = {
@@ -131,36 +87,36 @@ def register_core_services(
         EagerOutboxPublisher: core.eager,
     }
     lock = threading.RLock()
-    registrations = Registrations(container)
+    registrations = _Registrations(container)
     if headers is not None and registrations.has(EventEncoding):
         _logger.warning(
             "register_core_services() ignores headers= because an EventEncoding is already "
             "registered; pass them to EventEncoding(headers=...) instead"
         )
-    for service, make in factories.items():
+    for service, factory in factories.items():
         if not registrations.has(service):
-            once = _Once(make, lock)
+            once = _Once(factory, lock)
             container.register(service, factory=once.get, scope=punq.Scope.singleton)
 
 
 @attrs.define(eq=False)
 class _Once(Generic[ServiceT]):
-    """Makes something once. punq makes a singleton twice where two threads ask for it at once."""
+    """A thread-safe lazy value. punq creates a singleton twice if it is resolved concurrently."""
 
-    make: Callable[[], ServiceT]
+    factory: Callable[[], ServiceT]
     lock: "threading.RLock"
-    _made: list[ServiceT] = attrs.field(factory=list, init=False)
+    _created: list[ServiceT] = attrs.field(factory=list, init=False)
 
     def get(self) -> ServiceT:
         with self.lock:
-            if not self._made:
-                self._made.append(self.make())
-            return self._made[0]
+            if not self._created:
+                self._created.append(self.factory())
+            return self._created[0]
 
 
 @attrs.frozen
 class _CoreServices:
-    """Makes the services. Whatever they need they take from the container, never from here."""
+    """Service factories. Dependencies always come from the container, so overrides apply."""
 
     container: punq.Container
     headers: HeaderSource | None
@@ -204,10 +160,53 @@ class _CoreServices:
         )
 
     def _settings(self) -> IConfigurationSource:
-        if Registrations(self.container).has(IConfigurationSource):
+        if _Registrations(self.container).has(IConfigurationSource):
             settings: IConfigurationSource = self.container.resolve(IConfigurationSource)
             return settings
         return MappingConfigurationSource({})
 
     def _require(self, *needed: type) -> None:
-        Registrations(self.container).require(_PORTS, needed=needed)
+        _Registrations(self.container).require(_PORTS, needed=needed)
+
+
+@attrs.frozen
+class _Registrations:
+    """Inspects a container's registrations without instantiating any service."""
+
+    container: punq.Container
+
+    def has(self, service: type) -> bool:
+        return bool(self._scopes(service))
+
+    def require(self, ports: Sequence[type], *, needed: Sequence[type]) -> None:
+        """Check that the needed ports are registered as singletons.
+
+        Args:
+            ports: All ports that the application must register.
+            needed: The ports required by the service that is being created.
+
+        Raises:
+            ConfigurationError: A needed port is missing or is not a singleton. The error lists
+                the problems of all ``ports``.
+        """
+        problems = {port: problem for port in ports if (problem := self._problem(port)) is not None}
+        if any(port in problems for port in needed):
+            raise ConfigurationError(list(problems.values()))
+
+    def _problem(self, port: type) -> str | None:
+        scopes = self._scopes(port)
+        if not scopes:
+            return (
+                f"{port.__name__} is not registered: "
+                f"container.register({port.__name__}, instance=...)"
+            )
+        if scopes[-1] is not punq.Scope.singleton:
+            return (
+                f"{port.__name__} must be a singleton, but is registered as {scopes[-1].name}: "
+                "register an instance, or use scope=punq.Scope.singleton"
+            )
+        return None
+
+    def _scopes(self, service: type) -> list[punq.Scope]:
+        context = self.container.registrations.build_context(service)
+        return [one.scope for one in context.all_registrations(service)]

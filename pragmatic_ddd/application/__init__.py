@@ -1,1 +1,1 @@
-"""What applications wire together: the outbox path, events, configuration."""
+"""The application layer: outbox, inbox, event dispatch, commands, queries and configuration."""

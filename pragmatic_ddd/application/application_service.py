@@ -1,10 +1,12 @@
-"""An optional base for application services: a method for each command, one line each.
+"""An optional base class for application services with one method per command.
+
+For example::
 
     class OrderService(ApplicationService):
         def pay(self, command: PayOrder) -> None:
             self._change(Order, command.order_id, lambda order: order.pay(command.reference))
 
-It saves naming the unit of work in each method, and nothing more; a service without it is as good.
+The class only saves each method from handling the unit of work. Services do not have to use it.
 """
 
 from collections.abc import Callable
@@ -23,13 +25,13 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 @attrs.frozen
 class ApplicationService:
-    """Carries out commands on aggregates that it makes, or finds by id.
+    """Executes commands on new aggregates and on aggregates loaded by id.
 
     Attributes:
-        commands: Executes them.
+        commands: The executor that runs each command.
 
     Raises:
-        TypeError: It is no executor.
+        TypeError: ``commands`` does not implement ``ICommandExecutor``.
     """
 
     commands: ICommandExecutor = attrs.field(validator=implements(ICommandExecutor))
@@ -37,7 +39,7 @@ class ApplicationService:
     def _create(
         self, make: Callable[[], AggregateT], *, rule: IRuleValidator[AggregateT] | None = None
     ) -> AggregateT:
-        """Store a new aggregate."""
+        """Create, validate and save a new aggregate."""
         return self.commands.execute(lambda _: make(), rule=rule)
 
     def _change(
@@ -48,7 +50,7 @@ class ApplicationService:
         *,
         rule: IRuleValidator[AggregateT] | None = None,
     ) -> AggregateT:
-        """Change the aggregate with that id."""
+        """Load an aggregate, apply ``logic`` to it, then validate and save it."""
         return self.commands.execute(
             lambda work: work.get(aggregate_type, aggregate_id), logic, rule=rule
         )
@@ -56,7 +58,7 @@ class ApplicationService:
     def _try_create(
         self, make: Callable[[], AggregateT], *, rule: IRuleValidator[AggregateT] | None = None
     ) -> DryRunResult:
-        """Say what would be against storing a new aggregate."""
+        """Perform a dry run of ``_create``."""
         return self.commands.try_execute(lambda _: make(), rule=rule)
 
     def _try_change(
@@ -67,7 +69,7 @@ class ApplicationService:
         *,
         rule: IRuleValidator[AggregateT] | None = None,
     ) -> DryRunResult:
-        """Say what would be against changing the aggregate with that id."""
+        """Perform a dry run of ``_change``."""
         return self.commands.try_execute(
             lambda work: work.get(aggregate_type, aggregate_id), logic, rule=rule
         )

@@ -1,4 +1,4 @@
-"""The application's clock, read from the system."""
+"""The default ``IClock`` implementation."""
 
 import datetime as dt
 
@@ -7,7 +7,7 @@ import attrs
 
 @attrs.frozen
 class SystemClock:
-    """The system's clock, in UTC."""
+    """Returns the system time in UTC."""
 
     def now(self) -> dt.datetime:
         return dt.datetime.now(dt.UTC)

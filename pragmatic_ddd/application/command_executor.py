@@ -1,10 +1,12 @@
-"""Carries out commands: one aggregate each, in a unit of work of its own.
+"""Executes each command on one aggregate, in a separate unit of work.
+
+For example::
 
     executor = CommandExecutor(units_of_work)
     executor.execute(Order.place("o1"), rule=ORDER_RULES)
     executor.execute(lambda work: work.get(Order, "o1"), Order.pay, rule=ORDER_RULES)
 
-Whether events wait in an outbox is the business of the units of work that it is given.
+The type of unit of work determines whether events go through an outbox.
 """
 
 from collections.abc import Callable
@@ -14,9 +16,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import is_callable
 from pragmatic_ddd.domain.aggregate import AggregateRoot
-from pragmatic_ddd.domain.callables import (
-    synchronous_result,
-)
+from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.errors import DomainError
 from pragmatic_ddd.ports.repositories import IRepository
@@ -27,13 +27,13 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 @attrs.frozen
 class CommandExecutor:
-    """Begins a unit of work for each command, and ends it.
+    """Opens and closes a unit of work for each command.
 
     Attributes:
-        units_of_work: Makes a unit of work.
+        units_of_work: A factory that returns a new unit of work.
 
     Raises:
-        TypeError: It is no function.
+        TypeError: ``units_of_work`` is not a synchronous function.
     """
 
     units_of_work: Callable[[], IUnitOfWork] = attrs.field(validator=is_callable())
@@ -46,13 +46,13 @@ class CommandExecutor:
         rule: IRuleValidator[AggregateT] | None = None,
         repository: IRepository[AggregateT] | None = None,
     ) -> AggregateT:
-        """Run the logic, check the rules, store the aggregate and announce its events.
+        """Run the logic, check the rules, and commit the aggregate and its events.
 
         Raises:
-            Exception: As the unit of work's ``commit``, and whatever finds the aggregate.
+            Exception: Any error from loading the aggregate or from the unit of work's ``commit``.
         """
         with self.units_of_work() as work:
-            found = _found(aggregate, work)
+            found = _resolve(aggregate, work)
             work.register(found, rule=rule, repository=repository, logic=logic)
             work.commit()
         return found
@@ -65,22 +65,22 @@ class CommandExecutor:
         rule: IRuleValidator[AggregateT] | None = None,
         repository: IRepository[AggregateT] | None = None,
     ) -> DryRunResult:
-        """Say what ``execute`` would refuse; nothing is stored or sent.
+        """Perform a dry run of ``execute``. Nothing is stored or published.
 
         Raises:
-            Exception: As the unit of work's ``try_commit``, and what finds the aggregate, but for
-                a ``DomainError``, which is an answer.
+            Exception: Any error from loading the aggregate or from the unit of work's
+                ``try_commit``. A ``DomainError`` is returned in the result instead.
         """
         with self.units_of_work() as work:
             try:
-                found = _found(aggregate, work)
-            except DomainError as refusal:
-                return DryRunResult(refusal)
+                found = _resolve(aggregate, work)
+            except DomainError as error:
+                return DryRunResult(error)
             work.register(found, rule=rule, repository=repository, logic=logic)
             return work.try_commit()
 
 
-def _found(
+def _resolve(
     aggregate: AggregateT | Callable[[IUnitOfWork], AggregateT], work: IUnitOfWork
 ) -> AggregateT:
     if isinstance(aggregate, AggregateRoot):

@@ -1,9 +1,11 @@
-"""The message that has brought an event: for handlers that need more than the event says.
+"""Access to the message that delivered an event, for handlers that need its headers.
 
-    message = origin_of(event)                  # None where no message has brought it
+For example::
+
+    message = origin_of(event)                  # None if the event did not come from a message
     trace = message.headers.get("traceparent")
 
-The event remembers it outside its fields: it is equal to one without, and written like one.
+The message is not a field of the event, so it affects neither equality nor serialization.
 
 The message's id always becomes ``event_id``. Its other attributes override the body of an
 ``IntegrationEvent``, and fill in what the body of any other event leaves out.
@@ -27,39 +29,39 @@ EventT = TypeVar("EventT", bound=DomainEvent)
 
 _logger = logging.getLogger(__name__)
 
-_KEPT_AS = "message of origin"  # with spaces: no field of an event has that name
+_ORIGIN_KEY = "message of origin"  # the spaces prevent a collision with a field name
 
 
 def with_origin(event: EventT, message: OutboxMessage) -> EventT:
-    """Return a copy that knows its message; whoever decodes received messages calls it.
+    """Return a copy of the event with its message attached. Call this after decoding a message.
 
     Raises:
         EventDeserializationError: An attribute of the message is invalid for the event.
     """
-    brought = object.__new__(type(event))
-    brought.__dict__.update(event.__dict__)
+    copy = object.__new__(type(event))
+    copy.__dict__.update(event.__dict__)
     if isinstance(event, IntegrationEvent):
-        _fill(brought, message)
+        _override_metadata(copy, message)
     else:
-        _complete(brought, message)
-    brought.__dict__[_KEPT_AS] = message
-    return brought
+        _fill_missing_metadata(copy, message)
+    copy.__dict__[_ORIGIN_KEY] = message
+    return copy
 
 
 def origin_of(event: DomainEvent) -> OutboxMessage | None:
-    """Return the message as it was stored; ``None``: the event was published without one.
+    """Return the message that delivered an event, or ``None`` if it was published without one.
 
-    Copies that are made by ``attrs.evolve`` do not know it.
+    A copy made with ``attrs.evolve`` does not keep the message.
     """
-    message = event.__dict__.get(_KEPT_AS)
+    message = event.__dict__.get(_ORIGIN_KEY)
     return message if isinstance(message, OutboxMessage) else None
 
 
 def occurred_at_of(message: OutboxMessage) -> dt.datetime | None:
-    """Return when a message says that it happened; ``None``: only its body says it, or nobody.
+    """Return the time in the ``occurred-at`` header, or ``None`` if the header is absent.
 
     Raises:
-        EventDeserializationError: It says something else there.
+        EventDeserializationError: The header is not an RFC 3339 timestamp.
     """
     text = message.headers.get(message_headers.OCCURRED_AT)
     if text is None:
@@ -72,7 +74,7 @@ def occurred_at_of(message: OutboxMessage) -> dt.datetime | None:
         ) from error
 
 
-def _fill(event: DomainEvent, message: OutboxMessage) -> None:
+def _override_metadata(event: DomainEvent, message: OutboxMessage) -> None:
     event.__dict__.update(
         aggregate_id=message.aggregate_id,
         event_id=message.message_id,
@@ -89,7 +91,7 @@ def _fill(event: DomainEvent, message: OutboxMessage) -> None:
         raise EventDeserializationError(message.event_type, "", str(error)) from error
 
 
-def _complete(event: DomainEvent, message: OutboxMessage) -> None:
+def _fill_missing_metadata(event: DomainEvent, message: OutboxMessage) -> None:
     fields = event.__dict__
     if event.event_id != message.message_id:
         fields["event_id"] = message.message_id

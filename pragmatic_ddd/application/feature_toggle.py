@@ -1,12 +1,14 @@
-"""Feature toggles from settings.
+"""Feature toggles that are read from settings.
 
-feature.new-pricing.state      = rollout           off, rollout or on
-feature.new-pricing.percentage = 12.5              share of all subjects, while it is rolled out
-feature.new-pricing.allow      = shop-42, shop-99  subjects that are in whatever the percentage is
+Each feature has three settings::
 
-A subject's place in a rollout is a hash of the feature and the subject's id, as feature flag
-services do it: each process gives the same answer without asking anybody, who is in stays in
-while the percentage grows, and two features do not pick the same subjects.
+    feature.new-pricing.state      = rollout           off, rollout or on
+    feature.new-pricing.percentage = 12.5              share of subjects in the rollout
+    feature.new-pricing.allow      = shop-42, shop-99  subjects that are always in the rollout
+
+A subject's rollout bucket is a hash of the feature name and the subject id. All processes therefore
+agree without coordination, included subjects stay included as the percentage grows, and different
+features select different subjects.
 """
 
 import difflib
@@ -35,31 +37,31 @@ from pragmatic_ddd.ports.feature_toggle import ToggleState
 
 _PREFIX = "feature"
 _NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
-_EVERYBODY = 100  # per cent
-_BUCKETS_IN_A_PERCENT = 100
-_BUCKETS = _EVERYBODY * _BUCKETS_IN_A_PERCENT
+_MAX_PERCENTAGE = 100
+_BUCKETS_PER_PERCENT = 100
+_BUCKETS = _MAX_PERCENTAGE * _BUCKETS_PER_PERCENT
 
 
-def _in_hundredths(_: object, attribute: "attrs.Attribute[float]", value: float) -> None:
+def _check_percentage(_: object, attribute: "attrs.Attribute[float]", value: float) -> None:
     if isinstance(value, bool) or not isinstance(value, (int, float)):
         raise TypeError(f"{attribute.name} = {safe_repr(value)}: expected a number")
-    hundredths = value * _BUCKETS_IN_A_PERCENT
-    if not 0 <= value <= _EVERYBODY or not math.isclose(hundredths, round(hundredths)):
-        raise ValueError(f"{attribute.name} from 0 to 100, in steps of 0.01: {value}")
+    hundredths = value * _BUCKETS_PER_PERCENT
+    if not 0 <= value <= _MAX_PERCENTAGE or not math.isclose(hundredths, round(hundredths)):
+        raise ValueError(f"{attribute.name} must be from 0 to 100, in steps of 0.01, got {value}")
 
 
 @attrs.frozen(kw_only=True)
 class FeatureConfig:
-    """How far one feature is. Keys are ``feature.<name>.state`` and so on.
+    """The settings of one feature, read from ``feature.<name>.*``.
 
     Attributes:
-        state: Off, being rolled out, or on. Required. ``OFF`` and ``ON`` override the other two.
-        percentage: Share of the subjects that a rollout includes, from 0 to 100.
-        allow: Ids of subjects that a rollout includes whatever the percentage is.
+        state: The required state. ``OFF`` and ``ON`` override ``percentage`` and ``allow``.
+        percentage: The share of subjects that a rollout includes, from 0 to 100.
+        allow: The ids of subjects that a rollout includes regardless of the percentage.
     """
 
     state: ToggleState = attrs.field(validator=of_type(ToggleState))
-    percentage: float = attrs.field(default=0.0, validator=_in_hundredths)
+    percentage: float = attrs.field(default=0.0, validator=_check_percentage)
     allow: frozenset[str] = attrs.field(
         default=frozenset(), validator=validators.deep_iterable(of_type(str), of_type(frozenset))
     )
@@ -67,10 +69,10 @@ class FeatureConfig:
 
 @attrs.frozen
 class ConfigurableFeatureToggle:
-    """Answers from configs that are read once; make a new one to answer from new settings.
+    """An ``IFeatureToggle`` with fixed settings. Create a new instance to apply new settings.
 
     Attributes:
-        features: Config by name. There are no others: asking for a misspelt one is an error.
+        features: The config of each feature by name. Querying any other name is an error.
     """
 
     features: Mapping[str, FeatureConfig] = attrs.field(
@@ -82,21 +84,21 @@ class ConfigurableFeatureToggle:
         """Read the keys ``feature.<name>.*`` of all features of an application.
 
         Args:
-            source: Where the settings are.
-            features: Their names, in kebab-case; one without settings is off, one with others
-                needs a state.
+            source: The source of the settings.
+            features: The feature names, in kebab-case. A feature without settings is off.
+                A feature with any setting must also set ``state``.
 
         Raises:
-            ConfigurationError: One or more settings are wrong, or are those of no such feature;
-                every one is named, with its value, where it stands, and the rule.
+            ConfigurationError: Settings are invalid or belong to an unknown feature. The error
+                lists all of them, each with its value, its origin and the violated rule.
             ValueError: A name is not in kebab-case.
         """
         check_port("source", source, IConfigurationSource)
         names = checked_ids("features", features)
         for name in names:
             if not _NAME.fullmatch(name):
-                raise ValueError(f"features: {name!r}: lower-case words with hyphens")
-        problems = list(_strangers(source, names))
+                raise ValueError(f"features: {name!r}: expected lower-case words with hyphens")
+        problems = list(_unknown_keys(source, names))
         configs: dict[str, FeatureConfig] = {}
         for name in names:
             try:
@@ -108,33 +110,35 @@ class ConfigurableFeatureToggle:
         return cls(configs)
 
     def is_enabled(self, feature: str, *, subject_id: str | None = None) -> bool:
-        """Say whether a feature is on for a subject; see ``IFeatureToggle``."""
+        """Return whether a feature is enabled for a subject. See ``IFeatureToggle``."""
         config = self._config(feature)
         if subject_id is not None:
             check_type("subject_id", subject_id, str)
         if config.state is not ToggleState.ROLLOUT or subject_id is None:
             return config.state is ToggleState.ON
-        included = round(config.percentage * _BUCKETS_IN_A_PERCENT)
+        included = round(config.percentage * _BUCKETS_PER_PERCENT)
         return subject_id in config.allow or bucket(feature, subject_id) < included
 
     def state_of(self, feature: str) -> ToggleState:
-        """Return how far a feature is; see ``IFeatureToggle``."""
+        """Return the state of a feature. See ``IFeatureToggle``."""
         return self._config(feature).state
 
     def _config(self, feature: str) -> FeatureConfig:
         config = self.features.get(feature)
         if config is None:
             known = ", ".join(self.features) or "none"
-            raise ValueError(f"feature = {safe_repr(feature)}: no such feature; there are {known}")
+            raise ValueError(
+                f"feature = {safe_repr(feature)}: unknown feature; known features: {known}"
+            )
         return config
 
 
 def bucket(feature: str, subject_id: str) -> int:
-    """Return a subject's place in the rollout of a feature, from 0 to 9999: for ever the same.
+    """Return a subject's rollout bucket for a feature, from 0 to 9999. This must never change.
 
-    The first 8 bytes of SHA-256 (FIPS 180-4) over the UTF-8 text of both, with a NUL between
-    them, as a big-endian number modulo 10,000. A percentage of 12.5 includes the places below
-    1250. Not Python's ``hash``: that of text differs from process to process.
+    The feature and the subject id are joined with NUL, encoded as UTF-8 and hashed with SHA-256
+    (FIPS 180-4). The bucket is the first 8 bytes, big-endian, modulo 10,000. A 12.5% rollout
+    includes buckets below 1250. Python's ``hash`` is unsuitable: it differs between processes.
     """
     text = f"{feature}\0{subject_id}".encode(errors="surrogatepass")
     return int.from_bytes(hashlib.sha256(text).digest()[:8]) % _BUCKETS
@@ -152,8 +156,8 @@ def _config(source: IConfigurationSource, prefix: str) -> FeatureConfig:
     return FeatureConfig(state=ToggleState.OFF)
 
 
-def _strangers(source: IConfigurationSource, names: Collection[str]) -> Iterator[str]:
-    """Name the keys that are those of no feature, or that are a feature's name alone."""
+def _unknown_keys(source: IConfigurationSource, names: Collection[str]) -> Iterator[str]:
+    """Report keys of unknown features, and keys that consist of only a feature name."""
     for key in keys_of(source):
         start, _, rest = key.partition(".")
         name, dot, _ = rest.partition(".")
@@ -164,5 +168,9 @@ def _strangers(source: IConfigurationSource, names: Collection[str]) -> Iterator
             yield f"{key}{where}: unknown setting; did you mean {key}.state?"
         else:
             near = difflib.get_close_matches(name.lower(), names, n=1)
-            hint = f"is {near[0]} meant?" if near else f"there are {', '.join(names) or 'none'}"
-            yield f"{key}{where}: no such feature; {hint}"
+            hint = (
+                f"did you mean {near[0]}?"
+                if near
+                else f"known features: {', '.join(names) or 'none'}"
+            )
+            yield f"{key}{where}: unknown feature; {hint}"

@@ -1,10 +1,11 @@
-"""Gateways: calls of other systems in our own words, an anti-corruption layer.
+"""Gateways: an anti-corruption layer for calls to external systems.
 
-our request ──convert──▶ theirs ──call──▶ their answer ──convert_back──▶ our answer
+A gateway keeps the external system's types and errors out of the domain::
 
-What they call things, and how they fail, ends here. The kind of gateway says what a missing
-answer means: a query may be repeated, a write may have happened, an idempotent write may have
-happened and may be repeated all the same.
+    request ──convert──▶ external request ──call──▶ response ──convert_back──▶ result
+
+The gateway type determines what a missing response means. A query is safe to retry. A write may
+have taken effect. An idempotent write may have taken effect, but is still safe to retry.
 """
 
 import inspect
@@ -16,10 +17,7 @@ from typing import Any, Generic, TypeVar
 import attrs
 
 from pragmatic_ddd.application.arguments import is_callable, non_blank, of_type, safe_repr
-from pragmatic_ddd.domain.callables import (
-    synchronous_result,
-    warn_if_async,
-)
+from pragmatic_ddd.domain.callables import synchronous_result, warn_if_async
 from pragmatic_ddd.errors import (
     AclCommunicationError,
     AclConversionError,
@@ -32,12 +30,12 @@ from pragmatic_ddd.errors import (
 RequestT = TypeVar("RequestT")
 SentT = TypeVar("SentT")
 ReceivedT = TypeVar("ReceivedT")
-AnswerT = TypeVar("AnswerT")
+ResultT = TypeVar("ResultT")
 ValueT = TypeVar("ValueT")
 
 Failures = tuple[type[Exception], ...]
 
-_NOT_CONVERTED = (
+_CONVERSION_ERRORS = (
     ArithmeticError,
     AttributeError,
     DomainError,
@@ -47,81 +45,83 @@ _NOT_CONVERTED = (
 )
 
 
-def _function(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+def _check_function(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
     if not callable(value):
         raise TypeError(f"{attribute.name} = {safe_repr(value)}: expected a function")
     warn_if_async(attribute.name, value)
 
 
-def _was_dropped(received: object, answer: object) -> bool:
+def _was_dropped(received: object, result: object) -> bool:
     """Return whether the body of ``call`` has not started and the caller cannot start it."""
     if inspect.iscoroutine(received):
         is_unstarted = inspect.getcoroutinestate(received) == inspect.CORO_CREATED
-        return is_unstarted and not (inspect.isawaitable(answer) or isinstance(answer, Future))
+        return is_unstarted and not (inspect.isawaitable(result) or isinstance(result, Future))
     if inspect.isgenerator(received):
-        return answer is None and inspect.getgeneratorstate(received) == inspect.GEN_CREATED
-    return answer is None and inspect.isasyncgen(received)
+        return result is None and inspect.getgeneratorstate(received) == inspect.GEN_CREATED
+    return result is None and inspect.isasyncgen(received)
 
 
-def _exceptions(_: object, attribute: "attrs.Attribute[Failures]", value: object) -> None:
+def _check_exception_types(
+    _: object, attribute: "attrs.Attribute[Failures]", value: object
+) -> None:
     if not isinstance(value, tuple) or not all(
         isinstance(each, type) and issubclass(each, Exception) for each in value
     ):
-        raise TypeError(f"{attribute.name} = {value!r}: expected a tuple of classes of exceptions")
+        raise TypeError(f"{attribute.name} = {value!r}: expected a tuple of exception classes")
 
 
 @attrs.frozen(kw_only=True)
-class ExternalCall(Generic[RequestT, SentT, ReceivedT, AnswerT]):
-    """One operation of another system. Safe to share between threads if its functions are.
+class ExternalCall(Generic[RequestT, SentT, ReceivedT, ResultT]):
+    """One operation of an external system. Thread-safe if its functions are.
 
-    The first of the three tuples below that has a class of an exception says what it means; one
-    that is in none is a mistake of the program, and passed on. The defaults know the standard
-    library only: give those of the client that is used, or its timeouts are passed on, too.
+    Exceptions are matched against ``refused``, ``not_sent`` and ``no_answer``, in that order. Any
+    other exception is treated as a bug and propagates. The defaults cover only the standard
+    library, so list your client's exceptions, or its timeouts will propagate too.
 
     Attributes:
-        system: Its name, such as ``billing``.
-        operation: What it is asked for, such as ``charge``.
-        convert: From our request to what is sent. Nothing has been sent while it runs.
-        call: Sends it and returns the answer, within a time limit of its own; makes one try.
-        convert_back: From the answer to ours; reading JSON belongs here, not into ``call``.
-        refused: What ``call`` raises when the other system has understood, and says no.
-        not_sent: What it raises when the other system has certainly not seen the request.
-        no_answer: What it raises when it knows nothing: timeouts, connections that broke.
+        system: The name of the system, such as ``billing``.
+        operation: The name of the operation, such as ``charge``.
+        convert: Converts the request to the external format, before anything is sent.
+        call: Sends the request once and returns the response. It must enforce a timeout.
+        convert_back: Converts the response to the result. Parse JSON here, not in ``call``.
+        refused: Exceptions that mean the system understood the request and rejected it.
+        not_sent: Exceptions that mean the system certainly did not receive the request.
+        no_answer: Exceptions that leave the outcome unknown, such as timeouts and lost connections.
     """
 
     system: str = attrs.field(validator=non_blank())
     operation: str = attrs.field(validator=non_blank())
     convert: Callable[[RequestT], SentT] = attrs.field(validator=is_callable())
-    call: Callable[[SentT], ReceivedT] = attrs.field(validator=_function)
-    convert_back: Callable[[ReceivedT], AnswerT] = attrs.field(validator=_function)
-    refused: Failures = attrs.field(default=(), validator=_exceptions)
+    call: Callable[[SentT], ReceivedT] = attrs.field(validator=_check_function)
+    convert_back: Callable[[ReceivedT], ResultT] = attrs.field(validator=_check_function)
+    refused: Failures = attrs.field(default=(), validator=_check_exception_types)
     not_sent: Failures = attrs.field(
-        default=(ConnectionRefusedError, socket.gaierror), validator=_exceptions
+        default=(ConnectionRefusedError, socket.gaierror), validator=_check_exception_types
     )
-    no_answer: Failures = attrs.field(default=(OSError,), validator=_exceptions)
+    no_answer: Failures = attrs.field(default=(OSError,), validator=_check_exception_types)
 
-    def make(self, request: RequestT, *, unanswered: type[AclError]) -> AnswerT:
-        """Convert, call, convert back. Gateways use it, with what no answer means to them.
+    def make(self, request: RequestT, *, unanswered: type[AclError]) -> ResultT:
+        """Convert the request, make the call and convert the response. Gateways call this.
 
         Raises:
-            AclConversionError: Our request cannot be said in their words, and was not sent; or
-                they have done what was asked, and their answer cannot be understood.
-            AclError: As ``ask``.
+            AclConversionError: The request could not be converted and was not sent, or the
+                operation succeeded but its response could not be converted.
+            AclError: See ``ask``.
         """
         sent = self._converted("request", lambda: self.convert(request))
         received = self.ask(lambda: self.call(sent), unanswered=unanswered)
-        answer = self.understand(received, unanswered=unanswered)
-        if _was_dropped(received, answer):
+        result = self.understand(received, unanswered=unanswered)
+        if _was_dropped(received, result):
             synchronous_result("call", received)
-        return answer
+        return result
 
     def ask(self, question: Callable[[], ValueT], *, unanswered: type[AclError]) -> ValueT:
-        """Call a function that calls the other system, and translate how it fails.
+        """Run a function that calls the external system, and translate its exceptions.
 
         Raises:
-            AclRefusedError: The other system says no.
-            AclCommunicationError: It has not seen the request.
-            AclError: Of the given class: there is no answer.
+            AclRefusedError: The external system rejected the request.
+            AclCommunicationError: The external system did not receive the request.
+            AclError: There was no response. The error has the type ``unanswered``.
         """
         try:
             return question()
@@ -132,99 +132,101 @@ class ExternalCall(Generic[RequestT, SentT, ReceivedT, AnswerT]):
         except self.no_answer as error:
             raise self._error(unanswered, error) from error
 
-    def understand(self, received: ReceivedT, *, unanswered: type[AclError]) -> AnswerT:
-        """Convert an answer back.
+    def understand(self, received: ReceivedT, *, unanswered: type[AclError]) -> ResultT:
+        """Convert a response to the result.
 
         Raises:
-            AclConversionError: It cannot be understood.
-            AclError: Of the given class: it broke off while it was read.
+            AclConversionError: The response could not be converted.
+            AclError: The connection failed while the response was being read. The error has the
+                type ``unanswered``.
         """
         try:
-            return self._converted("answer", lambda: self.convert_back(received))
-        except (*self.not_sent, *self.no_answer) as error:  # sent it was, whatever the error says
+            return self._converted("response", lambda: self.convert_back(received))
+        except (*self.not_sent, *self.no_answer) as error:  # the request was sent in either case
             raise self._error(unanswered, error) from error
 
     def _converted(self, what: str, conversion: Callable[[], ValueT]) -> ValueT:
         try:
             return conversion()
-        except _NOT_CONVERTED as error:
+        except _CONVERSION_ERRORS as error:
             raise AclConversionError(
-                self.system, self.operation, f"the {what} cannot be converted: {_said(error)}"
+                self.system, self.operation, f"the {what} cannot be converted: {_describe(error)}"
             ) from error
 
     def _error(self, kind: type[AclError], error: Exception) -> AclError:
-        return kind(self.system, self.operation, _said(error))
+        return kind(self.system, self.operation, _describe(error))
 
 
 @attrs.frozen
-class QueryGateway(Generic[RequestT, SentT, ReceivedT, AnswerT]):
-    """Asks, and changes nothing: without an answer it may be asked again."""
+class QueryGateway(Generic[RequestT, SentT, ReceivedT, ResultT]):
+    """A read-only call, which is safe to retry if there is no response."""
 
-    external: ExternalCall[RequestT, SentT, ReceivedT, AnswerT] = attrs.field(
+    external: ExternalCall[RequestT, SentT, ReceivedT, ResultT] = attrs.field(
         validator=of_type(ExternalCall)
     )
 
-    def query(self, request: RequestT) -> AnswerT:
-        """Return the other system's answer.
+    def query(self, request: RequestT) -> ResultT:
+        """Run the query and return the converted response.
 
         Raises:
-            AclConversionError: Request or answer cannot be converted.
-            AclRefusedError: The other system says no.
-            AclCommunicationError: No answer; ask again.
+            AclConversionError: The request or the response could not be converted.
+            AclRefusedError: The external system rejected the request.
+            AclCommunicationError: There was no response. It is safe to retry.
         """
         return self.external.make(request, unanswered=AclCommunicationError)
 
 
 @attrs.frozen
-class WriteGateway(Generic[RequestT, SentT, ReceivedT, AnswerT]):
-    """Changes something, each time anew: without an answer nobody may simply repeat it."""
+class WriteGateway(Generic[RequestT, SentT, ReceivedT, ResultT]):
+    """A non-idempotent write, which is not safe to retry if there is no response."""
 
-    external: ExternalCall[RequestT, SentT, ReceivedT, AnswerT] = attrs.field(
+    external: ExternalCall[RequestT, SentT, ReceivedT, ResultT] = attrs.field(
         validator=of_type(ExternalCall)
     )
 
-    def write(self, request: RequestT) -> AnswerT:
-        """Have the other system do something; return what it answers.
+    def write(self, request: RequestT) -> ResultT:
+        """Perform the write and return the converted response.
 
         Raises:
-            AclConversionError: The request cannot be converted, and nothing was done; or the
-                answer cannot be, and it was done.
-            AclRefusedError: The other system says no; nothing was done.
-            AclCommunicationError: It has not seen the request; repeat it.
-            AclOutcomeUnknownError: No answer; it may have been done.
+            AclConversionError: The request could not be converted and was not sent, or the
+                operation succeeded but its response could not be converted.
+            AclRefusedError: The external system rejected the request. Nothing was changed.
+            AclCommunicationError: The request was not received. It is safe to retry.
+            AclOutcomeUnknownError: There was no response. The write may have taken effect.
         """
         return self.external.make(request, unanswered=AclOutcomeUnknownError)
 
 
 @attrs.frozen
-class IdempotentWriteGateway(Generic[RequestT, SentT, ReceivedT, AnswerT]):
-    """Changes something at most once for one key, however often it is repeated.
+class IdempotentWriteGateway(Generic[RequestT, SentT, ReceivedT, ResultT]):
+    """A write that takes effect at most once per idempotency key, so it is safe to retry.
 
-    The key is part of the request: an event's id, an order's. The other system drops what it has
-    seen; or it does not, and ``find`` asks it before each write. The latter lets two callers in
-    that ask at the same time, both before either writes.
+    The key is part of the request, for example an event id or order id. Either the external system
+    deduplicates by it, or ``find`` looks it up before each write. ``find`` does not protect against
+    concurrent callers that both look up the key before either writes.
 
     Attributes:
-        external: The write.
-        find: What the other system answered to this request before, or ``None``; it fails in
-            the ways that ``external`` knows.
+        external: The write operation.
+        find: Returns the external system's earlier response to this request, or ``None``. Its
+            exceptions are translated like those of ``external``.
     """
 
-    external: ExternalCall[RequestT, SentT, ReceivedT, AnswerT] = attrs.field(
+    external: ExternalCall[RequestT, SentT, ReceivedT, ResultT] = attrs.field(
         validator=of_type(ExternalCall)
     )
     find: Callable[[RequestT], ReceivedT | None] | None = attrs.field(
         default=None, validator=attrs.validators.optional(is_callable()), kw_only=True
     )
 
-    def write(self, request: RequestT) -> AnswerT:
-        """Have the other system do something, unless it has done so; return what it answers.
+    def write(self, request: RequestT) -> ResultT:
+        """Perform the write unless it was already performed, and return the converted response.
 
         Raises:
-            AclConversionError: The request cannot be converted, and nothing was done; or the
-                answer cannot be, and it was done.
-            AclRefusedError: The other system says no; nothing was done.
-            AclCommunicationError: No answer; it may have been done: repeat it.
+            AclConversionError: The request could not be converted and was not sent, or the
+                operation succeeded but its response could not be converted.
+            AclRefusedError: The external system rejected the request. Nothing was changed.
+            AclCommunicationError: There was no response. The write may have taken effect, and it
+                is safe to retry.
         """
         find = self.find
         if find is not None:
@@ -235,5 +237,5 @@ class IdempotentWriteGateway(Generic[RequestT, SentT, ReceivedT, AnswerT]):
         return self.external.make(request, unanswered=AclCommunicationError)
 
 
-def _said(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}"

@@ -1,10 +1,11 @@
-"""An event of another system, as this one reads it: by the contract's name, in a class of its own.
+"""The base class for events received from other systems.
+
+Declare a local class with the event name from the contract::
 
     class OrderPaid(IntegrationEvent, name="shop.order-paid", version=1):
         total: Decimal
 
-The sender's class is not needed. What every event has beside its facts is taken from the message
-that brings it, so its body need not have it.
+The sender's class is not needed. Event metadata comes from the message, so the body can omit it.
 """
 
 import attrs
@@ -12,22 +13,23 @@ import attrs
 from pragmatic_ddd.domain.events import DomainEvent, is_text_id
 
 
-def _said_by_a_message(event: object, attribute: "attrs.Attribute[str]", value: object) -> None:
+def _check_id_or_empty(event: object, attribute: "attrs.Attribute[str]", value: object) -> None:
     if value != "":
         is_text_id(event, attribute, value)
 
 
 class IntegrationEvent(DomainEvent):
-    """What another system has told. Subclass it with the ``name`` that the contract says.
+    """An event from another system. Subclass it with the ``name`` defined by the contract.
 
-    It is registered and subscribed to like any event. The fields are those members of the body
-    that are wanted; others are passed over.
+    Register it and subscribe to it like any other event. Declare only the body fields that you
+    need; the rest are ignored.
 
     Attributes:
-        aggregate_id: What it is about; empty until a message has brought it. Like ``event_id``,
-            ``operation_code``, ``aggregate_version`` and ``event_index`` it is what the message
-            says, whatever stands in the body.
-        occurred_at: When it happened. Where neither message nor body say so, when it was read.
+        aggregate_id: The subject of the event, empty by default. Like ``event_id``,
+            ``operation_code``, ``aggregate_version`` and ``event_index``, it is taken from the
+            message and overrides the body.
+        occurred_at: When the event occurred. If neither the message nor the body has a time, this
+            is when the event was decoded.
     """
 
-    aggregate_id: str = attrs.field(default="", validator=_said_by_a_message)
+    aggregate_id: str = attrs.field(default="", validator=_check_id_or_empty)

@@ -1,4 +1,4 @@
-"""Metrics for whoever wants none."""
+"""A no-op metrics implementation."""
 
 import attrs
 
@@ -8,7 +8,7 @@ from pragmatic_ddd.ports.outbox_message import Backlog
 
 @attrs.frozen
 class NoMetrics:
-    """Counts nothing: the default wherever an ``IEventMetrics`` is asked for."""
+    """The default ``IEventMetrics``, which discards all measurements."""
 
     def published(self, event_type: str, path: PublishPath) -> None: ...
 

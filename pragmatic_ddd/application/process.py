@@ -1,4 +1,4 @@
-"""What must be made anew in a forked child: locks that the parent may hold, threads it lacks."""
+"""Fork and exit hooks, and checks for gevent monkey-patching."""
 
 import atexit
 import logging
@@ -12,38 +12,35 @@ from pragmatic_ddd.errors import ConfigurationError
 
 _logger = logging.getLogger(__name__)
 
+_LOCK_AT_IMPORT = threading.Lock
+_PATCHED_LATE = (
+    "gevent monkey-patched threading after pragmatic_ddd was imported, so its locks and queues can "
+    "block every greenlet. Call gevent.monkey.patch_all() before any other import (with gunicorn "
+    "--preload: at the top of gunicorn.conf.py)"
+)
+
 
 def reset_in_child(method: Callable[[], None]) -> None:
-    """Call a bound method in every process forked from now on, as long as its object lives.
+    """Call a bound method in every future forked child, while its object is alive.
 
-    Where the platform has no ``fork`` nothing happens.
+    A child inherits locks that may be held, but no background threads, so it must recreate both.
+    This does nothing on platforms without ``fork``.
     """
     if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=_weakly(method))
+        os.register_at_fork(after_in_child=_weak_callback(method))
 
 
 def around_fork(*, before: Callable[[], None], after: Callable[[], None]) -> None:
-    """Call bound methods before each fork, and in the parent after it; else as above."""
+    """Call bound methods in the parent before and after each fork, while their objects live."""
     if hasattr(os, "register_at_fork"):
-        os.register_at_fork(before=_weakly(before), after_in_parent=_weakly(after))
-
-
-def _weakly(method: Callable[[], None]) -> Callable[[], None]:
-    weak = weakref.WeakMethod(method)
-
-    def call() -> None:
-        alive = weak()
-        if alive is not None:
-            alive()
-
-    return call
+        os.register_at_fork(before=_weak_callback(before), after_in_parent=_weak_callback(after))
 
 
 def call_at_exit(method: Callable[[], object]) -> None:
-    """Call a bound method when the interpreter ends, if its object still lives then.
+    """Call a bound method at interpreter exit, if its object is still alive.
 
-    A child that ``multiprocessing`` has forked ends without the calls of ``atexit``, so there
-    it is one of its finalizers.
+    A child forked by ``multiprocessing`` skips ``atexit`` handlers, so in such a child the method
+    is also registered as a finalizer.
     """
     weak = weakref.WeakMethod(method)
 
@@ -53,18 +50,10 @@ def call_at_exit(method: Callable[[], object]) -> None:
             alive()
 
     atexit.register(call)
-    children = sys.modules.get("multiprocessing.util")
+    util = sys.modules.get("multiprocessing.util")
     processes = sys.modules.get("multiprocessing.process")
-    if children is not None and processes is not None and processes.parent_process() is not None:
-        children.Finalize(None, call, exitpriority=0)
-
-
-_LOCK_AT_IMPORT = threading.Lock
-_PATCHED_LATE = (
-    "gevent monkey-patched threading after pragmatic_ddd was imported, so its locks and queues can "
-    "block every greenlet. Call gevent.monkey.patch_all() before any other import (with gunicorn "
-    "--preload: at the top of gunicorn.conf.py)"
-)
+    if util is not None and processes is not None and processes.parent_process() is not None:
+        util.Finalize(None, call, exitpriority=0)
 
 
 def reject_gevent(component: str) -> None:
@@ -101,6 +90,17 @@ def warn_of_late_patching(component: str) -> None:
     """Log a warning if gevent patched too late, for a component that may still work."""
     if _is_patched_late():
         _logger.warning("%s: %s", component, _PATCHED_LATE)
+
+
+def _weak_callback(method: Callable[[], None]) -> Callable[[], None]:
+    weak = weakref.WeakMethod(method)
+
+    def call() -> None:
+        alive = weak()
+        if alive is not None:
+            alive()
+
+    return call
 
 
 def _is_patched() -> bool:

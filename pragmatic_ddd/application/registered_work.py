@@ -1,8 +1,4 @@
-"""What is registered in a unit of work: for each aggregate its logic and its rules.
-
-run       each logic, then each rule, on the aggregates themselves
-try_run   the same on stand-ins, which are thrown away
-"""
+"""Runs the logic and rules that are registered with a unit of work, for a commit or a dry run."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, Generic, TypeVar
@@ -12,9 +8,7 @@ import attrs
 from pragmatic_ddd.application.arguments import check_port, check_type, safe_repr
 from pragmatic_ddd.domain.aggregate import AggregateRoot, pull_broken_rules
 from pragmatic_ddd.domain.broken_rules import BrokenRule
-from pragmatic_ddd.domain.callables import (
-    synchronous_result,
-)
+from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.rules import IRuleValidator, RuleCheckResult
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError
 from pragmatic_ddd.ports.repositories import IRepository
@@ -25,7 +19,7 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 @attrs.frozen(kw_only=True)
 class Registration(Generic[AggregateT]):
-    """An aggregate, what is to be done to it, what must hold then, and what saves it."""
+    """An aggregate with the logic to apply, the rule to check and the repository to save it to."""
 
     aggregate: AggregateT
     rule: IRuleValidator[AggregateT] | None
@@ -47,10 +41,10 @@ class Registration(Generic[AggregateT]):
             synchronous_result("logic", self.logic(self.aggregate))
 
     def check(self) -> RuleCheckResult:
-        """Return what the aggregate has noted, which it forgets, and what its rules find."""
-        noted = pull_broken_rules(self.aggregate)
+        """Check the rule, and add the violations recorded on the aggregate, clearing them."""
+        recorded = pull_broken_rules(self.aggregate)
         found = RuleCheckResult() if self.rule is None else self.rule.check(self.aggregate)
-        return attrs.evolve(found, broken_rules=(*noted, *found.broken_rules))
+        return attrs.evolve(found, broken_rules=(*recorded, *found.broken_rules))
 
 
 @attrs.define(eq=False)
@@ -60,7 +54,7 @@ class RegisteredWork:
     _registrations: list[Registration[Any]] = attrs.field(factory=list, init=False)
 
     def to_save(self) -> Iterator[tuple[AggregateRoot, IRepository[Any] | None]]:
-        """Yield each aggregate once, with the repository that was given for it last, if any."""
+        """Yield each aggregate once, with its most recently registered repository, if any."""
         chosen: dict[int, tuple[AggregateRoot, IRepository[Any] | None]] = {}
         for one in self._registrations:
             key = id(one.aggregate)
@@ -76,22 +70,22 @@ class RegisteredWork:
         self._registrations.append(registration)
 
     def run(self) -> None:
-        """Run the logic of all, then check the rules of all.
+        """Run the logic of every registration, then check all rules.
 
         Raises:
-            DomainError: A logic has refused, or rules are broken.
+            DomainError: The logic raised a domain error, or rules are broken.
         """
         _run(self._registrations)
 
-    def try_run(self, stand_in: Callable[[AggregateRoot], AggregateRoot]) -> DryRunResult:
-        """Do the same on what ``stand_in`` gives for each aggregate, and report a refusal."""
-        tried = [
-            attrs.evolve(one, aggregate=stand_in(one.aggregate)) for one in self._registrations
+    def try_run(self, copy_of: Callable[[AggregateRoot], AggregateRoot]) -> DryRunResult:
+        """Like ``run``, but work on copies, and return a ``DomainError`` in the result."""
+        copies = [
+            attrs.evolve(one, aggregate=copy_of(one.aggregate)) for one in self._registrations
         ]
         try:
-            _run(tried)
-        except DomainError as refusal:
-            return DryRunResult(refusal)
+            _run(copies)
+        except DomainError as error:
+            return DryRunResult(error)
         return DryRunResult()
 
 
@@ -100,7 +94,7 @@ def _run(registrations: list[Registration[Any]]) -> None:
         for registration in registrations:
             registration.change()
         broken = _broken_rules(registrations)
-    finally:  # who is refused may mend it and come again
+    finally:  # the caller may correct the aggregate and try again
         for registration in registrations:
             pull_broken_rules(registration.aggregate)
     if broken:
@@ -111,7 +105,7 @@ def _broken_rules(registrations: list[Registration[Any]]) -> list[BrokenRule]:
     """Return all broken rules, in order.
 
     Raises:
-        BrokenRuleError: A check stops at the first; the first of all is told.
+        BrokenRuleError: A fail-fast check failed. The error is the first violation overall.
     """
     broken: list[BrokenRule] = []
     for registration in registrations:

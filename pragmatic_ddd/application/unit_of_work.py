@@ -1,6 +1,7 @@
-"""The unit of work without an outbox: what it publishes after its commit may be lost.
+"""Repository-based units of work: change tracking, and a unit of work without an outbox.
 
-For events that may be: a cache to refresh, a page to redraw; and for steps on the way to an outbox.
+``UnitOfWork`` publishes after the commit and can lose events. Use it for events that are safe to
+lose, such as cache or page refreshes, or while migrating to an outbox.
 """
 
 import copy
@@ -46,16 +47,16 @@ _logger = logging.getLogger(__name__)
 
 @attrs.define(eq=False)
 class ChangeSet:
-    """Aggregates of one unit of work, and how each is saved.
+    """Tracks and saves the aggregates of one unit of work.
 
     Attributes:
-        repositories: By aggregate class; a subclass uses its nearest base's.
+        repositories: The repositories by aggregate class. The nearest base class is the fallback.
 
     Raises:
-        TypeError: The repositories are no mapping.
+        TypeError: ``repositories`` is not a mapping.
     """
 
-    # Of each type its own.
+    # Any: each repository has a different aggregate type.
     repositories: Mapping[type[AggregateRoot], IRepository[Any]] = attrs.field(
         validator=of_type(Mapping)
     )
@@ -63,18 +64,18 @@ class ChangeSet:
     _to_save: list[AggregateRoot] = attrs.field(factory=list, init=False)
     _to_remove: list[AggregateRoot] = attrs.field(factory=list, init=False)
     _registered: RegisteredWork = attrs.field(factory=RegisteredWork, init=False)
-    _befores: "list[_Before]" = attrs.field(factory=list, init=False)
+    _snapshots: "list[_Snapshot]" = attrs.field(factory=list, init=False)
     _ended: bool = attrs.field(default=False, init=False)
 
     def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
-        """Return the aggregate with that id; the same instance each time."""
+        """Load an aggregate by id. Repeated calls return the same instance."""
         self.check_open()
         check_class("aggregate_type", aggregate_type, AggregateRoot)
         for added in self._to_save:
             if isinstance(added, aggregate_type) and id_of(added) == aggregate_id:
                 return added
         repository = self._repository(aggregate_type)
-        key = (id(repository), aggregate_id)  # the same one, by whatever class it is asked for
+        key = (id(repository), aggregate_id)  # a base class and a subclass share one instance
         found = self._loaded.get(key)
         if found is None:
             found = repository.find_by_id(aggregate_id)
@@ -84,112 +85,111 @@ class ChangeSet:
         return found
 
     def add(self, aggregate: AggregateRoot) -> None:
-        """Have an aggregate saved: a new one, or one that was changed silently."""
+        """Mark an aggregate for saving. Needed if it is new or changed without an event."""
         self.check_open()
         check_type("aggregate", aggregate, AggregateRoot)
         self._repository(type(aggregate))
-        self._have_saved(aggregate)
+        self._mark_for_saving(aggregate)
 
     def remove(self, aggregate: AggregateRoot) -> None:
-        """Have a loaded aggregate removed."""
+        """Mark a loaded aggregate for removal."""
         self.check_open()
         check_type("aggregate", aggregate, AggregateRoot)
         if aggregate.is_new:
             raise UnitOfWorkError(
-                f"{safe_repr(id_of(aggregate))} is new: there is nothing to remove"
+                f"aggregate {safe_repr(id_of(aggregate))} is new: there is nothing to remove"
             )
         self._repository(type(aggregate))
         self._to_remove.append(aggregate)
 
     def register(self, registration: Registration[AggregateT]) -> None:
-        """Have an aggregate changed, checked and saved."""
+        """Register an aggregate to be changed, validated and saved."""
         self.check_open()
         if registration.repository is None:
             self._repository(type(registration.aggregate))
         self._registered.register(registration)
-        self._have_saved(registration.aggregate)
+        self._mark_for_saving(registration.aggregate)
 
     def check_open(self) -> None:
-        """Refuse whatever comes after the end.
-
-        Raises:
-            UnitOfWorkError: It has ended.
-        """
+        """Raise ``UnitOfWorkError`` if the unit of work has ended."""
         if self._ended:
-            raise UnitOfWorkError("this unit of work has ended: make a new one for the next change")
+            raise UnitOfWorkError("this unit of work has ended: create a new one for each change")
 
     def end(self) -> None:
-        """End: whoever goes on is refused.
+        """End the unit of work, so that further use is rejected.
 
         Raises:
-            UnitOfWorkError: It has ended before.
+            UnitOfWorkError: The unit of work has already ended.
         """
         self.check_open()
         self._ended = True
 
     def run(self) -> None:
-        """Run what is registered, and note what to go back to should saving fail.
+        """Run the registered logic and rules, and take snapshots to restore if saving fails.
 
         Raises:
-            DomainError: A logic has refused, or rules are broken, noted ones among them.
+            DomainError: The logic raised a domain error, a rule is broken, or an aggregate has
+                recorded a violation.
         """
         self._registered.run()
-        self._refuse_broken()
+        self._raise_recorded_violations()
         loaded = [one for one in self._loaded.values() if len(one.triggered_events)]
-        changed = _each_once(*self._to_save, *loaded, *self._to_remove)
-        self._befores = [_Before(one, one.version, one.triggered_events.mark()) for one in changed]
+        changed = _unique(*self._to_save, *loaded, *self._to_remove)
+        self._snapshots = [
+            _Snapshot(one, one.version, one.triggered_events.mark()) for one in changed
+        ]
 
     def try_run(self) -> DryRunResult:
-        """Run what is registered on copies."""
-        copies: dict[int, Any] = {}  # one for all: an aggregate that is registered twice is one
+        """Run the registered logic and rules on copies of the aggregates."""
+        copies: dict[int, Any] = {}  # shared, so an aggregate registered twice is copied once
         return self._registered.try_run(lambda aggregate: copy.deepcopy(aggregate, copies))
 
     def save(self) -> Iterator[tuple[AggregateRoot, list[DomainEvent]]]:
         """Save or remove each changed aggregate; yield it with the events of its version."""
         given = {id(one): repository for one, repository in self._registered.to_save()}
         removed = {id(one) for one in self._to_remove}
-        for before in self._befores:
-            aggregate = before.aggregate
+        for snapshot in self._snapshots:
+            aggregate = snapshot.aggregate
             repository = given.get(id(aggregate))
             if repository is None:
                 repository = self._repository(type(aggregate))
             if id(aggregate) in removed:
                 repository.remove(aggregate)
-                aggregate.version += 1  # a change as any other, whose events come after the last
+                aggregate.version += 1  # so that the removal's events follow all earlier ones
             else:
                 repository.save(aggregate)
             yield aggregate, _drain_own_events(aggregate)
 
     def forget(self) -> None:
-        """Forget operations and broken rules of what is stored."""
-        for before in self._befores:
-            forget_operations(before.aggregate)
-            pull_broken_rules(before.aggregate)
+        """Clear the recorded operations and broken rules of the saved aggregates."""
+        for snapshot in self._snapshots:
+            forget_operations(snapshot.aggregate)
+            pull_broken_rules(snapshot.aggregate)
 
     def undo(self) -> None:
-        """Take saving back: new aggregates keep events and operations, loaded ones drop them."""
-        for before in self._befores:
-            before.restore()
+        """Revert a save. New aggregates keep their events and operations; loaded ones lose them."""
+        for snapshot in self._snapshots:
+            snapshot.restore()
         self._drop_loaded()
 
     def roll_back(self) -> None:
-        """End without saving, if it has not ended: loaded aggregates drop their events."""
+        """End without saving, unless already ended. Loaded aggregates discard their events."""
         if not self._ended:
             self._ended = True
             self._drop_loaded()
 
-    def _refuse_broken(self) -> None:
-        aggregates = _each_once(*self._loaded.values(), *self._to_save, *self._to_remove)
-        noted = [broken for one in aggregates for broken in pull_broken_rules(one)]
-        if noted:
-            raise BrokenRuleAggregateError([broken.error() for broken in noted])
+    def _raise_recorded_violations(self) -> None:
+        aggregates = _unique(*self._loaded.values(), *self._to_save, *self._to_remove)
+        recorded = [broken for one in aggregates for broken in pull_broken_rules(one)]
+        if recorded:
+            raise BrokenRuleAggregateError([broken.error() for broken in recorded])
 
     def _drop_loaded(self) -> None:
         added = [one for one in self._to_save if not one.is_new]
         for aggregate in (*self._loaded.values(), *added, *self._to_remove):
             aggregate.clear_work_unit_state()
 
-    def _have_saved(self, aggregate: AggregateRoot) -> None:
+    def _mark_for_saving(self, aggregate: AggregateRoot) -> None:
         if not any(one is aggregate for one in self._to_save):
             self._to_save.append(aggregate)
 
@@ -198,7 +198,10 @@ class ChangeSet:
             if base in self.repositories:
                 check_synchronous_methods("repository", self.repositories[base], IRepository)
                 return self.repositories[base]
-        raise UnitOfWorkError(f"no repository is wired for {aggregate_type.__qualname__}")
+        raise UnitOfWorkError(
+            f"no repository is configured for {aggregate_type.__qualname__}: "
+            "add one to the unit of work's repositories"
+        )
 
 
 def _drain_own_events(aggregate: AggregateRoot) -> list[DomainEvent]:
@@ -212,13 +215,13 @@ def _drain_own_events(aggregate: AggregateRoot) -> list[DomainEvent]:
     return events
 
 
-def _each_once(*aggregates: AggregateRoot) -> list[AggregateRoot]:
+def _unique(*aggregates: AggregateRoot) -> list[AggregateRoot]:
     return list({id(one): one for one in aggregates}.values())
 
 
 @attrs.frozen
-class _Before:
-    """What an aggregate was before it was saved, to go back to if that fails."""
+class _Snapshot:
+    """An aggregate's version and pending events before saving, restored if the save fails."""
 
     aggregate: AggregateRoot
     version: int
@@ -231,15 +234,15 @@ class _Before:
 
 @attrs.define(kw_only=True, eq=False)
 class RepositoryUnitOfWork:
-    """Gathers what one transaction is to save. How it commits is its subclasses' part.
+    """Collects the changes of one transaction. Subclasses implement ``commit``.
 
     Attributes:
-        transactions: Where the local transaction comes from; the repositories must join it.
-        repositories: By aggregate class; a subclass uses its nearest base's.
+        transactions: Provides the local transaction, which the repositories must join.
+        repositories: The repositories by aggregate class. The nearest base class is the fallback.
     """
 
     transactions: ITransactionOperations = attrs.field(validator=implements(ITransactionOperations))
-    # Of each type its own.
+    # Any: each repository has a different aggregate type.
     repositories: Mapping[type[AggregateRoot], IRepository[Any]] = attrs.field(
         validator=of_type(Mapping)
     )
@@ -250,30 +253,31 @@ class RepositoryUnitOfWork:
         return ChangeSet(self.repositories)
 
     def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
-        """Return the aggregate with that id; the same instance each time.
+        """Load an aggregate by id. Repeated calls return the same instance.
 
         Raises:
-            AggregateNotFoundError: There is none.
-            TypeError: It is no class of aggregates.
-            UnitOfWorkError: It has ended.
+            AggregateNotFoundError: The aggregate does not exist.
+            TypeError: ``aggregate_type`` is not a subclass of ``AggregateRoot``.
+            UnitOfWorkError: The unit of work has ended, or has no repository for the aggregate.
         """
         return self._changes.get(aggregate_type, aggregate_id)
 
     def add(self, aggregate: AggregateRoot) -> None:
-        """Have an aggregate saved by ``commit``: a new one, or one that was changed silently.
+        """Save an aggregate on commit. Needed if it is new or changed without an event.
 
         Raises:
-            TypeError: It is no aggregate.
-            UnitOfWorkError: It has ended, or has no repository for it.
+            TypeError: ``aggregate`` is not an ``AggregateRoot``.
+            UnitOfWorkError: The unit of work has ended, or has no repository for the aggregate.
         """
         self._changes.add(aggregate)
 
     def remove(self, aggregate: AggregateRoot) -> None:
-        """Have ``commit`` remove a loaded aggregate from its repository; its events stay.
+        """Remove a loaded aggregate on commit. Its events are still published.
 
         Raises:
-            TypeError: It is no aggregate.
-            UnitOfWorkError: It has ended, or has no repository for it; or it is new.
+            TypeError: ``aggregate`` is not an ``AggregateRoot``.
+            UnitOfWorkError: The unit of work has ended, or the aggregate is new or has no
+                repository.
         """
         self._changes.remove(aggregate)
 
@@ -285,27 +289,29 @@ class RepositoryUnitOfWork:
         repository: IRepository[AggregateT] | None = None,
         logic: Callable[[AggregateT], object] | None = None,
     ) -> None:
-        """Have ``commit`` run logic on an aggregate, check its rules, and save it.
+        """Register an aggregate. On commit, ``logic`` runs, ``rule`` is checked, and it is saved.
 
         Raises:
-            TypeError: Something else was given than is asked for.
-            UnitOfWorkError: It has ended, or has no repository for it.
+            TypeError: An argument has the wrong type.
+            UnitOfWorkError: The unit of work has ended, or has no repository for the aggregate.
         """
         self._changes.register(
             Registration(aggregate=aggregate, rule=rule, repository=repository, logic=logic)
         )
 
     def try_commit(self) -> DryRunResult:
-        """Run logic and rules on copies, and end: aggregates, database and broker are untouched.
+        """Perform a dry run and end the unit of work.
+
+        Logic and rules run on copies, so the aggregates, database and broker are unaffected.
 
         Raises:
-            UnitOfWorkError: It has ended.
+            UnitOfWorkError: The unit of work has already ended.
         """
         self._changes.end()
         return self._changes.try_run()
 
     def rollback(self) -> None:
-        """Undo everything: loaded aggregates drop their events, new ones keep them."""
+        """End without saving. Loaded aggregates discard their events; new ones keep them."""
         self._changes.roll_back()
 
     def __enter__(self) -> Self:
@@ -322,18 +328,18 @@ class RepositoryUnitOfWork:
 
 @attrs.define(kw_only=True, eq=False)
 class UnitOfWork(RepositoryUnitOfWork):
-    """Saves what it has loaded or was given, and publishes the events right after the commit.
+    """Saves aggregates and publishes their events directly after the commit.
 
-    A process that dies in between, or a broker that is down, loses them; that is logged, as far
-    as it can be. Use ``OutboxUnitOfWork`` where an event must not be lost.
+    Events are lost if the broker is unavailable, which is logged, or if the process dies between
+    committing and publishing. Use ``OutboxUnitOfWork`` for events that must not be lost.
 
     Attributes:
-        transactions: Where the local transaction comes from; the repositories must join it.
-        publisher: Told of the events after the commit, one by one, in their order.
-        repositories: By aggregate class; a subclass uses its nearest base's.
+        transactions: Provides the local transaction, which the repositories must join.
+        publisher: Publishes the events after the commit, one at a time and in order.
+        repositories: The repositories by aggregate class. The nearest base class is the fallback.
 
     Raises:
-        TypeError: Something else was given than is asked for.
+        TypeError: An argument has the wrong type.
     """
 
     publisher: IEventPublisher = attrs.field(validator=implements(IEventPublisher))
@@ -341,19 +347,21 @@ class UnitOfWork(RepositoryUnitOfWork):
     def commit(self) -> None:
         """Save the aggregates in one transaction, then publish their events.
 
-        After the first event that cannot be published none is tried: they would overtake it.
+        Publishing stops at the first failure, so that later events cannot overtake the failed one.
 
         Raises:
-            ConcurrencyError: Somebody else changed one of the aggregates; nothing was stored.
-            DomainError: Logic has refused, or rules are broken; nothing was stored.
-            OutboxStoreError: Nothing was stored, unless the connection was lost in the commit.
-            UnitOfWorkError: It has ended; or a transaction is open around it, whose commit, after
-                which the events could be published, it would not see. Nothing was stored.
+            ConcurrencyError: An aggregate was modified concurrently. Nothing was stored.
+            DomainError: The logic raised a domain error, or rules are broken. Nothing was stored.
+            OutboxStoreError: The database failed. Nothing was stored, unless the connection was
+                lost during the commit.
+            UnitOfWorkError: The unit of work has ended, or runs inside an open transaction and
+                so cannot know when to publish. Nothing was stored.
         """
         self._changes.check_open()
         if self.transactions.is_active:
             raise UnitOfWorkError(
-                "a unit of work that publishes after its commit joins no open transaction"
+                "UnitOfWork publishes after its own commit and cannot join an open transaction: "
+                "commit outside the transaction, or use OutboxUnitOfWork"
             )
         self._changes.end()
         try:
@@ -376,9 +384,9 @@ class UnitOfWork(RepositoryUnitOfWork):
         for position, event in enumerate(events):
             try:
                 self.publisher.publish(event)
-            except Exception:  # what is committed stands: the caller must not do it again
+            except Exception:  # the commit succeeded, so the caller must not retry it
                 _logger.exception(
-                    "events are lost, for want of an outbox: %s",
+                    "publishing failed and there is no outbox, so these events are lost: %s",
                     ", ".join(lost.event_id for lost in events[position:]),
                 )
                 return

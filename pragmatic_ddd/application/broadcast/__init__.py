@@ -1,4 +1,4 @@
-"""Integration events: messages for other systems, sent over any broker, and theirs received."""
+"""Send integration events to other systems, and receive theirs, over any broker."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.application.broadcast.broker_messenger import (

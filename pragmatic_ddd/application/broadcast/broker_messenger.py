@@ -1,12 +1,12 @@
-"""Sends integration events over whatever broker an event manager speaks to.
+"""Sends integration events through an event manager, converting between envelopes and messages.
 
-events = KafkaEventManager(…)                       # or any other one over a broker
-messenger = BrokerBroadcastMessenger(events)
+For example::
 
-Envelopes of integration events as messages on a broker, and back.
+    events = KafkaEventManager(...)  # or the event manager of any other broker
+    messenger = BrokerBroadcastMessenger(events)
 
-The payload is the body, byte for byte. The rest stands beside it, in the attributes that every
-event has; see ``wire_format``.
+The payload becomes the message body unchanged. The other envelope fields map to the standard event
+attributes; see ``events.wire_format``.
 """
 
 import datetime as dt
@@ -31,10 +31,35 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 _MINUTE = dt.timedelta(minutes=1)
 
 
+@attrs.frozen
+class BrokerBroadcastMessenger:
+    """Sends each envelope as one message; see ``IBroadcastMessenger``.
+
+    Attributes:
+        publisher: A broker's event manager. The application starts it and shuts it down.
+    """
+
+    publisher: ITopicPublisher = attrs.field(validator=implements(ITopicPublisher))
+
+    def send(self, topic: str, envelope: AggregateMessageEnvelope) -> Receipt:
+        """Send a message and wait for the broker's acknowledgement."""
+        check_non_blank("topic", topic)
+        try:
+            return self.publisher.publish_to(topic, message_of(envelope))
+        except EventPublishError as error:
+            kind = (
+                BroadcastEnvelopeError
+                if isinstance(error, EventRejectedError)
+                else BroadcastSendError
+            )
+            reason = f"topic {topic!r}: {error.reason}"
+            raise kind(envelope.message_type, envelope.message_id, reason) from error
+
+
 def message_of(envelope: AggregateMessageEnvelope) -> OutboxMessage:
     """Return the message that an event manager sends for an envelope.
 
-    A header ``occurred-at`` is the envelope's own, whatever its headers say.
+    The envelope's ``occurred_at`` overrides any ``occurred-at`` entry in its headers.
     """
     occurred_at = _rfc_3339(envelope.occurred_at)
     return OutboxMessage(
@@ -51,15 +76,17 @@ def message_of(envelope: AggregateMessageEnvelope) -> OutboxMessage:
 
 
 def envelope_of(event: DomainEvent) -> AggregateMessageEnvelope:
-    """Return what has brought an event to a handler, with its payload as it was sent.
+    """Return the envelope that delivered an event, with its original payload.
 
     Raises:
-        EventDeserializationError: No message has brought it; or one that lacks what an envelope
-            has, such as the aggregate's type.
+        EventDeserializationError: The event did not come from a message, or the message lacks a
+            required envelope field, such as the aggregate type.
     """
     message = origin_of(event)
     if message is None:
-        raise EventDeserializationError(event.event_type, "", "no message has brought it")
+        raise EventDeserializationError(
+            event.event_type, "", "the event did not come from a message"
+        )
     occurred_at = occurred_at_of(message)
     try:
         return AggregateMessageEnvelope(
@@ -83,33 +110,8 @@ def envelope_of(event: DomainEvent) -> AggregateMessageEnvelope:
 
 
 def _rfc_3339(moment: dt.datetime) -> str:
-    """Return a time as CloudEvents have it: a zone's offset has no seconds there."""
+    """Format a time for CloudEvents, which does not allow seconds in the UTC offset."""
     offset = moment.utcoffset()
     if offset is not None and offset % _MINUTE:
         moment = moment.astimezone(dt.UTC)
     return moment.isoformat()
-
-
-@attrs.frozen
-class BrokerBroadcastMessenger:
-    """Sends each envelope as one message; see ``IBroadcastMessenger``.
-
-    Attributes:
-        publisher: An event manager over a broker, which somebody else starts and shuts down.
-    """
-
-    publisher: ITopicPublisher = attrs.field(validator=implements(ITopicPublisher))
-
-    def send(self, topic: str, envelope: AggregateMessageEnvelope) -> Receipt:
-        """Send a message; return when the broker has confirmed it. See the port."""
-        check_non_blank("topic", topic)
-        try:
-            return self.publisher.publish_to(topic, message_of(envelope))
-        except EventPublishError as error:
-            kind = (
-                BroadcastEnvelopeError
-                if isinstance(error, EventRejectedError)
-                else BroadcastSendError
-            )
-            reason = f"topic {topic!r}: {error.reason}"
-            raise kind(envelope.message_type, envelope.message_id, reason) from error

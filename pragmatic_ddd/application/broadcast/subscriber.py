@@ -1,8 +1,11 @@
-"""Broadcasting: a subscriber that turns a domain event into a message for other systems.
+"""A subscriber that converts domain events into messages for other systems.
 
-events.register_subscriber("tell-others-of-paid-orders", OrderPaid, BroadcastSubscriber(…))
+For example::
 
-Behind an outbox that makes the message as safe as the event: it is sent until it is confirmed.
+    events.register_subscriber("broadcast-paid-orders", OrderPaid, BroadcastSubscriber(...))
+
+With an outbox, the message has the same delivery guarantee as the event: it is retried until the
+broker acknowledges it.
 """
 
 import json
@@ -25,18 +28,18 @@ EventT = TypeVar("EventT", bound=DomainEvent)
 
 @attrs.frozen(kw_only=True)
 class BroadcastSubscriber(Generic[EventT]):
-    """Sends one message for each event that it is called with, under the event's id.
+    """Sends one message per event, using the event id as the message id.
 
     Attributes:
-        messenger: Sends it.
-        topic: Where the receivers expect it.
-        message_type: Stable name of the message, part of the contract with them.
-        message_version: Version of the payload's schema, from 1.
-        aggregate_type: Stable name of the aggregate that the event is of.
-        payload: The message's content: texts, whole numbers, booleans, ``None``, lists and
-            mappings. Write an amount or a time as text, in the form that was agreed upon.
-        headers: Further headers; the event's operation code is there anyway. Names that
-            everybody means alike are in ``message_headers``: ``DATA_SCHEMA``, correlation, trace.
+        messenger: Sends the messages.
+        topic: The destination topic.
+        message_type: The stable message name, which is part of the contract with consumers.
+        message_version: The version of the payload schema, starting at 1.
+        aggregate_type: The stable name of the event's aggregate type.
+        payload: Returns the content, made of strings, integers, booleans, ``None``, lists and
+            mappings. Encode amounts and times as strings in the agreed format.
+        headers: Returns extra headers. The event's operation code is added automatically.
+            ``message_headers`` defines standard names for the schema, correlation and tracing.
     """
 
     messenger: IBroadcastMessenger = attrs.field(validator=implements(IBroadcastMessenger))
@@ -53,23 +56,23 @@ class BroadcastSubscriber(Generic[EventT]):
         """Send the message.
 
         Raises:
-            BroadcastEnvelopeError: The payload or a header is not as described; nothing was sent.
-            BroadcastSendError: No confirmation; the event must come again.
+            BroadcastEnvelopeError: The payload or a header is invalid. Nothing was sent.
+            BroadcastSendError: The send was not acknowledged. The event must be redelivered.
         """
         self.messenger.send(self.topic, self.envelope(event))
 
     def envelope(self, event: EventT) -> AggregateMessageEnvelope:
-        """Return the message for an event; the same one each time.
+        """Build the envelope for an event. The same event always produces the same envelope.
 
         Raises:
-            BroadcastEnvelopeError: The payload or a header is not as described.
+            BroadcastEnvelopeError: The payload or a header is invalid.
         """
         return AggregateMessageEnvelope(
             message_id=event.event_id,
             message_type=self.message_type,
             message_version=self.message_version,
             aggregate_type=self.aggregate_type,
-            aggregate_id=(origin_of(event) or event).aggregate_id,  # all of a composite key
+            aggregate_id=(origin_of(event) or event).aggregate_id,  # the full composite key
             aggregate_version=event.aggregate_version or None,
             event_index=event.event_index,
             occurred_at=event.occurred_at,
@@ -81,40 +84,42 @@ class BroadcastSubscriber(Generic[EventT]):
         content = self.payload(event)
         try:
             if not isinstance(content, Mapping):
-                raise TypeError("the payload is no mapping")  # noqa: TRY301  # like json's own
+                raise TypeError(  # noqa: TRY301  # handled like the errors of json.dumps
+                    f"the payload must be a mapping, got {type(content).__name__}"
+                )
             text = json.dumps(
                 dict(content), allow_nan=False, ensure_ascii=False, separators=(",", ":")
             )
-            _refuse_what_json_changes("payload", content)
+            _check_lossless("payload", content)
             return text.encode()
         except (TypeError, ValueError) as error:
-            raise self._refusal(event, str(error)) from error
+            raise self._error(event, str(error)) from error
 
     def _headers(self, event: EventT) -> dict[str, str]:
         headers = {} if self.headers is None else self.headers(event)
         if not isinstance(headers, Mapping):
-            raise self._refusal(event, "the headers are no mapping")
+            raise self._error(event, f"the headers must be a mapping, got {type(headers).__name__}")
         for name, value in headers.items():
             if not all(isinstance(text, str) for text in (name, value)):
-                raise self._refusal(event, f"the header {name!r}: name and value are text")
+                raise self._error(event, f"header {name!r}: name and value must be strings")
         if event.operation_code is not None:
             return {**headers, OPERATION_CODE: event.operation_code}
         return dict(headers)
 
-    def _refusal(self, event: EventT, reason: str) -> BroadcastEnvelopeError:
+    def _error(self, event: EventT, reason: str) -> BroadcastEnvelopeError:
         return BroadcastEnvelopeError(self.message_type, event.event_id, reason)
 
 
-def _refuse_what_json_changes(where: str, value: object) -> None:
-    """Refuse keys that JSON would turn into text, and numbers that are not exact."""
+def _check_lossless(path: str, value: object) -> None:
+    """Reject floats, which are inexact, and keys that JSON would convert to strings."""
     match value:
         case float():
-            raise TypeError(f"{where} is a float; write it as text")
+            raise TypeError(f"{path} is a float; encode it as a string")
         case Mapping():
             for key, item in value.items():
                 if not isinstance(key, str):
-                    raise TypeError(f"the key {key!r} in {where} is no text")
-                _refuse_what_json_changes(f"{where}.{key}", item)
+                    raise TypeError(f"the key {key!r} in {path} must be a string")
+                _check_lossless(f"{path}.{key}", item)
         case list() | tuple():
             for position, item in enumerate(value):
-                _refuse_what_json_changes(f"{where}[{position}]", item)
+                _check_lossless(f"{path}[{position}]", item)

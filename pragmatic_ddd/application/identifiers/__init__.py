@@ -1,4 +1,4 @@
-"""Identifiers: numbers and texts from reserved segments, and UUIDs behind the same port."""
+"""Id generators: integers and strings from reserved segments, and UUIDs."""
 
 from pragmatic_ddd.application.identifiers.registry import IdGeneratorRegistry
 from pragmatic_ddd.application.identifiers.segments import SegmentIdGenerator

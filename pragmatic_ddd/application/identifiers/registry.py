@@ -1,4 +1,4 @@
-"""One generator for each sequence, so that all parts of a process share what it has reserved."""
+"""A registry with one id generator per sequence, so that a process shares its reserved ids."""
 
 import datetime as dt
 from collections.abc import Mapping
@@ -13,16 +13,16 @@ from pragmatic_ddd.ports.identifiers import IIdSegmentAllocator
 
 @attrs.frozen
 class IdGeneratorRegistry:
-    """Has the generators of the sequences that it was told of.
+    """Holds one generator for each configured sequence.
 
     Attributes:
-        allocator: Where segments are reserved.
-        segment_sizes: How many ids of each sequence are reserved at once, by its name.
-        patience: How long an id is waited for when none is left.
+        allocator: Reserves the segments.
+        segment_sizes: The number of ids to reserve at a time, by sequence name.
+        patience: How long to wait for a new segment when the reserved ids run out.
 
     Raises:
-        TypeError: Something else was given than is asked for.
-        ValueError: A name is blank, or a size below 1.
+        TypeError: An argument has the wrong type.
+        ValueError: A name is blank, or a size is less than 1.
     """
 
     allocator: IIdSegmentAllocator = attrs.field(validator=implements(IIdSegmentAllocator))
@@ -31,7 +31,7 @@ class IdGeneratorRegistry:
     _generators: Mapping[str, SegmentIdGenerator] = attrs.field(init=False, repr=False)
 
     @_generators.default
-    def _made(self) -> Mapping[str, SegmentIdGenerator]:
+    def _create_generators(self) -> Mapping[str, SegmentIdGenerator]:
         check_type("segment_sizes", self.segment_sizes, Mapping)
         return {
             sequence: SegmentIdGenerator(
@@ -44,25 +44,25 @@ class IdGeneratorRegistry:
         }
 
     def generator(self, sequence: str) -> SegmentIdGenerator:
-        """Return the generator of a sequence, always the same one.
+        """Return the shared generator of a sequence.
 
         Raises:
-            UnknownIdSequenceError: The registry was not told of it; names those that it has.
-            TypeError: The name is no text.
+            UnknownIdSequenceError: The sequence is not in ``segment_sizes``.
+            TypeError: ``sequence`` is not a string.
         """
         check_type("sequence", sequence, str)
         found = self._generators.get(sequence)
         if found is None:
             known = ", ".join(map(repr, sorted(self._generators))) or "none"
-            raise UnknownIdSequenceError(sequence, f"the sequences of this registry are {known}")
+            raise UnknownIdSequenceError(sequence, f"unknown sequence; known sequences: {known}")
         return found
 
     def reserve(self) -> None:
-        """Reserve the first segment of every sequence: at start-up, before any unit of work.
+        """Reserve the first segment of each sequence. Call at startup, before any unit of work.
 
         Raises:
-            UnknownIdSequenceError: The allocator does not know one of them.
-            IdAllocationError: The database failed; sequences before that one are ready.
+            UnknownIdSequenceError: A sequence is unknown to the allocator.
+            IdAllocationError: The database failed. Segments reserved so far remain available.
         """
         for generator in self._generators.values():
             generator.reserve()

@@ -1,10 +1,10 @@
-"""Integer ids from reserved segments; the next segment is reserved before the present one ends.
+"""Generates integer ids from reserved segments, prefetching the next segment in the background.
 
-    at hand  ▓▓▓▓▓▓▓▓▓░░░░░░░░  half a segment left ──▶ a thread reserves the next one
-             nothing left ──▶ wait for that thread, at most ``patience``, and never for oneself
+When half a segment is left, a thread reserves the next one. If the ids run out, the caller waits
+up to ``patience`` for that thread, unless the caller's own transaction would block it.
 
-Ids rise within one process and lie in blocks across several; they are not in the order of
-commits. What a process has reserved and not handed out when it ends is a gap for ever.
+Ids increase within a process and interleave in blocks across processes. They do not reflect commit
+order. Ids that are reserved but unused when a process exits leave a permanent gap.
 """
 
 import datetime as dt
@@ -26,41 +26,41 @@ from pragmatic_ddd.ports.identifiers import IIdSegmentAllocator
 
 _logger = logging.getLogger(__name__)
 
-_PAUSE_SECONDS = 1.0
-_WAITS_FOR_ITSELF = (
-    "none is left at hand, and the next segment can be reserved only after the transaction that "
-    "this thread has open: end it and try again; call reserve() before it, or raise segment_size"
+_BACKOFF_SECONDS = 1.0
+_WOULD_DEADLOCK = (
+    "not enough reserved ids, and this thread's open transaction blocks reserving more: end the "
+    "transaction and retry, call reserve() before the transaction, or increase segment_size"
 )
 
 
 @attrs.define(eq=False)
 class _Fetch:
-    """A segment on its way."""
+    """An in-flight segment reservation."""
 
-    is_over: bool = False
+    is_done: bool = False
     waiting: int = 0
     error: BaseException | None = None
 
 
 @attrs.define(kw_only=True, eq=False)
 class SegmentIdGenerator:
-    """Hands out the ids of one sequence. One for each sequence in a process; share it.
+    """Generates the ids of one sequence. Thread-safe; share one instance per sequence and process.
 
-    Segments are reserved on a thread and a connection of their own, so never inside a unit of
-    work. A forked child begins with nothing at hand and reserves segments of its own.
+    Segments are reserved on a separate thread and connection, never inside a unit of work. A forked
+    child discards the inherited ids and reserves new segments.
 
     Attributes:
-        allocator: Where segments are reserved.
-        sequence: Name of the sequence.
-        segment_size: How many ids are reserved at once: what a few seconds need, and at least
-            twice what one unit of work needs. As many at most are lost when a process ends.
-        patience: How long ``next_id`` waits for a segment when none is left.
-        start: How a thread is started.
+        allocator: Reserves the segments.
+        sequence: The name of the sequence.
+        segment_size: The number of ids to reserve at a time. It should last a few seconds and be
+            at least twice what one unit of work needs. Unused ids are lost when the process exits.
+        patience: How long ``next_id`` waits for a new segment when the reserved ids run out.
+        start: The function that starts the background thread.
         monotonic: The monotonic clock, in seconds.
 
     Raises:
-        TypeError: Something else was given than is asked for.
-        ValueError: The name is blank, or ``segment_size`` is below 1, or ``patience`` below 0.
+        TypeError: An argument has the wrong type.
+        ValueError: The name is blank, ``segment_size`` is less than 1, or ``patience`` is negative.
     """
 
     allocator: IIdSegmentAllocator = attrs.field(validator=implements(IIdSegmentAllocator))
@@ -72,89 +72,89 @@ class SegmentIdGenerator:
     start: StartThread = start_thread
     monotonic: Callable[[], float] = time.monotonic
     _changed: threading.Condition = attrs.field(init=False, repr=False)
-    _at_hand: deque[range] = attrs.field(init=False, repr=False)
+    _segments: deque[range] = attrs.field(init=False, repr=False)
     _left: int = attrs.field(init=False, repr=False)
     _fetch: _Fetch | None = attrs.field(init=False, repr=False)
-    _paused_until: float = attrs.field(init=False, repr=False)
+    _backoff_until: float = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         check_non_blank("sequence", self.sequence)
         check_count("segment_size", self.segment_size)
-        self._begin_empty()
-        reset_in_child(self._begin_empty)
+        self._reset()
+        reset_in_child(self._reset)
 
-    def _begin_empty(self) -> None:
+    def _reset(self) -> None:
         self._changed = threading.Condition()
-        self._at_hand = deque()
+        self._segments = deque()
         self._left = 0
         self._fetch = None
-        self._paused_until = float("-inf")
+        self._backoff_until = float("-inf")
 
     def next_id(self) -> int:
-        """Return the next id; waits only where no segment came in time.
+        """Return the next id. Blocks only if the reserved ids have run out.
 
         Raises:
-            IdAllocationError: None is left, and none could be reserved within ``patience``, or
-                only after the transaction that this thread has open. A segment may still be on
-                its way: try again once the transaction has ended.
-            UnknownIdSequenceError: The allocator knows no such sequence.
-            IdSequenceExhaustedError: The sequence has come to its end.
+            IdAllocationError: No segment could be reserved within ``patience``, or this thread's
+                open transaction blocks the reservation. The reservation may still complete, so
+                retry after the transaction has ended.
+            UnknownIdSequenceError: The sequence is unknown to the allocator.
+            IdSequenceExhaustedError: The sequence has reached its maximum.
         """
         with self._changed:
-            self._await(1)
+            self._wait_for_ids(1)
             number = self._take()
             if self._left <= self.segment_size // 2:
-                self._fetch_ahead()
+                self._prefetch()
             return number
 
     def reserve(self, count: int = 1) -> None:
-        """Have at least that many ids at hand: at start-up, or before a large unit of work.
+        """Ensure that ``count`` ids are reserved, at startup or before a large unit of work.
 
-        Other threads may take some of them in between.
+        Other threads may use some of these ids before the caller does.
 
         Raises:
-            IdAllocationError: As for ``next_id``; what is at hand stays there.
-            TypeError: ``count`` is no whole number.
-            ValueError: It is below 1.
+            IdAllocationError: See ``next_id``. Ids that are already reserved remain available.
+            TypeError: ``count`` is not an integer.
+            ValueError: ``count`` is less than 1.
         """
         check_count("count", count)
         with self._changed:
-            self._await(count)
+            self._wait_for_ids(count)
 
     def _take(self) -> int:
-        ids = self._at_hand[0]
-        self._left -= 1  # first: who is interrupted after it leaves more than is known, not less
+        ids = self._segments[0]
+        self._left -= 1  # first, so that an interrupt can only make the count too low
         if len(ids) > 1:
-            self._at_hand[0] = ids[1:]
+            self._segments[0] = ids[1:]
         else:
-            self._at_hand.popleft()
+            self._segments.popleft()
         return ids[0]
 
-    def _await(self, count: int) -> None:
-        """Wait until so many are at hand; the lock is held, and let go meanwhile."""
+    def _wait_for_ids(self, count: int) -> None:
+        """Wait until ``count`` ids are available. Call with the lock held; waiting releases it."""
         patience = self.patience.total_seconds()
-        end = self.monotonic() + patience
+        deadline = self.monotonic() + patience
         while self._left < count:
             fetch = self._fetch or self._begin_fetch(count - self._left)
-            if not fetch.is_over and self.allocator.would_wait_for_caller():
-                raise IdAllocationError(self.sequence, _WAITS_FOR_ITSELF)
-            if not self._comes(fetch, within=max(0.0, end - self.monotonic())):
+            if not fetch.is_done and self.allocator.would_wait_for_caller():
+                raise IdAllocationError(self.sequence, _WOULD_DEADLOCK)
+            if not self._wait_for_fetch(fetch, timeout=max(0.0, deadline - self.monotonic())):
                 raise IdAllocationError(
                     self.sequence,
-                    f"none is left at hand, and no segment could be reserved in {patience:g} s",
+                    f"not enough reserved ids, and no segment could be reserved in {patience:g} s",
                 )
             if fetch.error is not None:
-                _raise_own(fetch.error)
+                _raise_copy(fetch.error)
 
-    def _comes(self, fetch: _Fetch, within: float) -> bool:
+    def _wait_for_fetch(self, fetch: _Fetch, timeout: float) -> bool:
         fetch.waiting += 1
         try:
-            return self._changed.wait_for(lambda: fetch.is_over, within)
+            return self._changed.wait_for(lambda: fetch.is_done, timeout)
         finally:
             fetch.waiting -= 1
 
-    def _fetch_ahead(self) -> None:
-        if self._fetch is None and self.monotonic() >= self._paused_until:
+    def _prefetch(self) -> None:
+        if self._fetch is None and self.monotonic() >= self._backoff_until:
             self._begin_fetch(self.segment_size)
 
     def _begin_fetch(self, count: int) -> _Fetch:
@@ -163,12 +163,14 @@ class SegmentIdGenerator:
         try:
             self._fetch = fetch
             self.start(f"ids of {self.sequence}", lambda: self._run(fetch, size))
-        except RuntimeError as error:  # no more threads to be had
-            failure = IdAllocationError(self.sequence, f"no thread to reserve them on: {error}")
+        except RuntimeError as error:  # thread limit reached
+            failure = IdAllocationError(
+                self.sequence, f"cannot start the reservation thread: {error}"
+            )
             failure.__cause__ = error
             self._fail(fetch, failure)
         except BaseException:
-            self._fetch = None  # else everybody would wait for it for ever
+            self._fetch = None  # otherwise callers would keep waiting for a fetch that never ran
             raise
         return fetch
 
@@ -179,34 +181,34 @@ class SegmentIdGenerator:
             self._fail(fetch, error)
             return
         with self._changed:
-            self._at_hand.append(range(segment.first, segment.last + 1))
+            self._segments.append(range(segment.first, segment.last + 1))
             self._left += segment.size
             self._end(fetch)
 
     def _fail(self, fetch: _Fetch, error: BaseException) -> None:
         with self._changed:
-            self._paused_until = self.monotonic() + _PAUSE_SECONDS
+            self._backoff_until = self.monotonic() + _BACKOFF_SECONDS
             fetch.error = error
             self._end(fetch)
-            has_told = fetch.waiting > 0
-        if not has_told:
+            has_waiters = fetch.waiting > 0
+        if not has_waiters:
             _logger.warning(
-                "ids of %s: no segment could be reserved ahead, %d left; it will be tried again",
+                "id sequence %s: failed to prefetch a segment, %d ids left; will retry",
                 self.sequence,
                 self._left,
                 exc_info=error,
             )
 
     def _end(self, fetch: _Fetch) -> None:
-        fetch.is_over = True
+        fetch.is_done = True
         self._fetch = None
         self._changed.notify_all()
 
 
-def _raise_own(error: BaseException) -> NoReturn:
-    """Raise an error of this thread's own: whoever raises one writes its traceback into it."""
+def _raise_copy(error: BaseException) -> NoReturn:
+    """Raise a copy of an error that threads share, because raising modifies its traceback."""
     if not isinstance(error, IdAllocationError):
-        raise error  # a mistake in the allocator; nobody knows how another one of it is made
-    own = type(error).__new__(type(error), *error.args)  # a subclass may ask for other arguments
-    vars(own).update(vars(error))
-    raise own from error
+        raise error  # a bug in the allocator; an unknown exception type cannot be copied safely
+    copy = type(error).__new__(type(error), *error.args)  # a subclass may have another __init__
+    vars(copy).update(vars(error))
+    raise copy from error

@@ -1,4 +1,4 @@
-"""Ids that are text: numbers that people can read out, and UUIDs."""
+"""String id generators: human-readable numbers and UUIDs."""
 
 import attrs
 
@@ -10,17 +10,16 @@ from pragmatic_ddd.ports.identifiers import IIdGenerator
 
 @attrs.frozen(kw_only=True)
 class TextIdGenerator:
-    """Writes numbers as text with a prefix and leading zeros: ``INV-000042``.
+    """Formats integer ids with a prefix and leading zeros, such as ``INV-000042``.
 
     Attributes:
-        numbers: Where the numbers come from.
-        prefix: What stands before each.
-        digits: How many digits each has, so that the texts sort like the numbers; 0: as many as
-            it needs.
+        numbers: The generator of the integers.
+        prefix: The text before the number.
+        digits: The fixed width of the number, so that ids sort numerically. 0 disables padding.
 
     Raises:
-        TypeError: Something else was given than is asked for.
-        ValueError: ``digits`` is below 0.
+        TypeError: An argument has the wrong type.
+        ValueError: ``digits`` is negative.
     """
 
     numbers: IIdGenerator[int] = attrs.field(validator=implements(IIdGenerator))
@@ -30,14 +29,14 @@ class TextIdGenerator:
     def __attrs_post_init__(self) -> None:
         check_type("digits", self.digits, int)
         if self.digits < 0:
-            raise ValueError(f"digits = {self.digits}: at least 0")
+            raise ValueError(f"digits = {self.digits}: must be at least 0")
 
     def next_id(self) -> str:
-        """Return the next number as text.
+        """Return the next id.
 
         Raises:
-            IdSequenceExhaustedError: It has more than ``digits`` digits; it is lost.
-            IdAllocationError: There is no number now.
+            IdSequenceExhaustedError: The number is wider than ``digits``. It is discarded.
+            IdAllocationError: No number is currently available.
         """
         number = str(self.numbers.next_id())
         if 0 < self.digits < len(number):
@@ -49,8 +48,8 @@ class TextIdGenerator:
 
 @attrs.frozen
 class Uuid7IdGenerator:
-    """Makes UUIDs of version 7 as text, for what asks for an ``IIdGenerator[str]``."""
+    """An ``IIdGenerator[str]`` that generates version 7 UUIDs."""
 
     def next_id(self) -> str:
-        """Return a new one; needs no database and never fails."""
+        """Return a new UUID. This needs no database and never fails."""
         return uuid7_text()

@@ -1,4 +1,4 @@
-"""Consumers that process once: inboxes before handlers, and what to do about gaps."""
+"""Idempotent consumers: deduplication with an inbox, and policies for sequence gaps."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.application.inbox.arrival import arrival_of

@@ -1,4 +1,4 @@
-"""What an inbox needs to know of an event: read from it, and from the message of its origin."""
+"""Extracts the identity and sequence position that an inbox needs from an event and its message."""
 
 import attrs
 
@@ -10,16 +10,18 @@ from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.inbox import Arrival, EventGap
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
-_NO_MESSAGE = "no message has brought it, so nobody says what its aggregate is"
-_NO_TYPE = "its message does not say what its aggregate is"
-_NO_VERSION = "it has no version: a recorder has stored it, or its aggregate has none"
+_NO_MESSAGE = "the event did not come from a message, so its aggregate type is unknown"
+_NO_TYPE = "the message has no aggregate type"
+_NO_VERSION = (
+    "the event has no version: it was stored by a recorder or its aggregate is unversioned"
+)
 
 
 def arrival_of(event: DomainEvent, subscriber: str) -> Arrival:
-    """Return an event as an inbox knows it.
+    """Return the ``Arrival`` that describes an event to an inbox.
 
-    The place before it is what its message says. Without that, only the events of one version
-    are known to follow each other.
+    The predecessor's position comes from a message header. Without the header, it is known only
+    if the predecessor belongs to the same aggregate version.
     """
     message = origin_of(event)
     if message is None:
@@ -53,9 +55,10 @@ def is_redriven(event: DomainEvent) -> bool:
 
 
 def fetched_arrival_of(event: DomainEvent, gap: EventGap) -> Arrival:
-    """Return an event that was missing; where no message has brought it, by what the gap says.
+    """Return the ``Arrival`` for an event that was fetched to fill a gap.
 
-    Then nobody says what was before it, but that the events of one version follow each other.
+    If the event has no message, its aggregate type and epoch are inferred from the gap, and its
+    predecessor is known only within the same aggregate version.
     """
     subscriber, known = gap.arrival.subscriber, gap.arrival
     if origin_of(event) is not None:
@@ -76,7 +79,7 @@ def fetched_arrival_of(event: DomainEvent, gap: EventGap) -> Arrival:
 
 
 def _epoch_of_missing(version: int, index: int, gap: EventGap) -> int:
-    """Return the epoch of an event that is missing: up to the place before, it is that one's."""
+    """Infer an epoch. Events up to the last missing position share that position's epoch."""
     place, last_missing = gap.arrival.place, gap.arrival.previous
     if last_missing is not None and (version, index) <= (last_missing.version, last_missing.index):
         return last_missing.epoch
@@ -100,7 +103,10 @@ def _epoch(message: OutboxMessage) -> int:
     text = message.headers.get(message_headers.AGGREGATE_EPOCH, "0")
     if text.isascii() and text.isdigit() and len(text) < len(str(2**31)):
         return int(text)
-    raise ValueError(f"header {message_headers.AGGREGATE_EPOCH} = {text!r:.60}: a whole number")
+    raise ValueError(
+        f"header {message_headers.AGGREGATE_EPOCH} = {text!r:.60}: "
+        "expected a non-negative integer of at most 9 digits"
+    )
 
 
 def _previous(message: OutboxMessage, place: EventPlace) -> EventPlace | None:
@@ -117,11 +123,11 @@ def _previous(message: OutboxMessage, place: EventPlace) -> EventPlace | None:
     if previous < place:
         return previous
     if not place.epoch:
-        raise ValueError(f"{header}: it is not before {place}")
-    # The last event of the aggregate that had the id before.
+        raise ValueError(f"{header}: expected a position before {place}")
+    # The predecessor is the last event of an earlier aggregate with the same id.
     return EventPlace.parse(text, epoch=place.epoch - 1)
 
 
 def _within_version(place: EventPlace) -> EventPlace | None:
-    """Return the place before another one of the same version; ``None`` where it is the first."""
+    """Return the preceding position in the same version, or ``None`` for its first event."""
     return attrs.evolve(place, index=place.index - 1) if place.index else None

@@ -1,16 +1,9 @@
-"""Subscribers whose aggregate remembers by itself: its state shows that an event was applied.
+"""Deduplication by aggregate state, without an inbox table to maintain or purge.
 
-    load ──▶ the state shows it ──▶ nothing
-         ──▶ it does not ──▶ apply, commit; who was faster has changed the version, and this one
-                             fails, comes again, and finds the state that shows it
-
-No table, and nothing to purge. It takes an aggregate with a version, and a state that is never
-left for one that no longer shows the event.
-
-State machines, where an aggregate's state tells which events were applied to it.
-
-order = StateMachine({NEW: [PAID, CANCELLED], PAID: [SHIPPED], SHIPPED: [], CANCELLED: []})
-order.has_reached(SHIPPED, PAID)        # True: what leads to PAID was applied
+The subscriber loads the aggregate and applies the event unless the state shows that it was already
+applied. If two deliveries race, one fails the version check, is redelivered, and finds the event
+applied. The aggregate must be versioned, and every later state must still show that the event was
+applied.
 """
 
 import logging
@@ -30,43 +23,47 @@ from pragmatic_ddd.ports.unit_of_work import IUnitOfWork
 
 EventT = TypeVar("EventT", bound=DomainEvent)
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
-_logger = logging.getLogger(__name__)
 StateT = TypeVar("StateT", bound=Hashable)
 
+_logger = logging.getLogger(__name__)
 
-def _own_aggregate(event: DomainEvent) -> object:
+
+def _event_aggregate_id(event: DomainEvent) -> object:
     return event.aggregate_id
 
 
 @attrs.frozen(kw_only=True)
 class StateSubscriber(Generic[EventT, AggregateT]):
-    """Applies each event to an aggregate whose state does not show it; made by ``once_by_state``.
+    """Applies an event unless the aggregate already reflects it. Created by ``once_by_state``.
 
     Attributes:
-        units_of_work: Makes a unit of work, which is committed here.
+        units_of_work: A factory for units of work, which this subscriber commits.
         aggregate_type: The class of the aggregate.
-        is_applied: Whether its state shows that the event was applied.
-        apply: Changes it.
-        id_of: The aggregate's id, from the event.
+        is_applied: Returns whether the aggregate's state already reflects the event.
+        apply: Applies the event to the aggregate.
+        id_of: Returns the aggregate id for an event.
     """
 
     units_of_work: Callable[[], IUnitOfWork] = attrs.field(validator=is_callable())
     aggregate_type: type[AggregateT]
     is_applied: Callable[[AggregateT, EventT], bool] = attrs.field(validator=is_callable())
     apply: Callable[[AggregateT, EventT], object] = attrs.field(validator=is_callable())
-    id_of: Callable[[EventT], object] = attrs.field(default=_own_aggregate, validator=is_callable())
+    id_of: Callable[[EventT], object] = attrs.field(
+        default=_event_aggregate_id, validator=is_callable()
+    )
 
     def __attrs_post_init__(self) -> None:
         check_class("aggregate_type", self.aggregate_type, AggregateRoot)
 
     def __call__(self, event: EventT) -> None:
-        """Apply an event unless the aggregate shows that it was.
+        """Apply an event unless it was already applied.
 
         Raises:
-            AggregateNotFoundError: There is no such aggregate; its events may come later.
-            ConfigurationError: It has no version: of two deliveries at once, both would apply it.
-            ConcurrencyError: Somebody else was faster; have the event delivered again.
-            Exception: Of the unit of work, or of what is called; nothing was stored.
+            AggregateNotFoundError: The aggregate does not exist. A later event may create it.
+            ConfigurationError: The aggregate is unversioned, so concurrent deliveries would both
+                apply the event.
+            ConcurrencyError: The aggregate was modified concurrently. Redeliver the event.
+            Exception: Any error from the unit of work or a callback. Nothing was stored.
         """
         with self.units_of_work() as work:
             aggregate = work.get(
@@ -74,7 +71,9 @@ class StateSubscriber(Generic[EventT, AggregateT]):
             )
             if not aggregate.new_version:
                 name = aggregate.aggregate_name
-                raise ConfigurationError([f"{name} has no version, by which only one can apply it"])
+                raise ConfigurationError(
+                    [f"{name} has no version; once_by_state needs one to detect concurrent updates"]
+                )
             if is_true("is_applied", self.is_applied(aggregate, event)):
                 if is_redriven(event):
                     _logger.warning(
@@ -97,20 +96,20 @@ def once_by_state(
     *,
     is_applied: Callable[[AggregateT, EventT], bool],
     apply: Callable[[AggregateT, EventT], object],
-    id_of: Callable[[EventT], object] = _own_aggregate,
+    id_of: Callable[[EventT], object] = _event_aggregate_id,
 ) -> StateSubscriber[EventT, AggregateT]:
     """Return a subscriber that applies each event to an aggregate once.
 
     Args:
-        units_of_work: Makes a unit of work.
-        aggregate_type: The class of the aggregate; it has a version.
-        is_applied: Whether the aggregate's state shows that the event was applied, or that it
-            must not be any more.
-        apply: Changes the aggregate, such as by one of its methods.
-        id_of: The aggregate's id, from the event: by default the event's own ``aggregate_id``.
+        units_of_work: A factory that returns a new unit of work.
+        aggregate_type: The class of the aggregate, which must be versioned.
+        is_applied: Returns whether the aggregate's state shows that the event was already applied
+            or is obsolete.
+        apply: Applies the event, typically by calling a method of the aggregate.
+        id_of: Returns the aggregate id for an event. Defaults to the event's ``aggregate_id``.
 
     Raises:
-        TypeError: Something else was given than is asked for.
+        TypeError: An argument has the wrong type.
     """
     return StateSubscriber(
         units_of_work=units_of_work,
@@ -123,59 +122,65 @@ def once_by_state(
 
 @attrs.frozen(eq=False)
 class StateMachine(Generic[StateT]):
-    """States, and what each leads to. Without circles: else a state would not tell the past.
+    """An acyclic state machine, for deciding from a state whether an event was applied.
+
+    Cycles are rejected because the current state would not show which states came before it.
+    For example::
+
+        order = StateMachine({NEW: [PAID, CANCELLED], PAID: [SHIPPED], SHIPPED: [], CANCELLED: []})
+        order.has_reached(SHIPPED, PAID)  # True: the payment was applied
 
     Attributes:
-        transitions: For each state, those that may follow it.
+        transitions: The direct successors of each state.
 
     Raises:
-        ValueError: A state follows that is not listed, or itself, directly or through others.
+        ValueError: A successor is not a key of ``transitions``, or the transitions form a cycle.
     """
 
     transitions: Mapping[StateT, Collection[StateT]] = attrs.field(validator=of_type(Mapping))
-    _later: dict[StateT, frozenset[StateT]] = attrs.field(factory=dict, init=False, repr=False)
+    _reachable: dict[StateT, frozenset[StateT]] = attrs.field(factory=dict, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         for state in self.transitions:
             self._reach(state, ())
 
     def has_reached(self, current: StateT, target: StateT) -> bool:
-        """Say whether ``target`` is the current state, or may have come before it.
+        """Return whether ``target`` is the current state or can precede it.
 
-        A state that can be left out on the way counts as reached once it is too late for it.
+        An optional state counts as reached once it has been bypassed.
 
         Raises:
-            ValueError: One is no state of this machine.
+            ValueError: A state is unknown.
         """
         self._check(current)
         self._check(target)
-        return current == target or current in self._later[target]
+        return current == target or current in self._reachable[target]
 
     def can_reach(self, current: StateT, target: StateT) -> bool:
-        """Say whether ``target`` may yet follow ``current``, directly or through others.
+        """Return whether ``target`` is reachable from ``current`` in one or more transitions.
 
         Raises:
-            ValueError: One is no state of this machine.
+            ValueError: A state is unknown.
         """
         self._check(current)
         self._check(target)
-        return target in self._later[current]
+        return target in self._reachable[current]
 
     def _check(self, state: StateT) -> None:
         if state not in self.transitions:
-            raise ValueError(f"{safe_repr(state)} is no state of this machine")
+            raise ValueError(f"{safe_repr(state)} is not a state of this machine")
 
     def _reach(self, state: StateT, path: tuple[StateT, ...]) -> frozenset[StateT]:
         if state in path:
             raise ValueError(
-                f"{safe_repr(state)} follows itself: its states would not tell the past"
+                f"transitions must be acyclic, but {safe_repr(state)} is reachable from itself"
             )
         if state not in self.transitions:
             raise ValueError(
-                f"{safe_repr(state)} follows {safe_repr(path[-1])}, and is not listed itself"
+                f"{safe_repr(state)} follows {safe_repr(path[-1])}, but is not a key of transitions"
             )
-        if state not in self._later:
+        if state not in self._reachable:
             following = self.transitions[state]
             reached = [self._reach(each, (*path, state)) for each in following]
-            self._later[state] = frozenset(following).union(*reached)
-        return self._later[state]
+            self._reachable[state] = frozenset(following).union(*reached)
+        return self._reachable[state]

@@ -1,11 +1,9 @@
-"""A cache in front of an inbox: what was handled long ago is dropped without asking the database.
+"""A cache in front of an inbox, which drops duplicates without a database query.
 
-    known ──▶ nothing                           the cache is told after the commit, never before:
-    not known, or cannot be asked ──▶ inbox     who dies in between has left a mark in the database
-                                  ──▶ note      and none in the cache, and the inbox drops it
+The inbox remains the source of truth and is used on every cache miss or cache failure. The cache is
+updated only after the commit. If the process dies in between, the inbox drops the duplicate.
 
-The inbox decides; the cache only saves its work. It costs an event that comes once two calls of
-the cache, and pays where many come again.
+A first delivery costs two extra cache calls, so the cache helps only if duplicates are frequent.
 """
 
 import datetime as dt
@@ -27,15 +25,15 @@ _logger = logging.getLogger(__name__)
 
 @attrs.define(kw_only=True, eq=False)
 class CachedInbox(Generic[WorkT]):
-    """Asks a cache before it asks an inbox. No failure of the cache reaches the caller.
+    """Checks a cache before an inbox. Cache failures are logged, not raised.
 
-    What is taken back after its commit, such as by a database restored from a backup, or by a
-    failover that has lost commits, is still in the cache: give that another namespace then.
+    If the database loses commits, for example in a restore or a failover, the cache still reports
+    those events as handled. Switch to a new cache namespace in that case.
 
     Attributes:
-        inbox: Remembers what was handled.
-        cache: Knows of much of that.
-        rest: For how long a cache that has failed is left alone.
+        inbox: The authoritative record of handled events.
+        cache: A partial copy of that record.
+        rest: How long to bypass the cache after it fails.
     """
 
     inbox: IInbox[WorkT] = attrs.field(validator=implements(IInbox))
@@ -43,40 +41,40 @@ class CachedInbox(Generic[WorkT]):
     rest: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=5), validator=of_type(dt.timedelta)
     )
-    _rests_until: float = attrs.field(default=0.0, init=False, repr=False)
+    _bypass_until: float = attrs.field(default=0.0, init=False, repr=False)
 
     def handle(
         self, arrival: Arrival, handler: Callable[[WorkT], object], *, past_gap: bool = False
     ) -> Handling | EventGap:
-        """Handle an event unless cache or inbox knows that it was; see ``IInbox``."""
+        """Handle an event unless the cache or the inbox reports a duplicate. See ``IInbox``."""
         # The cache also holds events that a watermark dropped as late without handling them.
         if not arrival.redriven and self._is_known(arrival):
             return Handling.REPEATED
-        answer = self.inbox.handle(arrival, handler, past_gap=past_gap)
-        if not isinstance(answer, EventGap):
-            self._note(arrival)
-        return answer
+        result = self.inbox.handle(arrival, handler, past_gap=past_gap)
+        if not isinstance(result, EventGap):
+            self._add_to_cache(arrival)
+        return result
 
     def _is_known(self, arrival: Arrival) -> bool:
-        if self._is_resting():
+        if self._is_bypassed():
             return False
         try:
             return self.cache.is_known(arrival.subscriber, arrival.message_id)
         except InfrastructureError as error:
-            self._leave_alone(error)
+            self._bypass(error)
             return False
 
-    def _note(self, arrival: Arrival) -> None:
-        if self._is_resting():
+    def _add_to_cache(self, arrival: Arrival) -> None:
+        if self._is_bypassed():
             return
         try:
             self.cache.note(arrival.subscriber, arrival.message_id)
         except InfrastructureError as error:
-            self._leave_alone(error)
+            self._bypass(error)
 
-    def _is_resting(self) -> bool:
-        return time.monotonic() < self._rests_until
+    def _is_bypassed(self) -> bool:
+        return time.monotonic() < self._bypass_until
 
-    def _leave_alone(self, error: InfrastructureError) -> None:
-        self._rests_until = time.monotonic() + self.rest.total_seconds()
-        _logger.warning("inbox cache failed, and is left alone for %s: %s", self.rest, error)
+    def _bypass(self, error: InfrastructureError) -> None:
+        self._bypass_until = time.monotonic() + self.rest.total_seconds()
+        _logger.warning("inbox cache failed and is bypassed for %s: %s", self.rest, error)

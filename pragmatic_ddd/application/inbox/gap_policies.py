@@ -1,14 +1,14 @@
-"""What becomes of an event before which others of its aggregate are missing.
+"""Policies for an event that arrives while earlier events of its aggregate are missing.
 
-    Wait             it is refused, so that it is delivered again: nothing is lost or misplaced
-    Fetch            the missing ones are brought and handled first
-    Alert            somebody is told, and it is handled; the missing ones count as handled
-    Accept           it is handled; the missing ones count as handled
-    StartAnywhere    the first event that a subscriber ever sees of an aggregate is accepted; after
-                     that another policy decides
+The policies are::
 
-Where missing events count as handled, they are dropped with a warning if they arrive late.
-Redriven dead letters are handled.
+    Wait             reject the event so that it is redelivered; nothing is lost or reordered
+    Fetch            fetch the missing events and handle them first
+    Alert            report the gap, skip the missing events and handle the event
+    Accept           skip the missing events and handle the event
+    StartAnywhere    accept the first event seen for an aggregate, then use another policy
+
+A skipped event that arrives later is dropped with a warning, unless it is a redriven dead letter.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,90 +22,90 @@ from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.inbox import EventGap, GapDecision, IGapPolicy
 
-_WAITS = GapDecision()
-_GOES_ON = GapDecision(go_on=True)
+_WAIT = GapDecision()
+_SKIP_GAP = GapDecision(go_on=True)
 
 
 @attrs.frozen
 class Wait:
-    """Refuses the event with an ``EventGapError``; the broker brings it again, later.
+    """Rejects the event with ``EventGapError``, so that the broker redelivers it later.
 
-    An event that never comes, such as a row that was skipped, makes dead letters of those after
-    it: a person sees them, and none was lost.
+    If the missing event never arrives, for example because its outbox row was skipped, the later
+    events become dead letters. They are not lost, and an operator can inspect them.
     """
 
-    def decide(self, gap: EventGap) -> GapDecision:  # noqa: ARG002  # it is the same for all
-        """Return that it is neither fetched nor passed over."""
-        return _WAITS
+    def decide(self, gap: EventGap) -> GapDecision:  # noqa: ARG002  # required by IGapPolicy
+        """Return the decision to wait."""
+        return _WAIT
 
 
 @attrs.frozen
 class Accept:
-    """Handles the event: order and repetition are watched, completeness is not.
+    """Handles the event despite the gap. Ordering and deduplication still apply.
 
-    For a subscriber that does not want every event of an aggregate, where the broker keeps the
-    order. Where it does not, an event that comes late is dropped.
+    Use this if the subscriber needs only some of an aggregate's events and the broker preserves
+    order. If the broker reorders events, those that arrive late are dropped.
     """
 
-    def decide(self, gap: EventGap) -> GapDecision:  # noqa: ARG002  # it is the same for all
-        """Return that the gap is passed over."""
-        return _GOES_ON
+    def decide(self, gap: EventGap) -> GapDecision:  # noqa: ARG002  # required by IGapPolicy
+        """Return the decision to skip the gap."""
+        return _SKIP_GAP
 
 
 @attrs.frozen
 class Alert:
-    """Tells somebody, and handles the event.
+    """Reports the gap to a callback and then handles the event.
 
     Attributes:
-        tell: Given the gap; an error in it has the event delivered again. It may be told of one
-            gap more than once.
+        tell: Called with the gap, possibly more than once for the same gap. If it raises, the
+            event is redelivered.
     """
 
     tell: Callable[[EventGap], object] = attrs.field(validator=is_callable())
 
     def decide(self, gap: EventGap) -> GapDecision:
-        """Tell, and return that the gap is passed over."""
+        """Report the gap and return the decision to skip it."""
         synchronous_result("tell", self.tell(gap))
-        return _GOES_ON
+        return _SKIP_GAP
 
 
 @attrs.frozen
 class Fetch:
-    """Brings the missing events, and has the same handler handle them first, each once.
+    """Fetches the missing events and passes them to the same handler first, once each.
 
-    If there is still a gap after that, the event is refused as by ``Wait``. Where events of other
-    classes are brought, the handler must take them, as a ``functools.singledispatch`` does.
+    If a gap remains, the event is rejected as with ``Wait``. The handler must accept every event
+    class that can be fetched, for example by using ``functools.singledispatch``.
 
     Attributes:
-        bring: Given the gap; returns the events between ``gap.last`` and ``gap.arrival``, in
-            whatever order. Those that were handled are not handled again. Where it may not find
-            all of them, each must remember its message, as by ``with_origin``: of one that does
-            not, nobody knows what was before it, and what is left out before it counts as handled.
+        bring: Returns the events between ``gap.last`` and ``gap.arrival``, in any order. Events
+            that were already handled are ignored. If the result can be incomplete, attach each
+            event's message using ``with_origin``. Otherwise the event's predecessor is unknown,
+            and events missing before it are skipped.
     """
 
     bring: Callable[[EventGap], Sequence[DomainEvent]] = attrs.field(validator=is_callable())
 
     def decide(self, gap: EventGap) -> GapDecision:
-        """Return what was brought, in order."""
+        """Return the fetched events in sequence order."""
         return GapDecision(missing=sorted(self.bring(gap), key=lambda it: _place_of(it, gap)))
 
 
 @attrs.frozen
 class StartAnywhere:
-    """Accepts the first event that a subscriber sees of an aggregate, whatever came before it.
+    """Accepts the first event that a subscriber sees for an aggregate, at any position.
 
-    For a subscriber that begins in the middle of a history. Events that come out of order at that
-    very moment are lost to it: the earlier ones count as handled.
+    Use this for a subscriber that starts in the middle of a history. If its first events arrive
+    out of order, the earlier ones are skipped and the subscriber never handles them.
 
     Attributes:
-        otherwise: Decides about every other gap.
+        otherwise: The policy for all other gaps.
     """
 
     otherwise: IGapPolicy = attrs.field(factory=Wait, validator=implements(IGapPolicy))
 
     def decide(self, gap: EventGap) -> GapDecision:
-        """Return that it is passed over where nothing was handled yet; else ask."""
-        return _GOES_ON if gap.last is None else self.otherwise.decide(gap)
+        """Skip the gap if no event was handled yet, or else delegate to ``otherwise``."""
+        return _SKIP_GAP if gap.last is None else self.otherwise.decide(gap)
 
 
 def _place_of(event: DomainEvent, gap: EventGap) -> EventPlace:

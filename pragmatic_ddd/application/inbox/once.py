@@ -1,8 +1,10 @@
-"""Subscribers that handle each event once: the one line that puts an inbox before a handler.
+"""Wraps a handler in an inbox, so that it handles each event once.
+
+For example::
 
     manager.register_subscriber("ship", OrderPaid, once(inbox, "ship", ship))
 
-The handler is given the event, and the transaction in which the event is marked as handled.
+The handler receives the event and the transaction that marks the event as handled.
 """
 
 import logging
@@ -29,13 +31,13 @@ _WAIT = Wait()
 
 @attrs.frozen(kw_only=True)
 class OnceSubscriber(Generic[EventT, WorkT]):
-    """Calls a handler once for each event; made by ``once``, called by an event manager.
+    """Calls a handler once per event. Created by ``once`` and called by an event manager.
 
     Attributes:
-        inbox: Remembers what was handled.
-        subscriber: Whose memory it is.
-        handler: Given the event and the open transaction.
-        on_gap: Decides where events are missing before one.
+        inbox: Records which events were handled.
+        subscriber: The name under which the inbox records them.
+        handler: Called with the event and the open transaction.
+        on_gap: The policy to apply if earlier events are missing.
     """
 
     inbox: IInbox[WorkT] = attrs.field(validator=implements(IInbox))
@@ -44,21 +46,21 @@ class OnceSubscriber(Generic[EventT, WorkT]):
     on_gap: IGapPolicy = attrs.field(default=_WAIT, validator=implements(IGapPolicy))
 
     def __call__(self, event: EventT) -> None:
-        """Handle an event unless it was handled; see ``IInbox.handle``.
+        """Handle an event unless it is a duplicate. See ``IInbox.handle``.
 
         Raises:
-            EventGapError: Events before it are missing; it must be delivered again.
-            ValueError: The policy has brought an event of another aggregate.
-            Exception: As ``IInbox.handle``, or of the handler.
+            EventGapError: Earlier events are missing. The event must be redelivered.
+            ValueError: The gap policy fetched an event of another aggregate.
+            Exception: Any error from ``IInbox.handle`` or the handler.
         """
         arrival = arrival_of(event, self.subscriber)
-        answer = self._handle(event, arrival, past_gap=False)
-        if isinstance(answer, EventGap):
-            answer = self._bridge(event, answer)
-        if isinstance(answer, EventGap):
-            raise _gap_error(answer)
-        if answer is Handling.REPEATED:
-            _logger.debug("event %s was handled before by %s", event.event_id, self.subscriber)
+        result = self._handle(event, arrival, past_gap=False)
+        if isinstance(result, EventGap):
+            result = self._resolve_gap(event, result)
+        if isinstance(result, EventGap):
+            raise _gap_error(result)
+        if result is Handling.REPEATED:
+            _logger.debug("event %s was already handled by %s", event.event_id, self.subscriber)
 
     def _handle(self, event: EventT, arrival: Arrival, *, past_gap: bool) -> Handling | EventGap:
         return self.inbox.handle(
@@ -67,11 +69,11 @@ class OnceSubscriber(Generic[EventT, WorkT]):
             past_gap=past_gap,
         )
 
-    def _bridge(self, event: EventT, gap: EventGap) -> Handling | EventGap:
+    def _resolve_gap(self, event: EventT, gap: EventGap) -> Handling | EventGap:
         decision = self.on_gap.decide(gap)
         for missing in decision.missing:
             if missing.event_id != gap.arrival.message_id:
-                # Any class: which ones are brought is between the policy and the handler.
+                # The handler must accept any event class that the policy fetches.
                 self._handle_missing(missing, gap)
         if decision.missing or decision.go_on:
             return self._handle(event, gap.arrival, past_gap=decision.go_on)
@@ -81,9 +83,9 @@ class OnceSubscriber(Generic[EventT, WorkT]):
         handler: Callable[[DomainEvent, WorkT], object] = self.handler  # type: ignore[assignment]
         arrival = fetched_arrival_of(event, gap)
         _check_same_aggregate(arrival, gap.arrival)
-        answer = self.inbox.handle(arrival, lambda work: reject_unfinished(handler(event, work)))
-        if isinstance(answer, EventGap):
-            raise _gap_error(answer)
+        result = self.inbox.handle(arrival, lambda work: reject_unfinished(handler(event, work)))
+        if isinstance(result, EventGap):
+            raise _gap_error(result)
 
 
 def once(
@@ -96,30 +98,31 @@ def once(
     """Return a subscriber that calls a handler once for each event.
 
     Args:
-        inbox: Remembers what was handled, in the database to which the handler writes.
-        subscriber: Whose memory it is: no other handler that has to see the same events may have
-            the same name in that database. Keep it: with a new name everything is new.
-        handler: Given the event, and what the inbox works in: a session, a unit of work. It must
-            neither commit it nor roll it back. An exception takes back what it has written.
-        on_gap: Decides where an inbox says that events before one are missing.
+        inbox: Records handled events in the database that the handler writes to.
+        subscriber: The name under which events are recorded. Handlers that share a database and
+            receive the same events need different names. Keep the name stable: after a rename,
+            every event counts as unhandled.
+        handler: Called with the event and the inbox's session or unit of work, which it must not
+            commit or roll back. If it raises, its writes are rolled back.
+        on_gap: The policy to apply if the inbox reports that earlier events are missing.
 
     Raises:
-        TypeError: Something else was given than is asked for, or a coroutine function.
+        TypeError: An argument has the wrong type, or the handler is a coroutine function.
         ValueError: The subscriber's name is blank.
     """
     return OnceSubscriber(inbox=inbox, subscriber=subscriber, handler=handler, on_gap=on_gap)
 
 
-def _check_same_aggregate(brought: Arrival, arrival: Arrival) -> None:
-    """Refuse an event of another aggregate: its own predecessors would count as handled."""
-    its, needed = (
+def _check_same_aggregate(fetched: Arrival, arrival: Arrival) -> None:
+    """Reject an event of another aggregate, because handling it would skip its predecessors."""
+    actual, expected = (
         (one.aggregate_type or arrival.aggregate_type, one.aggregate_id)
-        for one in (brought, arrival)
+        for one in (fetched, arrival)
     )
-    if its != needed:
+    if actual != expected:
         raise ValueError(
-            f"event {brought.message_id} of {its[0]} {its[1]!r} was brought for a gap of "
-            f"{needed[0]} {needed[1]!r}: only events of the same aggregate can be missing"
+            f"event {fetched.message_id} of {actual[0]} {actual[1]!r} was fetched for a gap in "
+            f"{expected[0]} {expected[1]!r}: the gap policy must return that aggregate's events"
         )
 
 

@@ -1,14 +1,10 @@
-"""How an inbox that keeps one place for each aggregate tells what an event is to it.
+"""The rules of a watermark inbox, which stores the last handled position of each aggregate.
 
-place <= last          it was handled, or passed over
-previous <= last       nothing is missing before it: it is the next one
-last < previous        a gap
+An event's position and its predecessor's position are compared with the watermark::
 
-Ranges of events that a watermark moved past without handling them.
-
-A watermark alone cannot tell a redriven dead letter from a duplicate, because both are below it.
-An inbox therefore records each range that it skips, and removes a redriven event from its range
-in the transaction that handles it.
+    position <= watermark       already handled or skipped
+    previous <= watermark       the next event
+    previous >  watermark       a gap
 """
 
 import enum
@@ -23,14 +19,16 @@ from pragmatic_ddd.ports.inbox import Arrival
 
 _logger = logging.getLogger(__name__)
 
+_MAX_INDEX: Final = 2**31 - 1
+
 
 class Verdict(enum.Enum):
-    """What an event is to a watermark.
+    """The result of comparing an event with a watermark.
 
     Attributes:
-        NEXT: It is to be handled.
-        REPEATED: It, or a later one, was handled.
-        GAP: Others are missing before it.
+        NEXT: The event should be handled now.
+        REPEATED: This event or a later one was already handled.
+        GAP: Earlier events are missing.
     """
 
     NEXT = "next"
@@ -39,10 +37,10 @@ class Verdict(enum.Enum):
 
 
 def place_of(arrival: Arrival) -> EventPlace:
-    """Return the place by which a watermark goes.
+    """Return the event's sequence position.
 
     Raises:
-        UnplacedEventError: It has none.
+        UnplacedEventError: The event has no sequence position.
     """
     if arrival.place is None:
         raise UnplacedEventError(arrival.subscriber, arrival.message_id, arrival.unplaced_because)
@@ -50,17 +48,17 @@ def place_of(arrival: Arrival) -> EventPlace:
 
 
 def verdict_on(arrival: Arrival, last: EventPlace | None, *, past_gap: bool) -> Verdict:
-    """Say what an event is.
+    """Compare an event with a watermark.
 
-    Only what is known to be missing is a gap: where nobody says which event was before, none is.
+    A gap is reported only if the position of the event's predecessor is known.
 
     Args:
         arrival: The event.
-        last: Place of the last one that was handled; ``None``: none was.
-        past_gap: Whether a gap is passed over.
+        last: The position of the last handled event, or ``None`` if none was handled.
+        past_gap: Whether to accept the event despite a gap.
 
     Raises:
-        UnplacedEventError: It has no place.
+        UnplacedEventError: The event has no sequence position.
     """
     place = place_of(arrival)
     if last is not None and place <= last:
@@ -71,12 +69,13 @@ def verdict_on(arrival: Arrival, last: EventPlace | None, *, past_gap: bool) -> 
     return Verdict.GAP
 
 
-_MAX_INDEX: Final = 2**31 - 1
-
-
 @attrs.frozen
 class SkippedRange:
-    """Positions of one aggregate at which a subscriber has handled no event.
+    """Positions of one aggregate that a watermark moved past without handling an event.
+
+    A watermark alone cannot distinguish a redriven dead letter from a duplicate, because both are
+    below it. An inbox therefore records each range that it skips, and removes a redriven event
+    from its range in the transaction that handles it.
 
     Attributes:
         after: The lower bound, exclusive.

@@ -1,4 +1,4 @@
-"""The read side: projections, their reconciliation, and scroll positions as text."""
+"""The read side: projections, read model reconciliation and signed scroll positions."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.application.queries.projector_registry import ProjectorRegistry

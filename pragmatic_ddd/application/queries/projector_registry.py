@@ -1,10 +1,12 @@
-"""Projections: functions from a source, an aggregate as a rule, to a view of it.
+"""A registry of projectors: functions that convert a source, usually an aggregate, to a view.
+
+For example::
 
     projectors = ProjectorRegistry()
     projectors.register(Order, OrderSummary, summary_of)
     projectors.project(order, OrderSummary)
 
-One projection is a function; call it. The registry is for code that does not know which.
+The registry is for generic code. If you know which projector you need, call it directly.
 """
 
 from collections.abc import Callable, Iterable
@@ -13,9 +15,7 @@ from typing import Any, TypeVar, cast
 import attrs
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
-from pragmatic_ddd.domain.callables import (
-    warn_if_async,
-)
+from pragmatic_ddd.domain.callables import warn_if_async
 from pragmatic_ddd.errors import ConfigurationError
 
 SourceT = TypeVar("SourceT")
@@ -24,12 +24,12 @@ ViewT = TypeVar("ViewT")
 
 @attrs.define(eq=False)
 class ProjectorRegistry:
-    """Knows which function makes a view of one type from a source of another.
+    """Looks up projector functions by source type and view type.
 
-    Fill it where the application is wired; from then on it may be shared between threads.
+    Register all projectors at startup. After that, the registry is thread-safe.
     """
 
-    # Any: the key has the types of what the function takes and returns.
+    # Any: each function's argument and return types are given by its key.
     _projectors: dict[tuple[type, type], Callable[[Any], Any]] = attrs.field(
         factory=dict, init=False
     )
@@ -40,11 +40,11 @@ class ProjectorRegistry:
         view_type: type[ViewT],
         projector: Callable[[SourceT], ViewT],
     ) -> None:
-        """Have sources of that type, and of types derived from it, projected by a function.
+        """Register a projector for a source type and its subclasses.
 
         Raises:
-            ConfigurationError: There is one already; it stays.
-            TypeError: A type is no class, or the projector cannot be called.
+            ConfigurationError: These types already have a projector, which is kept.
+            TypeError: A type is not a class, or the projector is not callable.
         """
         check_type("source_type", source_type, type)
         check_type("view_type", view_type, type)
@@ -53,29 +53,31 @@ class ProjectorRegistry:
         warn_if_async("projector", projector)
         key = (source_type, view_type)
         if key in self._projectors:
-            raise ConfigurationError([f"{_named(*key)} has a projector already"])
+            raise ConfigurationError([f"a projector is already registered for {_describe(*key)}"])
         self._projectors[key] = projector
 
     def project(self, source: object, view_type: type[ViewT]) -> ViewT:
-        """Return a view of a source; its own class's projector goes before that of a base.
+        """Return a view of a source, using the projector of its most specific class.
 
         Raises:
-            ConfigurationError: No projector was registered for it.
+            ConfigurationError: No matching projector is registered.
         """
         for base in type(source).__mro__:
             projector = self._projectors.get((base, view_type))
             if projector is not None:
                 return cast("ViewT", projector(source))  # the key holds the type
-        raise ConfigurationError([f"{_named(type(source), view_type)} has no projector"])
+        raise ConfigurationError(
+            [f"no projector is registered for {_describe(type(source), view_type)}"]
+        )
 
     def project_all(self, sources: Iterable[object], view_type: type[ViewT]) -> list[ViewT]:
-        """Return a view of each source, in their order.
+        """Return a view of each source, in the same order.
 
         Raises:
-            ConfigurationError: No projector was registered for one of them.
+            ConfigurationError: A source has no matching projector.
         """
         return [self.project(source, view_type) for source in sources]
 
 
-def _named(source_type: type, view_type: type) -> str:
-    return f"the projection of {source_type.__qualname__} to {view_type.__qualname__}"
+def _describe(source_type: type, view_type: type) -> str:
+    return f"{source_type.__qualname__} -> {view_type.__qualname__}"

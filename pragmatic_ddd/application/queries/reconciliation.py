@@ -1,10 +1,9 @@
-"""Compares the view of an aggregate with the aggregate, by version, and repairs it.
+"""Detects and repairs views whose version differs from that of their aggregate.
 
-    view's version = aggregate's     in step
-    behind, ahead, missing, left     resynchronize, and look again
+A view that is behind, ahead, missing or orphaned is resynchronized and then checked again.
 
-A view that is behind may only be waiting for its event. Repairing it then is needless and does
-no harm; reconcile aggregates whose last change is some minutes old.
+A view may be behind only because its event is still in flight. Repairing it is harmless but
+unnecessary, so reconcile aggregates whose last change is at least a few minutes old.
 """
 
 import enum
@@ -27,12 +26,12 @@ _logger = logging.getLogger(__name__)
 
 
 class ReconcileOutcome(enum.Enum):
-    """What was found, and done.
+    """The result of reconciling one view.
 
     Attributes:
-        IN_STEP: The view is of the aggregate's version, or there is neither.
-        REPAIRED: It was not, and is now.
-        SKIPPED: It was compared lately; nothing was asked.
+        IN_STEP: The view and the aggregate have the same version, or neither exists.
+        REPAIRED: The view differed and was repaired.
+        SKIPPED: The view was checked recently and was not checked again.
     """
 
     IN_STEP = "in step"
@@ -42,18 +41,17 @@ class ReconcileOutcome(enum.Enum):
 
 @attrs.frozen(kw_only=True)
 class Reconciler:
-    """Keeps one read model in step with the aggregates of one type.
+    """Keeps one read model consistent with the aggregates of one type.
 
     Attributes:
-        read_model: Its name, such as ``order_summary``; for errors, logs and ``dedup``.
-        aggregates: Knows the versions of the aggregates; a repository does.
-        views: Knows the versions of the views.
-        resynchronizer: Repairs one of them.
-        dedup: Keeps a view from being compared more often than needed; without it each call
-            compares.
+        read_model: The name used in errors, logs and ``dedup``, such as ``order_summary``.
+        aggregates: Looks up aggregate versions. A repository implements this port.
+        views: Looks up view versions.
+        resynchronizer: Repairs a view.
+        dedup: Skips views that were checked recently. Without it, every call checks the view.
 
     Raises:
-        TypeError: Something else was given than is asked for.
+        TypeError: An argument has the wrong type.
         ValueError: The name is blank.
     """
 
@@ -74,13 +72,13 @@ class Reconciler:
         check_non_blank("read_model", value)
 
     def reconcile(self, aggregate_id: object) -> ReconcileOutcome:
-        """Compare the view of one aggregate, and repair it where they differ.
+        """Compare an aggregate with its view, and repair the view if they differ.
 
-        What it asks must see what is committed: not the snapshot of a longer transaction.
+        The resolvers must read the latest committed data, not a long transaction's snapshot.
 
         Raises:
-            ReconciliationError: They differ still, after the repair.
-            PragmaticError: What a collaborator raised; the view is as it was.
+            ReconciliationError: The versions still differ after the repair.
+            PragmaticError: A resolver or the resynchronizer failed. The view is unchanged.
         """
         if self.dedup is None:
             return self._compare(aggregate_id)
@@ -93,7 +91,7 @@ class Reconciler:
             raise
 
     def _compare(self, aggregate_id: object) -> ReconcileOutcome:
-        # In this order: a change in between has the view look behind, and never ahead.
+        # Read the view first, so that a concurrent change makes it appear behind, never ahead.
         seen = self.views.version_of(aggregate_id)
         stored = self.aggregates.current_version(aggregate_id)
         if seen == stored:
@@ -114,13 +112,13 @@ def _is_behind(one: int | None, other: int | None) -> bool:
 
 @attrs.frozen(kw_only=True)
 class ReconciliationReport:
-    """What became of the aggregates that were asked for.
+    """The results of reconciling a set of aggregates.
 
     Attributes:
-        in_step: How many views were up to date.
-        repaired: How many were not, and are now.
-        skipped: How many had been compared lately.
-        failures: The error of each aggregate whose view could not be compared or repaired.
+        in_step: The number of views that were up to date.
+        repaired: The number of views that were repaired.
+        skipped: The number of views that were skipped because they were checked recently.
+        failures: The errors of views that could not be checked or repaired, by aggregate id.
     """
 
     in_step: int
@@ -142,38 +140,38 @@ def _by_name(reconcilers: Iterable[Reconciler]) -> dict[str, Reconciler]:
 
 @attrs.frozen
 class ReconciliationManager:
-    """Knows the reconciler of each read model.
+    """Runs reconcilers by read model name.
 
     Attributes:
-        reconcilers: One for each read model; by name from then on.
+        reconcilers: One reconciler per read model, passed as an iterable and stored by name.
 
     Raises:
-        ConfigurationError: A read model has two.
-        TypeError: One is no reconciler.
+        ConfigurationError: A read model has more than one reconciler.
+        TypeError: An item is not a ``Reconciler``.
     """
 
     reconcilers: Mapping[str, Reconciler] = attrs.field(converter=_by_name)
 
     def reconcile(self, read_model: str, aggregate_ids: Iterable[object]) -> ReconciliationReport:
-        """Reconcile the views of some aggregates, one by one.
+        """Reconcile the views of the given aggregates, one at a time.
 
-        One that fails is logged, and the others go on. Give also the ids that the read model
-        has: those of aggregates that are gone are found only there.
+        A failure is logged and does not stop the run. Include the ids from the read model as well,
+        because only those reveal the views of deleted aggregates.
 
         Args:
-            read_model: The read model's name.
-            aggregate_ids: Asked for one at a time; may scroll through a table.
+            read_model: The name of the read model.
+            aggregate_ids: The ids, consumed lazily, so the iterable can scroll through a table.
 
         Raises:
-            ConfigurationError: There is no reconciler for that read model; nothing was done.
-            Exception: What a collaborator raised that is no ``PragmaticError``, and whatever
-                ``aggregate_ids`` raises; those before are reconciled.
+            ConfigurationError: The read model has no reconciler. Nothing was done.
+            Exception: Any error from ``aggregate_ids``, or an error other than ``PragmaticError``
+                from the reconciler. Earlier views remain reconciled.
         """
         reconciler = self.reconcilers.get(read_model)
         if reconciler is None:
             known = ", ".join(sorted(self.reconcilers)) or "none"
             raise ConfigurationError(
-                [f"read model {read_model!r} has no reconciler; known are: {known}"]
+                [f"read model {read_model!r} has no reconciler; known read models: {known}"]
             )
         counts = dict.fromkeys(ReconcileOutcome, 0)
         failures: dict[object, PragmaticError] = {}
@@ -181,7 +179,7 @@ class ReconciliationManager:
             try:
                 counts[reconciler.reconcile(aggregate_id)] += 1
             except PragmaticError as error:
-                _logger.warning("%s of %s: %s", read_model, aggregate_id, error)
+                _logger.warning("failed to reconcile %s of %s: %s", read_model, aggregate_id, error)
                 failures[aggregate_id] = error
         return ReconciliationReport(
             in_step=counts[ReconcileOutcome.IN_STEP],

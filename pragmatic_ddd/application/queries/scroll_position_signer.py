@@ -1,11 +1,13 @@
-"""Scroll positions as text, for links and cursors of an API.
+"""Encodes scroll positions as signed tokens, for links and API cursors.
+
+For example::
 
     signer = ScrollPositionSigner(secret)
-    cursor = signer.text(result.position)      "WzEsIjljMWQ...Il0.q1c5..."
-    signer.position(cursor)                    the same position; anything else is refused
+    cursor = signer.text(result.position)  # "WzEsIjljMWQ...Il0.q1c5..."
+    signer.position(cursor)                # the original position
 
-The text is a payload in JSON and its HMAC-SHA-256 (RFC 2104), cut to 128 bits, each in URL-safe
-base64. It is signed, not encrypted: who has it can read the sort keys of one row.
+A token consists of a JSON payload and its HMAC-SHA-256 (RFC 2104) truncated to 128 bits, both in
+URL-safe base64. It is signed but not encrypted, so a client can read the sort keys of one row.
 """
 
 import base64
@@ -26,18 +28,18 @@ from pragmatic_ddd.ports.queries import ScrollPosition, ScrollValue
 
 _FORMAT = 1
 _PURPOSE = b"pragmatic_ddd scroll position\0"
-_SHORTEST_SECRET = 16
+_MIN_SECRET_BYTES = 16
 _SIGNATURE_BYTES = 16
 
-# What JSON has no type for, by a name in the payload. A datetime is a date, too: it comes first.
-_WRITERS: dict[type, tuple[str, Callable[..., str]]] = {
+# Types that JSON lacks are tagged by name. datetime is a subclass of date, so it must come first.
+_ENCODERS: dict[type, tuple[str, Callable[..., str]]] = {
     Decimal: ("decimal", str),
     dt.datetime: ("datetime", dt.datetime.isoformat),
     dt.date: ("date", dt.date.isoformat),
     UUID: ("uuid", str),
     bytes: ("bytes", bytes.hex),
 }
-_READERS: dict[str, Callable[[str], ScrollValue]] = {
+_DECODERS: dict[str, Callable[[str], ScrollValue]] = {
     "decimal": Decimal,
     "datetime": dt.datetime.fromisoformat,
     "date": dt.date.fromisoformat,
@@ -46,59 +48,59 @@ _READERS: dict[str, Callable[[str], ScrollValue]] = {
 }
 
 
-def _long_enough(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None:
+def _check_secret(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None:
     check_type(attribute.name, value, bytes)
-    if isinstance(value, bytes) and len(value) < _SHORTEST_SECRET:
+    if isinstance(value, bytes) and len(value) < _MIN_SECRET_BYTES:
         raise ValueError(
-            f"{attribute.name} has {len(value)} bytes: at least {_SHORTEST_SECRET}, such as those "
-            "of secrets.token_bytes(32)"
+            f"{attribute.name} must be at least {_MIN_SECRET_BYTES} bytes, got {len(value)}; "
+            "generate one with secrets.token_bytes(32)"
         )
 
 
 @attrs.frozen
 class ScrollPositionSigner:
-    """Writes positions as text, and reads only what it has written.
+    """Converts scroll positions to signed tokens and back.
 
     Attributes:
-        secret: At least 16 random bytes, the same in each process that serves the same clients.
-            With another one, every text written before is refused, and its client starts anew.
+        secret: At least 16 random bytes, shared by all processes that serve the same clients.
+            Changing it invalidates all existing tokens, so clients must restart scrolling.
 
     Raises:
-        TypeError: It is not of bytes.
-        ValueError: It is too short.
+        TypeError: The secret is not ``bytes``.
+        ValueError: The secret is too short.
     """
 
-    secret: bytes = attrs.field(validator=_long_enough, repr=False)
+    secret: bytes = attrs.field(validator=_check_secret, repr=False)
 
     def text(self, position: ScrollPosition) -> str:
-        """Return the position as text of letters, digits, ``-``, ``_`` and one dot."""
+        """Return a token for the position, made of letters, digits, ``-``, ``_`` and one dot."""
         check_type("position", position, ScrollPosition)
-        values = [_written(value) for value in position.values]
+        values = [_encode(value) for value in position.values]
         payload = json.dumps([_FORMAT, position.order, values], separators=(",", ":"))
         return self._signed(payload.encode())
 
     def position(self, text: str) -> ScrollPosition:
-        """Return the position that ``text`` was made from.
+        """Verify a token and return its position.
 
         Raises:
-            ScrollPositionError: It is no such text, was changed, or is signed with another secret.
-            TypeError: It is no text.
+            ScrollPositionError: The token is malformed, modified or signed with another secret.
+            TypeError: ``text`` is not a string.
         """
         check_type("text", text, str)
         payload = _payload(text)
         if payload is None or not hmac.compare_digest(self._signed(payload), text):
             raise ScrollPositionError(
-                "it is no text that this application has signed, or it was changed"
+                "invalid signature: the token was modified or was not issued by this application"
             )
         version, *content = json.loads(payload)
         if version != _FORMAT:
-            raise ScrollPositionError(f"it is of format {version}, not {_FORMAT}")
+            raise ScrollPositionError(f"expected token format {_FORMAT}, got {version}")
         order, values = content
-        return ScrollPosition(order=order, values=tuple(_read(value) for value in values))
+        return ScrollPosition(order=order, values=tuple(_decode(value) for value in values))
 
     def _signed(self, payload: bytes) -> str:
         digest = hmac.new(self.secret, _PURPOSE + payload, hashlib.sha256).digest()
-        return f"{_in_base64(payload)}.{_in_base64(digest[:_SIGNATURE_BYTES])}"
+        return f"{_to_base64(payload)}.{_to_base64(digest[:_SIGNATURE_BYTES])}"
 
 
 def _payload(text: str) -> bytes | None:
@@ -111,19 +113,19 @@ def _payload(text: str) -> bytes | None:
         return None
 
 
-def _in_base64(content: bytes) -> str:
+def _to_base64(content: bytes) -> str:
     return base64.urlsafe_b64encode(content).rstrip(b"=").decode()
 
 
-def _written(value: ScrollValue) -> object:
-    for kind, (name, write) in _WRITERS.items():
+def _encode(value: ScrollValue) -> object:
+    for kind, (name, write) in _ENCODERS.items():
         if isinstance(value, kind):
             return {name: write(value)}
     return value
 
 
-def _read(written: object) -> ScrollValue:
-    if isinstance(written, dict):
-        [(name, text)] = written.items()
-        return _READERS[name](text)
-    return written  # type: ignore[return-value]  # signed, so it is what was written
+def _decode(encoded: object) -> ScrollValue:
+    if isinstance(encoded, dict):
+        [(name, text)] = encoded.items()
+        return _DECODERS[name](text)
+    return encoded  # type: ignore[return-value]  # the signature guarantees a valid value

@@ -229,7 +229,7 @@ def test_a_port_that_is_made_anew_for_each_who_asks_is_refused() -> None:
     container.register(IOutboxStore, a_store)
     register_core_services(container)
 
-    with pytest.raises(ConfigurationError, match="IOutboxStore is made anew for each who asks"):
+    with pytest.raises(ConfigurationError, match=r"IOutboxStore must be a singleton, .* transient"):
         container.resolve(OutboxRelay)
 
     container.register(IOutboxStore, a_store, scope=punq.Scope.singleton)
@@ -272,7 +272,7 @@ def test_threads_that_ask_at_once_get_the_same() -> None:
         if inside.is_set():
             both_inside.set()
         inside.set()
-        both_inside.wait(0.2)  # in vain, unless the other thread is let in
+        both_inside.wait(0.2)  # times out unless the other thread gets past the lock
         return InMemoryOutboxStore()
 
     def ask_second() -> None:

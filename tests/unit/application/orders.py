@@ -65,7 +65,7 @@ ORDER_RULES = EntityRule[Order](RuleItem(OrderRules.NO_LINES, lambda order: bool
 
 @attrs.define
 class Publisher:
-    """Remembers what it publishes, and refuses what it is told to."""
+    """Records published events, and can be set to fail."""
 
     published: list[DomainEvent] = attrs.field(factory=list)
     refused: str = ""

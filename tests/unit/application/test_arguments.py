@@ -45,7 +45,7 @@ from pragmatic_ddd_local import (
 )
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 
-_LONGEST_MESSAGE = 250
+_MAX_MESSAGE_LENGTH = 250
 
 
 def a_serializer() -> OrjsonEventSerializer:
@@ -143,7 +143,7 @@ def test_a_wrong_part_is_named_where_it_is_wired(
     with pytest.raises(TypeError, match=f"^{name} = .*: expected an? ") as refused:
         make(**_parts(make) | {name: wrong})
 
-    assert len(str(refused.value)) < _LONGEST_MESSAGE
+    assert len(str(refused.value)) < _MAX_MESSAGE_LENGTH
 
 
 @pytest.mark.parametrize("config", [OutboxRelayConfig, EagerPoolConfig, LocalEventManagerConfig])
@@ -206,7 +206,7 @@ def test_a_relay_that_was_asked_to_end_in_a_wrong_way_runs_on() -> None:
 )
 def test_a_value_is_shown_in_short(value: object, text: str) -> None:
     assert safe_repr(value) == text
-    assert len(safe_repr("x" * 1000)) < _LONGEST_MESSAGE
+    assert len(safe_repr("x" * 1000)) < _MAX_MESSAGE_LENGTH
 
 
 def test_one_text_is_not_many() -> None:
@@ -274,7 +274,7 @@ def test_what_fits_is_taken() -> None:
 
 
 def _parts(make: Callable[..., object]) -> dict[str, object]:
-    """Return what an object of that class can be made of."""
+    """Return valid constructor arguments for a class."""
     transactions = InMemoryTransactionOperations()
     parts = {
         "serializer": a_serializer(),

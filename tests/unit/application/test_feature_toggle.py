@@ -158,8 +158,8 @@ def test_every_wrong_setting_is_named() -> None:
 
     assert caught.value.problems == (
         "feature.beta-api in x: unknown setting; did you mean feature.beta-api.state?",
-        "feature.new-pricng.state in x: no such feature; is new-pricing meant?",
-        "feature.xyz in x: no such feature; there are new-pricing, beta-api",
+        "feature.new-pricng.state in x: unknown feature; did you mean new-pricing?",
+        "feature.xyz in x: unknown feature; known features: new-pricing, beta-api",
         "feature.new-pricing.state must be set",
         "feature.new-pricing.percentage = '12,5' in x: expected a number",
         "feature.beta-api.state = 'perhaps' in x: expected one of off, rollout, on",
@@ -168,7 +168,7 @@ def test_every_wrong_setting_is_named() -> None:
 
 @pytest.mark.parametrize("percentage", [-0.01, 100.01, 12.345, float("inf"), float("nan")])
 def test_what_is_no_percentage_is_refused(percentage: float) -> None:
-    with pytest.raises(ValueError, match=r"percentage from 0 to 100, in steps of 0\.01"):
+    with pytest.raises(ValueError, match=r"percentage must be from 0 to 100, in steps of 0\.01"):
         FeatureConfig(state=ToggleState.ROLLOUT, percentage=percentage)
 
 
@@ -179,9 +179,11 @@ def test_a_percentage_is_a_number(percentage: Any) -> None:  # noqa: ANN401  # a
 
 
 def test_a_feature_that_does_not_exist_is_a_mistake_of_the_program() -> None:
-    with pytest.raises(ValueError, match="'new-price': no such feature; there are new-pricing, be"):
+    with pytest.raises(
+        ValueError, match="'new-price': unknown feature; known features: new-pricing, be"
+    ):
         toggle().is_enabled("new-price")
-    with pytest.raises(ValueError, match="'a': no such feature; there are none"):
+    with pytest.raises(ValueError, match="'a': unknown feature; known features: none"):
         ConfigurableFeatureToggle({}).state_of("a")
 
 

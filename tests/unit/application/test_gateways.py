@@ -27,12 +27,12 @@ class Charge:
 
 
 class PaymentRequiredError(Exception):
-    """What the client of the other system raises when it says no."""
+    """Raised by the client when the external system rejects a request."""
 
 
 @attrs.define
 class Billing:
-    """The other system: it charges, and then may fail to say so."""
+    """An external system that can fail to respond after it has charged."""
 
     failure: Exception | None = None
     charged: dict[str, dict[str, str]] = attrs.field(factory=dict)
@@ -133,7 +133,7 @@ def test_an_answer_that_cannot_be_converted_is_named_after_the_call(
 ) -> None:
     billing = Billing()
 
-    with pytest.raises(AclConversionError, match="the answer cannot be converted: KeyError"):
+    with pytest.raises(AclConversionError, match="the response cannot be converted: KeyError"):
         gateway(external(billing, convert_back=lambda received: received["number"]))(_CHARGE)
 
     assert billing.calls == 1
@@ -240,7 +240,7 @@ def test_a_search_that_fails_is_an_error_and_nothing_is_written() -> None:
 def test_what_was_found_may_not_be_understood() -> None:
     gateway = IdempotentWriteGateway(external(Billing()), find=lambda _: {})
 
-    with pytest.raises(AclConversionError, match="the answer cannot be converted"):
+    with pytest.raises(AclConversionError, match="the response cannot be converted"):
         gateway.write(_CHARGE)
 
 
@@ -252,9 +252,9 @@ def test_what_was_found_may_not_be_understood() -> None:
         ("convert", None, "expected a function"),
         ("call", "post", "expected a function"),
         ("convert_back", {}, "expected a function"),
-        ("refused", ValueError, "expected a tuple of classes of exceptions"),
-        ("not_sent", (KeyboardInterrupt,), "expected a tuple of classes of exceptions"),
-        ("no_answer", ("OSError",), "expected a tuple of classes of exceptions"),
+        ("refused", ValueError, "expected a tuple of exception classes"),
+        ("not_sent", (KeyboardInterrupt,), "expected a tuple of exception classes"),
+        ("no_answer", ("OSError",), "expected a tuple of exception classes"),
     ],
 )
 def test_a_call_is_checked_when_it_is_made(field: str, wrong: object, rule: str) -> None:

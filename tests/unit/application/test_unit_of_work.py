@@ -41,7 +41,10 @@ def test_an_event_that_cannot_be_published_is_told_and_hurts_nobody(
     assert shop.published == ["order.placed"]
     assert shop.stored("o1").paid
     [record] = caplog.records
-    assert record.getMessage() == f"events are lost, for want of an outbox: {', '.join(lost)}"
+    assert (
+        record.getMessage()
+        == f"publishing failed and there is no outbox, so these events are lost: {', '.join(lost)}"
+    )
 
 
 def test_it_joins_no_transaction_whose_commit_it_would_not_see(shop: Shop) -> None:
@@ -50,7 +53,7 @@ def test_it_joins_no_transaction_whose_commit_it_would_not_see(shop: Shop) -> No
             work.add(Order.place("o1", "cup"))
             work.commit()
 
-    with pytest.raises(UnitOfWorkError, match="joins no open transaction"):
+    with pytest.raises(UnitOfWorkError, match="cannot join an open transaction"):
         shop.transactions.execute(join)
 
     assert shop.orders.find_by_id("o1") is None
@@ -84,7 +87,7 @@ def test_an_aggregate_is_one_instance_whatever_class_it_is_asked_for_by(shop: Sh
 
 def test_a_registered_aggregate_may_bring_its_repository(shop: Shop) -> None:
     with shop.work() as work:
-        with pytest.raises(UnitOfWorkError, match="no repository is wired for Invoice"):
+        with pytest.raises(UnitOfWorkError, match="no repository is configured for Invoice"):
             work.register(Invoice(id="i1"))
         work.register(Order.place("o1", "cup"), logic=Order.pay)
         work.register(Invoice(id="i1"), repository=shop.invoices)

@@ -1,4 +1,4 @@
-"""The messenger over a broker: one message for each envelope, and errors of its own."""
+"""Sending envelopes through a broker, and converting between envelopes and messages."""
 
 import attrs
 import pytest
@@ -73,4 +73,4 @@ def test_another_error_is_passed_on() -> None:
 
 def test_it_is_made_of_something_that_publishes_to_topics() -> None:
     with pytest.raises(TypeError, match="expected an ITopicPublisher; missing publish_to"):
-        BrokerBroadcastMessenger(object())  # type: ignore[arg-type]  # what is refused
+        BrokerBroadcastMessenger(object())  # type: ignore[arg-type]  # invalid on purpose

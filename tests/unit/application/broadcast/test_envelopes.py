@@ -76,7 +76,7 @@ def test_when_it_happened_is_the_envelopes_whatever_its_headers_say() -> None:
 
 
 def test_an_event_that_no_message_has_brought_has_no_envelope() -> None:
-    with pytest.raises(EventDeserializationError, match="no message has brought it"):
+    with pytest.raises(EventDeserializationError, match="did not come from a message"):
         envelope_of(TheirOrderPaid(aggregate_id="order-1"))
 
 

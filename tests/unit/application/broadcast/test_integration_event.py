@@ -1,4 +1,4 @@
-"""An event of another system's: read by its name, filled from the message that brings it."""
+"""Integration events are decoded by name and take their metadata from the message."""
 
 import datetime as dt
 from decimal import Decimal
@@ -27,7 +27,7 @@ class AnyOrderPaid(IntegrationEvent, name="shop.order-paid", version=2):
 
 
 def serializer(event_type: type[DomainEvent]) -> OrjsonEventSerializer:
-    """Read the class, and in place of its version 1 what had the total in cents."""
+    """Register the class, with an upcaster from version 1, whose total is in cents."""
     registry = EventTypeRegistry(event_type)
     registry.register_upcaster(event_type, 1, lambda payload: {"total": f"{payload['cents']}e-2"})
     return OrjsonEventSerializer(registry)
@@ -43,7 +43,7 @@ def decoded(message: OutboxMessage) -> TheirOrderPaid:
 
 
 def a_message(body: str = '{"total":"12.50"}', **attributes: str) -> OutboxMessage:
-    """Return what somebody has sent who knows no more than CloudEvents."""
+    """Return a message from a plain CloudEvents producer."""
     needed = {
         "specversion": "1.0",
         "id": "m-1",

@@ -82,7 +82,7 @@ def test_an_event_without_version_and_operation_makes_a_message_without_them() -
 
 
 def test_messages_of_one_change_have_places_of_their_own() -> None:
-    """Else a receiver that remembers places takes the second one for a repetition."""
+    """Otherwise a watermark inbox would drop the second event as a duplicate."""
     places = [subscriber().envelope(paid().placed_at(3, index)).event_index for index in (0, 1)]
 
     assert places == [0, 1]
@@ -108,10 +108,10 @@ def test_it_can_be_registered_like_any_subscriber() -> None:
         (Decimal(1), "Object of type Decimal is not JSON serializable"),
         (_NOON, "Object of type datetime is not JSON serializable"),
         (float("nan"), "Out of range float values are not JSON compliant"),
-        (12.5, r"payload\.value is a float; write it as text"),
+        (12.5, r"payload\.value is a float; encode it as a string"),
         ([1, (True, {"a": 0.5})], r"payload\.value\[1\]\[1\]\.a is a float"),
-        ({1: "a", "1": "b"}, r"the key 1 in payload\.value is no text"),
-        ([{None: "a"}], r"the key None in payload\.value\[0\] is no text"),
+        ({1: "a", "1": "b"}, r"the key 1 in payload\.value must be a string"),
+        ([{None: "a"}], r"the key None in payload\.value\[0\] must be a string"),
         ("\ud800", "surrogates not allowed"),
     ],
 )
@@ -139,18 +139,18 @@ def test_a_payload_holds_texts_whole_numbers_booleans_nothing_lists_and_mappings
 
 
 def test_a_payload_is_a_mapping() -> None:
-    with pytest.raises(BroadcastEnvelopeError, match="the payload is no mapping"):
+    with pytest.raises(BroadcastEnvelopeError, match="the payload must be a mapping, got "):
         subscriber(payload=lambda _: ["order-1"])(paid())
-    with pytest.raises(BroadcastEnvelopeError, match="the key 1 in payload is no text"):
+    with pytest.raises(BroadcastEnvelopeError, match="the key 1 in payload must be a string"):
         subscriber(payload=lambda _: {1: "a"})(paid())
 
 
 @pytest.mark.parametrize(
     ("headers", "reason"),
     [
-        ({"tenant": 42}, "the header 'tenant': name and value are text$"),
-        ({42: "tenant"}, "the header 42: name and value are text$"),
-        ("tenant", "the headers are no mapping$"),
+        ({"tenant": 42}, "header 'tenant': name and value must be strings$"),
+        ({42: "tenant"}, "header 42: name and value must be strings$"),
+        ("tenant", "the headers must be a mapping, got [a-zA-Z]+$"),
     ],
 )
 def test_a_header_that_is_no_text_is_refused_and_nothing_is_sent(

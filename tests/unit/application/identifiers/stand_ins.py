@@ -1,4 +1,4 @@
-"""Allocators that a test can see and stop, and threads that run when it says so."""
+"""An observable segment allocator, and threads that the test runs explicitly."""
 
 import threading
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from pragmatic_ddd_local import InMemorySegmentAllocator
 
 @attrs.define(eq=False)
 class WatchedAllocator:
-    """Notes what it has reserved; fails, or waits for its callers, when it is told to."""
+    """Records reservations. Can be set to fail, or to report that the caller would block it."""
 
     waits_for_caller: bool = False
     error: BaseException | None = None
@@ -34,7 +34,7 @@ class WatchedAllocator:
 
 @attrs.define
 class LaterThreads:
-    """Keeps the work of threads until it is run."""
+    """Queues thread targets until the test runs them."""
 
     works: list[Callable[[], None]] = attrs.field(factory=list)
 

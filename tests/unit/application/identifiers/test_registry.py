@@ -24,11 +24,11 @@ def test_an_unknown_sequence_is_named_beside_those_that_there_are() -> None:
 
     with pytest.raises(UnknownIdSequenceError) as refusal:
         registry.generator("tset")
-    with pytest.raises(UnknownIdSequenceError, match="of this registry are none"):
+    with pytest.raises(UnknownIdSequenceError, match="known sequences: none"):
         IdGeneratorRegistry(WatchedAllocator(), {}).generator("test")
 
     assert str(refusal.value) == (
-        "no id of 'tset': the sequences of this registry are 'other', 'test'"
+        "no id of 'tset': unknown sequence; known sequences: 'other', 'test'"
     )
 
 

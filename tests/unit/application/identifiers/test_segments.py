@@ -1,4 +1,4 @@
-"""Ids from segments: each once, none left out, and no wait that cannot end."""
+"""Segment ids are unique and contiguous, and every wait is bounded."""
 
 import contextlib
 import datetime as dt
@@ -114,7 +114,7 @@ def test_nobody_waits_for_a_thread_whose_start_was_interrupted() -> None:
 
 @contextlib.contextmanager
 def _interrupt_after(lines: int) -> Iterator[list[int]]:
-    """Raise once so many lines of the generator's module have run, as a signal's handler does."""
+    """Raise after a number of lines in the generator's module, like a signal handler."""
     met: list[int] = []
     left = lines
 
@@ -149,7 +149,7 @@ def test_inside_a_transaction_that_it_would_wait_for_nobody_waits() -> None:
         start=threads.start,
     )
 
-    with pytest.raises(IdAllocationError, match="end it and try again") as refusal:
+    with pytest.raises(IdAllocationError, match="end the transaction and retry") as refusal:
         ids.next_id()
 
     assert refusal.value.retryable
@@ -211,7 +211,7 @@ def test_each_thread_that_waits_is_told_in_an_error_of_its_own() -> None:
     )
     with ThreadPoolExecutor(2) as pool:
         calls = [pool.submit(ids.next_id) for _ in range(2)]
-        for _ in range(2 * len(calls)):  # each looks again before it waits, and lets the lock go
+        for _ in range(2 * len(calls)):  # each reads the clock twice before it waits
             assert looks_at_the_clock.acquire(timeout=30)
         threads.run()
         told = [call.exception() for call in calls]
@@ -251,7 +251,7 @@ def test_a_failure_ahead_is_logged_and_tried_again_a_little_later(
     with caplog.at_level(logging.WARNING):
         assert _ids(ids, 7) == [1, 2, 3, 4, 5, 6, 7]
     assert [record.getMessage() for record in caplog.records] == [
-        "ids of test: no segment could be reserved ahead, 5 left; it will be tried again"
+        "id sequence test: failed to prefetch a segment, 5 ids left; will retry"
     ]
     now += 1.0
     allocator.error = None
@@ -280,7 +280,7 @@ def test_without_a_thread_to_be_had_what_is_at_hand_is_handed_out() -> None:
     ids.start = no_thread
 
     assert _ids(ids, 2) == [1, 2]
-    with pytest.raises(IdAllocationError, match=r"no thread .*: can't start new thread"):
+    with pytest.raises(IdAllocationError, match=r"reservation thread: can't start new thread"):
         ids.next_id()
 
 
@@ -360,7 +360,7 @@ def test_a_forked_child_begins_with_nothing_at_hand() -> None:
     _ids(ids, 3)
     child = os.fork()
     if child == 0:
-        allocator._memory._process = os.getpid()  # this one may go on
+        allocator._memory._process = os.getpid()  # allow use in the child
         os._exit(ids.next_id() % 250)
 
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
@@ -373,10 +373,10 @@ def test_a_forked_child_begins_with_nothing_at_hand() -> None:
 def test_a_child_forked_while_a_thread_hands_out_ids_is_not_stuck() -> None:
     allocator = WatchedAllocator()
     ids = SegmentIdGenerator(allocator=allocator, sequence="test", segment_size=5)
-    with ids._changed:  # a lock that nobody in the child will let go
+    with ids._changed:  # the child inherits this lock in the held state
         child = os.fork()
         if child == 0:
-            allocator._memory._process = os.getpid()  # this one may go on
+            allocator._memory._process = os.getpid()  # allow use in the child
             taking = threading.Thread(target=ids.next_id, daemon=True)
             taking.start()
             taking.join(20)
@@ -413,7 +413,7 @@ def test_what_it_is_made_of_is_checked(given: dict[str, object], message: str) -
     parts = {"allocator": WatchedAllocator(), "sequence": "test", **given}
 
     with pytest.raises((TypeError, ValueError), match=message):
-        SegmentIdGenerator(**parts)  # type: ignore[arg-type]  # the point
+        SegmentIdGenerator(**parts)  # type: ignore[arg-type]  # invalid on purpose
 
 
 @pytest.mark.parametrize("count", [0, -5])

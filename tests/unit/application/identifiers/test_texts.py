@@ -1,4 +1,4 @@
-"""Ids as text."""
+"""String id generators."""
 
 import uuid
 
@@ -49,7 +49,7 @@ def test_a_number_with_too_many_digits_is_refused_before_texts_sort_wrongly(
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"digits": -1}, "digits = -1: at least 0"),
+        ({"digits": -1}, "digits = -1: must be at least 0"),
         ({"digits": "6"}, "digits = '6': expected an int"),
         ({"prefix": 1}, "prefix = 1: expected a str"),
         ({"numbers": object()}, "missing next_id"),
@@ -59,7 +59,7 @@ def test_what_it_is_made_of_is_checked(
     numbers: SegmentIdGenerator, given: dict[str, object], message: str
 ) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
-        TextIdGenerator(**{"numbers": numbers, **given})  # type: ignore[arg-type]  # the point
+        TextIdGenerator(**{"numbers": numbers, **given})  # type: ignore[arg-type]
 
 
 def test_a_uuid_may_stand_where_a_generator_of_text_is_asked_for() -> None:

@@ -1,4 +1,4 @@
-"""Events of orders, and the messages that bring them."""
+"""Sample order events and their messages."""
 
 import attrs
 
@@ -19,7 +19,7 @@ class OrderShipped(DomainEvent, name="test.inbox.order.shipped"):
 def paid(
     version: int = 1, *, index: int = 0, of: str = "1", event_id: str | None = None
 ) -> OrderPaid:
-    """Return an event that no message has brought."""
+    """Return an event without a message."""
     event = OrderPaid(aggregate_id=of, event_id=event_id or f"{of}-{version}.{index}")
     return event.placed_at(version, index)
 
@@ -31,7 +31,7 @@ def brought(
     epoch: str | None = None,
     aggregate_type: str = "test.order",
 ) -> OrderPaid:
-    """Return it as a message has brought it."""
+    """Return the event with a message attached."""
     headers = {PREVIOUS_PLACE: previous, AGGREGATE_EPOCH: epoch}
     message = OutboxMessage(
         message_id=event.event_id,
@@ -47,7 +47,7 @@ def brought(
 
 
 def history(length: int, *, of: str = "1") -> list[OrderPaid]:
-    """Return the events of one order, one for each version, each knowing the one before it."""
+    """Return the events of one order, one per version, each linked to its predecessor."""
     return [
         brought(paid(version, of=of), previous=f"{version - 1}.0")
         for version in range(1, length + 1)

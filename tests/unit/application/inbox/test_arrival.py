@@ -48,12 +48,18 @@ def test_a_place_before_that_is_not_lower_is_of_the_epoch_before(previous: str) 
 @pytest.mark.parametrize(
     ("event", "why"),
     [
-        (paid(5), "no message has brought it"),
-        (brought(paid(5), aggregate_type=""), "does not say what its aggregate is"),
-        (brought(OrderPaid(aggregate_id="1")), "it has no version"),
+        (paid(5), "did not come from a message"),
+        (brought(paid(5), aggregate_type=""), "the message has no aggregate type"),
+        (brought(OrderPaid(aggregate_id="1")), "the event has no version"),
         (brought(paid(5), previous="five"), "header previousplace = 'five': 'five': a version"),
-        (brought(paid(5), previous="5.0"), "header previousplace = '5.0': it is not before 5.0"),
-        (brought(paid(5), epoch="-1"), "header aggregateepoch = '-1': a whole number"),
+        (
+            brought(paid(5), previous="5.0"),
+            "header previousplace = '5.0': expected a position before 5.0",
+        ),
+        (
+            brought(paid(5), epoch="-1"),
+            "header aggregateepoch = '-1': expected a non-negative integer",
+        ),
         (brought(paid(5), epoch="9" * 20), "header aggregateepoch"),
         (brought(paid(2**63)), "'version' must be <= 9223372036854775807"),
         (brought(paid(5, index=2**31)), "'index' must be <= 2147483647"),

@@ -19,7 +19,7 @@ from tests.unit.application.inbox.stories import OrderPaid, OrderShipped, brough
 
 @attrs.define
 class Handler:
-    """Remembers what it has handled; its transaction is not looked at here."""
+    """Records the events that it handles and ignores the transaction."""
 
     handled: list[str] = attrs.field(factory=list)
     fails: int = 0
@@ -157,7 +157,7 @@ def test_what_is_fetched_needs_no_message(handler: Handler) -> None:
 
 
 def test_the_end_of_an_aggregate_is_fetched_for_the_new_one_with_its_id(handler: Handler) -> None:
-    """Else the new one would be taken to be behind it, and all its first events dropped."""
+    """Otherwise the new aggregate's first events would be dropped as duplicates."""
     old = history(5)
     subscriber = _watermark_subscriber(handler, Fetch(lambda _: [paid(5), paid(4)]))
     for event in old[:3]:
@@ -197,11 +197,11 @@ def test_the_event_that_has_come_may_be_among_those_that_are_fetched(handler: Ha
 
 
 def test_a_fetched_event_of_another_aggregate_is_refused(handler: Handler) -> None:
-    """It would be taken for the first one of its aggregate, and those before it be lost."""
+    """It would advance the other aggregate's watermark, and earlier events would be lost."""
     brings: list[OrderPaid] = [paid(7, of="2")]
     subscriber = _watermark_subscriber(handler, Fetch(lambda _: brings))
 
-    with pytest.raises(ValueError, match=r"2-7\.0 of test.order '2' was brought for a gap"):
+    with pytest.raises(ValueError, match=r"2-7\.0 of test.order '2' was fetched for a gap"):
         subscriber(history(3)[2])
     brings[:] = [brought(paid(1), previous="0.0", aggregate_type="test.parcel")]
     with pytest.raises(ValueError, match=r"of test.parcel '1' was brought"):
@@ -303,7 +303,7 @@ def test_an_order_of_two_classes_of_events_is_one(handler: Handler) -> None:
 
 
 def test_work_that_is_left_to_later_is_refused(handler: Handler) -> None:
-    def handle_later(event: OrderPaid, work: object) -> Any:  # noqa: ANN401  # the point
+    def handle_later(event: OrderPaid, work: object) -> Any:  # noqa: ANN401
         yield event
 
     class ResultIgnoringInbox(InMemoryInbox):

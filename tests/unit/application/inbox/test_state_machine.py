@@ -32,7 +32,7 @@ orders = StateMachine(
         (State.SHIPPED, State.NEW, True),
         (State.PAID, State.SHIPPED, False),
         (State.CANCELLED, State.SHIPPED, False),
-        (State.CANCELLED, State.PAID, True),  # left out, perhaps, but too late for it
+        (State.CANCELLED, State.PAID, True),  # passed or bypassed
     ],
 )
 def test_a_state_tells_what_was_reached(current: State, target: State, is_reached: bool) -> None:
@@ -53,7 +53,7 @@ def test_a_state_tells_what_can_follow(current: State, target: State, can: bool)
 
 
 def test_a_state_that_nobody_has_listed_is_refused() -> None:
-    with pytest.raises(ValueError, match="'b' follows 'a', and is not listed itself"):
+    with pytest.raises(ValueError, match="'b' follows 'a', but is not a key of transitions"):
         StateMachine({"a": ["b"]})
 
 
@@ -61,7 +61,7 @@ def test_a_state_that_nobody_has_listed_is_refused() -> None:
     "transitions", [{"a": ["a"]}, {"a": ["b"], "b": ["a"]}, {"a": ["b"], "b": ["c"], "c": ["b"]}]
 )
 def test_a_circle_is_refused(transitions: dict[str, list[str]]) -> None:
-    with pytest.raises(ValueError, match="follows itself"):
+    with pytest.raises(ValueError, match="is reachable from itself"):
         StateMachine(transitions)
 
 
@@ -69,7 +69,7 @@ def test_a_circle_is_refused(transitions: dict[str, list[str]]) -> None:
 def test_an_unknown_state_is_refused(states: tuple[str, str]) -> None:
     machine = StateMachine({"a": ["b"], "b": []})
 
-    with pytest.raises(ValueError, match="'c' is no state"):
+    with pytest.raises(ValueError, match="'c' is not a state"):
         machine.has_reached(*states)
-    with pytest.raises(ValueError, match="'c' is no state"):
+    with pytest.raises(ValueError, match="'c' is not a state"):
         machine.can_reach(*states)

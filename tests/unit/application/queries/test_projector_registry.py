@@ -59,14 +59,16 @@ def test_many_are_projected_in_their_order(projectors: ProjectorRegistry) -> Non
 
 
 def test_a_second_projector_is_refused_and_the_first_stays(projectors: ProjectorRegistry) -> None:
-    with pytest.raises(ConfigurationError, match="Order to Invoice has a projector already"):
+    with pytest.raises(ConfigurationError, match="already registered for Order -> Invoice"):
         projectors.register(Order, Invoice, lambda _: Invoice(0))
 
     assert projectors.project(Order(id="o1", total=5), Invoice) == Invoice(5)
 
 
 def test_what_nobody_projects_is_named(projectors: ProjectorRegistry) -> None:
-    with pytest.raises(ConfigurationError, match="the projection of Summary to Invoice has no"):
+    with pytest.raises(
+        ConfigurationError, match="no projector is registered for Summary -> Invoice"
+    ):
         projectors.project(Summary("x"), Invoice)
 
 

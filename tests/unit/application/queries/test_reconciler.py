@@ -17,7 +17,7 @@ _A_MINUTE = dt.timedelta(minutes=1)
 
 @attrs.define
 class Shop:
-    """The versions of its orders, and those that a list of them has seen."""
+    """The versions of orders and of their views."""
 
     orders: dict[object, int] = attrs.field(factory=dict)
     listed: dict[object, int] = attrs.field(factory=dict)
@@ -168,7 +168,7 @@ def test_many_are_reconciled_and_one_that_fails_stops_nobody(
     assert (report.in_step, report.repaired, report.skipped) == (1, 2, 1)
     assert list(report.failures) == ["unlucky"]
     assert shop.listed == {"o1": 1, "o3": 3}
-    assert caplog.messages == ["order_list of unlucky: the database is down"]
+    assert caplog.messages == ["failed to reconcile order_list of unlucky: the database is down"]
 
 
 def test_a_mistake_in_the_code_ends_a_run_and_is_not_hidden() -> None:

@@ -57,7 +57,7 @@ def test_a_text_with_another_character_is_refused(position: ScrollPosition, inst
 
 @given(text=st.text() | st.text("abcXYZ019-_.", max_size=40))
 def test_a_text_from_elsewhere_is_refused(text: str) -> None:
-    with pytest.raises(ScrollPositionError, match="no text that this application has signed"):
+    with pytest.raises(ScrollPositionError, match="invalid signature"):
         _SIGNER.position(text)
 
 
@@ -80,9 +80,9 @@ def test_a_payload_signed_with_another_secret_is_refused() -> None:
 def test_a_text_of_another_format_is_refused_by_name() -> None:
     text = _SIGNER._signed(json.dumps([2, "9c1d", []]).encode())
 
-    with pytest.raises(ScrollPositionError, match="it is of format 2, not 1") as refused:
+    with pytest.raises(ScrollPositionError, match="expected token format 1, got 2") as refused:
         _SIGNER.position(text)
-    assert refused.value.reason == "it is of format 2, not 1"
+    assert refused.value.reason == "expected token format 1, got 2"
 
 
 def test_a_text_is_what_it_was_in_every_version() -> None:
@@ -108,7 +108,7 @@ def test_a_payload_signed_with_the_same_secret_for_another_purpose_is_refused() 
 
 def test_a_secret_is_long_and_never_shown() -> None:
     make: Callable[..., object] = ScrollPositionSigner
-    with pytest.raises(ValueError, match=r"^secret has 15 bytes: at least 16, such as"):
+    with pytest.raises(ValueError, match=r"^secret must be at least 16 bytes, got 15; generate"):
         make(b"x" * 15)
     with pytest.raises(TypeError, match=r"^secret = 'a text': expected a bytes$"):
         make("a text")
