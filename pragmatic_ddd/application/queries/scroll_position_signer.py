@@ -49,8 +49,9 @@ _DECODERS: dict[str, Callable[[str], ScrollValue]] = {
 
 
 def _check_secret(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None:
-    check_type(attribute.name, value, bytes)
-    if isinstance(value, bytes) and len(value) < _MIN_SECRET_BYTES:
+    if not isinstance(value, bytes):  # check_type would show the secret
+        raise TypeError(f"{attribute.name}: expected bytes, got {type(value).__name__}")
+    if len(value) < _MIN_SECRET_BYTES:
         raise ValueError(
             f"{attribute.name} must be at least {_MIN_SECRET_BYTES} bytes, got {len(value)}; "
             "generate one with secrets.token_bytes(32)"

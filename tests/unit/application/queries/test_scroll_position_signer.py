@@ -110,7 +110,7 @@ def test_a_secret_is_long_and_never_shown() -> None:
     make: Callable[..., object] = ScrollPositionSigner
     with pytest.raises(ValueError, match=r"^secret must be at least 16 bytes, got 15; generate"):
         make(b"x" * 15)
-    with pytest.raises(TypeError, match=r"^secret = 'a text': expected a bytes$"):
+    with pytest.raises(TypeError, match=r"^secret: expected bytes, got str$"):
         make("a text")
 
     assert "sixteen" not in repr(_SIGNER)
