@@ -6,7 +6,7 @@ import pytest
 
 from pragmatic_ddd.application.identifiers import IdGeneratorRegistry
 from pragmatic_ddd.errors import UnknownIdSequenceError
-from tests.unit.application.identifiers.stand_ins import WatchedAllocator
+from tests.unit.application.identifiers.fakes import WatchedAllocator
 
 
 def test_a_sequence_has_one_generator_for_all() -> None:

@@ -11,7 +11,7 @@ from pragmatic_ddd.application.identifiers import (
 )
 from pragmatic_ddd.errors import IdSequenceExhaustedError
 from pragmatic_ddd.ports import IIdGenerator
-from tests.unit.application.identifiers.stand_ins import WatchedAllocator
+from tests.unit.application.identifiers.fakes import WatchedAllocator
 
 
 @pytest.fixture

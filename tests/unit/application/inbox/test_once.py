@@ -204,7 +204,7 @@ def test_a_fetched_event_of_another_aggregate_is_refused(handler: Handler) -> No
     with pytest.raises(ValueError, match=r"2-7\.0 of test.order '2' was fetched for a gap"):
         subscriber(history(3)[2])
     brings[:] = [brought(paid(1), previous="0.0", aggregate_type="test.parcel")]
-    with pytest.raises(ValueError, match=r"of test.parcel '1' was brought"):
+    with pytest.raises(ValueError, match=r"of test.parcel '1' was fetched"):
         subscriber(history(3)[2])
 
     assert handler.handled == []

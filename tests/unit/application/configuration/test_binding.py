@@ -1,7 +1,7 @@
+"""Binding settings to config classes, and the errors for invalid settings."""
+
 import datetime as dt
-import enum
 from collections.abc import Mapping
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -15,65 +15,15 @@ from pragmatic_ddd.application.configuration import (
     MappingConfigurationSource,
     TomlConfigurationSource,
     bind,
-    duration,
 )
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError
-
-
-@attrs.frozen(kw_only=True)
-class AConfig:
-    poll_interval: dt.timedelta = attrs.field(
-        default=dt.timedelta(minutes=5), validator=validators.gt(dt.timedelta())
-    )
-    batch_size: int = attrs.field(default=200, validator=validators.ge(1))
-    share: float = 0.5
-    compact: bool = False
-    topic: str = "events"
-    tag: str | None = None
+from tests.unit.application.configuration.sample_configs import AConfig, Color
 
 
 def bound(**settings: str) -> AConfig:
     keys = {f"outbox.{name.replace('_', '-')}": text for name, text in settings.items()}
     return bind(AConfig, MappingConfigurationSource(keys), prefix="outbox")
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("250us", dt.timedelta(microseconds=250)),
-        ("250ms", dt.timedelta(milliseconds=250)),
-        ("30s", dt.timedelta(seconds=30)),
-        ("30sec", dt.timedelta(seconds=30)),
-        ("1.5s", dt.timedelta(seconds=1.5)),
-        ("5m", dt.timedelta(minutes=5)),
-        ("5min", dt.timedelta(minutes=5)),
-        (" 5 MIN ", dt.timedelta(minutes=5)),
-        ("2h", dt.timedelta(hours=2)),
-        ("7d", dt.timedelta(days=7)),
-        ("PT5M", dt.timedelta(minutes=5)),
-        ("pt0.5s", dt.timedelta(seconds=0.5)),
-        ("P1DT2H3M4.5S", dt.timedelta(days=1, hours=2, minutes=3, seconds=4.5)),
-        ("P7D", dt.timedelta(days=7)),
-        ("0s", dt.timedelta()),
-    ],
-)
-def test_a_duration_is_read_with_its_unit(text: str, expected: dt.timedelta) -> None:
-    assert duration(text) == expected
-
-
-@pytest.mark.parametrize(
-    "text", ["", "30", "s", "-5s", "5 weeks", "1e3s", "P", "PT", "P1DT", "5 min 3 s", "nan s"]
-)
-def test_what_is_no_duration_is_refused_with_examples(text: str) -> None:
-    with pytest.raises(ValueError, match="a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M"):
-        duration(text)
-
-
-@pytest.mark.parametrize("text", ["9999999999999d", "P999999999999D"])
-def test_a_duration_that_no_timedelta_can_hold_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="less than a billion days"):
-        duration(text)
 
 
 def test_a_config_without_settings_has_its_defaults() -> None:
@@ -193,13 +143,6 @@ def test_a_duration_is_no_number() -> None:
         OutboxRelayConfig(poll_interval=seconds)
 
 
-def test_the_environment_spells_a_key_in_capitals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("SHOP_OUTBOX_POLL_INTERVAL", "2s")
-
-    assert EnvironmentConfigurationSource("SHOP_").get("outbox.poll-interval") == "2s"
-    assert EnvironmentConfigurationSource().get("outbox.poll-interval") is None
-
-
 @pytest.mark.parametrize(
     ("name", "meant"),
     [
@@ -251,137 +194,6 @@ def test_a_source_that_cannot_list_its_keys_is_asked_for_each() -> None:
             return "7" if key == "outbox.batch-size" else None
 
     assert bind(AConfig, Source(), prefix="outbox") == AConfig(batch_size=7)
-
-
-class Color(enum.Enum):
-    RED = "r"
-    DARK_BLUE = 2
-
-
-@attrs.frozen(kw_only=True)
-class Everything:
-    color: Color = Color.RED
-    colors: tuple[Color, ...] = ()
-    waits: list[dt.timedelta] = attrs.field(factory=list)
-    hosts: frozenset[str] = frozenset()
-    limit: Decimal = Decimal(0)
-    since: dt.datetime = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
-    day: dt.date = dt.date(2026, 1, 1)
-    folder: Path = Path()
-    share: float = 0.5
-    count: int = 1
-    compact: bool = False
-    text: str = ""
-    wait: dt.timedelta | None = None
-
-
-def read(name: str, value: object) -> object:
-    source = MappingConfigurationSource({f"all.{name}": value})
-    return getattr(bind(Everything, source, prefix="all"), name)
-
-
-@pytest.mark.parametrize(
-    ("name", "value", "expected"),
-    [
-        ("color", "r", Color.RED),
-        ("color", "red", Color.RED),
-        ("color", "Dark-Blue", Color.DARK_BLUE),
-        ("color", "2", Color.DARK_BLUE),
-        ("color", 2, Color.DARK_BLUE),
-        ("color", Color.RED, Color.RED),
-        ("colors", "red, 2", (Color.RED, Color.DARK_BLUE)),
-        ("colors", ["red", 2], (Color.RED, Color.DARK_BLUE)),
-        ("colors", " ", ()),
-        ("waits", "1s,2min", [dt.timedelta(seconds=1), dt.timedelta(minutes=2)]),
-        ("hosts", "b, a,b", frozenset({"a", "b"})),
-        ("hosts", {"a"}, frozenset({"a"})),
-        ("limit", "0.10", Decimal("0.10")),
-        ("limit", 7, Decimal(7)),
-        ("limit", Decimal("1.5"), Decimal("1.5")),
-        ("since", "2026-01-31T12:00:00Z", dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC)),
-        (
-            "since",
-            dt.datetime(2026, 1, 31, tzinfo=dt.UTC),
-            dt.datetime(2026, 1, 31, tzinfo=dt.UTC),
-        ),
-        ("day", "2026-01-31", dt.date(2026, 1, 31)),
-        ("day", dt.date(2026, 1, 31), dt.date(2026, 1, 31)),
-        ("folder", "/var/log", Path("/var/log")),
-        ("folder", Path("logs"), Path("logs")),
-        ("share", 1, 1.0),
-        ("share", 0.25, 0.25),
-        ("count", 5, 5),
-        ("count", " 5 ", 5),
-        ("compact", True, True),
-        ("text", "", ""),
-        ("wait", "5s", dt.timedelta(seconds=5)),
-        ("wait", dt.timedelta(seconds=5), dt.timedelta(seconds=5)),
-        ("wait", None, None),
-    ],
-)
-def test_a_value_is_read_from_text_or_as_the_type_it_has(
-    name: str, value: object, expected: object
-) -> None:
-    found = read(name, value)
-
-    assert found == expected
-    assert type(found) is type(expected)
-
-
-@pytest.mark.parametrize(
-    ("name", "value", "rule"),
-    [
-        ("color", "green", "expected one of r, 2"),
-        ("colors", "red, green", "[1] = 'green': expected one of r, 2"),
-        ("colors", "red,,2", "expected a comma-separated list without empty items"),
-        ("colors", 2, "expected a comma-separated list without empty items"),
-        (
-            "waits",
-            ["1s", 2],
-            "[1] = 2: expected a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M",
-        ),
-        ("limit", 0.1, 'expected a decimal number (in TOML, quote it: "0.1")'),
-        ("limit", "much", 'expected a decimal number (in TOML, quote it: "0.1")'),
-        ("limit", "nan", 'expected a decimal number (in TOML, quote it: "0.1")'),
-        ("limit", True, 'expected a decimal number (in TOML, quote it: "0.1")'),
-        (
-            "since",
-            "2026-01-31T12:00:00",
-            "expected a date and time with a UTC offset, such as 2026-01-31T12:00:00Z",
-        ),
-        (
-            "since",
-            "then",
-            "expected a date and time with a UTC offset, such as 2026-01-31T12:00:00Z",
-        ),
-        ("day", "yesterday", "expected a date such as 2026-01-31"),
-        ("day", dt.datetime(2026, 1, 31, tzinfo=dt.UTC), "expected a date such as 2026-01-31"),
-        ("folder", " ", "expected a path"),
-        ("folder", 5, "expected a path"),
-        ("share", "nan", "expected a number"),
-        ("share", True, "expected a number"),
-        ("share", [0.5], "expected a number"),
-        ("count", 5.0, "expected an integer"),
-        ("count", True, "expected an integer"),
-        ("compact", 1, "expected true or false"),
-        ("text", 5, "expected a quoted string"),
-    ],
-)
-def test_a_value_of_another_type_is_refused_with_the_rule(
-    name: str, value: object, rule: str
-) -> None:
-    with pytest.raises(ConfigurationError) as caught:
-        read(name, value)
-
-    assert caught.value.problems == (f"all.{name} = {value!r}: {rule}",)
-
-
-@pytest.mark.parametrize("kind", [tuple[int, str], tuple[int], tuple[()], int | str, bytes, set])
-def test_a_type_that_no_setting_can_have_is_named(kind: type) -> None:
-    odd = attrs.make_class("Odd", {"part": attrs.field(type=kind, default=None)}, frozen=True)
-
-    with pytest.raises(TypeError, match=r"^odd\.part: unsupported setting type"):
-        bind(odd, MappingConfigurationSource({"odd.part": "a"}), prefix="odd")
 
 
 @attrs.frozen(kw_only=True)
@@ -591,95 +403,3 @@ def test_a_problem_names_where_the_setting_stands(
         "outbox.share = 'half' from SHOP_OUTBOX_SHARE: expected a number",
         "outbox.compact = 'maybe' in defaults: expected true or false",
     )
-
-
-def test_the_first_layer_that_has_a_setting_wins() -> None:
-    layers = LayeredConfigurationSource(
-        [
-            MappingConfigurationSource({"outbox.topic": "first"}),
-            MappingConfigurationSource({"outbox.topic": "second", "outbox.tag": "second"}),
-        ]
-    )
-
-    assert bind(AConfig, layers, prefix="outbox") == AConfig(topic="first", tag="second")
-    assert list(layers.keys()) == ["outbox.topic", "outbox.tag"]
-    assert layers.origin("outbox.xyz") == ""
-
-
-def test_a_layer_must_be_a_source() -> None:
-    wrong: Any = [MappingConfigurationSource({}), {"outbox.tag": "a"}.keys()]
-
-    with pytest.raises(TypeError, match=r"^sources\[1\] = .*: expected an IConfigurationSource"):
-        LayeredConfigurationSource(wrong)
-    wrong = MappingConfigurationSource({})
-    with pytest.raises(TypeError, match=r"^sources = "):
-        LayeredConfigurationSource(wrong)
-
-
-def test_tables_of_a_file_become_dotted_keys_and_keep_their_types(tmp_path: Path) -> None:
-    file = tmp_path / "shop.toml"
-    file.write_text(
-        """
-        [all]
-        compact = true
-        colors = ["red", 2]
-        since = 2026-01-31T12:00:00Z
-        [event.topic]
-        "shop.order.paid" = "payments"
-        """
-    )
-
-    source = TomlConfigurationSource(file)
-
-    assert sorted(source.keys()) == [
-        "all.colors",
-        "all.compact",
-        "all.since",
-        "event.topic.shop.order.paid",
-    ]
-    assert source.get("event.topic.shop.order.paid") == "payments"
-    assert source.get("all") is None
-    assert bind(Everything, source, prefix="all") == Everything(
-        compact=True,
-        colors=(Color.RED, Color.DARK_BLUE),
-        since=dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC),
-    )
-
-
-@pytest.mark.parametrize(
-    ("content", "problem"), [(b"[outbox", "not valid TOML: "), (b"a = '\xff'", "not valid UTF-8")]
-)
-def test_a_file_that_is_no_toml_is_named(content: bytes, problem: str, tmp_path: Path) -> None:
-    file = tmp_path / "shop.toml"
-    file.write_bytes(content)
-
-    with pytest.raises(ConfigurationError) as caught:
-        TomlConfigurationSource(file)
-
-    assert str(caught.value).startswith(f"{file} is {problem}")
-
-
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"shop\.toml: No such file or directory$"):
-        TomlConfigurationSource(tmp_path / "shop.toml")
-
-
-def test_a_key_that_is_there_twice_is_refused() -> None:
-    with pytest.raises(ConfigurationError, match=r"^a\.b in x is set twice$"):
-        MappingConfigurationSource({"a.b": 1, "a": {"b": 2}}, name="x")
-
-
-def test_a_source_is_made_of_a_mapping() -> None:
-    wrong: Any = [("a", 1)]
-
-    with pytest.raises(TypeError, match=r"^settings = "):
-        MappingConfigurationSource(wrong)
-
-
-def test_the_text_of_a_source_does_not_tell_its_settings(tmp_path: Path) -> None:
-    file = tmp_path / "shop.toml"
-    file.write_text("secret = 'swordfish'")
-    mapping = MappingConfigurationSource({"secret": "swordfish"})
-    layers = LayeredConfigurationSource([mapping, TomlConfigurationSource(file)])
-
-    assert "swordfish" not in repr(layers)
