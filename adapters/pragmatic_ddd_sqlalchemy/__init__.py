@@ -1,4 +1,4 @@
-"""The outbox on SQLAlchemy: table, store, unit of work, and a hook for any sessionmaker."""
+"""SQLAlchemy adapter: outbox store, session integration, unit of work, inboxes and queries."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_sqlalchemy.column_types import (

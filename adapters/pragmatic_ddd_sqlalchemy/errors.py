@@ -1,20 +1,19 @@
-"""SQLAlchemy's errors as the framework's: the one place where they are translated.
+"""Classification of database errors, and their translation into the framework's errors.
 
-    a stale or deleted row, a serialization      ConcurrencyError      of a unit of work,
-    failure, a record changed since the snapshot                       retryable
-    connection lost, deadlock, timeout, …        OutboxStoreError      retryable
-    connection lost during COMMIT                CommitOutcomeUnknownError  final
-    a value, a constraint or a statement that    RefusedByDatabaseError  final
-    the database will refuse again
+Each cause maps to one error::
 
-A connection that has turned out to be of no more use (to a server, or a file, that has become
-read-only, or that hung up on a packet too large) is invalidated, so that the pool opens a new one.
+    stale or deleted row, serialization failure,   ConcurrencyError           retryable
+    record changed since the snapshot
+    lost connection, deadlock, timeout             OutboxStoreError           retryable
+    connection lost during COMMIT                  CommitOutcomeUnknownError  not retryable
+    invalid value or statement, failed constraint  RefusedByDatabaseError     not retryable
 
-Classification of database errors by the server's code, independently of the driver.
+Errors are classified by the server's code, because drivers disagree about DB-API classes: pg8000
+raises ``ProgrammingError`` for a deadlock, asyncpg a plain ``Error`` for an invalid value, and
+PyMySQL ``OperationalError`` for a failed CHECK.
 
-Drivers disagree about DB-API classes: pg8000 raises ``ProgrammingError`` for a deadlock, asyncpg
-a plain ``Error`` for an invalid value, and PyMySQL ``OperationalError`` for a failed CHECK.
-In the sets below, strings are PostgreSQL SQLSTATEs and integers are MySQL or MariaDB error numbers.
+A connection is invalidated, so that the pool replaces it, if its database has become read-only or
+the server closed it after an oversized packet.
 """
 
 import contextlib
@@ -41,6 +40,8 @@ from pragmatic_ddd.errors import (
     InfrastructureError,
     OutboxStoreError,
 )
+
+# Strings are PostgreSQL SQLSTATEs, and integers are MySQL or MariaDB error numbers.
 
 # Serialization failure; record changed since the snapshot (MariaDB).
 LOST_RACE = frozenset({"40001", 1020})
@@ -136,12 +137,12 @@ def _routine(error: DBAPIError) -> object:
     return getattr(cause, "server_source_function", None)
 
 
-# What a table says in its info of the function that has the statements which create it.
+# Key in ``Table.info``: the name of the function that returns the table's DDL.
 DDL = "pragmatic_ddd.ddl"
 
 
 class RefusedByDatabaseError(OutboxStoreError):
-    """The database has refused this and would refuse it again; nothing was changed."""
+    """The database rejected the statement and would reject it again. Nothing was changed."""
 
     retryable: ClassVar[bool] = False
 
@@ -158,14 +159,14 @@ class InsertDisconnectedError(OperationalError, OutboxStoreError):
 
 
 class ColumnValueError(InfrastructureError, DontWrapMixin):
-    """A value does not fit the type of its column, or what is stored there is none of its values.
+    """A value is invalid for its column type.
 
-    Written or compared: the statement was not sent. Read: the row was not loaded. SQLAlchemy
-    lets it out as it is.
+    If the value was being written or compared, the statement was not sent. If it was being read,
+    the row was not loaded. SQLAlchemy does not wrap this error.
 
     Attributes:
-        column_type: What the column holds, in words.
-        reason: The value and the rule.
+        column_type: A description of the values that the column holds.
+        reason: The value and the rule that it violates.
     """
 
     def __init__(self, column_type: str, reason: str) -> None:
@@ -174,12 +175,12 @@ class ColumnValueError(InfrastructureError, DontWrapMixin):
         self.reason = reason
 
     def __str__(self) -> str:
-        return f"a column of {self.column_type}: {self.reason}"
+        return f"invalid value for a column of {self.column_type}: {self.reason}"
 
 
 @contextlib.contextmanager
 def lost_races_told() -> Iterator[None]:
-    """Let a ConcurrencyError out where somebody else was faster; other errors as they are."""
+    """Raise ``ConcurrencyError`` for a concurrent modification. Other errors pass through."""
     try:
         yield
     except (StaleDataError, ObjectDeletedError) as error:
@@ -194,12 +195,11 @@ def lost_races_told() -> Iterator[None]:
 def translated(
     connection: sa.Connection | None = None, table: sa.Table | None = None
 ) -> Iterator[None]:
-    """Let the framework's errors out, and no SQLAlchemy error.
+    """Translate every SQLAlchemy error into an ``OutboxStoreError``.
 
     Args:
-        connection: Invalidated when the error says that it is of no more use.
-        table: The outbox, or whatever else is used; where the error says that it does not exist,
-            what to do is added.
+        connection: Invalidated if the error shows that it is unusable.
+        table: The table in use. If it does not exist, the error explains how to create it.
     """
     try:
         yield
@@ -210,7 +210,7 @@ def translated(
 def translation(
     error: SQLAlchemyError, connection: sa.Connection | None, table: sa.Table | None
 ) -> OutboxStoreError:
-    """Return what ``translated`` raises instead of an error, and do what it does."""
+    """Return the error that ``translated`` would raise, with the same side effects."""
     if table is not None and isinstance(error, StatementError):
         error.hide_parameters = True  # keeps payloads out of tracebacks
     if not isinstance(error, DBAPIError):
@@ -230,7 +230,7 @@ def unknown_outcome(error: BaseException) -> CommitOutcomeUnknownError:
 
 
 def _invalidate_if_useless(connection: sa.Connection, error: BaseException) -> None:
-    """Have the pool replace a connection of an engine that does not do so by itself."""
+    """Invalidate an unusable connection, in case its engine has no failover listeners."""
     if _is_useless_after(error) and not connection.closed and not connection.invalidated:
         connection.invalidate(error)
 
@@ -243,13 +243,13 @@ def _translation_of_driver(error: DBAPIError, table: sa.Table | None) -> OutboxS
     text = f"{type(error.orig).__name__}: {error.orig}"
     if table is not None and _is_missing(table, error):
         statements = table.info.get(DDL, "ddl")
-        text += f"; there is no table {table.fullname}: "
-        text += f"create it with the statements of {statements}()"
+        text += f"; table {table.fullname} does not exist: "
+        text += f"create it with the statements from {statements}()"
     code = server_code(error)
     if code in SERIALIZATION_FAILURE:
         return SerializationFailureError(text)
     if code == PACKET_TOO_LARGE:
-        text += "; raise max_allowed_packet or store less"
+        text += "; increase max_allowed_packet or reduce the size of the data"
     elif is_read_only(error):
         text += (
             "; if the session routes to replicas, its get_bind() must return the primary for "

@@ -1,11 +1,12 @@
-"""Places before: each event's message says where its aggregate's event before it stands.
+"""Sequence positions: each message carries the position of its aggregate's previous event.
+
+Enable them per aggregate class::
 
     outbox = SqlAlchemyOutbox(..., places=EventPlaces([Order, Parcel]))
 
-    UPDATE of the aggregate ──▶ its place is moved, the one before comes back ──▶ outbox rows
-
-Only then can a consumer tell a version without events from an event that has not come. It costs
-one statement for each commit with events of these aggregates, two on MySQL and MariaDB.
+After the aggregate's UPDATE and before the outbox INSERT, the stored position is advanced and its
+old value is read. Consumers need that value to distinguish a version without events from a missing
+event. The cost is one statement per commit with such events, or two on MySQL and MariaDB.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -31,15 +32,15 @@ Change = tuple[str, str, int]  # aggregate type, aggregate id, version
 
 @attrs.define(eq=False)
 class EventPlaces:
-    """Knows the place of the last event of each aggregate of some classes.
+    """Tracks the sequence position ("place") of each aggregate's latest event.
 
     Attributes:
-        aggregate_types: Classes of aggregates with a version, including their subclasses; the
-            events of others are left as they are.
-        table: Made by ``event_places_table``, in the database of the outbox.
+        aggregate_types: The versioned aggregate classes to track, including their subclasses.
+            Events of other classes are not changed.
+        table: A table from ``event_places_table``, in the same database as the outbox.
 
     Raises:
-        TypeError: One is no class of aggregates, or the table none.
+        TypeError: An item is not an aggregate class, or ``table`` is not a table.
     """
 
     aggregate_types: Sequence[type[AggregateRoot]] = attrs.field()
@@ -59,15 +60,15 @@ class EventPlaces:
     def told(
         self, connection: sa.Connection, messages: Sequence[OutboxMessage]
     ) -> list[OutboxMessage]:
-        """Return messages that say which place was before theirs; moves the places.
+        """Advance the stored positions and return the messages with previous-position headers.
 
         Args:
-            connection: Its open transaction has just written the aggregates, under their version
-                check: nobody else moves their places before its end.
-            messages: In the order in which they are stored.
+            connection: The connection whose open transaction has just written the aggregates with a
+                version check. No other transaction can advance their positions until it ends.
+            messages: The messages, in insertion order.
 
         Raises:
-            OutboxStoreError: The database failed; the transaction must be rolled back.
+            OutboxStoreError: The database failed. Roll back the transaction.
         """
         names = set(_aggregate_names(self.aggregate_types))
         changes: dict[Change, list[OutboxMessage]] = {}
@@ -75,17 +76,17 @@ class EventPlaces:
             version = message.aggregate_version
             if version is not None and message.aggregate_type in names:
                 changes.setdefault((*message.aggregate, version), []).append(message)
-        told: dict[str, OutboxMessage] = {}
+        updated: dict[str, OutboxMessage] = {}
         with translated(connection, self.table):
             for rows in _rounds(changes):
                 for change, headers in self._moved(connection, rows):
-                    told |= _chained(changes[change], headers)
-        return [told.get(message.message_id, message) for message in messages]
+                    updated |= _chained(changes[change], headers)
+        return [updated.get(message.message_id, message) for message in messages]
 
     def _moved(
         self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
     ) -> Iterator[tuple[Change, Mapping[str, str]]]:
-        """Move the places of different aggregates; yield the headers of the first event of each."""
+        """Advance the positions of distinct aggregates, and yield each first event's headers."""
         versions = {(row["aggregate_type"], row["aggregate_id"]): row["version"] for row in rows}
         for batch in batches(rows):
             for kind, key, epoch, version, index in self._sql.move(connection, batch):
@@ -101,7 +102,7 @@ def _aggregate_names(classes: Sequence[type[AggregateRoot]]) -> Iterator[str]:
 
 
 def _rounds(changes: Mapping[Change, Sequence[OutboxMessage]]) -> Iterator[list[dict[str, Any]]]:
-    """Yield rows, each aggregate once in a round: it has two where it is deleted and made anew."""
+    """Yield rounds with one row per aggregate. A deleted and recreated aggregate needs two."""
     rounds: list[dict[tuple[str, str], dict[str, Any]]] = []
     for (kind, key, _), messages in changes.items():
         last = messages[-1]
@@ -117,7 +118,7 @@ def _rounds(changes: Mapping[Change, Sequence[OutboxMessage]]) -> Iterator[list[
             rounds.append(free)
         free[kind, key] = place
     for one in rounds:
-        yield [one[aggregate] for aggregate in sorted(one)]  # all lock in the same order
+        yield [one[aggregate] for aggregate in sorted(one)]  # consistent lock order
 
 
 def _headers(
@@ -128,13 +129,13 @@ def _headers(
         return headers | {PREVIOUS_PLACE: str(EventPlace(version=version, index=index))}
     if is_first:
         return headers | {PREVIOUS_PLACE: str(BEFORE_ALL)}
-    return headers  # it may have had events before its places were kept
+    return headers  # the aggregate may have had events before tracking was enabled
 
 
 def _chained(
     messages: Sequence[OutboxMessage], headers: Mapping[str, str]
 ) -> Iterator[tuple[str, OutboxMessage]]:
-    """Yield the messages of one change by id: the first with these headers, each after another."""
+    """Yield the messages of one change by id, each linked to its predecessor."""
     for message in messages:
         yield message.message_id, attrs.evolve(message, headers={**message.headers, **headers})
         place = EventPlace(version=message.aggregate_version or 0, index=message.event_index)

@@ -1,30 +1,32 @@
-"""The outbox of an application on SQLAlchemy: attach it once, and commits store their events.
+"""The application's outbox: attach it to a sessionmaker, and every commit stores its events.
+
+Sessions need no further calls::
 
     outbox = SqlAlchemyOutbox(store=store, encoding=EventEncoding(serializer=serializer))
-    outbox.attach(sessions)                      # a sessionmaker or an async_sessionmaker
+    outbox.attach(sessions)  # a sessionmaker or an async_sessionmaker
 
-    with sessions.begin() as session:            # a plain session, nothing else to call
+    with sessions.begin() as session:
         session.get_one(Order, order_id).pay()
 
-Whatever the session does, an outbox row exists if and only if its transaction was committed:
+An outbox row exists if and only if its transaction was committed:
 
-    savepoint rolled back   what was raised inside it is gone
-    rollback                loaded aggregates drop their events with their changes; new ones keep
-                            both, and may be added again
-    expunge, close          a change that was not flushed leaves with its events; one that was
-                            flushed is stored with them, or rolled back
-    expire, refresh         a change that was not flushed is given up, and its events with it;
-                            so where populate_existing() overwrites one, with autoflush off
-    delete                  is a change: its events carry the version after the last one
-    merge                   carries the events to the copy; refused where it cannot
-    bulk_save_objects       refused for aggregates with events, which it would lose
+- Rolling back a savepoint discards the events raised inside it.
+- On rollback, loaded aggregates lose their changes and events. New aggregates keep both and can be
+  added again.
+- On ``expunge`` or ``close``, an unflushed change leaves the session with its events. A flushed
+  change is stored or rolled back together with its events.
+- ``expire`` and ``refresh`` discard unflushed changes and their events. So does
+  ``populate_existing()`` when autoflush is off.
+- ``delete`` counts as a change, so its events carry the next version.
+- ``merge`` transfers events to the merged copy, or raises if it cannot.
+- ``bulk_save_objects`` rejects aggregates with events, because it would lose them.
 
-A two-phase session, AUTOCOMMIT, and an aggregate on another engine than the outbox are refused
-before anything is written: aggregate and events would be two facts. So is, for the same reason,
-a commit of the connection that leaves out the session which has written on it.
+Two-phase sessions, AUTOCOMMIT, and aggregates on a different engine from the outbox are rejected
+before anything is written, because the aggregate and its events would not be stored atomically. For
+the same reason, a connection cannot commit while a session on it has unstored events.
 
-A session without an outbox, or a COMMIT sent as SQL, commits aggregates without their events.
-Both log a warning, or raise with ``strict=True``.
+A session without an outbox, or a COMMIT sent as SQL, commits aggregates without their events. Both
+log a warning, or raise with ``strict=True``.
 """
 
 from collections.abc import Callable
@@ -61,7 +63,7 @@ MessageWriter = Callable[[OutboxMessage], object]
 
 
 def in_session(session: OutboxSession) -> MessageWriter:
-    """Return what has messages wait for the session's commit; a savepoint can take them back."""
+    """Return a writer that buffers messages until the session commits."""
 
     def write(message: OutboxMessage) -> None:
         session.outbox_work.record(session, _without_place(message))
@@ -70,35 +72,35 @@ def in_session(session: OutboxSession) -> MessageWriter:
 
 
 def on_connection(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> MessageWriter:
-    """Return what inserts messages at once, in the connection's transaction."""
+    """Return a writer that inserts messages immediately, in the connection's transaction."""
     watch_errors(connection.dialect)
 
     def write(message: OutboxMessage) -> None:
         refuse_other_database(connection.engine, store.engine)
         if commits_each_statement(connection):
-            raise UnitOfWorkError("the connection is in AUTOCOMMIT: record in a transaction")
+            raise UnitOfWorkError("the connection is in AUTOCOMMIT: record events in a transaction")
         store.store_in(connection, [_without_place(message)])
 
     return write
 
 
 def _without_place(message: OutboxMessage) -> OutboxMessage:
-    # A version would have the row born owned, which is sound only after a version check.
+    # With a version the row could be claimed on insert, which is safe only after a version check.
     return attrs.evolve(message, aggregate_version=None, event_index=0)
 
 
 class IAsyncSessions(Protocol):
-    """What is needed of an ``async_sessionmaker``; its module cannot be had without greenlet."""
+    """The part of ``async_sessionmaker`` used here. Importing that class requires greenlet."""
 
     class_: Any  # AsyncSession or a class derived from it
     kw: dict[str, Any]
 
     def configure(self, **new_kw: object) -> None:
-        """Change the arguments that sessions are made with."""
+        """Change the arguments for new sessions."""
 
 
 class IAsyncSession(Protocol):
-    """What is needed of an ``AsyncSession``."""
+    """The part of ``AsyncSession`` used here."""
 
     sync_session: Session
 
@@ -108,18 +110,19 @@ class SqlAlchemyOutbox:
     """Stores the events of aggregates in the transaction that stores the aggregates.
 
     Attributes:
-        store: The outbox. It has a sync engine of its own, also where sessions are async.
+        store: The outbox store. It needs a sync engine even if the sessions are async.
         encoding: How events are encoded.
-        eager: Pushes what has been committed; ``None``: everything is the relay's.
-        places: Has the messages of some aggregates say which event was before theirs, for
-            consumers that look for gaps; ``None``: nobody pays for that.
+        eager: Publishes events right after the commit. With ``None``, the relay publishes all
+            events.
+        places: Adds the previous event's sequence position to messages, so that consumers can
+            detect gaps. With ``None``, positions are not tracked.
         strict: Raise ``UnitOfWorkError`` instead of logging a warning when a commit on this
             database would leave out an aggregate's events, as a session without an outbox does.
 
     Raises:
-        ConfigurationError: With ``eager``, the store's engine is one that another thread must
-            not share: a SQLite database in memory, or one connection for all.
-        TypeError: Something else was given than is asked for.
+        ConfigurationError: ``eager`` is set, but the store's engine is not thread-safe (in-memory
+            SQLite or a single shared connection), or the eager publisher uses a different table.
+        TypeError: An argument has the wrong type.
     """
 
     store: SqlAlchemyOutboxStore = attrs.field(validator=of_type(SqlAlchemyOutboxStore))
@@ -136,15 +139,14 @@ class SqlAlchemyOutbox:
         watch_unattached_sessions()
 
     def attach(self, sessions: sessionmaker[Any] | IAsyncSessions) -> None:
-        """Hook the sessions that a sessionmaker makes from now on.
+        """Attach the outbox to every session that the sessionmaker creates from now on.
 
-        Sessions bound to a connection (a test that rolls everything back, say) store events
-        like any other, but leave them to the relay: they do not know whether, or when, the
-        connection's transaction is committed.
+        A session that is bound to a connection, as in a test that rolls everything back, stores
+        events but leaves them to the relay. It cannot know whether or when the connection commits.
 
         Raises:
-            UnitOfWorkError: It has an outbox already.
-            TypeError: It is no sessionmaker.
+            UnitOfWorkError: The sessionmaker already has an outbox.
+            TypeError: ``sessions`` is not a sessionmaker.
         """
         if isinstance(sessions, sessionmaker):
             sessions.class_ = self._hooked(sessions.class_)
@@ -152,7 +154,8 @@ class SqlAlchemyOutbox:
             self._attach_async(sessions)
         else:
             raise TypeError(
-                f"{safe_repr(sessions)}: attach the outbox to a sessionmaker or an async_sessionmaker"
+                "sessions must be a sessionmaker or an async_sessionmaker, got "
+                f"{safe_repr(sessions)}"
             )
         # Its URL may differ from the store's, for example behind a connection pooler.
         bind = sessions.kw.get("bind")
@@ -161,20 +164,22 @@ class SqlAlchemyOutbox:
             register_outbox(engine, strict=self.strict)
 
     def recorder(self, target: Session | IAsyncSession | sa.Connection) -> OutboxRecorder:
-        """Return what records events in the transaction of a session or a connection.
+        """Return a recorder that writes events in the transaction of a session or connection.
 
-        In a session they wait for its commit, and go with a savepoint that is rolled back. On
-        a connection each is inserted at once.
+        In a session, events are inserted at commit, and discarded if their savepoint is rolled
+        back. On a connection, each event is inserted immediately.
 
         Raises:
-            UnitOfWorkError: The session was not made by a sessionmaker of this outbox.
-            TypeError: It is neither.
+            UnitOfWorkError: This outbox is not attached to the session's sessionmaker.
+            TypeError: ``target`` is neither a session nor a sync connection.
         """
         if isinstance(target, sa.Connection):
             return OutboxRecorder(encoding=self.encoding, write=on_connection(target, self.store))
         session = getattr(target, "sync_session", target)
         if not isinstance(session, Session):
-            raise TypeError(f"{safe_repr(target)}: record in a session or on a (sync) connection")
+            raise TypeError(
+                f"target must be a session or a sync connection, got {safe_repr(target)}"
+            )
         if not isinstance(session, OutboxSession) or session.outbox is not self:
             raise UnitOfWorkError("this outbox is not attached to the session's sessionmaker")
         return OutboxRecorder(encoding=self.encoding, write=in_session(session))
@@ -187,9 +192,9 @@ class SqlAlchemyOutbox:
             sessions.configure(sync_session_class=self._hooked(inner))
 
     def _hooked(self, session_class: type[Session]) -> type[OutboxSession]:
-        """Return a class of its own: nobody else's sessions are hooked with it."""
+        """Return a new subclass, so that the listeners do not affect other sessions."""
         if issubclass(session_class, OutboxSession):
-            raise UnitOfWorkError("an outbox is attached to this sessionmaker already")
+            raise UnitOfWorkError("an outbox is already attached to this sessionmaker")
         bases = (OutboxSession, session_class)
         hooked = type(session_class.__name__, bases, {"outbox": self})
         writer = OutboxWriter(

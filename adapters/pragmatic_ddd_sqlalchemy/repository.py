@@ -1,4 +1,6 @@
-"""Repositories over a SQLAlchemy session: the ORM does the work, this gives it the port's shape.
+"""An ``IRepository`` backed by a SQLAlchemy session.
+
+Subclass it to add queries::
 
     class Orders(Repository[Order]):
         def unpaid(self) -> Sequence[Order]:
@@ -7,7 +9,7 @@
     with units_of_work() as work:
         orders = Orders(Order, work.session)
 
-An aggregate is one instance in one session: that is the session's identity map.
+The session's identity map ensures that it holds one instance per aggregate.
 """
 
 import contextlib
@@ -30,10 +32,9 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 
 def delete(session: Session, aggregate: AggregateRoot) -> None:
-    """Have the next flush delete an aggregate, and the children that go with it.
+    """Mark an aggregate and its cascaded children for deletion at the next flush.
 
-    A child that was added and not yet written is let go: SQLAlchemy would insert it all the same,
-    as one of an aggregate that is gone.
+    Pending children are expunged. SQLAlchemy would otherwise insert them for the deleted aggregate.
     """
     session.delete(aggregate)
     state = attributes.instance_state(aggregate)
@@ -49,19 +50,19 @@ _VERSION = "version"
 
 @attrs.frozen(eq=False)
 class Repository(Generic[AggregateT]):
-    """Aggregates of one mapped class, in the transaction of one session.
+    """Loads and saves the aggregates of one mapped class in a session's transaction.
 
-    Each write is flushed at once, so that a lost race shows where it was lost. With the outbox
-    attached to the session, its commit stores the events of what was written; without one,
-    nobody does: they stay on the aggregate, and are lost with it.
+    Each write is flushed immediately, so a version conflict is raised by the call that causes it.
+    If the session has an outbox attached, its commit stores the events. Otherwise the events stay
+    on the aggregate and are never stored.
 
     Attributes:
-        aggregate_type: The class of the aggregates, mapped with its ``version`` as
-            ``version_id_col``. Where its key has several columns, an id is a tuple.
-        session: For queries of your own.
+        aggregate_type: The aggregate class, mapped with ``version`` as its ``version_id_col``. If
+            its primary key has several columns, ids are tuples.
+        session: The session, also available for custom queries.
 
     Raises:
-        TypeError: It is no such class, or no session.
+        TypeError: ``aggregate_type`` is not such a class, or ``session`` is not a session.
     """
 
     aggregate_type: type[AggregateT]
@@ -77,14 +78,14 @@ class Repository(Generic[AggregateT]):
         if version_key(mapper) != _VERSION:
             raise TypeError(
                 f"aggregate_type: {safe_repr(self.aggregate_type)} is mapped without a version: "
-                "give its mapper the column of `version` as version_id_col"
+                "set the mapper's version_id_col to the `version` column"
             )
         return mapper
 
     def insert(self, aggregate: AggregateT) -> None:
         check_type("aggregate", aggregate, self.aggregate_type)
         if not _is_new(aggregate):
-            raise UnitOfWorkError(f"{_named(aggregate)} is stored already: update() it")
+            raise UnitOfWorkError(f"{_named(aggregate)} is already stored: use update()")
         self._write(aggregate)
 
     def update(self, aggregate: AggregateT) -> None:
@@ -129,13 +130,13 @@ class Repository(Generic[AggregateT]):
     def _attach(self, aggregate: AggregateT) -> None:
         if sa.inspect(aggregate).key is None and not aggregate.is_new:
             raise UnitOfWorkError(
-                f"{_named(aggregate)} says that it is stored in version {aggregate.version}, and "
-                "no session has loaded or stored it: change what find_by_id() returns"
+                f"{_named(aggregate)} has version {aggregate.version}, but no session has loaded "
+                "or stored it: modify the instance that find_by_id() returns"
             )
         try:
             self.session.add(aggregate)
         except InvalidRequestError as error:
-            # It, or another instance with its identity, belongs to a session already.
+            # This instance, or another one with the same identity, already belongs to a session.
             raise UnitOfWorkError(f"{_named(aggregate)} is in use elsewhere: {error}") from error
 
     def _check_loaded(self, aggregate: AggregateT) -> None:
@@ -148,10 +149,12 @@ class Repository(Generic[AggregateT]):
         key = self._mapper.primary_key
         if len(ids) != len(key):
             columns = ", ".join(column.name for column in key)
-            raise ValueError(f"aggregate_id = {aggregate_id!r}: one value for each of {columns}")
+            raise ValueError(
+                f"aggregate_id must have one value for each of {columns}, got {aggregate_id!r}"
+            )
         return ids
 
-    def _attribute(self, column: Any) -> Any:  # noqa: ANN401  # SQLAlchemy's own type for them
+    def _attribute(self, column: Any) -> Any:  # noqa: ANN401  # as in SQLAlchemy
         return getattr(self.aggregate_type, self._mapper.get_property_by_column(column).key)
 
 
@@ -162,7 +165,7 @@ def _told() -> Iterator[None]:
 
 
 def _is_new(aggregate: AggregateRoot) -> bool:
-    # What a session knows is stored, whose version might have to be loaded to be asked.
+    # Check the key first: is_new reads the version, which may trigger a load.
     return sa.inspect(aggregate).key is None and aggregate.is_new
 
 

@@ -1,10 +1,8 @@
-"""Rows of the outbox as messages; messages, and what became of them, as rows.
+"""Conversion between outbox messages and table rows, and the limits on column values.
 
-What a row holds: the same limits on every database, and what becomes of text beyond them.
-
-What would be cut, rounded, converted or taken for another one by some database is refused by
-the same rule on all of them, with its name and before anything is sent. Texts for people only
-are shortened instead.
+The limits are the same on every database. A value that any supported database would truncate,
+round, convert or confuse with another value is rejected before a statement is sent. Informational
+text, such as an error message, is truncated instead.
 """
 
 import datetime as dt
@@ -24,10 +22,10 @@ from pragmatic_ddd.ports.outbox_message import (
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.tables import LONGEST_ERROR, LONGEST_KEY, LONGEST_TOKEN
 
-# NUL cannot be stored in PostgreSQL, half of a surrogate pair cannot be encoded anywhere.
+# PostgreSQL cannot store NUL, and a lone surrogate cannot be encoded for any database.
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
-# No row has this token, so that it may be compared with any. Not empty: MariaDB may be set to take
-# an empty text for NULL, which every row without an owner has.
+# A token that matches no row. It is not empty because MariaDB can be configured to treat an empty
+# string as NULL, which would match every unclaimed row.
 NOBODY = "nobody"
 BITS = {"aggregate_version": 64, "event_index": 32, "event_version": 32}
 
@@ -37,7 +35,7 @@ _LIMITS = {name: 1 << (bits - 1) for name, bits in BITS.items()}
 
 
 def shortened(text: str, length: int) -> str:
-    """Return as much of a text as a column takes, without what no column can hold."""
+    """Truncate text to ``length`` and replace characters that cannot be stored."""
     text = text[:length]
     if _UNSTORABLE.search(text) is None:
         return text
@@ -45,38 +43,41 @@ def shortened(text: str, length: int) -> str:
 
 
 def unique(values: Iterable[str]) -> list[str]:
-    """Return text without what appears again, and without what no row can hold."""
+    """Return the distinct values that are valid keys, in their original order."""
     return [value for value in dict.fromkeys(values) if _is_keepable(value, LONGEST_KEY)]
 
 
 def checked_token(claim_token: str) -> str:
-    """Return a claim token that every database keeps as it is.
+    """Return the claim token if every database stores it unchanged.
 
     Raises:
-        RefusedByDatabaseError: It would be cut, or is the same as another one.
+        RefusedByDatabaseError: The token is invalid or reserved.
     """
     if claim_token == NOBODY:
-        raise RefusedByDatabaseError(f"claim token {NOBODY!r}: it says that a row has no owner")
+        raise RefusedByDatabaseError(f"claim token {NOBODY!r} is reserved: use a different token")
     if not _is_keepable(claim_token, LONGEST_TOKEN):
         raise _refused_text("claim token", claim_token, LONGEST_TOKEN)
     return claim_token
 
 
 def check_within_horizon(duration: dt.timedelta, horizon: dt.timedelta, name: str) -> None:
-    """Check that nothing becomes due later than rows are looked for.
+    """Check that a duration does not make a row due beyond the horizon.
 
     Raises:
-        ValueError: It would, and be taken for a row that a clock has stranded.
+        ValueError: It does. Maintenance would mistake that for a backward step of the clock.
     """
     if duration > horizon:
-        raise ValueError(f"{name} is {duration}, the store's horizon {horizon}: raise the horizon")
+        raise ValueError(
+            f"{name} must not exceed the store's horizon of {horizon}, got {duration}: increase "
+            "the horizon"
+        )
 
 
 def checked_text(name: str, value: str) -> str:
-    """Return text that is a key, if no database changes it or takes it for another one.
+    """Return a key if every database stores and compares it exactly.
 
     Raises:
-        RefusedByDatabaseError: One does.
+        RefusedByDatabaseError: The key is invalid.
     """
     if _is_keepable(value, LONGEST_KEY):
         return value
@@ -84,11 +85,11 @@ def checked_text(name: str, value: str) -> str:
 
 
 def fits_at_a_glance(message: OutboxMessage) -> bool:
-    """Say whether its keys and numbers are plain and short; where not, each is to be checked."""
+    """Check the common case quickly. If this returns false, check each field separately."""
     keys = message.message_id, message.aggregate_type, message.aggregate_id, message.event_type
     try:
         text = "".join(keys)
-    except TypeError:  # one is no text
+    except TypeError:  # a key is not a string
         return False
     if not (text.isascii() and len(text) <= LONGEST_KEY and all(keys)):
         return False
@@ -103,48 +104,49 @@ def fits_at_a_glance(message: OutboxMessage) -> bool:
 
 
 def checked_key(message: OutboxMessage, key: str) -> str:
-    """Return one of a message's keys, if no database changes it or takes it for another one."""
+    """Return a key field of a message if every database stores and compares it exactly."""
     value: str = getattr(message, key)
     if not isinstance(value, str):
-        raise RefusedByDatabaseError(f"{key} {reprlib.repr(value)}{_of(message)}: text")
+        raise RefusedByDatabaseError(
+            f"{key}{_of(message)} must be a string, got {reprlib.repr(value)}"
+        )
     if _is_keepable(value, LONGEST_KEY):
         return value
     raise _refused_text(key, value, LONGEST_KEY, _of(message))
 
 
 def checked_number(message: OutboxMessage, name: str) -> int | None:
-    """Return one of a message's numbers, if its column has the bits."""
+    """Return an integer field of a message if it fits its column."""
     value: object = getattr(message, name)
     if value is None and name == "aggregate_version":
         return None
-    # SQLite would make a float of it, MySQL and MariaDB (not strict) the largest that they have.
+    # On overflow SQLite stores a float, and non-strict MySQL and MariaDB clamp the value.
     limit = _LIMITS[name]
     if isinstance(value, bool) or not isinstance(value, int) or not -limit <= value < limit:
         raise RefusedByDatabaseError(
-            f"{name} {reprlib.repr(value)}{_of(message)}: a whole number of {BITS[name]} bits"
+            f"{name}{_of(message)} must be a {BITS[name]}-bit integer, got {reprlib.repr(value)}"
         )
-    return int(value)  # one of a class of its own may call itself otherwise
+    return int(value)  # a subclass of int may override __str__
 
 
 def headers_text(message: OutboxMessage) -> str:
-    """Return a message's headers as JSON, if they are text."""
     if not message.headers:
         return "{}"
     if not isinstance(message.headers, Mapping):
         raise RefusedByDatabaseError(
-            f"headers {reprlib.repr(message.headers)}{_of(message)}: a mapping of text to text"
+            f"headers{_of(message)} must be a mapping of strings to strings, got "
+            f"{reprlib.repr(message.headers)}"
         )
     for name, value in message.headers.items():
         if not (_is_storable(name) and _is_storable(value)):
             raise RefusedByDatabaseError(
-                f"header {name!a:.60} of {value!a:.60}{_of(message)}: "
-                "text without NUL and half surrogates"
+                f"headers{_of(message)} must be strings without NUL or lone surrogates, got "
+                f"{name!a:.60}: {value!a:.60}"
             )
     return json.dumps(dict(message.headers))
 
 
 def payload_text(message: OutboxMessage) -> str:
-    """Return a message's payload as text, if it is UTF-8."""
     try:
         return message.payload.decode()
     except UnicodeDecodeError as error:
@@ -154,15 +156,15 @@ def payload_text(message: OutboxMessage) -> str:
 
 
 def _is_keepable(key: str, longest: int) -> bool:
-    # MySQL and MariaDB take "x" and "x " for the same key.
+    # MySQL and MariaDB ignore trailing spaces when they compare keys.
     is_fitting = 1 <= len(key) <= longest and key[-1] != " "
     return is_fitting and (key.isascii() or _UNSTORABLE.search(key) is None) and "\0" not in key
 
 
 def _refused_text(name: str, value: str, longest: int, where: str = "") -> RefusedByDatabaseError:
     return RefusedByDatabaseError(
-        f"{name} {shortened(value, longest)!r}{where}: 1 to {longest} characters, "
-        "without NUL, half surrogates and a space at the end"
+        f"{name}{where} must have 1 to {longest} characters and no NUL, lone surrogate or "
+        f"trailing space, got {shortened(value, longest)!r}"
     )
 
 
@@ -174,8 +176,7 @@ def _of(message: OutboxMessage) -> str:
     return f" of message {shortened(str(message.message_id), LONGEST_KEY)!r}"
 
 
-# What is read of a row, in this order: rows are unpacked, which is three times as fast as
-# asking them for each column by name.
+# The order matters: rows are unpacked by position, which is three times as fast as by name.
 CLAIMED_COLUMNS = (
     "id",
     "attempts",
@@ -199,10 +200,10 @@ ENTRY_COLUMNS = (
     "sent_at",
     "receipt",
 )
-# What people see in the place of a payload that is none.
+# Shown to operators instead of an unreadable payload.
 _UNREADABLE = '"(cannot be read)"'
 _CLAIMED = len(CLAIMED_COLUMNS)
-# Does not look for blanks around the value: twice as fast as loads().
+# Twice as fast as json.loads(), because it does not skip surrounding whitespace.
 _decode = json.JSONDecoder().raw_decode
 _ONLY_TEXT = frozenset({str})
 
@@ -210,22 +211,22 @@ Row = Sequence[Any]
 
 _KEYS = ("message_id", "aggregate_type", "aggregate_id", "event_type")
 
-# The smallest packet that MySQL servers are set to is a million bytes, and a character of JSON
-# becomes four bytes of a statement at most.
+# In characters. In practice max_allowed_packet is at least a million bytes, and one JSON character
+# takes at most four bytes of a statement.
 _LONGEST_BATCH = 250_000
 
 
-# Made once: dumps() would make one for each call.
+# json.dumps() would create an encoder on every call.
 _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 def as_json(value: object) -> str:
-    """Return a batch as one parameter."""
+    """Encode a batch as a single JSON parameter."""
     return _encode(value)
 
 
 def batches(values: Sequence[object]) -> Iterator[str]:
-    """Yield values as parameters, nearly always one, each of a size that every server takes."""
+    """Encode values as JSON parameters, split if necessary to fit any server's packet size."""
     if not values:
         return
     text = as_json(values)
@@ -238,11 +239,10 @@ def batches(values: Sequence[object]) -> Iterator[str]:
 
 
 def row_of(message: OutboxMessage) -> dict[str, Any]:
-    """Return the columns that a message fills.
+    """Return the column values for a message.
 
     Raises:
-        RefusedByDatabaseError: A key is too long, a number too large, a header no text, or
-            there is text that cannot be stored.
+        RefusedByDatabaseError: A key, number, header or the payload cannot be stored unchanged.
     """
     row: dict[str, Any] = {
         "message_id": message.message_id,
@@ -262,12 +262,12 @@ def row_of(message: OutboxMessage) -> dict[str, Any]:
 
 
 def fence_of(claimed: ClaimedMessage) -> dict[str, object]:
-    """Return what a result names: its row, and the token without which it changes nothing."""
+    """Return the row id and claim token that fence an update."""
     return {"id": claimed.id, "claim_token": claimed.claim_token}
 
 
 def failure_of(failed: FailedTry) -> dict[str, object]:
-    """Return a result that is a failure."""
+    """Return the parameters that record a failed attempt."""
     return fence_of(failed.claimed) | {
         "error": shortened(failed.error, LONGEST_ERROR),
         "counted": int(failed.counted),
@@ -275,10 +275,10 @@ def failure_of(failed: FailedTry) -> dict[str, object]:
 
 
 def message_of(values: Sequence[Any]) -> OutboxMessage:
-    """Return the message that nine columns hold, with exactly the bytes that were stored.
+    """Build a message from its nine columns, with exactly the stored payload bytes.
 
     Raises:
-        ValueError: Somebody else has written them: that is no message.
+        ValueError: The values are invalid, because another program wrote them.
     """
     (
         message_id,
@@ -292,8 +292,8 @@ def message_of(values: Sequence[Any]) -> OutboxMessage:
         headers,
     ) = values
     if not isinstance(payload, str):
-        # SQLite keeps whatever it is given.
-        raise ValueError(f"payload is {type(payload).__name__}")  # noqa: TRY004  # of the row
+        # SQLite does not enforce column types.
+        raise ValueError(f"payload must be text, got {type(payload).__name__}")  # noqa: TRY004  # invalid data
     return OutboxMessage(
         message_id=message_id,
         aggregate_type=aggregate_type,
@@ -308,10 +308,10 @@ def message_of(values: Sequence[Any]) -> OutboxMessage:
 
 
 def claimed_of(row: Row, *, claim_token: str, deadline: float, taken_over: bool) -> ClaimedMessage:
-    """Return a row of ``CLAIMED_COLUMNS`` as its new holder sees it.
+    """Build a claimed message from a row of ``CLAIMED_COLUMNS``.
 
     Raises:
-        ValueError: It cannot be read.
+        ValueError: The row is unreadable.
     """
     row_id, attempts, failures, *message = row
     return ClaimedMessage(
@@ -326,7 +326,7 @@ def claimed_of(row: Row, *, claim_token: str, deadline: float, taken_over: bool)
 
 
 def entry_of(row: Row) -> OutboxEntry:
-    """Return a row of ``ENTRY_COLUMNS`` as people see it, also one that cannot be read."""
+    """Build an entry from a row of ``ENTRY_COLUMNS``, even if its message is unreadable."""
     row_id, attempts, failures, *values = row[:_CLAIMED]
     try:
         message = message_of(values)
@@ -357,12 +357,12 @@ def _headers_of(text: str) -> dict[str, str]:
     except RecursionError as error:
         raise ValueError(str(error)) from error
     if not isinstance(headers, dict) or not _ONLY_TEXT.issuperset(map(type, headers.values())):
-        raise ValueError(f"headers {text[:100]!r}: a JSON object of strings")
+        raise ValueError(f"headers must be a JSON object of strings, got {text[:100]!r}")
     return headers
 
 
 def _utc(value: dt.datetime | str) -> dt.datetime:
-    # SQLite has text; MySQL and MariaDB have no zone; PostgreSQL has that of the session.
+    # SQLite returns text, MySQL and MariaDB naive values, PostgreSQL the session's time zone.
     instant = dt.datetime.fromisoformat(value) if isinstance(value, str) else value
     if instant.tzinfo is None:
         return instant.replace(tzinfo=dt.UTC)

@@ -1,10 +1,8 @@
-"""Is the live table what the outbox needs? Asked at start-up, answered with all that is wrong.
+"""Start-up validation of the live outbox table.
 
-    validate_schema(engine)          # raises OutboxSchemaError
-
-A table made by hand, by an old migration or by a server with other defaults fails late and in
-silence: payloads cut, times rounded, keys that are equal without being the same, ids handed out
-in blocks, claims that lock the whole table.
+A table that was created by hand, by an old migration or with different server defaults fails late
+and silently: payloads are truncated, times are rounded, distinct keys compare equal, ids are
+allocated in blocks, or claims lock the whole table.
 """
 
 import re
@@ -44,7 +42,7 @@ _REWRITTEN = (
 
 
 def same_expression(one: str, other: str) -> bool:
-    """Compare two conditions without casts, quotes of names, parentheses and spaces."""
+    """Compare two SQL conditions, ignoring casts, identifier quotes, parentheses and spaces."""
     return _plain(one) == _plain(other)
 
 
@@ -68,7 +66,7 @@ _TABLE = sa.text("""
 SELECT engine FROM information_schema.tables
 WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
 """)
-# Each with AS: MySQL would answer with its name in capitals.
+# Without the aliases, MySQL returns the column names in upper case.
 _COLUMNS = sa.text("""
 SELECT column_name AS name, collation_name AS collation,
     generation_expression AS expression, extra AS extra
@@ -80,7 +78,7 @@ _SQLITE_TABLE = sa.text("SELECT sql FROM sqlite_master WHERE type = 'table' AND 
 
 
 def catalog_of(dialect_name: str) -> Catalog:
-    """Return what reads the catalogue of a kind of database."""
+    """Return the function that checks the system catalog of this database."""
     return {
         "postgresql": _postgresql,
         "mysql": _mysql,
@@ -99,14 +97,16 @@ def _postgresql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     else:
         cache, increment, cycles = sequence
         if cache != 1:
-            yield f"the sequence of id must have CACHE 1, not {cache}: ids give the order"
+            yield (
+                f"the sequence of id must have CACHE 1, not {cache}: ids determine the event order"
+            )
         if increment < 1 or cycles:
-            yield "the sequence of id must count upwards and not begin anew"
+            yield "the sequence of id must be ascending and must not cycle"
     if connection.execute(_PERSISTENCE, quoted).scalar_one() not in ("p", b"p"):
-        yield "the table must be logged and permanent: any other loses its rows in a crash"
+        yield "the table must be logged and permanent, or a crash would lose its rows"
     encoding = connection.execute(_SERVER_ENCODING).scalar_one()
     if encoding != "UTF8":
-        yield f"the database must be in UTF8, not {encoding}"
+        yield f"the database encoding must be UTF8, not {encoding}"
     yield from capacity_of(connection).problems
 
 
@@ -114,7 +114,7 @@ def _mysql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     where = {"schema": table.schema, "name": table.name}
     engine = connection.execute(_TABLE, where).scalar_one()
     if engine != "InnoDB":
-        yield f"the table must be in InnoDB, not {engine}: any other has no transactions"
+        yield f"the table must use InnoDB, not {engine}: the outbox requires transactions"
     columns = {row.name: row for row in connection.execute(_COLUMNS, where)}
     for name, column in columns.items():
         if name in table.columns and column.collation is not None:
@@ -130,15 +130,15 @@ def _mysql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
 def _collation_problems(name: str, collation: str) -> Iterator[str]:
     if not (collation.startswith("utf8mb4_") and collation.endswith("_bin")):
         yield (
-            f"column {name} must be in utf8mb4 with a binary collation such as utf8mb4_bin, "
-            f"not in {collation}"
+            f"column {name} must use utf8mb4 with a binary collation such as utf8mb4_bin, not "
+            f"{collation}"
         )
 
 
 def _sqlite(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     sql = str(connection.execute(_SQLITE_TABLE, {"name": table.name}).scalar())
     if "AUTOINCREMENT" not in sql.upper():
-        yield "id must be INTEGER PRIMARY KEY AUTOINCREMENT: no id may come twice"
+        yield "id must be INTEGER PRIMARY KEY AUTOINCREMENT, so that ids are never reused"
 
 
 AnyType = sa.types.TypeEngine[Any]
@@ -147,15 +147,15 @@ _MICROSECONDS = 6
 
 
 def type_problem(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> str | None:
-    """Return what is wrong with the type of a live column; ``None`` where it is sufficient."""
+    """Describe the problem with a live column's type, or return ``None`` if there is none."""
     if dialect_name == "sqlite" or _is_sufficient(column, live, dialect_name):
         return None
     wanted = column.type.compile(dialect=_dialect(dialect_name))
-    return f"column {column.name} is {live!r}, and must be {wanted}"
+    return f"column {column.name} is {live!r}, but must be {wanted}"
 
 
 def _is_sufficient(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> bool:
-    # MySQL's types have the lengths; elsewhere text has none.
+    # Only the MySQL variants of the text types specify a length.
     wanted = column.type.dialect_impl(_dialect("mysql"))
     if isinstance(wanted, sa.DateTime):
         if dialect_name == "postgresql":
@@ -199,17 +199,17 @@ Reflected = Mapping[str, Any]
 
 
 def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None:
-    """Compare the live outbox table with what the outbox needs; changes nothing.
+    """Check that the live outbox table meets the outbox's requirements. Changes nothing.
 
     Args:
         engine: The engine that the outbox store uses.
         table: The table that the outbox store uses.
 
     Raises:
-        OutboxSchemaError: Something is missing or different; names all of it at once.
-        OutboxStoreError: The database could not be asked.
+        OutboxSchemaError: The table is missing or invalid. The error lists all problems.
+        OutboxStoreError: The database could not be queried.
         ConfigurationError: The engine is async.
-        TypeError: It is no engine, or no table.
+        TypeError: An argument has the wrong type.
     """
     refuse_async(engine)
     check_type("table", table, sa.Table)
@@ -217,7 +217,7 @@ def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None
         dialect = outbox_dialect(table, connection.dialect)
         if not dialect.serves(connection.dialect):
             version = ".".join(map(str, connection.dialect.server_version_info or ()))
-            problems = [f"the outbox needs {dialect.oldest_server} or newer, this is {version}"]
+            problems = [f"the outbox requires {dialect.oldest_server} or newer, got {version}"]
         else:
             problems = list(_problems(connection, table))
     if problems:
@@ -233,7 +233,7 @@ def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     try:
         columns = inspector.get_columns(table.name, schema=table.schema)
     except NoSuchTableError:
-        yield f"there is no table {table.fullname}: create it with the statements of ddl()"
+        yield f"table {table.fullname} does not exist: create it with the statements from ddl()"
         return
     live = {column["name"]: dict(column) for column in columns}
     yield from _column_problems(table, live, connection.dialect.name)
@@ -258,17 +258,17 @@ def _column_problems(
         if problem:
             yield problem
         if column.nullable and not found["nullable"]:
-            yield f"column {column.name} must take NULL"
+            yield f"column {column.name} must be nullable"
     for name, found in live.items():
         has_value = found["nullable"] or found["default"] or found.get("computed")
         if name not in table.columns and not has_value:
-            yield f"column {name} is not the outbox', and takes no NULL and has no default"
+            yield f"column {name} is not an outbox column, so it must be nullable or have a default"
 
 
 def _key_problems(inspector: sa.Inspector, table: sa.Table) -> Iterator[str]:
     primary = inspector.get_pk_constraint(table.name, schema=table.schema)
     if primary["constrained_columns"] != ["id"]:
-        yield "the primary key must be id, and nothing else"
+        yield "the primary key must be id alone"
     unique = [
         found["column_names"]
         for found in (
@@ -281,7 +281,7 @@ def _key_problems(inspector: sa.Inspector, table: sa.Table) -> Iterator[str]:
         )
     ]
     if ["message_id"] not in unique:
-        yield "message_id must be unique: a message is stored once"
+        yield "message_id must be unique, so that a message is stored only once"
 
 
 def _partial_index_problems(
@@ -294,11 +294,11 @@ def _partial_index_problems(
             and same_expression(
                 str(index.get("dialect_options", {}).get(f"{dialect_name}_where", "")), rows
             )
-            # SQLite is told which index to use, or would take a larger one.
+            # SQLite statements name their index, because the planner would pick a larger one.
             and (dialect_name != "sqlite" or index["name"] == name)
             for index in indexes
         ):
-            yield f"there is no index {name} on ({', '.join(columns)}) WHERE {rows}"
+            yield f"missing index {name} on ({', '.join(columns)}) WHERE {rows}"
 
 
 def _generated_index_problems(table: sa.Table, indexes: list[Any]) -> Iterator[str]:
@@ -307,4 +307,4 @@ def _generated_index_problems(table: sa.Table, indexes: list[Any]) -> Iterator[s
     for suffix, columns in {**GENERATED_KEYS, **by_value}.items():
         name = index_name(table, suffix)
         if live.get(name) != columns:
-            yield f"index {name} must be there, on ({', '.join(columns)})"
+            yield f"missing index {name} on ({', '.join(columns)})"

@@ -1,7 +1,9 @@
-"""Sequences of ids in a table, for every process that uses the database.
+"""Id sequences in a table, shared by all processes that use the database.
 
-allocator = SqlAlchemySegmentAllocator(engine)
-allocator.create("shop.order")               # once, in a migration or at start-up
+Create each sequence once, in a migration or at start-up::
+
+    allocator = SqlAlchemySegmentAllocator(engine)
+    allocator.create("shop.order")
 """
 
 from collections.abc import Callable
@@ -28,25 +30,27 @@ T = TypeVar("T")
 
 _TRIES = 8
 _WAITS_FOR_ITSELF = (
-    "this thread has a write transaction open on the same SQLite file, and would wait for itself"
+    "this thread has a write transaction open on the same SQLite file and would deadlock"
 )
 
 
 @attrs.define(eq=False)
 class SqlAlchemySegmentAllocator:
-    """Reserves segments in short transactions of its own, at READ COMMITTED.
+    """Reserves id segments in short, separate transactions at READ COMMITTED.
 
-    Safe in any number of threads and processes. Each use takes one connection from the pool:
-    leave it one more than your own threads can hold at once.
+    It is thread-safe and can be used by several processes. Each call takes a connection from the
+    pool, so the pool needs one more connection than the application's threads can hold at once.
 
     Attributes:
-        engine: A sync engine; on SQLite one of ``create_sqlite_engine``, not in memory. A forked
-            child begins with an empty pool: it must not talk on its parent's connections.
-        table: Made by ``id_segment_table``.
+        engine: A sync engine. For SQLite, use ``create_sqlite_engine``; in-memory databases are not
+            supported. A forked child starts with an empty pool, so it never uses its parent's
+            connections.
+        table: A table from ``id_segment_table``.
 
     Raises:
-        ConfigurationError: The engine is async, in AUTOCOMMIT, in memory or not made safe.
-        TypeError: It is no engine, or no table.
+        ConfigurationError: The engine is async, in AUTOCOMMIT, in-memory, or a SQLite engine
+            without ``make_sqlite_safe``.
+        TypeError: An argument has the wrong type.
     """
 
     engine: sa.Engine
@@ -64,28 +68,31 @@ class SqlAlchemySegmentAllocator:
         reset_in_child(self._begin_without_connections)
 
     def _begin_without_connections(self) -> None:
-        self._inherited = self.engine.pool  # kept: what is thrown away might say goodbye
+        # Keep a reference: garbage collection could close the parent's connections.
+        self._inherited = self.engine.pool
         self.engine.dispose(close=False)
 
     def create(self, sequence: str, *, first: int = 1) -> None:
-        """Create a sequence; one that is there already stays as it is.
+        """Create a sequence unless it already exists.
 
         Args:
-            sequence: Its name, of up to 200 characters.
-            first: Its first id: larger than any that was used before there was the sequence.
+            sequence: The name, at most 200 characters long.
+            first: The first id. It must be greater than every id already in use.
 
         Raises:
-            IdAllocationError: The database failed; or this thread has a transaction open for
-                which this would wait.
-            TypeError: The name is no text, or ``first`` no whole number.
-            ValueError: The name is blank or too long, or ``first`` is below 1 or too large.
+            IdAllocationError: The database failed, or the call would deadlock with a transaction
+                that this thread has open.
+            TypeError: ``sequence`` is not a string, or ``first`` is not an integer.
+            ValueError: ``sequence`` is blank or too long, or ``first`` is below 1 or too large.
         """
         check_non_blank("sequence", sequence)
         if len(sequence) > LONGEST_KEY:
-            raise ValueError(f"sequence = {sequence!r:.60}: at most {LONGEST_KEY} characters")
+            raise ValueError(
+                f"sequence must have at most {LONGEST_KEY} characters, got {sequence!r:.60}"
+            )
         check_count("first", first)
         if first > MAX_ID:
-            raise ValueError(f"first = {first}: at most {MAX_ID}")
+            raise ValueError(f"first must be at most {MAX_ID}, got {first}")
         self._in_own_transaction(
             sequence, lambda connection: self._insert(connection, sequence, first)
         )
@@ -109,7 +116,7 @@ class SqlAlchemySegmentAllocator:
         last = self._last_id(connection, sequence)
         if last is None:
             raise UnknownIdSequenceError(
-                sequence, f"table {self.table.fullname} has no such row: create() makes it"
+                sequence, f"not found in table {self.table.fullname}: call create() first"
             )
         if size > MAX_ID - last:
             raise IdSequenceExhaustedError(sequence, f"{last} + {size} > {MAX_ID}")
@@ -119,17 +126,17 @@ class SqlAlchemySegmentAllocator:
             .where(ids.sequence == sequence, ids.last_id == last)
             .values(last_id=last + size)
         )
-        if raised.rowcount != 1:  # the row was not locked after all: nothing is reserved twice
-            raise IdAllocationError(sequence, "somebody else was faster")
+        if raised.rowcount != 1:  # never reserve a segment twice, even if the row lock failed
+            raise IdAllocationError(sequence, "the sequence was updated concurrently")
         return IdSegment(sequence, last + 1, last + size)
 
     def _last_id(self, connection: sa.Connection, sequence: str) -> int | None:
-        """Lock the row of a sequence; ``None``: there is none."""
+        """Lock a sequence's row and return its last id, or ``None`` if it does not exist."""
         ids = self.table.c
         found = connection.execute(
             sa.select(ids.sequence, ids.last_id).where(ids.sequence == sequence).with_for_update()
         ).one_or_none()
-        # MySQL and MariaDB find "order" when they are asked for "order ".
+        # MySQL and MariaDB ignore trailing spaces: "order " matches "order".
         return found.last_id if found is not None and found.sequence == sequence else None
 
     def _in_own_transaction(self, sequence: str, work: Callable[[sa.Connection], T]) -> T:
@@ -155,12 +162,12 @@ class SqlAlchemySegmentAllocator:
                 return work(connection)
 
     def _told(self, error: SQLAlchemyError) -> str:
-        told = f"{type(error).__name__}: {getattr(error, 'orig', error)}"
-        if self.table.name in told:
-            told += f"; is there a table {self.table.fullname}? id_segment_ddl() creates it"
-        return told
+        text = f"{type(error).__name__}: {getattr(error, 'orig', error)}"
+        if self.table.name in text:
+            text += f"; if table {self.table.fullname} is missing, create it with id_segment_ddl()"
+        return text
 
 
 def _may_go_well_again(error: DBAPIError) -> bool:
-    """Say whether others were in the way, such as one who creates the same sequence."""
+    """Return whether a retry may succeed. Concurrent ``create`` calls raise ``IntegrityError``."""
     return isinstance(error, IntegrityError) or is_conflict(error) or is_read_only(error)

@@ -1,36 +1,15 @@
-"""The outbox table: its columns, types and indexes on PostgreSQL, MySQL, MariaDB and SQLite.
+"""Table definitions and DDL for the outbox, sequence positions, id sequences and inboxes.
 
-    metadata.create_all(engine)              # tests and first steps
-    for statement in ddl("postgresql"):      # migrations: op.execute(statement)
-        print(statement)
+Each ``*_table`` function defines a table in the application's metadata, for Alembic or
+``create_all``. The matching DDL function returns statements for a hand-written migration::
 
-Three indexes hold only rows that are not yet sent. PostgreSQL and SQLite have partial indexes
-for that; on MySQL and MariaDB stored generated columns, which no other database needs, are
-added right after the table and stand in for them.
+    for statement in ddl("postgresql"):
+        op.execute(statement)
 
-The table of the last places of aggregates: what the next event's message says was before it.
-
-event_places_table(metadata)                          # in your own metadata, for Alembic
-for statement in event_places_ddl("postgresql"):      # or by hand: op.execute(statement)
-    print(statement)
-
-It belongs into the database of the outbox. A row stays when its aggregate is deleted: a new one
-with the same id goes on from it, in a new epoch.
-
-The table of id sequences: one row for each, with the last id that was reserved.
-
-id_segment_table(metadata)                         # in your own metadata, for Alembic
-for statement in id_segment_ddl("postgresql"):     # or by hand: op.execute(statement)
-    print(statement)
-
-The tables of inboxes: what was handled, message by message or place by place.
-
-inbox_table(metadata)                           # in your own metadata, for Alembic
-watermark_table(metadata)
-for statement in inbox_ddl("postgresql"):       # or by hand: op.execute(statement)
-    print(statement)
-
-They belong into the database to which the handlers write.
+The ``due``, ``unsent`` and ``hindered`` indexes of the outbox cover only unsent rows. ``hindered``
+holds the blocking rows: those that are claimed, waiting for a retry, or FAILED. PostgreSQL and
+SQLite use partial indexes. MySQL and MariaDB have none, so stored generated columns are added and
+indexed after the table is created.
 """
 
 import datetime as dt
@@ -55,7 +34,7 @@ HINDERED = f"{UNSENT} AND (status <> 'PENDING' OR failures > 0 OR claim_token IS
 FAILED = "status = 'FAILED'"
 _STATES = f"status IN ({', '.join(repr(str(status)) for status in OutboxStatus)})"
 
-# What a generated column holds for the rows that its index is about; NULL for all others.
+# Each generated column is NULL for the rows that a partial index would exclude.
 GENERATED = {
     "due_sort": ("DATETIME(6)", f"CASE WHEN {DUE} THEN due_at END"),
     "unsent": ("TINYINT", f"CASE WHEN {UNSENT} THEN 1 END"),
@@ -84,8 +63,8 @@ def outbox_table(
     table: sa.Table = sa.Table(
         name,
         metadata,
-        # The order of events within an aggregate is the order of ids: no block of ids may be
-        # handed to one connection in advance (CACHE 1), none may come twice (AUTOINCREMENT).
+        # Ids define the event order within an aggregate, so they must not be preallocated to a
+        # connection (CACHE 1) or reused (AUTOINCREMENT).
         sa.Column(
             "id",
             sa.BigInteger().with_variant(sa.Integer(), "sqlite"),
@@ -123,15 +102,15 @@ def outbox_table(
 
 
 def ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
-    """Return the statements that create the table, for a migration or a person.
+    """Return the SQL statements that create the outbox table.
 
     Args:
         dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
-        table: Made by ``outbox_table``; by default one with the default name.
+        table: A table from ``outbox_table``. If omitted, the default table name is used.
 
     Raises:
-        TypeError: It is no table.
-        ValueError: The outbox does not run on that database.
+        TypeError: ``table`` is not a table.
+        ValueError: The database is not supported.
     """
     dialect = dialect_named(dialect_name)
     chosen = outbox_table(sa.MetaData()) if table is None else table
@@ -140,49 +119,45 @@ def ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
 
 
 def dialect_named(name: str) -> sa.Dialect:
-    """Return SQLAlchemy's dialect of a database on which the outbox runs.
-
-    Raises:
-        ValueError: It does not run there.
-    """
     url = _DIALECT_URLS.get(name)
     if url is None:
-        raise ValueError(f"no outbox on {name!r}, only on {', '.join(_DIALECT_URLS)}")
+        raise ValueError(
+            f"unsupported database {name!r}: expected one of {', '.join(_DIALECT_URLS)}"
+        )
     return sa.make_url(url).get_dialect()()
 
 
 def index_name(table: sa.Table, suffix: str) -> str:
-    """Return the name of one of the table's indexes: ``due``, ``unsent``, ``hindered``, …."""
+    """Return the name of the table's index with this suffix, such as ``due``."""
     return f"{table.name}_{suffix}"
 
 
 def key_text() -> sa.types.TypeEngine[str]:
-    """Return the type of names and keys: text of up to ``LONGEST_KEY``, compared exactly."""
     return exact_text(LONGEST_KEY)
 
 
 def exact_text(length: int) -> sa.types.TypeEngine[str]:
-    """Return the type of short text, compared exactly; only MySQL and MariaDB limit it."""
+    """Return a short text type with exact comparison. Only MySQL and MariaDB limit its length."""
     return sa.Text().with_variant(
         mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin"), *_MYSQL
     )
 
 
 def long_text() -> sa.types.TypeEngine[str]:
-    """Return the type of text without an end, compared exactly."""
+    """Return an unbounded text type with exact comparison."""
     return sa.Text().with_variant(
         mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin"), *_MYSQL
     )
 
 
 def instant() -> sa.types.TypeEngine[dt.datetime]:
-    """Return the type of instants to the microsecond; they come back naive, but on PostgreSQL."""
-    # Without (6), MySQL rounds into the next second and MariaDB cuts.
+    """Return a timestamp type with microseconds. Only PostgreSQL returns aware values."""
+    # Without fsp=6, MySQL rounds to whole seconds and MariaDB truncates.
     return sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), *_MYSQL)
 
 
 def innodb() -> dict[str, Any]:
-    """Return the options of a table that has transactions on MySQL and MariaDB, too."""
+    """Return the options that make a table transactional on MySQL and MariaDB."""
     options = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}
     return {f"{dialect}_{key}": value for dialect in _MYSQL for key, value in options.items()}
 
@@ -229,7 +204,7 @@ def _generated_columns(table: sa.Table) -> sa.schema.ExecutableDDLElement:
         f"ADD KEY {_backticked(index_name(table, suffix))} ({', '.join(names)})"
         for suffix, names in GENERATED_KEYS.items()
     ]
-    alter: sa.schema.ExecutableDDLElement = sa.DDL(  # type: ignore[no-untyped-call]  # SQLAlchemy has left it untyped
+    alter: sa.schema.ExecutableDDLElement = sa.DDL(  # type: ignore[no-untyped-call]  # untyped in SQLAlchemy
         "ALTER TABLE %(fullname)s\n  " + ",\n  ".join((*columns, *keys))
     )
     return alter.against(table)
@@ -258,12 +233,6 @@ outbox_message = outbox_table(metadata)
 
 
 def creating(table: sa.Table, dialect_name: str) -> list[str]:
-    """Return them.
-
-    Raises:
-        TypeError: It is no table.
-        ValueError: Nothing of this package runs on that database.
-    """
     dialect = dialect_named(dialect_name)
     check_type("table", table, sa.Table)
     indexes = sorted(table.indexes, key=lambda index: str(index.name))
@@ -277,7 +246,12 @@ def creating(table: sa.Table, dialect_name: str) -> list[str]:
 def event_places_table(
     metadata: sa.MetaData, name: str = "event_places", schema: str | None = None
 ) -> sa.Table:
-    """Define the table in your metadata."""
+    """Define the table for ``EventPlaces`` in your metadata.
+
+    It holds the latest sequence position of each aggregate and must be in the same database as the
+    outbox. A row outlives its aggregate: a new aggregate with the same id continues from it in a
+    new epoch.
+    """
     return sa.Table(
         name,
         metadata,
@@ -295,15 +269,15 @@ def event_places_table(
 
 
 def event_places_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
-    """Return the statements that create the table, for a migration or a person.
+    """Return the SQL statements that create the table of sequence positions.
 
     Args:
         dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
-        table: Made by ``event_places_table``; by default one with the default name.
+        table: A table from ``event_places_table``. If omitted, the default table name is used.
 
     Raises:
-        TypeError: It is no table.
-        ValueError: There is no outbox on that database.
+        TypeError: ``table`` is not a table.
+        ValueError: The database is not supported.
     """
     return creating(event_places_table(sa.MetaData()) if table is None else table, dialect_name)
 
@@ -311,7 +285,7 @@ def event_places_ddl(dialect_name: str, table: sa.Table | None = None) -> list[s
 def id_segment_table(
     metadata: sa.MetaData, name: str = "id_segment", schema: str | None = None
 ) -> sa.Table:
-    """Define the table in your metadata."""
+    """Define the table of id sequences in your metadata. Each row holds the last reserved id."""
     return sa.Table(
         name,
         metadata,
@@ -324,15 +298,15 @@ def id_segment_table(
 
 
 def id_segment_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
-    """Return the statements that create the table, for a migration or a person.
+    """Return the SQL statements that create the table of id sequences.
 
     Args:
         dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
-        table: Made by ``id_segment_table``; by default one with the default name.
+        table: A table from ``id_segment_table``. If omitted, the default table name is used.
 
     Raises:
-        TypeError: It is no table.
-        ValueError: There is no outbox on that database, and no sequences of ids.
+        TypeError: ``table`` is not a table.
+        ValueError: The database is not supported.
     """
     dialect = dialect_named(dialect_name)
     chosen = id_segment_table(sa.MetaData()) if table is None else table
@@ -343,7 +317,10 @@ def id_segment_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str
 def inbox_table(
     metadata: sa.MetaData, name: str = "inbox_message", schema: str | None = None
 ) -> sa.Table:
-    """Define the table of messages that were handled in your metadata."""
+    """Define the table of handled messages in your metadata.
+
+    It must be in the database that the handlers write to.
+    """
     return sa.Table(
         name,
         metadata,
@@ -360,7 +337,10 @@ def inbox_table(
 def watermark_table(
     metadata: sa.MetaData, name: str = "inbox_watermark", schema: str | None = None
 ) -> sa.Table:
-    """Define the table of the last places that were handled in your metadata."""
+    """Define the table of last handled sequence positions in your metadata.
+
+    It must be in the database that the handlers write to.
+    """
     return sa.Table(
         name,
         metadata,
@@ -378,24 +358,28 @@ def watermark_table(
 
 
 def inbox_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
-    """Return the statements that create the table of messages, for a migration or a person.
+    """Return the SQL statements that create the inbox table.
 
     Args:
         dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
-        table: Made by ``inbox_table``; by default one with the default name.
+        table: A table from ``inbox_table``. If omitted, the default table name is used.
 
     Raises:
-        TypeError: It is no table.
-        ValueError: There is no inbox on that database.
+        TypeError: ``table`` is not a table.
+        ValueError: The database is not supported.
     """
     return creating(inbox_table(sa.MetaData()) if table is None else table, dialect_name)
 
 
 def watermark_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
-    """Do the same for the table of places, made by ``watermark_table``.
+    """Return the SQL statements that create the watermark table.
+
+    Args:
+        dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
+        table: A table from ``watermark_table``. If omitted, the default table name is used.
 
     Raises:
-        TypeError: It is no table.
-        ValueError: There is no inbox on that database.
+        TypeError: ``table`` is not a table.
+        ValueError: The database is not supported.
     """
     return creating(watermark_table(sa.MetaData()) if table is None else table, dialect_name)

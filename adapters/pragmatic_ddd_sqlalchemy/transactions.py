@@ -1,11 +1,4 @@
-"""Local transactions over an engine: one for each thread, joined by whoever runs inside it.
-
-Recovery after a failover: pooled connections to the old primary are replaced.
-
-A demoted primary keeps its connections open and rejects writes, with the same error as a write in
-the application's own READ ONLY transaction. So the error changes nothing by itself. After it, each
-pooled connection is probed once at its next checkout and replaced only if it is read-only.
-"""
+"""Transactions on an engine: per-thread ones for the application, short ones for the store."""
 
 import contextlib
 import random
@@ -55,7 +48,10 @@ class _Open:
 
 @attrs.define(eq=False)
 class SqlAlchemyTransactionOperations:
-    """Runs work in a transaction of ``engine``; ``connection`` is the one to work on."""
+    """Runs work in a transaction on ``engine``, one per thread. Nested calls join it.
+
+    The work must execute its statements on ``connection``.
+    """
 
     engine: sa.Engine
     _thread: threading.local = attrs.field(factory=threading.local, init=False, repr=False)
@@ -66,14 +62,16 @@ class SqlAlchemyTransactionOperations:
 
     @property
     def connection(self) -> sa.Connection:
-        """The connection of the transaction that this thread has open.
+        """The connection of this thread's open transaction.
 
         Raises:
-            UnitOfWorkError: It has none.
+            UnitOfWorkError: This thread has no open transaction.
         """
         current = self._current()
         if current is None:
-            raise UnitOfWorkError("this thread has no transaction open: work inside execute()")
+            raise UnitOfWorkError(
+                "this thread has no transaction open: use the connection inside execute()"
+            )
         return current.connection
 
     @property
@@ -105,7 +103,9 @@ class SqlAlchemyTransactionOperations:
         with translated(connection):
             transaction = connection.begin()
         if commits_each_statement(connection):
-            raise UnitOfWorkError("the engine's driver is in AUTOCOMMIT: nothing would be atomic")
+            raise UnitOfWorkError(
+                "the engine's driver is in AUTOCOMMIT, so the work would not be atomic"
+            )
         self._thread.current = opened
         try:
             result = synchronous_result("work", work())
@@ -117,7 +117,7 @@ class SqlAlchemyTransactionOperations:
         if opened.rollback_only:
             _roll_back(connection, transaction)
             raise UnitOfWorkError(
-                "work that had joined this transaction has failed: all of it is rolled back"
+                "the transaction was rolled back because a nested execute() call failed"
             )
         try:
             transaction.commit()
@@ -140,7 +140,7 @@ def _roll_back(connection: sa.Connection, transaction: sa.RootTransaction) -> No
     try:
         transaction.rollback()
     except SQLAlchemyError:
-        # The connection is lost, and the server rolls back by itself: never pool it again.
+        # The connection is lost, so the server rolls back. Keep it out of the pool.
         connection.invalidate()
 
 
@@ -220,11 +220,11 @@ _FIRST_PAUSE_SECONDS = 0.002
 
 @attrs.frozen
 class OwnTransactions:
-    """Runs work in a transaction of its own, on a connection that it gives back.
+    """Runs each store operation in a separate short transaction on a pooled connection.
 
-    They run at READ COMMITTED, whatever the engine's level is, which they leave as it is. Work
-    that fails because of others is repeated a few times; so is work that has met a connection
-    to a server that has become read-only, on another connection.
+    The transactions use READ COMMITTED without changing the engine's isolation level. A write is
+    retried a few times after a conflict, and on another connection if the server has become
+    read-only.
     """
 
     engine: sa.Engine
@@ -239,11 +239,11 @@ class OwnTransactions:
         replace_useless_connections(self.engine)
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:
-        """Return what ``work`` returns, committed.
+        """Run ``work``, commit, and return its result.
 
         Raises:
-            OutboxStoreError: The last try has failed, too; nothing is changed, unless the
-                connection was lost during the commit itself.
+            OutboxStoreError: The last attempt failed. Nothing was changed, unless the connection
+                was lost during the commit.
         """
         with translated(table=self.table):
             for tries in range(1, _TRIES):
@@ -256,13 +256,13 @@ class OwnTransactions:
             return self._once(work, {}, self.dialect.opening)
 
     def read(self, work: Callable[[sa.Connection], T]) -> T:
-        """Return what ``work`` returns, which only reads.
+        """Run read-only ``work`` and return its result.
 
         Raises:
-            OutboxStoreError: The database has failed.
+            OutboxStoreError: The database failed.
         """
         with translated(table=self.table):
-            return self._once(work, READ_ONLY)  # of one statement: its level makes no difference
+            return self._once(work, READ_ONLY)  # one statement: any isolation level works
 
     def _once(
         self,
@@ -287,15 +287,15 @@ class OwnTransactions:
         if not self.dialect.serves(connection.dialect):
             version = ".".join(map(str, connection.dialect.server_version_info or ()))
             raise OutboxSchemaError(
-                [f"the outbox needs {self.dialect.oldest_server} or newer, this is {version}"]
+                [f"the outbox requires {self.dialect.oldest_server} or newer, got {version}"]
             )
 
     def _refuse_autocommit(self, connection: sa.Connection) -> None:
         if commits_each_statement(connection):
-            problem = f"the driver of {self.engine.url} commits by itself (AUTOCOMMIT)"
-            raise ConfigurationError([f"{problem}: what is claimed would be locked by nobody"])
+            problem = f"the driver of {self.engine.url} is in AUTOCOMMIT"
+            raise ConfigurationError([f"{problem}, so claims would hold no locks: turn it off"])
 
 
 def pause(tries: int) -> None:
-    """Leave others the time to end, more after each try."""
-    time.sleep(random.uniform(0, _FIRST_PAUSE_SECONDS * 2**tries))  # noqa: S311  # no secret
+    """Sleep before a retry, with exponential backoff and jitter."""
+    time.sleep(random.uniform(0, _FIRST_PAUSE_SECONDS * 2**tries))  # noqa: S311  # jitter

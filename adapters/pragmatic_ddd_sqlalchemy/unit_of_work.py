@@ -1,18 +1,13 @@
-"""One unit of work over a SQLAlchemy session.
+"""The unit of work over a SQLAlchemy session, and its factory.
 
-It brings what a plain session with the outbox attached does to code that should not know
-SQLAlchemy, and must not see its errors.
-
-Units of work over SQLAlchemy sessions, each over a session of its own.
+It stores events exactly as a plain session with an outbox does, for code that should not depend on
+SQLAlchemy or its errors::
 
     units_of_work = SqlAlchemyUnitsOfWork(sessions)
 
     with units_of_work() as work:
         work.get(Order, order_id).pay()
         work.commit()
-
-The same happens in plain sessions with the outbox attached; this is for code that should not
-know SQLAlchemy, and must not see its errors.
 """
 
 import copy
@@ -45,13 +40,13 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 @attrs.define(eq=False)
 class SqlAlchemyUnitOfWork:
-    """One transaction of one session, which it closes at its end.
+    """One transaction on one session. Leaving the ``with`` block closes the session.
 
     Attributes:
-        session: For queries and repositories of yours; leave ``commit`` to the unit of work.
+        session: The session, for custom queries and repositories. Do not commit it directly.
 
     Raises:
-        TypeError: It is no session.
+        TypeError: ``session`` is not a session.
         UnitOfWorkError: No outbox is attached to the session's sessionmaker.
     """
 
@@ -117,14 +112,14 @@ class SqlAlchemyUnitOfWork:
         self._registered.register(registration)
 
     def try_commit(self) -> DryRunResult:
-        """Run logic and rules, and roll back.
+        """Run the registered logic and rules, then roll back.
 
-        What the session has loaded is itself changed, so that it can load what it has not loaded
-        yet, and undone by the rollback, but for attributes that are not mapped. What is new would
-        keep its changes: a copy takes them, which refers to the loaded aggregates themselves.
+        Loaded aggregates are changed in place, so that lazy loading works. The rollback restores
+        their mapped attributes only. New aggregates would keep their changes, so the logic runs on
+        copies of them, which still refer to the original loaded aggregates.
         """
         self._begin_to_end()
-        # One for all: what is registered twice is one. Loaded aggregates stand for themselves.
+        # A shared memo copies each new aggregate once and maps loaded aggregates to themselves.
         copies: dict[int, Any] = {id(one): one for one in self._loaded_aggregates()}
         try:
             return self._registered.try_run(lambda one: copy.deepcopy(one, copies))
@@ -150,8 +145,8 @@ class SqlAlchemyUnitOfWork:
             with translated(), lost_races_told():
                 raise
         finally:
-            # Freeing it takes longer than announcing its events, and until this thread waits for
-            # something, no other one sends them.
+            # Free the transaction's objects later. Freeing is slower than announcing the events,
+            # and the sender thread cannot run while this thread holds the GIL.
             self._left_behind = work.let_go()
         self._has_ended = True
 
@@ -162,7 +157,7 @@ class SqlAlchemyUnitOfWork:
         try:
             self.session.rollback()
         except SQLAlchemyError:
-            # The connection is lost, and the server rolls back by itself: never pool it again.
+            # The connection is lost, so the server rolls back. Keep it out of the pool.
             self.session.invalidate()
 
     def __enter__(self) -> Self:
@@ -192,7 +187,7 @@ class SqlAlchemyUnitOfWork:
             delete(self.session, aggregate)
         for aggregate, repository in self._registered.to_save():
             if self._is_removed(aggregate):
-                continue  # to save it would be to keep it
+                continue  # saving it would cancel the deletion
             if repository is not None:
                 repository.save(aggregate)
             else:
@@ -200,7 +195,7 @@ class SqlAlchemyUnitOfWork:
                 self.session.add(aggregate)
 
     def _loaded_aggregates(self) -> Iterator[AggregateRoot]:
-        """Iterate over the aggregates to which a rollback gives the state that is stored."""
+        """Yield the aggregates that a rollback restores to their stored state."""
         stack = self._work.stack
         for one in self.session.identity_map.values():
             if isinstance(one, AggregateRoot):
@@ -220,12 +215,14 @@ class SqlAlchemyUnitOfWork:
         self._check_open()
         if self._is_ending:
             raise UnitOfWorkError(
-                "this unit of work is ending: its logic and rules can neither register nor commit"
+                "this unit of work is committing: its logic and rules cannot register or commit"
             )
 
     def _check_open(self) -> None:
         if self._has_ended:
-            raise UnitOfWorkError("this unit of work has ended: make a new one for the next change")
+            raise UnitOfWorkError(
+                "this unit of work has ended: create a new one for the next change"
+            )
 
 
 def _check_mapped(name: str, aggregate_type: type) -> None:
@@ -235,27 +232,27 @@ def _check_mapped(name: str, aggregate_type: type) -> None:
 
 
 _OTHER_SESSION = (
-    "the repository writes in another session, which this unit of work does not commit: make it "
-    "with work.session, or leave it out"
+    "the repository uses another session, which this unit of work does not commit: create it "
+    "with work.session, or omit it"
 )
 
 
-_NOT_SYNC = "units of work are made of sync sessions: with an AsyncSession, use it by itself"
+_NOT_SYNC = "units of work require sync sessions: use an AsyncSession directly instead"
 
 
 @attrs.frozen
 class SqlAlchemyUnitsOfWork:
-    """Makes units of work.
+    """A factory for units of work.
 
     Attributes:
-        sessions: A sessionmaker that has the outbox attached.
+        sessions: A sessionmaker with an outbox attached.
 
     Raises:
-        TypeError: It is no sessionmaker.
-        UnitOfWorkError: It has none.
+        TypeError: ``sessions`` is not a sessionmaker.
+        UnitOfWorkError: The sessionmaker is async or has no outbox attached.
     """
 
-    sessions: sessionmaker[Any]  # of whatever session class
+    sessions: sessionmaker[Any]
 
     def __attrs_post_init__(self) -> None:
         made = getattr(self.sessions, "class_", None)
@@ -267,10 +264,10 @@ class SqlAlchemyUnitsOfWork:
             raise UnitOfWorkError(NOT_ATTACHED)
 
     def __call__(self) -> SqlAlchemyUnitOfWork:
-        """Return a new unit of work, over a new session.
+        """Return a new unit of work with a new session.
 
-        What it has loaded can be read after its end: nothing is expired by a commit after which
-        nothing can be loaded. Of columns that the database computes in an UPDATE, such as
-        ``onupdate=func.now()``, that holds with ``eager_defaults=True`` in their mapping.
+        Its commit does not expire attributes, so loaded aggregates stay readable afterwards. For
+        columns that the database computes in an UPDATE, such as ``onupdate=func.now()``, this
+        requires ``eager_defaults=True`` in the mapping.
         """
         return SqlAlchemyUnitOfWork(self.sessions(expire_on_commit=False))

@@ -1,4 +1,4 @@
-"""Column types for values of the domain: the same value and type on every database."""
+"""Column types for domain values that round-trip exactly on every supported database."""
 
 from pragmatic_ddd_sqlalchemy.column_types.enum_value import EnumValueType
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactDecimalType

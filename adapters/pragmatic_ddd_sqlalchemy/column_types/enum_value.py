@@ -1,8 +1,9 @@
-"""Enums by their value: what the code calls a member may change, what is stored stays.
+"""A column type that stores enum members by value, so that members can be renamed.
+
+SQLAlchemy's ``Enum`` stores names, in a database type that must be altered for each new member. Use
+this type instead::
 
     sa.Column("status", EnumValueType(OrderStatus), nullable=False)
-
-SQLAlchemy's own ``Enum`` stores names, in a type of the database that each new member changes.
 """
 
 import enum
@@ -21,20 +22,20 @@ _INTEGERS = range(-(2**31), 2**31)
 
 
 class EnumValueType(sa.types.TypeDecorator[EnumT]):
-    """Holds the members of one enum by their values: text, or integers of 32 bits.
+    """Stores the members of an enum by value, as strings or 32-bit integers.
 
-    Text sorts as text and is compared exactly. The enum's ``_missing_`` is asked for values that
-    it does not have.
+    Strings sort as text and are compared exactly. Unknown stored values are passed to the enum's
+    ``_missing_``.
 
     Args:
-        kind: The enum.
-        length: Room for each value, in characters; leave some for members to come.
+        kind: The enum class.
+        length: The maximum length of a value, in characters. Allow for future members.
 
     Raises:
-        TypeError: It is no enum, or a flag, whose combinations have no member; or the values
-            are neither all text nor all integers.
-        ValueError: It has no members, a value does not fit, or two differ in no more than spaces at
-            their ends, which MySQL and MariaDB do not see.
+        TypeError: ``kind`` is not an enum, is a ``Flag``, or has values that are neither all
+            strings nor all integers.
+        ValueError: The enum is empty, a value does not fit, or two values differ only in trailing
+            spaces, which MySQL and MariaDB ignore.
     """
 
     impl = sa.String
@@ -53,17 +54,17 @@ class EnumValueType(sa.types.TypeDecorator[EnumT]):
 
     def process_bind_param(self, value: EnumT | None, dialect: sa.Dialect) -> Any:  # noqa: ANN401  # text or a number
         if value is not None and not isinstance(value, self.kind):
-            raise self._refusal(f"{reprlib.repr(value)} is no member")
+            raise self._refusal(f"{reprlib.repr(value)} is not a member")
         return None if value is None else value.value
 
     def process_result_value(self, value: Any, dialect: sa.Dialect) -> EnumT | None:  # noqa: ANN401  # as above
         try:
             return None if value is None else self.kind(value)
         except ValueError as error:
-            raise self._refusal(f"{value!r} is stored, and no value of it") from error
+            raise self._refusal(f"stored value {value!r} is not in the enum") from error
 
     def __repr__(self) -> str:
-        """Say what is stored, as Alembic writes it down: a migration needs no enum of today."""
+        """Return the storage type for Alembic, so that migrations do not import the enum."""
         return "sa.Integer()" if self._has_numbers else f"exact_text({self.length})"
 
     def _refusal(self, reason: str) -> ColumnValueError:
@@ -72,19 +73,19 @@ class EnumValueType(sa.types.TypeDecorator[EnumT]):
 
 def _has_numbers(kind: type[enum.Enum], length: int) -> bool:
     if issubclass(kind, enum.Flag):
-        raise TypeError(f"kind = {kind!r}: a combination of flags is no member; store a number")
+        raise TypeError(f"kind must not be a Flag, got {kind!r}: store flags as an integer")
     values = [member.value for member in kind]
     kinds = {type(value) for value in values}
     if not values:
-        raise ValueError(f"kind = {kind!r}: it has no members")
+        raise ValueError(f"kind must have at least one member, got {kind!r}")
     if kinds not in ({str}, {int}):
-        raise TypeError(f"kind = {kind!r}: its values must be all text, or all integers")
+        raise TypeError(f"the values of {kind!r} must be all strings or all integers")
     if kinds == {int}:
         unfit, room = [value for value in values if value not in _INTEGERS], "32 bits"
     else:
         unfit, room = [value for value in values if len(value) > length], f"length = {length}"
     if unfit:
-        raise ValueError(f"kind = {kind!r}: {unfit[0]!r} does not fit into {room}")
+        raise ValueError(f"value {unfit[0]!r} of {kind!r} does not fit into {room}")
     if kinds == {str}:
         _check_told_apart(kind, values)
     return kinds == {int}
@@ -95,4 +96,7 @@ def _check_told_apart(kind: type[enum.Enum], values: list[str]) -> None:
     for value in values:
         other = seen.setdefault(value.rstrip(" "), value)
         if other != value:
-            raise ValueError(f"kind = {kind!r}: to MySQL and MariaDB {other!r} equals {value!r}")
+            raise ValueError(
+                f"values {other!r} and {value!r} of {kind!r} are equal on MySQL and MariaDB, "
+                "which ignore trailing spaces"
+            )

@@ -1,18 +1,15 @@
-"""Decimals without a float on the way, on SQLite, too.
+"""A decimal column type that is exact on every database, including SQLite.
 
-    sa.Column("price", ExactDecimalType(12, 2))
+SQLAlchemy's ``Numeric`` becomes a float on SQLite. This type stores a scaled integer there, 1250
+for 12.50, which compares, sorts and adds exactly. SQL that mixes scales would then give wrong
+results, so it is rejected::
 
-SQLAlchemy's ``Numeric`` is exact on databases that have such a type. SQLite has none and makes
-floats of them; here it gets integers, 1250 for 12.50, which compare, sort and add up exactly.
+    price + fee, 3 * price    allowed: same scale, or an integer factor
+    quantity + price          rejected
 
-Exact decimals in SQL on SQLite, where they are integers: wrong sums are refused.
-
-    quantity + price          price is 1250 there, for 12.50
-    price + fee, 3 * price    right: the same scale, a whole number
-
-An expression that begins with the decimal is refused where it is written. One that begins with
-another number asks that number's type, which knows nothing of it: it is met here, when its SQL
-is made, once for each statement.
+If the decimal is the first operand, its comparator rejects the expression when it is built.
+Otherwise the other operand's type builds it, and ``ExactSqliteCompiler`` rejects it when the
+statement is compiled.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -27,23 +24,24 @@ from sqlalchemy.sql.elements import ExpressionClauseList, Grouping
 from pragmatic_ddd.application.arguments import check_count, check_type
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 
-_LARGEST_PRECISION = 65  # of MySQL; PostgreSQL has more
-_LARGEST_SCALE = 30  # of MySQL 8, as above
-_SQLITE_DIGITS = 18  # that surely fit into its integers
+_LARGEST_PRECISION = 65  # MySQL's limit; PostgreSQL allows more
+_LARGEST_SCALE = 30  # MySQL 8's limit
+_SQLITE_DIGITS = 18  # always fits into a 64-bit integer
 _SCALED_ANEW = frozenset({operators.mul, operators.truediv, operators.floordiv, operators.mod})
 _OF_CONDITIONS = frozenset({operators.and_, operators.or_})
 
 
 class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Comparator[Decimal]):
-    """Refuses what has another scale than the column, and on SQLite would be wrong by far."""
+    """Rejects operations that mix or change scales, which give wrong results on SQLite."""
 
-    def operate(self, op: operators.OperatorType, *other: Any, **kwargs: Any) -> Any:  # noqa: ANN401  # as SQLAlchemy has it
+    def operate(self, op: operators.OperatorType, *other: Any, **kwargs: Any) -> Any:  # noqa: ANN401  # SQLAlchemy's signature
         elements = [_element(one) for one in other]
         if op in _SCALED_ANEW and not all(op is operators.mul and _is_whole(e) for e in elements):
             raise ColumnValueError(
                 "exact decimals",
-                f"{op.__name__} in SQL has another scale: only whole numbers multiply; "
-                "compute in Python, or on sa.cast(column, sa.Numeric), which SQLite cannot",
+                f"{op.__name__} in SQL would change the scale, and only multiplication by an "
+                "integer is supported: compute in Python or, except on SQLite, use "
+                "sa.cast(column, sa.Numeric)",
             )
         if op not in _SCALED_ANEW:
             scale = cast("ExactDecimalType", self.type).scale  # no other type has this comparator
@@ -55,19 +53,19 @@ class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Compara
 
 
 class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
-    """Holds decimals of up to ``scale`` places; what has more is refused instead of rounded.
+    """Stores decimals exactly. Values with too many decimal places are rejected, not rounded.
 
-    A value comes back equal, with all its places: ``Decimal("12.5")`` as ``Decimal("12.50")``.
-    Whole numbers are taken, too. SQLite holds up to 18 digits, and raw SQL sees them there
-    without the point; sums are exact, averages are for Python.
+    Values are read with the full scale: ``Decimal("12.5")`` becomes ``Decimal("12.50")``. Integers
+    are also accepted. SQLite holds up to 18 digits, as a scaled integer that raw SQL sees without
+    the decimal point. Sums are exact; compute averages in Python.
 
     Args:
-        precision: Digits in all, 1 to 65.
-        scale: Digits behind the point, 0 to 30, at most ``precision``.
+        precision: The total number of digits, 1 to 65.
+        scale: The number of decimal places, 0 to 30 and at most ``precision``.
 
     Raises:
-        TypeError: One is no whole number.
-        ValueError: They are beyond these limits.
+        TypeError: An argument is not an integer.
+        ValueError: An argument is out of range.
     """
 
     impl = sa.Numeric
@@ -78,9 +76,11 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
         check_count("precision", precision)
         check_type("scale", scale, int)
         if precision > _LARGEST_PRECISION:
-            raise ValueError(f"precision = {precision}: at most {_LARGEST_PRECISION}")
+            raise ValueError(f"precision must be at most {_LARGEST_PRECISION}, got {precision}")
         if not 0 <= scale <= min(precision, _LARGEST_SCALE):
-            raise ValueError(f"scale = {scale}: 0 to {min(precision, _LARGEST_SCALE)}")
+            raise ValueError(
+                f"scale must be from 0 to {min(precision, _LARGEST_SCALE)}, got {scale}"
+            )
         super().__init__(precision, scale)
         self.precision = precision
         self.scale = scale
@@ -97,43 +97,43 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
         if dialect.name != "sqlite":
             return self._with_point(digits)
         if abs(digits) >= 10**_SQLITE_DIGITS:
-            raise self._refusal(f"{value} has more than the {_SQLITE_DIGITS} digits of SQLite")
+            raise self._refusal(f"{value} exceeds SQLite's limit of {_SQLITE_DIGITS} digits")
         return digits
 
-    def process_result_value(self, value: Any, dialect: sa.Dialect) -> Decimal | None:  # noqa: ANN401  # what the driver has read
+    def process_result_value(self, value: Any, dialect: sa.Dialect) -> Decimal | None:  # noqa: ANN401  # depends on the driver
         if value is None:
             return None
         if isinstance(value, int) and dialect.name == "sqlite":
             return self._with_point(value)
         if isinstance(value, float):
-            raise self._refusal(f"{value!r} was read, a float, which is not exact")
+            raise self._refusal(f"expected an exact number, but read the float {value!r}")
         return Decimal(value)
 
     def literal_processor(self, dialect: sa.Dialect) -> Callable[[Any], str]:
-        # An exponent, as str() has it for very small ones, would make a float of it; and so
-        # would ":f" of SQLite's integer.
+        # The database would parse two forms as floats: the exponent that str() uses for tiny
+        # values, and SQLite's scaled integer formatted with "f".
         form = "d" if dialect.name == "sqlite" else "f"
         return lambda value: format(self.process_bind_param(value, dialect), form)
 
     def coerce_compared_value(
         self,
         op: operators.OperatorType | None,
-        value: Any,  # noqa: ANN401  # whatever stands on the other side
+        value: Any,  # noqa: ANN401  # any operand
     ) -> sa.types.TypeEngine[Any]:
-        """Let a whole number be a factor: it is none of the column's values."""
+        """Bind an integer factor without scaling it."""
         return sa.BigInteger() if op in _SCALED_ANEW else self
 
     def __repr__(self) -> str:
-        """Say what a migration needs."""
+        """Return the constructor call for Alembic."""
         return f"ExactDecimalType({self.precision}, {self.scale})"
 
     def _scaled(self, value: Decimal | int) -> int:
-        """Return the value without its point: 1250 for 12.50. No context of Decimal rounds it."""
+        """Return the scaled integer, 1250 for 12.50, independently of the decimal context."""
         if isinstance(value, bool) or not isinstance(value, Decimal | int):
-            raise self._refusal(f"{value!r:.60} is of type {type(value).__name__}, not Decimal")
+            raise self._refusal(f"expected a Decimal, got {type(value).__name__} {value!r:.60}")
         exact = Decimal(value)
         if not exact.is_finite():
-            raise self._refusal(f"{exact} is no number")
+            raise self._refusal(f"{exact} is not a finite number")
         sign, digits, exponent = exact.as_tuple()
         significant = "".join(map(str, digits)).lstrip("0")
         if not significant:
@@ -143,7 +143,9 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
             raise self._refusal(f"{value} has more than {self.precision} digits")
         end = len(significant) + min(0, shift)
         if significant[max(0, end) :].strip("0"):
-            raise self._refusal(f"{value} has more than {self.scale} places: round it before")
+            raise self._refusal(
+                f"{value} has more than {self.scale} decimal places: round it first"
+            )
         scaled = int((significant[: max(0, end)] or "0") + "0" * shift)
         return -scaled if sign else scaled
 
@@ -157,10 +159,10 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
 def refuse_mixed_scales(
     op: operators.OperatorType | None, operands: "Iterable[sa.ColumnElement[Any]]"
 ) -> None:
-    """Refuse to compute or compare exact decimals with numbers of another scale, in any order.
+    """Reject an operation on an exact decimal and a number of a different scale, in any order.
 
     Raises:
-        ColumnValueError: On SQLite the result would be wrong by far.
+        ColumnValueError: The result would be wrong on SQLite.
     """
     numbers = [one for one in operands if _is_number(one.type)]
     scales = [one.type.scale for one in numbers if isinstance(one.type, ExactDecimalType)]
@@ -173,13 +175,13 @@ def refuse_mixed_scales(
 
 
 def _element(other: object) -> object:
-    """Return what stands for an attribute of a mapped class in SQL, or what was given."""
+    """Return the SQL expression of a mapped attribute, or any other value unchanged."""
     is_attribute = isinstance(other, sa.SQLColumnExpression)
     return getattr(other, "expression", other) if is_attribute else other
 
 
 def _is_number(kind: object) -> bool:
-    # Float is a Numeric in SQLAlchemy 2.0, and none in 2.1.
+    # Float is a subclass of Numeric in SQLAlchemy 2.0, but not in 2.1.
     return isinstance(kind, ExactDecimalType | sa.Numeric | sa.Float | sa.Integer)
 
 
@@ -197,7 +199,7 @@ def _refuse_other_scale(op: operators.OperatorType, other: object, scale: int) -
         raise ColumnValueError(
             "exact decimals",
             f"{op.__name__} in SQL with {other}, which is {kind!r}: only columns of the same "
-            "scale compare and add up; compute in Python",
+            "scale can be compared or added; compute in Python",
         )
 
 
@@ -212,14 +214,10 @@ _OF_SEVERAL = frozenset(
 
 
 class ExactSqliteCompiler(SQLiteCompiler):
-    """Writes SQL for SQLite, but for decimals among other numbers."""
+    """A SQLite compiler that raises ``ColumnValueError`` for expressions with mixed scales."""
 
-    def visit_binary(self, binary: "sa.BinaryExpression[Any]", *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # as SQLAlchemy has it
-        """Return the SQL of an expression of two operands.
-
-        Raises:
-            ColumnValueError: An exact decimal and a number of another scale are among them.
-        """
+    def visit_binary(self, binary: "sa.BinaryExpression[Any]", *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # SQLAlchemy's signature
+        """Check and compile an expression with two operands."""
         refuse_mixed_scales(binary.operator, [binary.left, *_behind(binary)])
         sql: str = super().visit_binary(binary, *args, **kwargs)  # type: ignore[no-untyped-call]
         return sql
@@ -229,18 +227,14 @@ class ExactSqliteCompiler(SQLiteCompiler):
         clauselist: "ExpressionClauseList[Any]",
         **kwargs: Any,  # noqa: ANN401  # as above
     ) -> str:
-        """Return the SQL of a sum, or a product, of three operands and more.
-
-        Raises:
-            ColumnValueError: As of two.
-        """
+        """Check and compile a sum or product with three or more operands."""
         refuse_mixed_scales(clauselist.operator, clauselist.clauses)
         sql: str = super().visit_expression_clauselist(clauselist, **kwargs)  # type: ignore[no-untyped-call]
         return sql
 
 
 def _behind(binary: "sa.BinaryExpression[Any]") -> "Sequence[sa.ColumnElement[Any]]":
-    """Return what stands behind the operator: two of them in BETWEEN, several in IN."""
+    """Return the right-hand operands. BETWEEN has two, and IN can have many."""
     right = binary.right
     if binary.operator not in _OF_SEVERAL:
         return [right]

@@ -1,9 +1,9 @@
-"""Instants: aware, in UTC, to the microsecond, on every database.
+"""A timestamp column type that returns aware UTC values with microseconds on every database.
+
+SQLAlchemy's ``DateTime(timezone=True)`` returns naive values on MySQL, MariaDB and SQLite, and the
+first two also lose the microseconds. Use this type instead::
 
     sa.Column("paid_at", UtcInstantType())
-
-SQLAlchemy's ``DateTime(timezone=True)`` comes back naive on MySQL, MariaDB and SQLite, and the
-first two cut or round the microseconds.
 """
 
 import datetime as dt
@@ -14,17 +14,17 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import instant
 
-# A session's time zone is less than that away from UTC.
+# An upper bound on the UTC offset of a session's time zone.
 _FARTHEST_ZONE = dt.timedelta(hours=16)
 _FIRST = dt.datetime.min.replace(tzinfo=dt.UTC) + _FARTHEST_ZONE
 _LAST = dt.datetime.max.replace(tzinfo=dt.UTC) - _FARTHEST_ZONE
 
 
 class UtcInstantType(sa.types.TypeDecorator[dt.datetime]):
-    """Holds aware datetimes, converted to UTC; refuses naive ones: what instant is it?
+    """Stores aware datetimes in UTC, and rejects naive ones.
 
-    The first and the last 16 hours that Python knows are refused, too: PostgreSQL gives instants
-    back in the time zone of the session, where these may be in the year 0 or 10000.
+    The first and last 16 hours of Python's datetime range are also rejected. PostgreSQL returns
+    values in the session's time zone, where they could fall in the year 0 or 10000.
     """
 
     impl = sa.DateTime(timezone=True)
@@ -42,7 +42,7 @@ class UtcInstantType(sa.types.TypeDecorator[dt.datetime]):
         if value is None:
             return None
         moment = _in_utc(value)
-        # What converts by itself takes it as it is; else the driver would drop the zone, or not.
+        # PostgreSQL converts time zones. Drivers for other databases handle them inconsistently.
         return moment if dialect.name == "postgresql" else moment.replace(tzinfo=None)
 
     def process_result_value(
@@ -55,33 +55,36 @@ class UtcInstantType(sa.types.TypeDecorator[dt.datetime]):
     def coerce_compared_value(
         self,
         op: sa.sql.operators.OperatorType | None,
-        value: Any,  # noqa: ANN401  # whatever stands on the other side
+        value: Any,  # noqa: ANN401  # any operand
     ) -> sa.types.TypeEngine[Any]:
-        """Let a duration be added: it is no instant."""
+        """Bind a ``timedelta`` as an interval, so that it can be added."""
         if isinstance(value, dt.timedelta):
             return sa.Interval()
         return self
 
     def __repr__(self) -> str:
-        """Say what a migration needs."""
+        """Return the constructor call for Alembic."""
         return "UtcInstantType()"
 
 
 def _in_utc(value: object) -> dt.datetime:
     if not isinstance(value, dt.datetime):
-        raise ColumnValueError("instants", f"{value!r:.60} is of type {type(value).__name__}")
+        raise ColumnValueError(
+            "instants", f"expected a datetime, got {type(value).__name__} {value!r:.60}"
+        )
     if value.utcoffset() is None:
         raise ColumnValueError(
-            "instants", f"{value!r} has no time zone: what instant is it? dt.datetime.now(dt.UTC)"
+            "instants",
+            f"{value!r} has no time zone: use an aware datetime, such as dt.datetime.now(dt.UTC)",
         )
     try:
         moment = value.astimezone(dt.UTC)
     except OverflowError as error:
-        raise ColumnValueError("instants", f"{value!r} is beyond what UTC has") from error
+        raise ColumnValueError("instants", f"{value!r} is out of range in UTC") from error
     if not _FIRST <= moment <= _LAST:
         raise ColumnValueError(
             "instants",
-            f"{value!r} could not be read in every time zone: from {_FIRST} to {_LAST}; for "
-            "something without an end, take NULL",
+            f"{value!r} could not be read in every time zone: expected {_FIRST} to {_LAST}; use "
+            "NULL for an open-ended period",
         )
     return moment

@@ -1,11 +1,13 @@
-"""Value objects as JSON: JSONB on PostgreSQL, and text elsewhere, which compares by value, too.
+"""A column type that stores value objects as JSONB on PostgreSQL and as JSON text elsewhere.
 
-    values = ValueCodecs()                                   # of pragmatic_ddd_orjson
+The codec comes from ``pragmatic_ddd_orjson``::
+
+    values = ValueCodecs()
     sa.Column("address", ValueObjectType(values.codec(Address)))
     sa.Column("prices", ValueObjectType(values.codec(tuple[Money, ...])), nullable=False)
 
-Text has sorted keys and no spaces, so that equal values are equal texts. MySQL's type JSON would
-never be equal to a text, and MariaDB's is one.
+The text has sorted keys and no spaces, so equal values compare equal in SQL. MySQL's JSON type is
+not used because it never equals a string, and MariaDB's is an alias for text.
 """
 
 import json
@@ -23,28 +25,28 @@ from pragmatic_ddd_sqlalchemy.tables import long_text
 
 T = TypeVar("T")
 
-# From here on, JSONB gives a float without its point back: as an integer.
+# JSONB returns floats of this size or larger as integers.
 _WITHOUT_POINT = 1e16
 
 
 def json_document() -> sa.types.TypeEngine[Any]:
-    """Return what is stored, for a migration: JSONB on PostgreSQL, else text without an end."""
+    """Return the storage type for migrations: JSONB on PostgreSQL, unbounded text elsewhere."""
     return long_text().with_variant(postgresql.JSONB(none_as_null=True), "postgresql")
 
 
 class ValueObjectType(sa.types.TypeDecorator[T]):
-    """Holds values that never change, such as frozen attrs classes, or tuples of them.
+    """Stores immutable values, such as frozen attrs instances or tuples of them, as JSON.
 
-    An attribute is saved when another value is assigned to it. A change inside a value would be
-    seen by nobody and lost, so types that can be changed in place, such as lists, are refused;
-    what stands in the fields of a frozen class is not looked into.
-    ``None`` is NULL. Parts are found by ``column["currency"].as_string() == "EUR"``.
+    An attribute is saved when a new value is assigned to it. In-place changes would go undetected,
+    so mutable types such as lists are rejected. The fields of a frozen class are not checked.
+    ``None`` is stored as NULL. To filter on a field, use
+    ``column["currency"].as_string() == "EUR"``.
 
     Args:
-        codec: How the values are written and read.
+        codec: Converts values to and from JSON.
 
     Raises:
-        TypeError: It is no codec; or its values can be changed, or are not equal by value.
+        TypeError: ``codec`` is not a codec, or its type is mutable or does not compare by value.
     """
 
     impl = sa.JSON
@@ -73,7 +75,7 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
                 value if dialect.name == "postgresql" else json.loads(value)
             )
         except ValueError as error:
-            raise self._refusal(f"what is stored is none: {error}") from error
+            raise self._refusal(f"the stored value cannot be decoded: {error}") from error
 
     def literal_processor(self, dialect: sa.Dialect) -> Callable[[Any], str]:
         write = sa.String().dialect_impl(dialect).literal_processor(dialect)
@@ -81,7 +83,7 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
         return lambda value: write(_text(self._written(value, dialect)))
 
     def __repr__(self) -> str:
-        """Say what is stored, as Alembic writes it down: a migration needs no class of today."""
+        """Return the storage type for Alembic, so that migrations do not import the class."""
         return "json_document()"
 
     def _written(self, value: T, dialect: sa.Dialect) -> object:
@@ -110,39 +112,39 @@ def _check_never_changed(kind: Any) -> None:  # noqa: ANN401  # as above
     owner = typing.get_origin(kind) or kind
     if getattr(owner, "__hash__", None) is None:
         raise TypeError(
-            f"codec: a {_name(kind)} can be changed in place, and nobody would save that: use "
-            "@attrs.frozen classes, and tuple[...] for lists of them"
+            f"codec: {_name(kind)} is mutable, and in-place changes would not be saved: use "
+            "@attrs.frozen classes, and tuple[...] instead of lists"
         )
     if getattr(owner, "__eq__", None) is object.__eq__:
-        raise TypeError(f"codec: a {_name(kind)} is not equal by value: use @attrs.frozen")
+        raise TypeError(f"codec: {_name(kind)} does not compare by value: use @attrs.frozen")
     for argument in typing.get_args(kind):
         if argument not in (Ellipsis, type(None)):
             _check_never_changed(argument)
 
 
 def _problems(written: object, *, in_jsonb: bool) -> Iterator[str]:
-    """Yield what JSON, or JSONB, would not give back as it is."""
+    """Describe each part of a value that would not survive a round trip through JSON or JSONB."""
     if isinstance(written, str):
         yield from _problems_of_text(written, in_jsonb=in_jsonb)
     elif isinstance(written, float):
         if not abs(written) < (_WITHOUT_POINT if in_jsonb else float("inf")):
-            yield "a float that is too large or not finite would come back as another number"
+            yield "a float that is too large or not finite cannot be read back unchanged"
     elif isinstance(written, list | tuple):
         for item in written:
             yield from _problems(item, in_jsonb=in_jsonb)
     elif isinstance(written, dict):
         for key, item in written.items():
             if not isinstance(key, str):
-                yield f"{key!r:.60} is a key that JSON does not have"
+                yield f"JSON keys must be strings, got {key!r:.60}"
             yield from _problems(key, in_jsonb=in_jsonb)
             yield from _problems(item, in_jsonb=in_jsonb)
     elif not isinstance(written, int | None):
-        yield f"{written!r:.60} is nothing that JSON has"
+        yield f"{written!r:.60} is not a JSON value"
 
 
 def _problems_of_text(text: str, *, in_jsonb: bool) -> Iterator[str]:
     # The text is not quoted: it may belong to a field with repr=False.
     if in_jsonb and "\0" in text:
-        yield "a string has a NUL, which JSONB does not hold"
+        yield "a string contains NUL, which JSONB cannot store"
     if not text.isascii() and any("\ud800" <= each <= "\udfff" for each in text):
-        yield "a string has half of a surrogate pair"
+        yield "a string contains a lone surrogate"

@@ -1,1 +1,1 @@
-"""Engines and connections: set-up, limits, timeouts, forks and server-side rollbacks."""
+"""Engines and connections: set-up, limits, timeouts, failover, forks and server-side rollbacks."""

@@ -1,16 +1,13 @@
-"""Engines that are safe for an outbox: SQLite needs help, other databases need none.
+"""SQLite engine set-up, and checks that an engine is safe for the outbox.
 
-Left alone, Python's driver begins transactions late, so that a SAVEPOINT's release commits, and
-a transaction that has read first cannot write once somebody else has written. Here every unit
-of work begins with BEGIN IMMEDIATE, waits for its turn, and readers in WAL mode wait for
-nobody; a session that only reads says so:
+By default, Python's SQLite driver delays BEGIN until the first write. Releasing a SAVEPOINT can
+then commit, and a transaction that has read cannot write after another one has written. Engines
+prepared here use BEGIN IMMEDIATE, so writers queue for the lock, and WAL mode, so readers never
+wait. A session that only reads should declare it::
 
     with Session(read_only(engine)) as session: ...
 
-Which threads have a write transaction open on a SQLite engine.
-
-There is one write lock for a file. A thread that has it, and waits for another one that needs
-it, waits until the other one gives up.
+Other databases need no set-up.
 """
 
 import contextlib
@@ -36,12 +33,12 @@ _READ_ONLY_OPTION = "sqlite_read_only"
 READ_ONLY = {_READ_ONLY_OPTION: True}
 
 _BUSY_TIMEOUT = dt.timedelta(seconds=30)
-_CREATED = "give what create_engine() returns"
+_CREATED = "pass the result of create_engine()"
 
 
 @runtime_checkable
 class _AnyEngine(Protocol):
-    """An ``Engine``, or an ``AsyncEngine``, which cannot be imported everywhere."""
+    """An ``Engine`` or an ``AsyncEngine``. Importing the latter requires greenlet."""
 
     def dispose(self) -> object: ...
 
@@ -54,29 +51,29 @@ E = TypeVar("E", bound=_AnyEngine)
 def create_sqlite_engine(
     path: str | Path, *, busy_timeout: dt.timedelta = _BUSY_TIMEOUT, **options: object
 ) -> sa.Engine:
-    """Create an engine for a database file, safe for units of work, outbox and threads.
+    """Create a thread-safe engine for a SQLite file, prepared for units of work and the outbox.
 
     Args:
-        path: The file; it is created where there is none.
-        busy_timeout: How long a writer waits for the one before it.
-        **options: Whatever else ``sqlalchemy.create_engine`` takes.
+        path: The database file. It is created if it does not exist.
+        busy_timeout: How long a writer waits for the write lock.
+        **options: Passed to ``sqlalchemy.create_engine``.
 
     Raises:
-        ConfigurationError: The path names no file but a database in memory, or is a URL.
+        ConfigurationError: ``path`` is a URL or names an in-memory database.
     """
     if str(path).startswith("sqlite:"):
-        raise _refusal(f"{str(path)!r} is a URL: give the path of the file, such as 'shop.db'")
+        raise _refusal(f"{str(path)!r} is a URL: pass a file path, such as 'shop.db'")
     engine = sa.create_engine(sa.URL.create("sqlite", database=str(path)), **options)
     if is_in_memory(engine):
-        raise _refusal(f"{str(path)!r} is a database in memory: ask create_memory_engine()")
+        raise _refusal(f"{str(path)!r} is an in-memory database: use create_memory_engine()")
     return make_sqlite_safe(engine, busy_timeout=busy_timeout)
 
 
 def create_memory_engine() -> sa.Engine:
-    """Create an engine for one database in memory, for first steps and tests without threads.
+    """Create an in-memory SQLite engine for experiments and single-threaded tests.
 
-    All its users share one connection, and with it one transaction: ``refuse_unsafe`` keeps an
-    eager publisher or a relay thread away from it.
+    All callers share one connection, and therefore one transaction. ``refuse_unsafe`` rejects this
+    engine for an eager publisher or a relay thread.
     """
     engine = sa.create_engine(
         "sqlite://", poolclass=StaticPool, connect_args={"check_same_thread": False}
@@ -85,28 +82,30 @@ def create_memory_engine() -> sa.Engine:
 
 
 def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TIMEOUT) -> sa.Engine:
-    """Prepare an engine of yours before its first use; other databases need no preparation.
+    """Prepare an existing SQLite engine before its first use. Other engines are unchanged.
 
-    Sets WAL and full synchronisation, and begins transactions itself: IMMEDIATE, or plain on
-    connections of ``read_only(engine)``. Foreign keys stay as you have them.
-    Has ``ExactDecimalType`` refused in SQL where it stands behind a number of another scale.
-    A fork waits until no connection is in use, and closes those in the pool.
-    For an ``AsyncEngine``, pass its ``sync_engine``; its connections only their event loop can
-    close, so ``await engine.dispose()`` before a fork.
+    This enables WAL mode and full synchronization, and starts transactions with BEGIN IMMEDIATE, or
+    with a plain BEGIN on ``read_only(engine)``. The foreign key setting is not changed. SQL that
+    combines an ``ExactDecimalType`` with a number of a different scale is rejected in either
+    operand order. A fork waits until no connection is in use, and closes the pooled ones.
+
+    For an ``AsyncEngine``, pass its ``sync_engine``. Only the event loop can close async
+    connections, so call ``await engine.dispose()`` before a fork.
 
     Raises:
-        TypeError: It is no ``sqlalchemy.Engine``, or ``busy_timeout`` no duration.
+        TypeError: ``engine`` is not a ``sqlalchemy.Engine``, or ``busy_timeout`` is not a
+            ``timedelta``.
     """
     check_type("busy_timeout", busy_timeout, dt.timedelta)
     if not isinstance(engine, sa.Engine):
-        raise _no_engine(engine, "pass its sync_engine")
+        raise _no_engine(engine, "for an AsyncEngine, pass its sync_engine")
     if engine.dialect.name != "sqlite" or is_safe(engine):
         return engine
     in_memory = is_in_memory(engine)
     milliseconds = int(busy_timeout / dt.timedelta(milliseconds=1))
 
     def prepare(connection: DBAPIConnection, _: ConnectionPoolEntry) -> None:
-        # The driver begins nothing by itself; what begins is ``_begin``.
+        # Turn off the driver's implicit BEGIN. ``_begin`` starts transactions instead.
         connection.isolation_level = None
         with contextlib.closing(connection.cursor()) as cursor:
             for pragma in (
@@ -128,36 +127,35 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
 
 
 def read_only(engine: E) -> E:
-    """Return the engine for sessions and connections that only read.
+    """Return a view of the engine, with the same pool, for sessions that only read.
 
-    It is the same engine, with the same pool. On SQLite its transactions begin without the write
-    lock, so they wait for no writer, and no writer for them; one that writes after all may fail
-    with "database is locked". On other databases nothing is different. Nobody enforces that
-    they only read.
+    On SQLite its transactions do not take the write lock, so they neither wait for writers nor
+    block them. Writes are not prevented, but may fail with "database is locked". On other databases
+    the view behaves like the engine itself.
 
     Args:
         engine: An ``Engine`` or an ``AsyncEngine``.
 
     Raises:
-        TypeError: It is no engine.
+        TypeError: ``engine`` is not an engine.
     """
     if not isinstance(engine, _AnyEngine):
         raise _no_engine(engine, _CREATED)
-    return engine.execution_options(**READ_ONLY)  # type: ignore[return-value]  # one again
+    return engine.execution_options(**READ_ONLY)  # type: ignore[return-value]  # same type
 
 
 def reads_only(connection: sa.Connection) -> bool:
-    """Say whether a connection was promised to read only."""
+    """Return whether the connection comes from ``read_only(engine)``."""
     return bool(connection.get_execution_options().get(_READ_ONLY_OPTION, False))
 
 
 def is_safe(engine: sa.Engine) -> bool:
-    """Say whether transactions on this engine begin when they are begun."""
+    """Return false for a SQLite engine that ``make_sqlite_safe`` has not prepared."""
     return engine.dialect.name != "sqlite" or sa.event.contains(engine, "begin", _begin)
 
 
 def is_in_memory(engine: sa.Engine) -> bool:
-    """Say whether an engine's database is SQLite's, and lives in its connection."""
+    """Return whether the engine uses an in-memory SQLite database."""
     if engine.dialect.name != "sqlite":
         return False
     name = engine.url.database or ""
@@ -166,43 +164,41 @@ def is_in_memory(engine: sa.Engine) -> bool:
 
 
 def refuse_unprepared(engine: sa.Engine) -> None:
-    """Raise where an engine cannot carry the outbox.
+    """Check that the outbox can use an engine.
 
     Raises:
-        ConfigurationError: It is async, in AUTOCOMMIT, for reading only, or a SQLite engine that
-            has not been made safe; names the fix.
-        TypeError: It is no engine.
+        ConfigurationError: The engine is async, in AUTOCOMMIT, read-only, or a SQLite engine
+            without ``make_sqlite_safe``.
+        TypeError: ``engine`` is not an engine.
     """
     refuse_async(engine)
     if _default_isolation_level(engine) == "AUTOCOMMIT":
         raise _refusal(
-            f"{engine.url} commits each statement by itself (AUTOCOMMIT): event and business row "
-            "would be two facts; use an engine with transactions"
+            f"{engine.url} is in AUTOCOMMIT, so aggregates and their events would not be stored "
+            "atomically: use an engine with transactions"
         )
     if engine.get_execution_options().get(_READ_ONLY_OPTION):
-        raise _refusal(
-            f"{engine.url} was promised to read only: give the engine without read_only()"
-        )
+        raise _refusal(f"{engine.url} is marked as read-only: pass the engine without read_only()")
     if not is_safe(engine):
         raise _refusal(
-            f"{engine.url} would begin transactions too late: make it with "
+            f"{engine.url} would begin transactions too late: create it with "
             "create_sqlite_engine(path), or call make_sqlite_safe(engine) first"
         )
 
 
 def refuse_async(engine: sa.Engine) -> None:
-    """Raise where an engine cannot be used without an event loop, or is none.
+    """Check that an engine can be used without an event loop.
 
     Raises:
-        ConfigurationError: It is async; names the fix.
-        TypeError: It is no engine.
+        ConfigurationError: The engine is async.
+        TypeError: ``engine`` is not an engine.
     """
     dialect = getattr(engine, "dialect", None)
     if isinstance(dialect, sa.Dialect) and dialect.is_async:
         raise _refusal(
-            f"the outbox store needs a sync engine, and {dialect.name}+{dialect.driver} is async: "
-            "store through your AsyncSession, and give outbox store, eager publisher, relay and "
-            "validate_schema() an engine of their own, such as "
+            f"the outbox store needs a sync engine, but {dialect.name}+{dialect.driver} is async: "
+            "keep writing through your AsyncSession, and give the outbox store, eager publisher, "
+            "relay and validate_schema() a separate engine, such as "
             "create_engine('postgresql+psycopg://...')"
         )
     if not isinstance(engine, sa.Engine):
@@ -210,27 +206,27 @@ def refuse_async(engine: sa.Engine) -> None:
 
 
 def refuse_unsafe(engine: sa.Engine) -> None:
-    """Raise where an engine must not be shared with an eager publisher, or any other thread.
+    """Check that an engine can be shared with an eager publisher or another thread.
 
     Raises:
-        ConfigurationError: Another thread would see another database, or commit what the first
-            has not finished.
+        ConfigurationError: Another thread would see a different database, or could commit this
+            thread's unfinished transaction.
     """
     refuse_unprepared(engine)
     if is_in_memory(engine):
         raise _refusal(
-            f"{engine.url} is a database in memory: another thread would see no table, or "
-            "commit a transaction that is not its own; use create_sqlite_engine(path)"
+            f"{engine.url} is an in-memory database: another thread would see no tables, or "
+            "commit this thread's transaction; use create_sqlite_engine(path)"
         )
     if isinstance(engine.pool, StaticPool):
         raise _refusal(
-            f"{engine.url} has one connection for all threads (StaticPool): another one "
-            "would commit a transaction that is not its own; use another pool"
+            f"{engine.url} has one connection for all threads (StaticPool): one thread could "
+            "commit another's transaction; use a different pool class"
         )
 
 
 def _no_engine(given: object, advice: str) -> TypeError:
-    return TypeError(f"{safe_repr(given)} is no sqlalchemy.Engine: {advice}")
+    return TypeError(f"engine must be a sqlalchemy.Engine, got {safe_repr(given)}: {advice}")
 
 
 def _refusal(problem: str) -> ConfigurationError:
@@ -243,10 +239,10 @@ def _default_isolation_level(engine: sa.Engine) -> object:
 
 
 def _give_up_locks(connection: DBAPIConnection, *_: object) -> None:
-    """Roll back before the connection is closed for Ctrl-C or ``sys.exit()`` in a statement.
+    """Roll back before a connection is closed after Ctrl-C or ``sys.exit()`` in a statement.
 
-    A statement that the exception's traceback still refers to would keep the closed connection
-    alive, and with it the lock of the whole file.
+    The traceback still refers to the statement, which would keep the closed connection alive and
+    the file locked.
     """
     with contextlib.suppress(sqlite3.Error):
         connection.rollback()
@@ -260,30 +256,31 @@ _FAMILY = {"mariadb": "mysql"}
 
 
 def refuse_other_database(engine: sa.Engine, of_store: sa.Engine) -> None:
-    """Raise where an engine that is written to does not lead to the outbox that is read and sent.
+    """Check that a writer's engine uses the database that the store reads.
 
-    An async session has an engine of its own, so backend and database are compared; hosts are
-    not, because a proxy may be in between.
+    Async sessions have a separate engine, so the backend and database name are compared. Hosts are
+    not compared, because one of the engines may connect through a proxy.
 
     Raises:
-        UnitOfWorkError: They are two databases, or it is a SQLite engine whose savepoints commit.
+        UnitOfWorkError: The databases differ, or the writer uses a SQLite engine without
+            ``make_sqlite_safe``.
     """
-    # What Engine.execution_options() returns is the same engine, without its listeners.
+    # Engine.execution_options() returns a proxy. The listeners are on the original engine.
     if not is_safe(getattr(engine, "_proxied", engine)):
         raise UnitOfWorkError(
             f"{engine.url!r} would begin transactions too late: call make_sqlite_safe(engine) "
-            f"first, for an AsyncEngine with its sync_engine"
+            "first; for an AsyncEngine, pass its sync_engine"
         )
     if engine.pool is not of_store.pool and database_of(engine.url) != database_of(of_store.url):
         raise UnitOfWorkError(
-            f"events are written to {engine.url!r}, and the outbox is read from "
-            f"{of_store.url!r}: no event would ever be sent. Use the same database name in "
-            "both URLs, also behind a pooler"
+            f"events are written to {engine.url!r}, but the outbox is read from {of_store.url!r}: "
+            "no event would ever be sent. Use the same database name in both URLs, even behind a "
+            "pooler"
         )
 
 
 def commits_each_statement(connection: sa.Connection) -> bool:
-    """Say whether a connection is in AUTOCOMMIT, where nothing is atomic."""
+    """Return whether SQLAlchemy or the driver has put the connection in AUTOCOMMIT."""
     level = connection.get_execution_options().get("isolation_level")
     if level is None:
         # Set by create_engine(isolation_level=…); SQLAlchemy has no public name for it.
@@ -292,9 +289,9 @@ def commits_each_statement(connection: sa.Connection) -> bool:
 
 
 def _driver_commits(connection: sa.Connection) -> bool:
-    """Say whether the driver commits by itself: ``connect_args={"autocommit": True}``."""
+    """Detect autocommit set on the driver, as by ``connect_args={"autocommit": True}``."""
     if connection.dialect.name == "sqlite":
-        return False  # what it is told for engines that begin their transactions themselves
+        return False  # make_sqlite_safe sets it deliberately and issues BEGIN itself
     pooled = connection.connection
     # In MySQL drivers ``autocommit`` is a setter, and older async adapters hide the getter.
     ask = getattr(pooled.driver_connection, "get_autocommit", None)
@@ -309,7 +306,7 @@ def database_of(url: sa.URL) -> tuple[str, object]:
     if backend != "sqlite":
         return _FAMILY.get(backend, backend), url.database
     if not url.database or ":memory:" in url.database:
-        return backend, object()  # each engine has a database of its own
+        return backend, object()  # each engine has a separate in-memory database
     return backend, Path(url.database).resolve()
 
 
@@ -318,18 +315,19 @@ _OPTION = "pragmatic_ddd_sqlite_writers"
 
 @attrs.define(eq=False)
 class SqliteWriters:
-    """Notes who begins and ends write transactions on an engine that ``make_sqlite_safe`` made.
+    """Tracks which threads have a write transaction open on a prepared SQLite engine.
 
-    There is one for an engine: ask ``of``. Sessions of an ``AsyncEngine``, and of other engines
-    for the same file, are not seen.
+    A file has one write lock. A thread that holds it and waits for another writer is blocked until
+    that writer times out. Use ``of`` to get an engine's tracker. It does not see sessions of an
+    ``AsyncEngine`` or of other engines for the same file.
 
     Attributes:
-        engine: The engine; transactions of ``read_only(engine)`` take no lock.
+        engine: The engine. Transactions on ``read_only(engine)`` take no lock and are ignored.
     """
 
     engine: sa.Engine
-    # Thread by connection. Without a lock: a connection that nobody has closed is given back
-    # while garbage is collected, in the middle of anything.
+    # Thread id by connection. There is no lock, because garbage collection can return an unclosed
+    # connection to the pool at any point.
     _threads: dict[int, int] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -343,7 +341,7 @@ class SqliteWriters:
 
     @classmethod
     def of(cls, engine: sa.Engine) -> Self:
-        """Return the one of an engine, which keeps it: its listeners stay as long as it does."""
+        """Return the engine's single tracker, which lives as long as the engine."""
         known = engine.get_execution_options().get(_OPTION)
         if isinstance(known, cls):
             return known
@@ -355,7 +353,7 @@ class SqliteWriters:
         self._threads = {}
 
     def has_this_thread(self) -> bool:
-        """Say whether the calling thread has begun a write transaction, and not ended it."""
+        """Return whether the calling thread has a write transaction open."""
         return threading.get_ident() in list(self._threads.values())
 
     def _note(self, connection: sa.Connection) -> None:

@@ -1,12 +1,11 @@
-"""No process forks while a connection is being made, nor while one to a SQLite file is open.
+"""Fork safety: delays a fork while a thread is connecting or a SQLite file is in use.
 
-Who makes a connection may hold locks of OpenSSL, which a driver asks for its defaults even where
-nothing is encrypted, or that of SQLAlchemy around what an engine does once. A child inherits them
-as held, and its first connection waits for ever.
+A connecting thread may hold SQLAlchemy's first-connect lock, or OpenSSL locks, which drivers take
+even for unencrypted connections. A child would inherit them locked, and its first connection would
+hang.
 
-SQLite keeps in memory what this process has locked. A child inherits that memory, but not the
-locks: it would take files to be locked by itself, wait for connections that it does not have,
-and write without a lock.
+SQLite tracks the process's file locks in memory. A child inherits that record but not the locks, so
+it would wait for connections that it does not have, and write without a lock.
 """
 
 import functools
@@ -32,20 +31,21 @@ _POLL_SECONDS = 0.001
 
 @attrs.define(eq=False)
 class ForkGate:
-    """Holds back a fork until no thread is inside, and threads from going in until it is over.
+    """Delays a fork until no thread is inside the gate, and keeps threads out until it is done.
 
-    One for all engines: a thread that is inside for one of them may need another, and comes in.
+    All engines share one reentrant gate, because a thread that is using one engine may need
+    another.
 
-    It has no lock: Ctrl-C or a signal handler could keep that held, and every engine waiting.
-    Each side first says what it is about to do and then looks at the other, as in Dekker's
-    algorithm, so that at least one sees the other.
+    The gate has no lock, since Ctrl-C or a signal handler could leave it held and block every
+    engine. As in Dekker's algorithm, each side announces its intent before it checks the other, so
+    at least one of them sees the other.
 
     Attributes:
-        inside: Which thread is inside, by what for. To leave is to take that out, in any thread.
+        inside: The ids of the threads inside, by purpose. Any thread may remove an entry.
     """
 
     inside: dict[object, int] = attrs.field(factory=dict, init=False)
-    _forking: list[int] = attrs.field(factory=list, init=False)  # threads, in their turn
+    _forking: list[int] = attrs.field(factory=list, init=False)  # a queue of thread ids
     _to_close: "WeakSet[sa.Engine]" = attrs.field(factory=WeakSet, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -53,20 +53,20 @@ class ForkGate:
         reset_in_child(self._begin_open)
 
     def hold_while_connecting(self, engine: sa.Engine) -> None:
-        """Hold back a fork while a thread connects; again for the same engine changes nothing."""
+        """Delay forks while a thread is connecting. Idempotent."""
         _watch(engine.pool, self, holds_idle_ones=False)
 
     def hold_while_in_use(self, engine: sa.Engine) -> None:
-        """Hold back a fork while connections are in use, and close the idle ones before it."""
+        """Delay forks while connections are in use, and close idle ones before each fork."""
         _watch(engine.pool, self, holds_idle_ones=True)
         sa.event.listen(engine, "checkout", lambda _, entry, __: self.enter(entry))
         sa.event.listen(engine, "detach", lambda _, entry: self.inside.pop(entry, None))
         self._to_close.add(engine)
 
     def enter(self, purpose: object) -> None:
-        """Go in, once no fork is pending."""
+        """Enter the gate as soon as no fork is pending."""
         me = threading.get_ident()
-        # Who is inside may need to come in again to be done: the fork waits for that.
+        # A thread that is already inside may have to enter again to finish. The fork waits for it.
         may_pass = me in self._forking or me in self.inside.copy().values()
         self.inside[purpose] = me
         while self._forking and not may_pass:
@@ -81,8 +81,8 @@ class ForkGate:
         while not self._is_the_turn_of(me):
             if time.monotonic() > end:
                 _logger.warning(
-                    "the process forks while a connection to a database is being made, or one to "
-                    "a SQLite file is in use: unsafe for the child"
+                    "the process forks while a database connection is being opened or a SQLite "
+                    "connection is in use; this is unsafe for the child"
                 )
                 break
             time.sleep(_POLL_SECONDS)
@@ -90,12 +90,12 @@ class ForkGate:
             engine.dispose()
 
     def _is_the_turn_of(self, thread: int) -> bool:
-        """Not counting what the thread itself is inside for: it would wait for itself."""
+        """Return whether the thread may fork. Its own entries are ignored to avoid a deadlock."""
         return self._forking[0] == thread and set(self.inside.copy().values()) <= {thread}
 
     def _open(self) -> None:
         me = threading.get_ident()
-        if me in self._forking:  # not where Ctrl-C came first
+        if me in self._forking:  # Ctrl-C may have interrupted _close
             self._forking.remove(me)
 
     def _begin_open(self) -> None:
@@ -111,11 +111,11 @@ def fork_gate() -> ForkGate:
 
 @attrs.frozen(eq=False, kw_only=True)
 class _GatedPool:
-    """Methods of a pool, behind the gate; called, it is the pool's ``connect``.
+    """Gated wrappers for a pool's methods. The instance itself replaces ``Pool.connect``.
 
     Attributes:
-        gate: Who is told.
-        holds_idle_ones: Whether a fork waits as well for who takes a connection that is there.
+        gate: The gate to enter.
+        holds_idle_ones: Whether checking out an existing connection also delays a fork.
     """
 
     gate: ForkGate
@@ -132,18 +132,18 @@ class _GatedPool:
                 self.gate.enter(purpose)
             return self._connect()
         finally:
-            self.gate.inside.pop(purpose, None)  # one step, which Ctrl-C cannot come into
+            self.gate.inside.pop(purpose, None)  # atomic, so Ctrl-C cannot interrupt it
 
     def create(self, rec: ConnectionPoolEntry) -> DBAPIConnection:
-        """Make a connection. Unless idle ones are held, too, a thread is inside only from here."""
+        """Enter the gate and open a connection. ``__call__`` leaves the gate."""
         self.gate.enter((self, threading.get_ident()))
         return self._create(rec)
 
     def take_back(self, record: ConnectionPoolEntry) -> None:
-        """Leave only when a connection is in the pool, where the next fork finds and closes it."""
+        """Leave the gate only once the connection is pooled, where the next fork can close it."""
         inside, purpose = self.gate.inside, object()
         try:
-            if record in inside:  # by another name: in the pool, it may be another thread's at once
+            if record in inside:  # change the key: another thread may check the record out at once
                 inside[purpose] = threading.get_ident()
                 del inside[record]
             self._take_back(record)
@@ -151,17 +151,17 @@ class _GatedPool:
             inside.pop(purpose, None)
 
     def recreate(self) -> sa.Pool:
-        """Return the pool that an engine goes on with when it is disposed of."""
+        """Gate the replacement pool that ``Engine.dispose`` creates."""
         pool = self._recreate()
         _watch(pool, self.gate, holds_idle_ones=self.holds_idle_ones)
         return pool
 
 
 def _watch(pool: sa.Pool, gate: ForkGate, *, holds_idle_ones: bool) -> None:
-    """Stand before the methods of a pool.
+    """Wrap the methods of a pool.
 
-    No event tells that a connection is there with all that listeners do to it. And a listener to
-    the engine would have SQLAlchemy look for listeners to everything else.
+    Events are not enough: none fires after all connect listeners have finished, and any listener on
+    the engine makes SQLAlchemy dispatch all other engine events too.
     """
     if isinstance(pool.connect, _GatedPool):
         return
@@ -170,7 +170,7 @@ def _watch(pool: sa.Pool, gate: ForkGate, *, holds_idle_ones: bool) -> None:
         holds_idle_ones=holds_idle_ones,
         connect=pool.connect,
         create=pool._invoke_creator,  # noqa: SLF001  # SQLAlchemy has no public name for it
-        take_back=pool._return_conn,  # noqa: SLF001  # the event "checkin" comes before it
+        take_back=pool._return_conn,  # noqa: SLF001  # the "checkin" event fires too early
         recreate=pool.recreate,
     )
     vars(pool).update(

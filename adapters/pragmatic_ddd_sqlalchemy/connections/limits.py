@@ -1,9 +1,9 @@
-"""What a connection carries: every character, and statements up to a size. Asked once of each.
+"""Checks of a connection's character set and maximum packet size, queried once per connection.
 
-A server converts text between the connection's character set and the table's, both ways and in
-silence: over a connection in latin1 or in MySQL's old utf8, an emoji is read as ``?``, and the
-bytes sent would not be the bytes stored. And it hangs up on a statement that is too large, so
-that this looks like an outage.
+Servers silently convert text between the character sets of the connection and the table. Over
+latin1 or MySQL's three-byte utf8, an emoji is read as ``?``, so the published bytes would differ
+from the stored ones. MySQL also closes the connection on an oversized statement, which would look
+like an outage.
 """
 
 from collections.abc import Iterable, Mapping
@@ -22,18 +22,18 @@ SELECT @@character_set_client, @@character_set_connection,
 """)
 _POSTGRESQL = sa.text("SHOW client_encoding")
 
-# What stands in an INSERT beside a row's text, generously.
+# A generous estimate of an INSERT's size without its text values.
 _FRAME_BYTES = 2048
 _ESCAPED = "\0\n\r\x1a\"'\\"
 
 
 @attrs.frozen(kw_only=True)
 class ConnectionCapacity:
-    """What one connection carries.
+    """The limits of one connection.
 
     Attributes:
-        problems: A sentence where it does not carry every character.
-        largest_packet_bytes: What the server reads at once; ``None``: all there is.
+        problems: A description of the problem if the connection cannot transfer all of Unicode.
+        largest_packet_bytes: The server's packet size limit, or ``None`` if it has none.
     """
 
     problems: tuple[str, ...] = ()
@@ -41,7 +41,7 @@ class ConnectionCapacity:
 
 
 def capacity_of(connection: sa.Connection) -> ConnectionCapacity:
-    """Return what a connection carries; the server is asked once in the connection's life."""
+    """Return the limits of a connection, cached for its lifetime."""
     known = connection.info.get(_KEPT_AS)
     if isinstance(known, ConnectionCapacity):
         return known
@@ -51,10 +51,10 @@ def capacity_of(connection: sa.Connection) -> ConnectionCapacity:
 
 
 def refuse_narrow(connection: sa.Connection) -> None:
-    """Raise where a connection does not carry every character.
+    """Check that a connection can transfer every Unicode character.
 
     Raises:
-        OutboxSchemaError: It does not; says what to set.
+        OutboxSchemaError: The connection uses a narrower character set.
     """
     problems = capacity_of(connection).problems
     if problems:
@@ -62,24 +62,25 @@ def refuse_narrow(connection: sa.Connection) -> None:
 
 
 def refuse_oversized(connection: sa.Connection, rows: Iterable[Mapping[str, Any]]) -> None:
-    """Raise where the server would hang up on a row, before it is sent.
+    """Check that each row fits into one packet.
 
     Raises:
-        RefusedByDatabaseError: A row is larger than what the server reads; nothing was sent.
+        RefusedByDatabaseError: A row exceeds the server's limit. Nothing was sent.
     """
     largest = capacity_of(connection).largest_packet_bytes
     if largest is None:
         return
     for row in rows:
         texts = [value for value in row.values() if isinstance(value, str)]
-        # No character takes more than four bytes: most rows need no closer look.
+        # A character takes at most four bytes, so most rows need no exact count.
         if _FRAME_BYTES + 4 * sum(map(len, texts)) <= largest:
             continue
         size = _FRAME_BYTES + sum(map(_bytes_in_statement, texts))
         if size > largest:
             raise RefusedByDatabaseError(
-                f"message {row['message_id']!r} takes {size} bytes of a statement, and the server "
-                f"reads {largest}: raise max_allowed_packet or store less"
+                f"message {row['message_id']!r} needs a statement of {size} bytes, but the "
+                f"server's limit is {largest}: increase max_allowed_packet or reduce the size of "
+                "the event"
             )
 
 
@@ -99,7 +100,7 @@ def _asked(connection: sa.Connection) -> ConnectionCapacity:
 def _problems(narrow: set[str], remedy: str) -> tuple[str, ...]:
     if not narrow:
         return ()
-    return (f"the connection speaks {', '.join(sorted(narrow))}: put {remedy} into the URL",)
+    return (f"the connection uses {', '.join(sorted(narrow))}: add {remedy} to the URL",)
 
 
 def _bytes_in_statement(text: str) -> int:

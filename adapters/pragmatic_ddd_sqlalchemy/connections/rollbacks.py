@@ -1,10 +1,12 @@
-"""Transactions that the database has rolled back by itself, while their client goes on.
+"""Detection of transactions that the server has rolled back while the client continues.
 
-    UPDATE ── deadlock: all of it is rolled back ── error swallowed ──▶ INSERT, COMMIT
+For example::
 
-PostgreSQL then refuses every further statement, but not the COMMIT: it rolls back, and says so in
-a word that drivers pass over. MySQL and MariaDB begin anew in silence, and SQLite commits each
-statement by itself: events of changes that are gone would be stored.
+    UPDATE ──▶ deadlock, full rollback ──▶ error swallowed ──▶ INSERT, COMMIT
+
+PostgreSQL then rejects every statement except COMMIT, which it turns into a rollback with a status
+that drivers ignore. MySQL and MariaDB silently start a new transaction, and SQLite commits each
+further statement. They would store events for changes that were rolled back.
 """
 
 import functools
@@ -20,22 +22,22 @@ from pragmatic_ddd_sqlalchemy.connections.engine import commits_each_statement
 from pragmatic_ddd_sqlalchemy.errors import server_code
 
 _MYSQL = ("mysql", "mariadb")
-_FORGETFUL = (*_MYSQL, "sqlite")  # which go on as if nothing had happened
+_FORGETFUL = (*_MYSQL, "sqlite")  # these keep accepting statements
 # Record changed since the snapshot, lock table full, deadlock.
 _UNDOING_CODES = frozenset({1020, 1206, 1213})
-# Lock wait timeout: only where innodb_rollback_on_timeout is set.
+# Lock wait timeout. It rolls back the transaction only with innodb_rollback_on_timeout.
 _TIMEOUT_CODE = 1205
-# Of the libpq, in both drivers that have it: in no transaction, and in one that has failed.
+# libpq transaction states, as psycopg and psycopg2 report them: idle, and in a failed transaction.
 _NONE, _FAILED = 0, 3
 _NOTHING_LEFT = (
-    "after an error, or a statement that has ended it, nothing is left of this transaction to be "
-    "committed: roll back, and repeat it"
+    "the transaction cannot be committed because an error or a statement has already ended it: "
+    "roll back and retry"
 )
 
 
 @attrs.frozen
 class _Suspects:
-    """Root transactions that met an error, and those of them that are gone, or may be."""
+    """Root transactions that had an error, and those that were or may have been rolled back."""
 
     dialects: "WeakSet[sa.Dialect]" = attrs.field(factory=WeakSet)
     with_error: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
@@ -64,7 +66,7 @@ def _suspects() -> _Suspects:
 
 
 def watch_errors(dialect: sa.Dialect) -> None:
-    """Track which transactions of one engine meet an error, without changing it. Idempotent."""
+    """Start tracking errors in an engine's transactions, without altering them. Idempotent."""
     suspects = _suspects()
     if dialect not in suspects.dialects:
         sa.event.listen(dialect, "handle_error", suspects.note)
@@ -72,10 +74,10 @@ def watch_errors(dialect: sa.Dialect) -> None:
 
 
 def refuse_undone(connection: sa.Connection) -> None:
-    """Raise where the database has undone what was written in the connection's transaction.
+    """Check that MySQL, MariaDB or SQLite has not rolled back the connection's transaction.
 
     Raises:
-        OutboxStoreError: The transaction must be rolled back, and may be repeated.
+        OutboxStoreError: It was rolled back. Roll back on the client too, then retry.
     """
     if connection.dialect.name not in _FORGETFUL:
         return
@@ -86,19 +88,20 @@ def refuse_undone(connection: sa.Connection) -> None:
     )
     if is_undone:
         raise OutboxStoreError(
-            "after an error the database has rolled back all of this transaction, not only the "
-            "statement or savepoint that failed: roll back, and repeat it"
+            "after an error the database rolled back the entire transaction, not only the failed "
+            "statement or savepoint: roll back and retry"
         )
 
 
 def refuse_empty_commit(connection: sa.Connection) -> None:
-    """Raise where a commit would not commit what was written.
+    """Check that a commit would persist the transaction's writes.
 
-    It asks a server only after an error, and so it may stand before every commit. Not noticed:
-    a rollback of a SQLite engine that was not made safe, which looks like one that has not begun.
+    The server is queried only after an error, so this is cheap enough for every commit. It cannot
+    detect a rollback on a SQLite engine without ``make_sqlite_safe``, where that looks like a
+    transaction that has not begun yet.
 
     Raises:
-        OutboxStoreError: The transaction must be rolled back, and may be repeated.
+        OutboxStoreError: The writes are lost. Roll back, then retry.
     """
     if connection.dialect.name == "postgresql" and _transaction_status(connection) == _FAILED:
         raise OutboxStoreError(_NOTHING_LEFT)
@@ -112,19 +115,19 @@ def refuse_empty_commit(connection: sa.Connection) -> None:
 
 
 def refuse_rolling_back(connection: sa.Connection) -> None:
-    """Raise where PostgreSQL would roll back when it is told to commit.
+    """Check that PostgreSQL would not turn a COMMIT into a rollback.
 
-    For who has nothing more to write, and would not be refused: see ``refuse_undone``.
+    This is needed only if no further statement precedes the COMMIT, as that would fail anyway.
 
     Raises:
-        OutboxStoreError: The transaction must be rolled back, and may be repeated.
+        OutboxStoreError: The transaction is aborted. Roll back, then retry.
     """
     if connection.dialect.name == "postgresql" and not _is_whole(connection):
         raise OutboxStoreError(_NOTHING_LEFT)
 
 
 def _begins_late(connection: sa.Connection) -> bool:
-    """Say whether SQLite's driver begins with the first write: in no transaction is not undone."""
+    """Return whether the SQLite driver delays BEGIN, so that being idle implies no rollback."""
     if connection.dialect.name != "sqlite":
         return False
     return getattr(connection.connection.driver_connection, "isolation_level", None) is not None
@@ -142,7 +145,7 @@ def _is_whole(connection: sa.Connection) -> bool:
 
 
 def _transaction_status(connection: sa.Connection) -> int | None:
-    """Return what the driver knows without asking the server; ``None``: nothing."""
+    """Return the driver's cached transaction status, or ``None`` if it has none."""
     info = getattr(connection.connection.driver_connection, "info", None)
     status: int | None = getattr(info, "transaction_status", None)
     return status

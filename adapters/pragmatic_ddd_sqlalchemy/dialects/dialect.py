@@ -1,9 +1,8 @@
-"""What the outbox needs of a kind of database: its SQL, and where procedures differ, these.
+"""The interface that each database implements for the outbox, and the code that they share.
 
-What the outbox asks of SQL, whatever the database.
-
-The text of a statement does not depend on how many rows it is about: a batch is one parameter,
-``:batch``, in JSON. Statements named ``lock_…`` pass over rows that somebody else has locked.
+The text of a statement does not depend on the number of rows: a batch is passed as one JSON
+parameter, ``:batch``. Statements named ``lock_*`` skip rows that another transaction has locked,
+except ``lock_dead``, which waits.
 """
 
 import functools
@@ -26,13 +25,13 @@ class LockedRow(NamedTuple):
     """A row that the open transaction has locked.
 
     Attributes:
-        id: The row.
-        aggregate_type: With ``aggregate_id``, whose.
-        due_at: When it was due, as the database has said it.
-        lapsed: Whether its owner has let its lease end.
-        tried: Whether an attempt of it has been counted before.
-        payload_bytes: Its size; 0 where rows are claimed by id, which has no byte limit.
-        claimed: ``CLAIMED_COLUMNS``, where the marking statement cannot return them.
+        id: The row id.
+        aggregate_type: Identifies the aggregate, together with ``aggregate_id``.
+        due_at: The due time, as the database returned it.
+        lease_expired: Whether the row had a claim that expired.
+        tried: Whether an earlier attempt was counted.
+        payload_bytes: The payload size, or 0 for a claim by id, which has no byte limit.
+        claimed: The ``CLAIMED_COLUMNS``, on databases whose UPDATE cannot return them.
     """
 
     id: int
@@ -46,12 +45,12 @@ class LockedRow(NamedTuple):
 
 
 class LockedAggregate(NamedTuple):
-    """An aggregate of which rows are locked.
+    """An aggregate with locked rows.
 
     Attributes:
-        aggregate_type: With ``aggregate_id``, which one.
-        top: Its highest locked row.
-        due_at: When the first of its locked rows was due.
+        aggregate_type: Identifies the aggregate, together with ``aggregate_id``.
+        top: The highest id among its locked rows.
+        due_at: The earliest due time among its locked rows.
     """
 
     aggregate_type: str
@@ -62,24 +61,20 @@ class LockedAggregate(NamedTuple):
 
 @attrs.frozen
 class Locked:
-    """Rows that the open transaction has locked.
-
-    Attributes:
-        rows: The rows.
-    """
+    """The rows that the open transaction has locked."""
 
     rows: Sequence[LockedRow]
 
-    # Nobody asks for these in PostgreSQL, where all can be taken, as nearly always.
+    # Computed lazily: PostgreSQL needs them only in the rare case that some rows cannot be claimed.
 
     @property
     def aggregates(self) -> Sequence[LockedAggregate]:
-        """Those that the rows belong to."""
+        """The aggregates that the rows belong to."""
         return self._by_aggregate[0]
 
     @property
     def places(self) -> Sequence[int]:
-        """For each row, where its aggregate stands in ``aggregates``."""
+        """For each row, the index of its aggregate in ``aggregates``."""
         return self._by_aggregate[1]
 
     @functools.cached_property
@@ -105,7 +100,7 @@ class Locked:
 
 
 def aggregates_json(locked: Locked) -> str:
-    """Return the locked aggregates, each with its place, as one parameter."""
+    """Encode the locked aggregates as one parameter. ``place`` is each one's index."""
     return as_json(
         [
             {
@@ -122,40 +117,40 @@ def aggregates_json(locked: Locked) -> str:
 
 @attrs.frozen(kw_only=True)
 class Statements(Generic[T]):
-    """The statements whose use is the same on every database.
+    """The statements that are used in the same way on every database.
 
     Attributes:
-        lock_due: The first due rows without an older hindered one, as ``LockedRow``. Takes
-            ``limit``, and ``confirmed``, the token of rows that count as SENT.
-        lock_ids: Rows by id that nobody owns and that have not failed.
-        unclaimed: The same ids, whether or not somebody has locked them.
-        lock_stragglers: Unowned rows that are due later than a younger one of their aggregate;
-            ``due_at`` is the time of that one. Takes ``limit``.
+        lock_due: Selects the first ``limit`` due rows without an older blocking row, as
+            ``LockedRow``. Rows with the token ``confirmed`` count as SENT.
+        lock_ids: Selects rows by id that are unclaimed and have never failed.
+        unclaimed: Selects the same ids, including locked rows.
+        lock_stragglers: Selects up to ``limit`` unclaimed rows that are due later than a newer row
+            of their aggregate, with the ``due_at`` of that newer row.
         move_due: Sets ``due_at``.
-        mark_sent: Fenced. A row that is SENT by the same token already keeps what it has.
+        mark_sent: Fenced. A row that is already SENT with the same token is not changed.
         release: Fenced.
-        retry_later: Fenced. Takes ``horizon``.
+        retry_later: Fenced. The delay is capped at ``horizon``.
         mark_failed: Fenced.
-        lock_newcomers: Among the first ``limit`` due rows, those that wait behind a FAILED one,
-            each with its aggregate.
-        lock_heads: FAILED rows of aggregates, with these, kept from being replayed or skipped.
-        park: Moves the due time of rows by id.
-        lock_strays: Rows due later than ``horizon`` from now: the clock has stepped back.
-        lock_ahead: Among the first ``limit`` rows yet to be due, those that were stored, or given
-            to their owner, later than now: the clock has stepped back by less.
-        bring_back: Makes strays due at once; those with an owner after their lease.
-        next_due: Seconds until the next row that is not yet due.
-        backlog: Counts, and the age of the oldest row in seconds.
+        lock_newcomers: Selects, among the first ``limit`` due rows, those that a FAILED row blocks.
+        lock_heads: Locks the FAILED rows of the given aggregates against a replay or skip.
+        park: Postpones rows by id.
+        lock_strays: Selects rows that are due beyond ``horizon``, because the clock stepped back.
+        lock_ahead: Selects, among the next ``limit`` rows to become due, those created or claimed
+            in the future. This detects smaller clock steps.
+        bring_back: Makes such rows due now or, if they are claimed, after one lease.
+        next_due: Returns the seconds until the next row becomes due.
+        backlog: Returns the counts by status and the age of the oldest row in seconds.
         list_failed: Takes ``after_id`` and ``limit``.
         find: Takes ``message_id``.
-        lock_dead: FAILED rows by message id; with ``also_skipped`` those in SKIPPED, too.
-        replay: Rows by id.
-        skip: Rows by id. Takes ``note``.
-        lock_parked: Rows of aggregates that nobody owns and that are not yet due.
-        find_parked: One of these, whether or not somebody has locked it.
-        wake: Makes rows by id due.
-        lock_ended: Rows that ended ``older_than`` seconds ago. Takes ``limit``.
-        delete: Rows by id.
+        lock_dead: Selects FAILED rows by message id, and SKIPPED rows if ``also_skipped`` is set.
+        replay: Resets rows to PENDING by id.
+        skip: Sets rows to SKIPPED by id. Takes ``note``.
+        lock_parked: Selects the unclaimed rows of the given aggregates that are not yet due.
+        find_parked: Selects one such row, even if it is locked.
+        wake: Makes rows due by id.
+        lock_ended: Selects up to ``limit`` rows sent or skipped at least ``older_than`` seconds
+            ago.
+        delete: Deletes rows by id.
     """
 
     lock_due: T
@@ -203,7 +198,7 @@ def names_of(table: sa.Table, dialect: sa.Dialect) -> dict[str, str | sa.Table]:
 
 
 def named(text: str, names: Mapping[str, str | sa.Table]) -> Sql:
-    """Put names and fragments in the places of their placeholders, such as ``{outbox}``."""
+    """Replace placeholders, such as ``{outbox}``, with names and SQL fragments."""
     table = None
     for placeholder, name in names.items():
         if isinstance(name, sa.Table):  # its schema depends on the connection
@@ -213,7 +208,7 @@ def named(text: str, names: Mapping[str, str | sa.Table]) -> Sql:
 
 
 def prepared(texts: Statements[str], names: Mapping[str, str | sa.Table]) -> Statements[Sql]:
-    """Do for all statements what ``named`` does for one."""
+    """Replace the placeholders in every statement."""
     fields = attrs.asdict(texts)
     return Statements(**{field: named(text, names) for field, text in fields.items()})
 
@@ -228,15 +223,15 @@ class Inserted:
 
 
 class IOutboxDialect(Protocol):
-    """The SQL of one kind of database, for one table.
+    """The SQL for one outbox table on one kind of database.
 
     Attributes:
-        statements: What is the same procedure everywhere.
-        isolation_level: What a connection is set to for the outbox' own transactions; ``None``:
-            there is only one, or ``opening`` sets it.
-        opening: First statement of those; ``None``: there is none.
-        settles_beside_claims: Whether two transactions can write at once.
-        oldest_server: The oldest server that knows this SQL, for people.
+        statements: The statements that are used in the same way on every database.
+        isolation_level: The level to set on connections for the store's transactions. ``None`` if
+            the database has only one level, or if ``opening`` sets it.
+        opening: The first statement of each write transaction, if any.
+        has_concurrent_writers: Whether two transactions can write concurrently.
+        oldest_server: The minimum server version, for error messages.
     """
 
     @property
@@ -253,7 +248,7 @@ class IOutboxDialect(Protocol):
 
     @property
     @abstractmethod
-    def settles_beside_claims(self) -> bool: ...
+    def has_concurrent_writers(self) -> bool: ...
 
     @property
     @abstractmethod
@@ -261,7 +256,7 @@ class IOutboxDialect(Protocol):
 
     @abstractmethod
     def serves(self, dialect: sa.Dialect) -> bool:
-        """Say whether the server that the dialect has met is new enough for this SQL."""
+        """Return whether the connected server is new enough for this SQL."""
 
     @abstractmethod
     def insert(
@@ -270,10 +265,10 @@ class IOutboxDialect(Protocol):
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
     ) -> dict[str, Inserted]:
-        """Insert rows in the given order, in the open transaction, each owned if it may be.
+        """Insert rows in order in the open transaction, and claim those that are eligible.
 
         Returns:
-            By message id: the new row, and whether it was born owned.
+            For each message id, the row id and whether the row was claimed on insert.
         """
 
     @abstractmethod
@@ -286,27 +281,24 @@ class IOutboxDialect(Protocol):
         lease_seconds: float,
         confirmed_token: str,
     ) -> Sequence[Row]:
-        """Mark those locked rows that could overtake none: PROCESSING, with a new owner.
+        """Claim the locked rows that would not overtake an unsent row, as PROCESSING.
 
-        Must be a later statement than the one that has locked them, with a snapshot of its own.
-        Rows with the confirmed token count as SENT; without one it is a text that is no token.
+        This must run as a separate statement after the lock, so that it gets a new snapshot. Rows
+        with ``confirmed_token`` count as SENT. Pass ``NOBODY`` if there are none.
 
         Returns:
-            ``CLAIMED_COLUMNS`` of the marked rows, as they are now.
+            The ``CLAIMED_COLUMNS`` of the claimed rows, after the update.
         """
 
     @abstractmethod
     def park_tails(self, connection: sa.Connection, ids: Sequence[int]) -> None:
-        """Move the due time of what waits behind those of the rows that are FAILED.
-
-        Passes over rows that somebody else has locked.
-        """
+        """Postpone the rows that the given FAILED rows block. Locked rows are skipped."""
 
 
 def insert_parameters(
     rows: Sequence[dict[str, Any]], reservation: Reservation | None
 ) -> dict[str, object]:
-    """Return what an INSERT of a whole batch takes."""
+    """Return the parameters for a batch INSERT."""
     marked = _marked(rows, reservation)
     return {"batch": as_json(marked)} | reserved(reservation)
 
@@ -319,7 +311,7 @@ def _marked(
 
 
 def reserved(reservation: Reservation | None) -> dict[str, object]:
-    """Return the parameters that say who owns what is born owned, and for how long."""
+    """Return the claim token and grace period for rows that are claimed on insert."""
     return {
         "claim_token": None if reservation is None else reservation.claim_token,
         "grace": None if reservation is None else reservation.grace.total_seconds(),
@@ -327,10 +319,10 @@ def reserved(reservation: Reservation | None) -> dict[str, object]:
 
 
 def ownable(rows: Sequence[dict[str, Any]], reservation: Reservation | None) -> list[bool]:
-    """Say which rows may be born owned, as far as the rows themselves tell.
+    """Return for each row whether it may be claimed on insert, judging by the batch alone.
 
-    Not one without a version, and not one behind such a row of the same aggregate: nobody
-    knows whether this transaction holds the aggregate, and the rows keep their order.
+    A row without a version may not, because the transaction may hold no lock on its aggregate. To
+    preserve order, neither may the later rows of that aggregate.
     """
     unversioned: set[tuple[str, str]] = set()
     result = []

@@ -1,4 +1,4 @@
-"""The SQL that moves the last places of aggregates, and says where they were."""
+"""SQL that advances the sequence positions of aggregates and returns the previous ones."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -8,7 +8,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 
-# A place that does not grow is that of a new aggregate with the id of one that is gone.
+# If the version does not increase, a new aggregate has reused the id of a deleted one.
 _POSTGRESQL = """
 INSERT INTO {table} AS p (aggregate_type, aggregate_id, epoch, aggregate_version, event_index)
 SELECT b.aggregate_type, b.aggregate_id, 0, b.version, b.event_index
@@ -24,7 +24,7 @@ ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET
 RETURNING aggregate_type, aggregate_id, epoch, previous_version, previous_index
 """
 
-# WHERE true: else ON would be taken for that of a join.
+# Without WHERE true, SQLite would parse ON as a join condition.
 _SQLITE = """
 INSERT INTO {table} AS p (aggregate_type, aggregate_id, epoch, aggregate_version, event_index)
 SELECT json_extract(value, '$.aggregate_type'), json_extract(value, '$.aggregate_id'), 0,
@@ -47,7 +47,7 @@ _FRAGMENTS = {
     version BIGINT PATH '$.version', event_index INT PATH '$.event_index')) AS b"""
 }
 
-# Assigned from left to right: what is assigned later still has its old value.
+# MySQL assigns from left to right, so each column is read before it is overwritten.
 _MYSQL = """
 INSERT INTO {table} (aggregate_type, aggregate_id, epoch, aggregate_version, event_index)
 SELECT b.aggregate_type, b.aggregate_id, 0, b.version, b.event_index
@@ -61,7 +61,7 @@ ON DUPLICATE KEY UPDATE
     event_index = VALUES(event_index)
 """
 
-# Its own rows, which it has just written and locked: no snapshot is too old for them.
+# A transaction always sees its own writes, however old its snapshot is.
 _READ_BACK = """
 SELECT p.aggregate_type, p.aggregate_id, p.epoch, p.previous_version, p.previous_index
 FROM {places}
@@ -74,11 +74,7 @@ Moved = tuple[str, str, int, int | None, int | None]
 
 @attrs.frozen(eq=False)
 class EventPlacesSql:
-    """The statements for one table, whatever database a connection leads to.
-
-    Attributes:
-        table: Made by ``event_places_table``.
-    """
+    """The statements for one ``event_places_table``, on any supported database."""
 
     table: sa.Table
     _move: TableSql = attrs.field(init=False)
@@ -94,7 +90,7 @@ class EventPlacesSql:
         return TableSql.alike(self.table, _READ_BACK, _FRAGMENTS)
 
     def move(self, connection: sa.Connection, batch: str) -> Sequence[Moved]:
-        """Write places, as JSON; return epochs, and the places before, by aggregate."""
+        """Write a JSON batch of positions. Return each aggregate's epoch and previous position."""
         parameters = {"batch": batch}
         written: sa.CursorResult[Any] = self._move.on(connection).execute(connection, parameters)
         if not written.returns_rows:

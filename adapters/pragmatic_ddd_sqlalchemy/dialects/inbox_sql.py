@@ -1,4 +1,4 @@
-"""The SQL of the inbox that keeps a row for each event."""
+"""SQL for the inbox with one row per event."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -16,8 +16,8 @@ INSERT INTO {table} (subscriber, message_id, handled_at) VALUES (:subscriber, :m
 """
 _OR_NOTHING = "ON CONFLICT (subscriber, message_id) DO NOTHING"
 
-# MySQL and MariaDB delete by key what this has found without a lock. A DELETE that searches would
-# wait for the row of a handler at work, and meanwhile keep other handlers from inserting theirs.
+# On MySQL and MariaDB, rows are found without locks and then deleted by key. A range DELETE would
+# wait for a running handler's row, and meanwhile block the inserts of other handlers.
 _OLDEST = """
 SELECT subscriber, message_id FROM {table}
 WHERE handled_at <= {now} - INTERVAL :older_than SECOND ORDER BY handled_at LIMIT :limit
@@ -55,11 +55,7 @@ DELETE FROM {table} WHERE rowid IN (
 
 @attrs.frozen(eq=False)
 class InboxSql:
-    """The statements for one table, whatever database a connection leads to.
-
-    Attributes:
-        table: Made by ``inbox_table``.
-    """
+    """The statements for one ``inbox_table``, on any supported database."""
 
     table: sa.Table
     _insert: TableSql = attrs.field(init=False)
@@ -68,7 +64,7 @@ class InboxSql:
 
     @_insert.default
     def _make_insert(self) -> TableSql:
-        # INSERT IGNORE would swallow what is cut as well.
+        # MySQL's INSERT IGNORE would also hide truncation errors.
         quiet = f"{_INSERT} {_OR_NOTHING}"
         return TableSql(self.table, {"postgresql": quiet, "mysql": _INSERT, "sqlite": quiet})
 
@@ -81,14 +77,14 @@ class InboxSql:
         return TableSql(self.table, _PURGE, {"key": FRAGMENTS["key"]})
 
     def insert(self, connection: sa.Connection, key: Mapping[str, Any]) -> bool:
-        """Insert a row; return ``False`` where it is there already.
+        """Insert a row. Return ``False`` if it already exists.
 
-        Waits for the end of a transaction that has inserted the same.
+        If another open transaction has inserted the same key, this waits for it to end.
         """
         try:
             return self._insert.on(connection).execute(connection, key).rowcount == 1
         except IntegrityError as error:
-            # On MySQL and MariaDB, which undo the statement alone. Others say it by the count.
+            # MySQL and MariaDB raise, and roll back only this statement. The others report 0 rows.
             if is_duplicate(error):
                 return False
             raise

@@ -1,21 +1,12 @@
-"""The outbox in MySQL and MariaDB.
+"""Outbox SQL for MySQL and MariaDB.
 
-``UTC_TIMESTAMP(6)``: NOW and SYSDATE follow the session's time zone. Every batch is read from
-JSON first and the outbox second, by a forced index: whatever else the optimizer might choose
-(it scans small tables) would lock rows, or wait for rows, that the statement is not about.
+Times use ``UTC_TIMESTAMP(6)``, because NOW and SYSDATE depend on the session's time zone. Each
+batch statement reads its JSON first and joins the outbox through a forced index. Any other plan,
+such as a scan of a small table, would lock or wait for unrelated rows.
 
-One statement cannot both verify and mark here, and neither returns rows: the SELECT that locks
-reads whole rows, a plain SELECT looks for the oldest unsent row that is not among them (at READ
-COMMITTED each statement has a snapshot of its own), and an UPDATE by primary key marks.
-
-What the outbox asks of MySQL and MariaDB: the statements whose use is the same everywhere.
-
-Times and forced indexes: see the dialect.
-
-How rows are born in MySQL and MariaDB: reserved first, inserted together, ids read back.
-
-The reservation is a plain SELECT: a subquery of the INSERT on its own table fails on the
-auto-increment, and one INSERT … RETURNING there is not.
+An UPDATE here can neither verify order nor return rows, so a claim takes three statements. A
+locking SELECT reads whole rows, a plain SELECT finds the oldest unsent row outside that set (with a
+new snapshot, at READ COMMITTED), and an UPDATE by primary key claims them.
 """
 
 from collections.abc import Sequence
@@ -44,7 +35,7 @@ from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
 # only for the rows that fit into the batch.
 _SMALL_PAYLOAD = "IF(LENGTH(o.payload) * :limit <= 8388608, o.payload, NULL) AS payload"
 
-# What stands in several statements in the same words; later ones may stand in earlier ones.
+# Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
     "small_claimed_columns": ", ".join(
         _SMALL_PAYLOAD if column == "payload" else f"o.{column}" for column in CLAIMED_COLUMNS
@@ -61,7 +52,7 @@ FRAGMENTS = {
     place INT PATH '$.place', aggregate_type {key} PATH '$.aggregate_type',
     aggregate_id {key} PATH '$.aggregate_id', top BIGINT PATH '$.top',
     due_at DATETIME(6) PATH '$.due_at')) AS a""",
-    # A second: what differs by less is no step, but a moment between two readings.
+    # The one-second tolerance separates a clock step from the delay between two clock readings.
     "ahead": """(o.claimed_at > UTC_TIMESTAMP(6) + INTERVAL 1 SECOND
     OR (o.claim_token IS NULL AND o.failures = 0
         AND o.created_at > UTC_TIMESTAMP(6) + INTERVAL 1 SECOND))""",
@@ -73,18 +64,18 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
     "parked_until": """UTC_TIMESTAMP(6) + INTERVAL LEAST(GREATEST(
     TIMESTAMPDIFF(MICROSECOND, o.created_at, UTC_TIMESTAMP(6)), 60000000), 3600000000)
     MICROSECOND""",
-    # By id alone MySQL would read and sort all rows of the aggregate, though they are in order.
+    # With ORDER BY id alone, MySQL would read and sort all rows of the aggregate.
     "oldest_p": "ORDER BY p.aggregate_type, p.aggregate_id, p.id LIMIT 1",
-    # MySQL refuses to lock a JSON_TABLE, and MariaDB knows no OF: it passes over this comment.
+    # MySQL cannot lock a JSON_TABLE and needs OF. MariaDB lacks OF and ignores this comment.
     "of_o": "/*!80001 OF o */",
     "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
     "key": "VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
     "error": "VARCHAR(4000) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
 }
 
-# Of an aggregate's hindered rows a subquery reads the oldest, and the youngest where that one is
-# confirmed, but never searches them: MySQL runs it anew for each row of a hot aggregate. Order
-# does not hang on it: what is locked is verified afterwards.
+# lock_due reads only an aggregate's oldest blocking row, and the newest if the oldest is confirmed.
+# It never scans them, because MySQL reruns the subquery for each row of a hot aggregate. Order does
+# not depend on this filter, since the locked rows are verified afterwards.
 STATEMENTS = Statements(
     lock_due="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
@@ -276,8 +267,8 @@ _FRAGMENTS = {
     "key": "VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
 }
 
-# A snapshot older than the lock on the aggregate would miss a predecessor: nothing is born
-# owned above READ COMMITTED. Each server reads one of the comments, with its name for the level.
+# Above READ COMMITTED no row is claimed on insert, because a snapshot older than the aggregate's
+# lock could miss a predecessor. Each server executes the comment with its own variable name.
 _RESERVE = """
 SELECT UTC_TIMESTAMP(6) AS clock,
     UTC_TIMESTAMP(6) + INTERVAL :grace SECOND AS grace_end,
@@ -294,7 +285,7 @@ ORDER BY a.place
 
 _CLOCK = "SELECT UTC_TIMESTAMP(6) AS clock"
 
-# Placeholders only: the driver sends many rows in one statement of this shape.
+# VALUES has only placeholders, so that the driver can send many rows in one statement.
 _INSERT = """
 INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
     event_type, event_version, payload, headers, status, attempts, failures, due_at,
@@ -312,7 +303,11 @@ FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id}) ON o.message
 
 @attrs.frozen(kw_only=True)
 class MySqlInsert:
-    """Inserts rows of one table."""
+    """Inserts rows in three statements: check for predecessors, insert, and read the ids.
+
+    The check is a separate SELECT because a subquery on the INSERT's own table fails on the
+    auto-increment column. The ids are read back because MySQL has no INSERT ... RETURNING.
+    """
 
     _clock: Sql
     _reserve: Sql
@@ -321,7 +316,7 @@ class MySqlInsert:
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
-        """Put the table's names into the SQL."""
+        """Build the statements for a table."""
         names = _FRAGMENTS | names_of(table, dialect)
         return cls(
             clock=named(_CLOCK, names),
@@ -336,7 +331,7 @@ class MySqlInsert:
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
     ) -> dict[str, Inserted]:
-        """Insert rows in the given order, each owned if it may be."""
+        """Insert rows in the given order; see ``IOutboxDialect.insert``."""
         refuse_oversized(connection, rows)
         births = self._births(connection, rows, reservation)
         self._insert.execute_many(
@@ -360,7 +355,7 @@ class MySqlInsert:
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
     ) -> list[dict[str, Any]]:
-        """Return the state that each row is born with."""
+        """Return the initial status, claim and time columns of each row."""
         may_be_owned = ownable(rows, reservation)
         aggregates = {
             (row["aggregate_type"], row["aggregate_id"])
@@ -454,11 +449,11 @@ class MySqlDialect:
     """The SQL for one table in MySQL or MariaDB."""
 
     statements: Statements[Sql]
-    # For one transaction. For the connection it would have to be taken back afterwards, with two
-    # words more: a server that is lost in between is never given back to SQLAlchemy's pool.
+    # ``opening`` sets the level per transaction. Setting it on the connection takes two more
+    # statements to reset, and a connection lost in between is never returned to SQLAlchemy's pool.
     isolation_level: str | None = None
     opening: Sql | None = _OPENING
-    settles_beside_claims: bool = True
+    has_concurrent_writers: bool = True
     oldest_server: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
     _insert: MySqlInsert
     _gaps: Sql
@@ -468,7 +463,7 @@ class MySqlDialect:
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
-        """Put the table's names into the SQL."""
+        """Build the statements for a table."""
         names = FRAGMENTS | names_of(table, dialect)
         return cls(
             statements=prepared(STATEMENTS, names),
@@ -536,7 +531,7 @@ class MySqlDialect:
 
 
 def is_mariadb(dialect: sa.Dialect) -> bool:
-    """Say whether the server that the dialect has met is MariaDB."""
+    """Return whether the connected server is MariaDB."""
     return bool(getattr(dialect, "is_mariadb", False))
 
 

@@ -1,16 +1,8 @@
-"""The outbox in PostgreSQL.
+"""Outbox SQL for PostgreSQL.
 
-``clock_timestamp()``, never ``now()``: a transaction that has waited for an aggregate's lock
-began before the one that it waited for. Where it stands in a subquery it is read once, and the
-partial index on the due time is read as a range.
-
-What the outbox asks of PostgreSQL: the statements whose use is the same everywhere.
-
-``clock_timestamp()``, never ``now()``: see the dialect.
-
-How rows are born in PostgreSQL: reserved and inserted in one statement.
-
-``clock_timestamp()``, never ``now()``: see the dialect.
+Times use ``clock_timestamp()``. ``now()`` is the start of the transaction, which can precede that
+of the transaction whose lock it waited for. In a subquery, ``clock_timestamp()`` is evaluated once,
+which allows a range scan of the partial index on the due time.
 """
 
 from collections.abc import Sequence
@@ -33,7 +25,7 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import Row, as_json
 
-# What stands in several statements in the same words; later ones may stand in earlier ones.
+# Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
     "parked": """{aggregates}
 JOIN {outbox} AS o ON o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
@@ -43,7 +35,7 @@ WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > clock_times
     "ids": "SELECT CAST(value AS bigint) FROM json_array_elements_text(CAST(:batch AS json))",
     "texts": "SELECT value FROM json_array_elements_text(CAST(:batch AS json))",
     "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
-    # A second: what differs by less is no step, but a moment between two readings.
+    # The one-second tolerance separates a clock step from the delay between two clock readings.
     "ahead": """(o.claimed_at > clock_timestamp() + interval '1 second'
     OR (o.claim_token IS NULL AND o.failures = 0
         AND o.created_at > clock_timestamp() + interval '1 second'))""",
@@ -51,13 +43,12 @@ WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > clock_times
     GREATEST(clock_timestamp() - o.created_at, interval '1 minute'), interval '1 hour')""",
 }
 
-# The aggregates with a hindered row are read once and hashed, and only their rows are probed:
-# while some long transaction keeps dead rows alive, each probe of a hot aggregate passes over
-# all of them. With very many hindered rows every row is probed instead. The CASE keeps
-# the planner from making joins of this, whose order of rows or estimates might go wrong.
-# The hindered are read in the order of their index. Else the planner might read the table, and
-# hope to have its ten thousand soon: what is sent keeps its token, so that it takes most of what
-# is unsent to have one.
+# lock_due hashes the aggregates that have a blocking row, and probes only their rows. Probes can be
+# expensive: while a long transaction keeps dead tuples alive, each probe of a hot aggregate scans
+# all of them. With 10,000 or more blocking rows, every row is probed instead. The CASE stops the
+# planner from rewriting this into joins with a bad order or bad estimates. The ORDER BY forces an
+# index scan for the blocking rows. Sent rows keep their token, so the planner assumes that most
+# unsent rows have one, and would expect a table scan to reach the limit early.
 STATEMENTS = Statements(
     lock_due="""
 WITH hindered AS MATERIALIZED (
@@ -139,7 +130,7 @@ FROM json_to_recordset(CAST(:batch AS json))
     AS b (id bigint, claim_token text, error text, counted integer)
 WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
 """,
-    # Both looked up once, whatever the planner takes the table's size to be.
+    # Both CTEs are evaluated once, regardless of the planner's estimate of the table size.
     lock_newcomers="""
 WITH due AS MATERIALIZED (
     SELECT d.id, d.aggregate_type, d.aggregate_id FROM {outbox} AS d
@@ -256,10 +247,10 @@ FOR UPDATE OF o SKIP LOCKED
 )
 
 
-# A scalar subquery is probed row by row; EXISTS might become a hash over all unsent rows.
-# Above READ COMMITTED it is not evaluated at all. At REPEATABLE READ the snapshot may be older
-# than the lock on an aggregate that is inserted again: its deletion, and what that has raised,
-# would be missed. At SERIALIZABLE reading it costs false conflicts.
+# The predecessor check is a scalar subquery, which is probed per row. EXISTS could become a hash of
+# all unsent rows. The check is skipped above READ COMMITTED. At REPEATABLE READ, the snapshot may
+# predate the lock on a recreated aggregate and miss the events of its deletion. At SERIALIZABLE,
+# the read would cause false conflicts.
 _INSERT = """
 INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
     event_type, event_version, payload, headers, status, attempts, failures, due_at,
@@ -304,9 +295,9 @@ _MANY_ROWS = f"""(
     SELECT * FROM json_to_recordset(CAST(:batch AS json))
         AS b (place integer, ownable boolean,
             {", ".join(f"{name} {kind}" for name, kind in _COLUMNS.items())})
-)"""  # noqa: S608  # of the names above
-# What most transactions store: one event needs no JSON to be read, and comes without a token where
-# it may not be owned. Numbers travel as text: for each of them the driver would choose a type.
+)"""  # noqa: S608  # built from the constants above
+# Most transactions store one event, which needs no JSON parsing. The token is NULL if the row may
+# not be claimed. Numbers are sent as text, because the driver would choose a type per value.
 _ONE_ROW = f"""(
     SELECT 0 AS place, CAST(:claim_token AS text) IS NOT NULL AS ownable,
         {", ".join(f"CAST(CAST(:{name} AS text) AS {kind}) AS {name}" for name, kind in _TYPED)}
@@ -315,14 +306,14 @@ _ONE_ROW = f"""(
 
 @attrs.frozen(kw_only=True)
 class PostgreSqlInsert:
-    """Inserts rows of one table."""
+    """Inserts rows, and claims the eligible ones, in a single statement."""
 
     _insert_many: Sql
     _insert_one: Sql
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
-        """Put the table's names into the SQL."""
+        """Build the statements for a table."""
         names = names_of(table, dialect)
         return cls(
             insert_many=named(_INSERT, {"rows": _MANY_ROWS} | names),
@@ -348,7 +339,7 @@ class PostgreSqlInsert:
         if len(rows) > 1:
             return self._insert_many, insert_parameters(rows, reservation)
         (row,) = rows
-        may_be_owned = row["aggregate_version"] is not None  # see ``ownable``
+        may_be_owned = row["aggregate_version"] is not None  # see ``claimable_on_insert``
         parameters = row | reserved(reservation if may_be_owned else None)
         for name in _NUMBERS:
             value = parameters[name]
@@ -408,7 +399,7 @@ class PostgreSqlDialect:
     statements: Statements[Sql]
     isolation_level: str | None = "READ COMMITTED"
     opening: Sql | None = None
-    settles_beside_claims: bool = True
+    has_concurrent_writers: bool = True
     oldest_server: str = "PostgreSQL 12 (AS MATERIALIZED)"
     _insert: PostgreSqlInsert
     _take: Sql
@@ -416,7 +407,7 @@ class PostgreSqlDialect:
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
-        """Put the table's names into the SQL."""
+        """Build the statements for a table."""
         names = FRAGMENTS | names_of(table, dialect)
         return cls(
             statements=prepared(STATEMENTS, names),

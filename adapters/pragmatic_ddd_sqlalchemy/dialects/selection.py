@@ -1,4 +1,4 @@
-"""Which SQL a database speaks."""
+"""Selection of the outbox dialect for an engine."""
 
 import sqlalchemy as sa
 
@@ -17,12 +17,14 @@ _DIALECTS: dict[str, type[PostgreSqlDialect | MySqlDialect | SqliteDialect]] = {
 
 
 def outbox_dialect(table: sa.Table, dialect: sa.Dialect) -> IOutboxDialect:
-    """Return the SQL for a table on the kind of database that an engine talks to.
+    """Return the outbox dialect for a table and a SQLAlchemy dialect.
 
     Raises:
-        OutboxSchemaError: The outbox does not run on that kind of database.
+        OutboxSchemaError: The database is not supported.
     """
     kind = _DIALECTS.get(dialect.name)
     if kind is None:
-        raise OutboxSchemaError([f"no outbox on {dialect.name!r}, only on {', '.join(_DIALECTS)}"])
+        raise OutboxSchemaError(
+            [f"unsupported database {dialect.name!r}: expected one of {', '.join(_DIALECTS)}"]
+        )
     return kind.for_table(table, dialect)

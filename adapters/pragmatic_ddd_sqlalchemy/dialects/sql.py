@@ -1,9 +1,8 @@
-"""A statement of the outbox: compiled once, and handed to the driver as it is.
+"""SQL statements that are compiled once and passed directly to the driver.
 
-What SQLAlchemy does for each execution of a ``text()``, looking up its compiled form and
-processing its parameters, costs as much as all else that it does for it, and changes nothing here.
-Events of the engine and translation of errors are the same; ``schema_translate_map`` is applied
-here.
+Executing a ``text()`` looks up its compiled form and processes its parameters every time. That
+doubles SQLAlchemy's overhead, and these statements do not need it. Engine events and error wrapping
+still apply. This module applies ``schema_translate_map`` itself.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,12 +28,12 @@ def schema_of(table: sa.Table, bind: sa.Engine | sa.Connection) -> str | None:
 
 @attrs.frozen(eq=False)
 class _Compiled:
-    """A statement as a driver takes it.
+    """A statement compiled for one driver.
 
     Attributes:
-        template: With the placeholders of the driver, and ``{table}``.
+        template: The SQL with the driver's placeholders and ``{table}``.
         text: The template with the table's untranslated name.
-        names: The parameters in the order of their placeholders; ``None`` where these have names.
+        names: The parameter names in positional order, or ``None`` for named placeholders.
     """
 
     template: str
@@ -50,7 +49,7 @@ class _Compiled:
             return cls(template, template, positions)
         return cls(template, _with_table(template, table, table.schema, dialect), positions)
 
-    def given(self, parameters: Mapping[str, object]) -> Any:  # noqa: ANN401  # what drivers take
+    def given(self, parameters: Mapping[str, object]) -> Any:  # noqa: ANN401  # depends on the driver
         if self.names is None:
             return parameters
         return tuple(parameters[name] for name in self.names)
@@ -58,11 +57,11 @@ class _Compiled:
 
 @attrs.frozen(eq=False)
 class Sql:
-    """One statement, for whatever driver of its kind of database.
+    """A statement for one kind of database, usable with any of its drivers.
 
     Attributes:
-        text: With parameters such as ``:batch``.
-        table: What ``{table}`` stands for in the text.
+        text: The SQL, with parameters such as ``:batch``.
+        table: The table that replaces ``{table}``.
     """
 
     text: str
@@ -74,7 +73,7 @@ class Sql:
     def execute(
         self, connection: sa.Connection, parameters: Mapping[str, object] = _NOTHING
     ) -> "sa.CursorResult[*tuple[Any, ...]]":
-        """Execute it with one set of parameters."""
+        """Execute the statement with one set of parameters."""
         compiled = self._for(connection.dialect)
         text = self._translated(compiled, connection)
         return connection.exec_driver_sql(text, compiled.given(parameters))
@@ -82,13 +81,13 @@ class Sql:
     def execute_many(
         self, connection: sa.Connection, parameters: Sequence[Mapping[str, object]]
     ) -> None:
-        """Execute it with many sets of parameters."""
+        """Execute the statement once for each set of parameters."""
         compiled = self._for(connection.dialect)
         text = self._translated(compiled, connection)
         connection.exec_driver_sql(text, [compiled.given(one) for one in parameters])
 
     def text_for(self, dialect: sa.Dialect) -> str:
-        """Return what the driver of that dialect is given where no schema is translated."""
+        """Return the SQL for a dialect's driver, without schema translation."""
         return self._for(dialect).text
 
     def _translated(self, compiled: _Compiled, connection: sa.Connection) -> str:

@@ -1,11 +1,7 @@
-"""The outbox in SQLite.
+"""Outbox SQL for SQLite.
 
-There is one writer at a time, so nothing is ever locked by somebody else. Times are text in
-UTC, with the milliseconds that SQLite's clock has, written like SQLAlchemy's DateTime.
-
-What the outbox asks of SQLite: the statements whose use is the same everywhere.
-
-Times are text: see the dialect.
+SQLite has one writer at a time, so no row is ever locked by another transaction. Times are UTC text
+in the format of SQLAlchemy's ``DateTime``, with the millisecond precision of SQLite's clock.
 """
 
 from collections.abc import Sequence
@@ -28,11 +24,11 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json
 
-# What stands in several statements in the same words; later ones may stand in earlier ones.
+# Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
     "parked_until": """strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', min(3600.0,
         max(60.0, (julianday('now') - julianday(o.created_at)) * 86400.0)))) || '000'""",
-    # A second: what differs by less is no step, but a moment between two readings.
+    # The one-second tolerance separates a clock step from the delay between two clock readings.
     "ahead": """(o.claimed_at > {soon}
     OR (o.claim_token IS NULL AND o.failures = 0 AND o.created_at > {soon}))""",
     "soon": "(strftime('%Y-%m-%d %H:%M:%f', 'now', '+1 seconds') || '000')",
@@ -240,7 +236,7 @@ ORDER BY o.sent_at LIMIT :limit
 )
 
 
-# CASE, because AND would look for an older row in any case.
+# CASE short-circuits. With AND, the search for an older row would always run.
 _INSERT = """
 INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
     event_type, event_version, payload, headers, status, attempts, failures, due_at,
@@ -324,7 +320,7 @@ class SqliteDialect:
     statements: Statements[Sql]
     isolation_level: str | None = None
     opening: Sql | None = None
-    settles_beside_claims: bool = False  # there is one writer
+    has_concurrent_writers: bool = False
     oldest_server: str = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
     _insert: Sql
     _take: Sql
@@ -332,8 +328,8 @@ class SqliteDialect:
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
-        """Put the table's names into the SQL."""
-        # RETURNING knows no alias.
+        """Build the statements for a table."""
+        # RETURNING cannot use the table alias.
         returned = {"returned_columns": ", ".join(CLAIMED_COLUMNS)}
         names = FRAGMENTS | returned | names_of(table, dialect)
         return cls(
@@ -353,7 +349,7 @@ class SqliteDialect:
         reservation: Reservation | None,
     ) -> dict[str, Inserted]:
         inserted = self._insert.execute(connection, insert_parameters(rows, reservation))
-        # Not RETURNING claim_token IS NOT NULL: SQLite 3.40 says 1 for a NULL that was selected.
+        # SQLite 3.40 evaluates RETURNING claim_token IS NOT NULL to 1 for a selected NULL.
         return {
             row.message_id: Inserted(id=row.id, owned=row.claim_token is not None)
             for row in inserted

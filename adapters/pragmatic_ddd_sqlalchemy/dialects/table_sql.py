@@ -1,4 +1,4 @@
-"""One statement about one table, in the words of each kind of database."""
+"""A statement on one table, with a variant for each supported database."""
 
 from collections.abc import Mapping
 
@@ -12,7 +12,7 @@ from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.errors import server_code
 
 _KINDS = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
-# Of a transaction that waits for a lock, not of its beginning: see the outbox' own dialects.
+# The current time, not the start of the transaction, which may have waited for a lock.
 _NOW = {
     "postgresql": "clock_timestamp()",
     "mysql": "UTC_TIMESTAMP(6)",
@@ -25,13 +25,13 @@ _DUPLICATE_CODE = 1062
 
 @attrs.frozen(eq=False)
 class TableSql:
-    """A statement.
+    """Selects and caches the variant of a statement for a connection's database.
 
     Attributes:
-        table: What ``{table}`` stands for in it.
-        texts: By kind of database: ``postgresql``, ``mysql`` (MariaDB, too) and ``sqlite``.
-            ``{now}`` is the database's time, ``{for_update}`` locks where rows can be locked.
-        fragments: What else stands in it by a name in braces.
+        table: The table that replaces ``{table}``.
+        texts: The SQL for ``postgresql``, ``mysql`` (including MariaDB) and ``sqlite``. ``{now}``
+            is the database time, and ``{for_update}`` locks rows if the database can.
+        fragments: Replacements for other placeholders.
     """
 
     table: sa.Table
@@ -43,18 +43,18 @@ class TableSql:
     def alike(
         cls, table: sa.Table, text: str, fragments: Mapping[str, str] | None = None
     ) -> "TableSql":
-        """Return one that is in the same words everywhere."""
+        """Create a statement that has the same text on every database."""
         return cls(table, dict.fromkeys(_NOW, text), fragments or {})
 
     def is_for(self, connection: sa.Connection) -> bool:
-        """Say whether there is such a statement on the database that a connection leads to."""
+        """Return whether there is a variant for the connection's database."""
         return _KINDS.get(connection.dialect.name) in self.texts
 
     def on(self, connection: sa.Connection) -> Sql:
-        """Return it for the database that a connection leads to.
+        """Return the variant for the connection's database.
 
         Raises:
-            OutboxSchemaError: Nothing of this package runs there.
+            OutboxSchemaError: The database is not supported.
         """
         dialect = connection.dialect
         statement = self._made.get(dialect.name)
@@ -65,11 +65,13 @@ class TableSql:
     def _for(self, dialect: sa.Dialect) -> Sql:
         kind = _KINDS.get(dialect.name)
         if kind is None:
-            raise OutboxSchemaError([f"no inbox on {dialect.name!r}, only on {', '.join(_KINDS)}"])
+            raise OutboxSchemaError(
+                [f"unsupported database {dialect.name!r}: expected one of {', '.join(_KINDS)}"]
+            )
         everywhere = {"now": _NOW[kind], "for_update": _FOR_UPDATE[kind]}
         return named(self.texts[kind], {**self.fragments, **everywhere, "table": self.table})
 
 
 def is_duplicate(error: IntegrityError) -> bool:
-    """Say whether MySQL or MariaDB has refused a key that is there already."""
+    """Return whether this is the duplicate key error of MySQL or MariaDB."""
     return server_code(error) == _DUPLICATE_CODE

@@ -1,7 +1,7 @@
-"""The SQL of the inbox that keeps a row for each aggregate.
+"""SQL for the watermark inbox, which has one row per subscriber and aggregate.
 
 Skipped ranges are rows of the same table, so they need no migration. They are read and written
-only while the aggregate's watermark row is locked.
+only while the aggregate's watermark row is locked. Their columns hold::
 
     aggregate_type                           "skipped range " and a digest of the aggregate's key
     aggregate_id                             the exclusive lower bound, as epoch.version.index
@@ -42,7 +42,7 @@ WHERE subscriber = :subscriber AND aggregate_type = :aggregate_type
 ORDER BY epoch, aggregate_version, event_index LIMIT 1 {for_update}
 """
 _LOOK = "SELECT epoch, aggregate_version, event_index FROM {table} WHERE {it} {for_update}"
-# One statement. What it does not move it has locked all the same.
+# This locks the row even if it does not update it.
 _UPSERT = """
 INSERT INTO {table} AS t (subscriber, aggregate_type, aggregate_id, epoch, aggregate_version,
     event_index, handled_at)
@@ -51,8 +51,9 @@ VALUES (:subscriber, :aggregate_type, :aggregate_id, :epoch, :aggregate_version,
 ON CONFLICT (subscriber, aggregate_type, aggregate_id) DO UPDATE SET {to}
 WHERE (t.epoch, t.aggregate_version, t.event_index) < (:epoch, :aggregate_version, :event_index)
 """
-# MySQL and MariaDB do not say whether they have inserted or left a row as it was. So it is there
-# first, at a place before all others, and then moved. The assignment changes nothing, and locks.
+# The row count on MySQL and MariaDB does not distinguish an insert from an unchanged row. So the
+# row is first inserted at the position before all events, and then moved. The no-op assignment
+# locks an existing row.
 _OPEN = """
 INSERT INTO {table} (subscriber, aggregate_type, aggregate_id, epoch, aggregate_version,
     event_index, handled_at)
@@ -70,11 +71,7 @@ Row = dict[str, Any]
 
 @attrs.frozen(eq=False)
 class WatermarkSql:
-    """The statements for one table, whatever database a connection leads to.
-
-    Attributes:
-        table: Made by ``watermark_table``.
-    """
+    """The statements for one ``watermark_table``, on any supported database."""
 
     table: sa.Table
     _advance: TableSql = attrs.field(init=False)
@@ -120,7 +117,7 @@ class WatermarkSql:
         return TableSql(self.table, texts, _FRAGMENTS)
 
     def advance(self, connection: sa.Connection, row: Row, origin: Row) -> bool:
-        """Move a row from a place to another; return ``False`` where it is not at the first."""
+        """Move a row from the position ``origin``; return ``False`` if it is not there."""
         parameters = row | {f"from_{name}": value for name, value in origin.items()}
         return self._advance.on(connection).execute(connection, parameters).rowcount == 1
 
@@ -137,18 +134,18 @@ class WatermarkSql:
         statement.on(connection).execute(connection, row | place_columns(BEFORE_ALL))
 
     def raise_to(self, connection: sa.Connection, row: Row) -> bool:
-        """Move a row, or insert it; return ``False`` where it is at that place, or a later one."""
+        """Advance or insert a row; return ``False`` if it is already at or past the position."""
         if self._open.is_for(connection):
             self._open.on(connection).execute(connection, row)
         return self._raise.on(connection).execute(connection, row).rowcount == 1
 
     def look(self, connection: sa.Connection, row: Row) -> EventPlace | None:
-        """Lock a row, and return its place; ``None``: there is none."""
+        """Lock a row and return its position, or ``None`` if it does not exist."""
         found = self._look.on(connection).execute(connection, row).one_or_none()
         return None if found is None else _place(*found)
 
     def move(self, connection: sa.Connection, row: Row) -> None:
-        """Give a locked row another place."""
+        """Set the position of a locked row."""
         self._move.on(connection).execute(connection, row)
 
     def find_skipped(

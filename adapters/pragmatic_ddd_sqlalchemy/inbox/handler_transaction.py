@@ -1,19 +1,14 @@
-"""The transaction that a handler works in: begun, committed and rolled back for it.
+"""The transaction in which an inbox marks an event as handled and runs its handler.
 
-    begin ──▶ mark ──▶ already there, or a gap ──▶ roll back
-               │  └──▶ lost a race: from the beginning, a few times
-               └──▶ handler ──▶ the same transaction is still open, and whole ──▶ commit
-                        └── it commits ──▶ refused before anything is committed
+The inbox begins and ends it::
 
-A handler that committed in its midst would leave a mark for what it has yet to do.
+    begin ──▶ mark ──▶ duplicate or gap ──▶ roll back
+               │  └──▶ conflict ──▶ retry in a new transaction
+               └──▶ handler ──▶ transaction still open and intact ──▶ commit
 
-What a session writes on another connection than the one that matters: a second fact.
-
-    sessionmaker(engine, binds={Report: reports_engine})
-
-    COMMIT on the one ──▶ COMMIT on the other: it may fail, and the first is there already
-
-Reading elsewhere is fine.
+A commit by the handler is rejected, because it would mark the event before the work is done. So is
+a write to another engine of the session (``binds=``), because the second COMMIT could fail after
+the first has succeeded. Reading from another engine is allowed.
 """
 
 import contextlib
@@ -44,7 +39,7 @@ AnswerT = TypeVar("AnswerT")
 
 
 def add_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
-    """Like ``event.listen``, also for a connection of an ``execution_options()`` engine."""
+    """Like ``event.listen``, but works on connections of an ``execution_options()`` engine."""
     try:
         sa.event.listen(connection, name, listener)
     except InvalidRequestError:
@@ -77,8 +72,8 @@ def _flat_dispatch(connection: sa.Connection, name: str) -> Iterator[None]:
         dispatch.parent = parent
 
 
-# As SQLAlchemy compiles it, or as somebody has written it by hand; also behind the comments of a
-# tracer. What is passed over is never tried in another way: many comments would take for ever.
+# Matches compiled and hand-written SQL, including after tracing comments. The prefix is possessive,
+# because backtracking over many comments would take exponential time.
 _WRITES = re.compile(
     r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
     r"(?:(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE|CALL)\b"
@@ -90,7 +85,7 @@ _WRITES = re.compile(
 
 @contextlib.contextmanager
 def writes_elsewhere_refused(session: Session, connection: sa.Connection) -> Iterator[None]:
-    """Have a session's writes raise an UnitOfWorkError where they go to another engine."""
+    """Raise ``UnitOfWorkError`` when the session writes to another engine."""
     others: list[sa.Connection] = []
 
     def notice(_: object, __: object, begun: sa.Connection) -> None:
@@ -117,51 +112,51 @@ def _refuse_write(
 ) -> None:
     if _WRITES.match(statement):
         raise UnitOfWorkError(
-            f"the handler writes to {connection.engine.url!r} as well, which is not committed "
-            "together with the mark of its event: have it write where the inbox is"
+            f"the handler writes to {connection.engine.url!r}, which is not committed atomically "
+            "with the inbox: write only to the inbox's database"
         )
 
 
 _TRIES = 8
 _JOINS_NONE = (
-    "an inbox joins none, because what it has marked must be committed when it says that an event "
-    "was handled"
+    "the inbox cannot join a transaction, because it must commit before it reports an event as "
+    "handled"
 )
 
 
 @attrs.define(eq=False)
 class _CommitGuard:
-    """Refuses the commits of a connection, by its session or not, until it is opened."""
+    """Rejects every commit of a connection, direct or by its session, until it is opened."""
 
     is_open: bool = False
 
     def check(self, connection: sa.Connection) -> None:
-        """Refuse a commit.
+        """Reject the commit unless the guard is open.
 
         Raises:
-            UnitOfWorkError: It is not open; the transaction is rolled back.
+            UnitOfWorkError: The guard is closed. The transaction has been rolled back.
         """
         if self.is_open:
             return
-        # SQLAlchemy takes a commit that fails for one that has ended the transaction.
-        with contextlib.suppress(Exception):  # of a connection that is lost
+        # SQLAlchemy assumes that a failed commit has ended the transaction.
+        with contextlib.suppress(Exception):  # the connection may be lost
             connection.dialect.do_rollback(connection.connection)
         raise UnitOfWorkError(
-            "the inbox commits what a handler has written, together with its mark: the handler "
-            "must not"
+            "the handler must not commit: the inbox commits the handler's changes when it marks "
+            "the event as handled"
         )
 
 
 @attrs.frozen(eq=False)
 class HandlerTransactions(Generic[WorkT]):
-    """Runs handlers in transactions of their own.
+    """Runs each handler in a new transaction.
 
     Attributes:
-        begin: Makes what a handler works in: a sessionmaker, or a ``SqlAlchemyUnitsOfWork``.
-        table: The inbox's; a session with several binds works where that is bound.
+        begin: A sessionmaker or a ``SqlAlchemyUnitsOfWork``.
+        table: The inbox table. It selects the bind if the session has several.
 
     Raises:
-        TypeError: It makes neither; shown at the first event.
+        TypeError: At the first event, if ``begin`` returns neither a session nor a unit of work.
     """
 
     begin: Callable[[], WorkT] = attrs.field(validator=is_callable())
@@ -177,22 +172,22 @@ class HandlerTransactions(Generic[WorkT]):
         mark: Callable[[sa.Connection], AnswerT | None],
         handler: Callable[[WorkT], object],
     ) -> AnswerT | None:
-        """Mark, call the handler, and commit, all in one transaction.
+        """Mark the event, call the handler and commit, all in one transaction.
 
         Args:
-            mark: Writes the mark; or returns why the handler is not to be called. Repeated, in a
-                new transaction, where somebody else was faster.
+            mark: Marks the event, or returns a reason to skip the handler. After a conflict it is
+                retried in a new transaction.
             handler: Called at most once.
 
         Returns:
-            What ``mark`` has returned: nothing was written then; ``None``: all is committed.
+            ``None`` after a commit. Otherwise the reason from ``mark``, and nothing was written.
 
         Raises:
-            ConcurrencyError: Somebody else was faster.
+            ConcurrencyError: A concurrent transaction changed the same data.
             OutboxStoreError: The database failed.
-            UnitOfWorkError: The handler has ended the transaction, or written in another one, or
-                it would not be one.
-            Exception: Whatever the handler raises.
+            UnitOfWorkError: The handler ended the transaction or wrote outside it, or the session
+                cannot provide an atomic transaction.
+            Exception: Any error from the handler.
         """
         for tries in range(1, _TRIES):
             try:
@@ -212,8 +207,8 @@ class HandlerTransactions(Generic[WorkT]):
     ) -> AnswerT | None:
         work = self.begin()
         session = _session_of(work)
-        if session.in_transaction():  # it is somebody else's, and is left to them
-            raise UnitOfWorkError(f"the session is in a transaction already: {_JOINS_NONE}")
+        if session.in_transaction():  # do not close a transaction that the caller owns
+            raise UnitOfWorkError(f"the session is already in a transaction: {_JOINS_NONE}")
         with work:
             connection = self._connection(session)
             answer = self._marked(connection, mark)
@@ -224,25 +219,28 @@ class HandlerTransactions(Generic[WorkT]):
     def _connection(self, session: Session) -> sa.Connection:
         if session.twophase:
             raise UnitOfWorkError(
-                "an inbox takes no part in two-phase commits: what is prepared is neither handled "
-                "nor free to be handled by another one"
+                "the inbox does not support two-phase commits, because a prepared event is "
+                "neither handled nor available to another consumer: use a session without "
+                "twophase=True"
             )
         try:
             bind = session.get_bind(clause=self._write)
         except UnboundExecutionError as error:
             raise UnitOfWorkError(
-                f"the session has no bind for the inbox: bind {self.table.fullname} where its "
-                "handlers write"
+                f"the session has no bind for the inbox: bind {self.table.fullname} to the engine "
+                "that the handlers write to"
             ) from error
         if isinstance(bind, sa.Connection) and bind.in_transaction():
-            raise UnitOfWorkError(f"the session joins its connection's: {_JOINS_NONE}")
+            raise UnitOfWorkError(
+                f"the session's connection is already in a transaction: {_JOINS_NONE}"
+            )
         with translated():
             connection = session.connection(bind_arguments={"bind": bind})
         watch_errors(connection.dialect)
         if commits_each_statement(connection):
             raise UnitOfWorkError(
-                "the session's connection is in AUTOCOMMIT, where the mark and what the handler "
-                "writes are two facts"
+                "the session's connection is in AUTOCOMMIT, so the inbox row and the handler's "
+                "changes would not be stored atomically"
             )
         if not is_safe(getattr(connection.engine, "_proxied", connection.engine)):
             problem = f"{connection.engine.url!r} would begin transactions too late"
@@ -274,8 +272,8 @@ class HandlerTransactions(Generic[WorkT]):
             is_active = root is not None and root.is_active
             if not is_active or (session.get_transaction(), root) != begun:
                 raise UnitOfWorkError(
-                    "the handler has ended the transaction in which the event is marked: leave "
-                    "that to the inbox"
+                    "the handler has ended the transaction in which the event is marked: only "
+                    "the inbox may commit, roll back or close it"
                 )
             with translated(connection):
                 refuse_undone(connection)
@@ -289,7 +287,7 @@ class HandlerTransactions(Generic[WorkT]):
 
 
 class _LostRaceError(Exception):
-    """A mark could not be written because of what others did at the same time."""
+    """Marking the event failed because of a concurrent transaction."""
 
     def __init__(self, error: DBAPIError) -> None:
         super().__init__(error)
@@ -298,7 +296,7 @@ class _LostRaceError(Exception):
 
 @contextlib.contextmanager
 def _commits_guarded(session: Session, connection: sa.Connection) -> Iterator[_CommitGuard]:
-    """Guard them until the end: both may be used again."""
+    """Install the guards for this block only, since session and connection may be reused."""
     guard = _CommitGuard()
     add_listener(connection, "commit", guard.check)
     try:
@@ -314,5 +312,6 @@ def _session_of(work: object) -> Session:
     if isinstance(work, Session):
         return work
     raise TypeError(
-        f"{safe_repr(work)}: the inbox works in what a sessionmaker, or SqlAlchemyUnitsOfWork, makes"
+        "begin must be a sessionmaker or a SqlAlchemyUnitsOfWork, but it returned "
+        f"{safe_repr(work)}"
     )

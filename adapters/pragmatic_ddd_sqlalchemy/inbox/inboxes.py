@@ -1,22 +1,11 @@
-"""An inbox in a table: one row for each event that a subscriber has handled.
+"""Table-backed inboxes: one row per handled event, or one watermark per aggregate.
 
-    inbox = SqlAlchemyInbox(sessions)           # or SqlAlchemyUnitsOfWork(sessions)
-    manager.register_subscriber("ship", OrderPaid, once(inbox, "ship", ship))
+Both wrap a handler in the same way::
 
     def ship(event: OrderPaid, session: Session) -> None: ...
 
-The row is inserted before the handler is called, in its transaction: a second delivery at the
-same time waits at the key until the first one has committed, and is dropped, or has failed, and
-goes on.
-
-An inbox that keeps one row for each aggregate: the place of its last event that was handled.
-
-    inbox = SqlAlchemyWatermarkInbox(sessions)
-    manager.register_subscriber("ship", OrderPaid, once(inbox, "ship", ship, on_gap=Wait()))
-
-One statement, in the handler's transaction, moves the row from the place before an event to its
-own; where the row is elsewhere, it is looked at: see ``verdict_on``. What is not there yet is not
-locked: on MySQL and MariaDB that would lock the gap where it is missing, for all new aggregates.
+    inbox = SqlAlchemyInbox(sessions)  # or SqlAlchemyWatermarkInbox(sessions)
+    manager.register_subscriber("ship", OrderPaid, once(inbox, "ship", ship))
 """
 
 import datetime as dt
@@ -40,15 +29,19 @@ from pragmatic_ddd_sqlalchemy.tables import inbox_table, watermark_table
 
 @attrs.define(eq=False)
 class SqlAlchemyInbox(Generic[WorkT]):
-    """Drops each event that comes again, in whatever order they come. It keeps no order itself.
+    """Drops duplicate events, in whatever order they arrive. It does not enforce order.
+
+    One row per subscriber and event is inserted in the handler's transaction, before the handler
+    runs. A concurrent duplicate waits on that key. It is dropped if the first delivery commits, and
+    handled if that fails.
 
     Attributes:
-        begin: Makes what handlers work in: a sessionmaker, with an outbox or without, or a
-            ``SqlAlchemyUnitsOfWork``.
-        table: Made by ``inbox_table``, in the database to which the handlers write.
+        begin: Creates the session or unit of work for each handler call: a sessionmaker, with or
+            without an outbox, or a ``SqlAlchemyUnitsOfWork``.
+        table: A table from ``inbox_table``, in the database that the handlers write to.
 
     Raises:
-        TypeError: Something else was given than is asked for.
+        TypeError: An argument has the wrong type.
     """
 
     begin: Callable[[], WorkT]
@@ -76,19 +69,20 @@ class SqlAlchemyInbox(Generic[WorkT]):
         return Handling.HANDLED if answer is None else answer
 
     def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
-        """Forget, in one transaction, events that were handled long ago; return how many.
+        """Delete old inbox rows in one transaction, and return how many were deleted.
 
-        What is forgotten and comes again is handled again. Call it until it returns less than
-        ``batch_size``. Of two callers at once, one may get less and leave the rest to the other.
+        An event that is redelivered after its row was deleted is handled again. Repeat the call
+        until it returns less than ``batch_size``. With concurrent calls, one may delete fewer rows
+        and leave the rest to the other.
 
         Args:
-            older_than: Longer than an event can come again: see the retention of the outbox and
-                of the broker.
-            batch_size: The most that it deletes.
+            older_than: The minimum age. It must exceed the time in which an event can be
+                redelivered, which depends on the retention of the outbox and the broker.
+            batch_size: The maximum number of rows to delete.
 
         Raises:
-            OutboxStoreError: The database failed; nothing was deleted.
-            TypeError: Something else was given than is asked for.
+            OutboxStoreError: The database failed. Nothing was deleted.
+            TypeError: An argument has the wrong type.
             ValueError: ``batch_size`` is below 1.
         """
         check_type("older_than", older_than, dt.timedelta)
@@ -111,22 +105,25 @@ _KEYS = ("subscriber", "aggregate_type", "aggregate_id")
 
 @attrs.define(eq=False)
 class SqlAlchemyWatermarkInbox(Generic[WorkT]):
-    """Drops what comes again, and what comes after a later event of its aggregate; sees gaps.
+    """Drops duplicate and late events, and detects gaps, with one watermark per aggregate.
 
-    Its subscriber is to be given every event of an aggregate, under one name, without a
-    condition and without a delay: what it is not given is missing. Rows are never purged.
+    The watermark is the sequence position of the last handled event. It advances in the handler's
+    transaction, normally with one statement. The subscriber must receive every event of an
+    aggregate under one name, without a condition or delay, because any other event counts as
+    missing. Rows are never purged.
 
     Each range of events that a watermark skips takes one more row, so that a redriven dead letter
-    in that range is handled, once.
+    in that range is handled once.
 
     Attributes:
-        begin: Makes what handlers work in: a sessionmaker, with an outbox or without, or a
-            ``SqlAlchemyUnitsOfWork``.
-        table: Made by ``watermark_table``, in the database to which the handlers write.
-        unplaced: Handles events without a place; ``None``: they are refused.
+        begin: Creates the session or unit of work for each handler call: a sessionmaker, with or
+            without an outbox, or a ``SqlAlchemyUnitsOfWork``.
+        table: A table from ``watermark_table``, in the database that the handlers write to.
+        unplaced: The inbox for events without a sequence position. With ``None``, such events are
+            rejected.
 
     Raises:
-        TypeError: Something else was given than is asked for.
+        TypeError: An argument has the wrong type.
     """
 
     begin: Callable[[], WorkT]
@@ -161,7 +158,11 @@ class SqlAlchemyWatermarkInbox(Generic[WorkT]):
         return Handling.HANDLED if answer is None else answer
 
     def _advance(self, connection: sa.Connection, arrival: Arrival, row: Row) -> bool:
-        """Move the watermark without reading it, if the event directly follows it."""
+        """Move the watermark without reading it, if the event directly follows it.
+
+        For a first event the row is inserted, not locked. On MySQL and MariaDB, locking a missing
+        row takes a gap lock, which would block other new aggregates.
+        """
         if not skipped_by(arrival, BEFORE_ALL):  # the aggregate's first event
             return self._sql.raise_to(connection, row)
         if arrival.previous is None:

@@ -1,22 +1,22 @@
-"""A query whose result is read by pages, or scrolled through.
+"""Offset pagination and keyset scrolling over a totally ordered query.
 
-query = OrderedQuery(
-    sa.select(orders.c.id, orders.c.total),
-    Keyset([orders.c.placed_at.desc(), orders.c.id]),
-    lambda row: OrderSummary(order_id=row.id, total=row.total),
-)
-query.page(session, PageRequest(number=3), where=orders.c.total > 100)
-query.scroll(session, after=position, limit=50)
+Define a query once and read it either way::
 
-A total order of a result, and the condition that a row comes behind another one.
+    query = OrderedQuery(
+        sa.select(orders.c.id, orders.c.total),
+        Keyset([orders.c.placed_at.desc(), orders.c.id]),
+        lambda row: OrderSummary(order_id=row.id, total=row.total),
+    )
+    query.page(session, PageRequest(number=3), where=orders.c.total > 100)
+    query.scroll(session, after=position, limit=50)
 
-    newest_first = Keyset([orders.c.placed_at.desc(), orders.c.id])
+Scrolling selects the rows after a position with one of two conditions::
 
-    uniform, without NULLs    a >= :a AND (a, b) > (:a, :b)
-    mixed, or with NULLs      a >= :a AND (a > :a OR a = :a AND (b < :b OR ...))
+    one direction, no NULLs       a >= :a AND (a, b) > (:a, :b)
+    mixed directions, or NULLs    a >= :a AND (a > :a OR a = :a AND (b < :b OR ...))
 
-The first comparison is implied by the rest. It is there for databases that find no range of an
-index in the rest: MariaDB in the first form, PostgreSQL in the second.
+The first comparison is redundant. It enables an index range scan, on MariaDB for the first form and
+on PostgreSQL for the second.
 """
 
 import hashlib
@@ -43,34 +43,34 @@ _NULLS = {operators.nulls_first_op: True, operators.nulls_last_op: False}
 _DIRECTIONS = {operators.desc_op: True, operators.asc_op: False}
 _ROUNDING = frozenset({"round", "truncate", "floor", "ceil", "ceiling"})
 _ROUNDED = (
-    "keys: {} is {}, which come back rounded, so that rows would be missed or met twice: sort by "
-    "whole numbers, or by an ExactDecimalType"
+    "keys: {} is {} and is rounded when read, so rows would be skipped or repeated: sort by an "
+    "integer or an ExactDecimalType"
 )
 
 
 @attrs.frozen(eq=False, kw_only=True)
 class SortKey:
-    """A column or an expression, its direction, and where its NULLs stand.
+    """One sort expression with its direction and NULL ordering.
 
     Attributes:
-        column: What is compared.
+        column: The column or expression.
         is_descending: Whether the greatest value comes first.
-        nulls_first: Where NULLs stand; ``None`` where there are none.
+        nulls_first: Whether NULLs come first, or ``None`` if the column is NOT NULL.
     """
 
-    column: sa.ColumnElement[Any]  # of whatever type
+    column: sa.ColumnElement[Any]
     is_descending: bool = False
     nulls_first: bool | None = None
 
     @classmethod
     def of(cls, expression: sa.SQLColumnExpression[Any]) -> Self:
-        """Read what ``order_by`` would take, such as ``column.desc().nulls_last()``.
+        """Parse an ``order_by`` argument, such as ``column.desc().nulls_last()``.
 
         Raises:
-            TypeError: It is no column, or one of floats, which come back rounded.
-            ValueError: It may be NULL, and does not say where NULLs stand.
+            TypeError: It is not a column expression, or it is a float, which is rounded when read.
+            ValueError: It is nullable and has no NULL ordering.
         """
-        # Any: what was given is checked below; an attribute that is mapped has its column inside.
+        # Unwrap a mapped attribute. The type is checked below.
         element: Any = getattr(expression, "expression", expression)
         is_descending, nulls_first = False, None
         while isinstance(element, sa.UnaryExpression) and element.modifier is not None:
@@ -79,43 +79,43 @@ class SortKey:
             element = element.element
         check_type("keys", element, sa.ColumnElement)
         if isinstance(element.type, sa.Float):
-            raise TypeError(_ROUNDED.format(element, "of floats"))
+            raise TypeError(_ROUNDED.format(element, "a float"))
         if nulls_first is None and not (isinstance(element, sa.Column) and not element.nullable):
             raise ValueError(
-                f"keys: {element} may be NULL: say .nulls_first() or .nulls_last(), or sort by a "
-                "column that is NOT NULL"
+                f"keys: {element} may be NULL: add .nulls_first() or .nulls_last(), or sort by a "
+                "NOT NULL column"
             )
         return cls(column=element, is_descending=is_descending, nulls_first=nulls_first)
 
     @property
     def text(self) -> str:
-        """What it is, in words that are the same in each process."""
+        """A description of the key that is identical in every process."""
         compiled = self.column.compile()
         nulls = {None: "", True: " nulls first", False: " nulls last"}[self.nulls_first]
         direction = "desc" if self.is_descending else "asc"
         return f"{compiled} {sorted(compiled.params.items())} {direction}{nulls}"
 
     def check_exact(self, dialect: sa.Dialect) -> None:
-        """Refuse what a database gives back rounded, but compares as it is.
+        """Reject a key that the database compares more precisely than it returns it.
 
         Raises:
-            TypeError: It is a ``Numeric`` on SQLite, which has only floats for them; or a
-                quotient on MySQL, which compares more places of it than it gives back.
+            TypeError: The key is a ``Numeric`` on SQLite, which stores it as a float, or a quotient
+                on MySQL.
         """
         kind = self.column.type.dialect_impl(dialect)
         if dialect.name == "sqlite" and isinstance(kind, sa.Numeric):
-            raise TypeError(_ROUNDED.format(self.column, "of floats on SQLite"))
+            raise TypeError(_ROUNDED.format(self.column, "a float on SQLite"))
         if dialect.name == "mysql" and not is_mariadb(dialect) and _divides(self.column):
             raise TypeError(
-                f"keys: {self.column} has a quotient or an average, which MySQL gives back "
-                "rounded, so that rows would be missed or met twice: name its places, as in "
+                f"keys: {self.column} contains a quotient or an average, which MySQL rounds when "
+                "it is read, so rows would be skipped or repeated: specify its scale, as in "
                 "cast(key, Numeric(20, 6))"
             )
 
     def order_by(self) -> Iterator[sa.ColumnElement[Any]]:
-        """Yield what ``order_by`` takes on every database.
+        """Yield portable ``order_by`` arguments.
 
-        By itself each has NULLs elsewhere, and not all know NULLS FIRST.
+        Databases differ in their default NULL ordering, and not all support NULLS FIRST.
         """
         if self.nulls_first is not None:
             is_null = self.column.is_(None)
@@ -123,7 +123,7 @@ class SortKey:
         yield self.column.desc() if self.is_descending else self.column.asc()
 
     def behind(self, value: ScrollValue) -> Condition:
-        """Return the condition that a row comes behind that value."""
+        """Return the condition that a row sorts after the value."""
         if value is None:
             return self.column.is_not(None) if self.nulls_first else sa.false()
         found = self.literal(value)
@@ -135,18 +135,18 @@ class SortKey:
         return self.column.is_(None) if value is None else self.column == self.literal(value)
 
     def not_before(self, value: ScrollValue) -> Condition:
-        """Return the condition that a row has that value or comes behind it; without NULLs."""
+        """Return the condition that a row sorts at or after the value, for a NOT NULL key."""
         found = self.literal(value)
         return self.column <= found if self.is_descending else self.column >= found
 
     def literal(self, value: ScrollValue) -> sa.ColumnElement[Any]:
-        """Return a value as one of the column's type."""
+        """Bind a value with the column's type."""
         return sa.literal(value, self.column.type)
 
 
 def _divides(element: object) -> bool:
-    """Say whether its value comes of a division or an average whose places nothing settles."""
-    if isinstance(element, sa.ColumnClause):  # that of a subquery stands for an expression
+    """Return whether an expression contains a division or average without an explicit scale."""
+    if isinstance(element, sa.ColumnClause):  # a subquery's column may wrap an expression
         return any(_divides(one) for one in element.base_columns if one is not element)
     if isinstance(element, sa.Select):
         return any(map(_divides, element.selected_columns))
@@ -168,19 +168,18 @@ def _sort_keys(keys: Iterable[sa.SQLColumnExpression[Any]]) -> tuple[SortKey, ..
 
 @attrs.frozen(eq=False)
 class Keyset:
-    """Sort keys, of which no two rows have the same.
+    """Sort keys that define a total order: no two rows have the same values.
 
     Attributes:
-        keys: Columns or expressions, as ``order_by`` takes them: ``.desc()``, ``.nulls_last()``.
-            Among them are all columns of a primary key, or of a UNIQUE constraint that are
-            NOT NULL; the last one as a rule, the tie-breaker.
-        is_unique: Your word that no two rows have the same keys, where that does not show: in a
-            view, or in a query that groups. Rows of a join may have a primary key in common.
+        keys: Columns or expressions as for ``order_by``, optionally with ``.desc()`` or
+            ``.nulls_last()``. They must include all columns of a primary key or of a UNIQUE
+            constraint on NOT NULL columns, usually last as the tie-breaker.
+        is_unique: Declares that the keys are unique when the schema does not show it, as in a view
+            or a grouped query. Note that the rows of a join can share a primary key.
 
     Raises:
-        TypeError: One is no column, or one of floats.
-        ValueError: One may be NULL, and does not say where NULLs stand; or two rows might have
-            the same.
+        TypeError: A key is not a column expression, or is a float.
+        ValueError: A nullable key has no NULL ordering, or the keys may not be unique.
     """
 
     keys: tuple[SortKey, ...] = attrs.field(converter=_sort_keys)
@@ -189,12 +188,12 @@ class Keyset:
 
     def __attrs_post_init__(self) -> None:
         if not self.keys:
-            raise ValueError("keys = []: at least one")
+            raise ValueError("keys must contain at least one column, got none")
         if not self.is_unique and not _identify_a_row(self.keys):
             named = ", ".join(str(key.column) for key in self.keys)
             raise ValueError(
-                f"keys: two rows may have the same {named}: add the primary key as the last one, "
-                "or say is_unique=True if you know that it is"
+                f"keys: two rows may have the same {named}: add the primary key as the last key, "
+                "or pass is_unique=True if the keys are known to be unique"
             )
 
     @_order.default
@@ -203,49 +202,49 @@ class Keyset:
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def order_by(self) -> list[sa.ColumnElement[Any]]:
-        """Return what ``order_by`` takes."""
+        """Return the arguments for ``Select.order_by``."""
         return [element for key in self.keys for element in key.order_by()]
 
     def columns(self) -> list[sa.Label[Any]]:
-        """Return what to select beside a row to know its position."""
+        """Return the extra columns to select in order to get a row's position."""
         return [key.column.label(f"_key_{number}") for number, key in enumerate(self.keys)]
 
     def check_exact(self, dialect: sa.Dialect) -> None:
-        """Refuse keys that a database gives back rounded.
+        """Reject keys that the database rounds when they are read.
 
         Raises:
-            TypeError: One is a ``Numeric`` on SQLite, or a quotient on MySQL.
+            TypeError: A key is a ``Numeric`` on SQLite, or a quotient on MySQL.
         """
         for key in self.keys:
             key.check_exact(dialect)
 
     def position(self, values: Sequence[ScrollValue]) -> ScrollPosition:
-        """Return the position behind the row that has these keys.
+        """Return the position after the row with these key values.
 
         Raises:
-            TypeError: A value does not compare exactly.
-            ValueError: One is NULL, against what its column said.
+            TypeError: A value cannot be compared exactly.
+            ValueError: A value is NULL although its column is NOT NULL.
         """
         for key, value in zip(self.keys, values, strict=True):
             if value is None and key.nulls_first is None:
                 raise ValueError(
-                    f"{key.column} is NULL, as in an outer join: say .nulls_first() or "
-                    ".nulls_last()"
+                    f"{key.column} is NULL, possibly because of an outer join: add .nulls_first() "
+                    "or .nulls_last()"
                 )
         return ScrollPosition(order=self._order, values=tuple(values))
 
     def behind(self, position: ScrollPosition) -> Condition:
-        """Return the condition that a row comes behind a position.
+        """Return the condition that a row sorts after a position.
 
         Raises:
-            ScrollPositionError: It is one of another order.
-            TypeError: It is no position.
+            ScrollPositionError: The position belongs to a different sort order.
+            TypeError: ``position`` is not a ``ScrollPosition``.
         """
         check_type("position", position, ScrollPosition)
         values = position.values
         if position.order != self._order or len(values) != len(self.keys):
             named = ", ".join(str(key.column) for key in self.keys)
-            raise ScrollPositionError(f"it is of another order than by {named}")
+            raise ScrollPositionError(f"it belongs to a different sort order, expected {named}")
         first = self.keys[0]
         if len(self.keys) == 1:
             return first.behind(values[0])
@@ -267,7 +266,7 @@ class Keyset:
         return row < found if self.keys[0].is_descending else row > found
 
     def _one_behind(self, values: Sequence[ScrollValue]) -> Condition:
-        """Compare key by key: it is the first one that differs that counts."""
+        """Compare key by key. The first key that differs decides."""
         *others, last = zip(self.keys, values, strict=True)
         behind = last[0].behind(last[1])
         for key, value in reversed(others):
@@ -286,7 +285,7 @@ def _identify_a_row(keys: Sequence[SortKey]) -> bool:
     )
 
 
-def _unique_columns(table: Any) -> list[list[sa.Column[Any]]]:  # noqa: ANN401  # whatever is in FROM
+def _unique_columns(table: Any) -> list[list[sa.Column[Any]]]:  # noqa: ANN401  # any FROM clause
     constraints = (
         constraint.columns
         for constraint in getattr(table, "constraints", ())
@@ -297,12 +296,12 @@ def _unique_columns(table: Any) -> list[list[sa.Column[Any]]]:  # noqa: ANN401  
     return [columns for columns in unique if columns]
 
 
-AnyRow = sa.Row[Any]  # of whatever columns
+AnyRow = sa.Row[Any]
 _Keys = tuple[Any, ...]
 
 
 def _all_rows(_: object, attribute: "attrs.Attribute[Any]", value: sa.Select[Any]) -> None:
-    """Refuse what pages and parts would pass over, or what the sort keys would change."""
+    """Reject clauses that pagination would override or that the added sort keys would affect."""
     for what, is_there in (
         ("LIMIT or OFFSET", not value.compare(value.limit(None).offset(None).fetch(None))),
         ("DISTINCT", value.compare(value.distinct())),
@@ -313,20 +312,20 @@ def _all_rows(_: object, attribute: "attrs.Attribute[Any]", value: sa.Select[Any
 
 @attrs.frozen(eq=False)
 class OrderedQuery(Generic[RowT]):
-    """A statement, its order, and what is made of its rows.
+    """A SELECT with a total order and a row mapper, for pagination and scrolling.
 
-    Holds no session: make it once. With an ``AsyncSession``, ``await
-    session.run_sync(query.page, request)``.
+    It holds no session, so create it once and reuse it. With an ``AsyncSession``, call
+    ``await session.run_sync(query.page, request)``.
 
     Attributes:
-        statement: A SELECT without LIMIT, OFFSET and DISTINCT; an ORDER BY that it has is
-            replaced. One that groups is scrolled through as a subquery, by the columns of that.
-        order: By what it is sorted.
-        project: Called with each row; what it returns is in the results.
+        statement: A SELECT without LIMIT, OFFSET or DISTINCT. Its ORDER BY is replaced. To scroll
+            through a grouped query, make it a subquery and sort by the subquery's columns.
+        order: The sort keys.
+        project: Converts each row into a result item.
 
     Raises:
-        TypeError: Something else was given than is asked for.
-        ValueError: The statement has LIMIT, OFFSET or DISTINCT: make a subquery of it.
+        TypeError: An argument has the wrong type.
+        ValueError: The statement has LIMIT, OFFSET or DISTINCT. Select from its subquery instead.
     """
 
     statement: sa.Select[Any] = attrs.field(validator=[of_type(sa.Select), _all_rows])
@@ -340,17 +339,17 @@ class OrderedQuery(Generic[RowT]):
         *,
         where: Condition | None = None,
     ) -> PageResult[RowT]:
-        """Return one page; an empty one behind the end.
+        """Return one page. Pages past the end are empty.
 
         Args:
-            session: Where to ask.
-            request: Which page.
-            where: Which rows, of those of the statement; ``None``: all.
+            session: The session or connection to query.
+            request: The page to return.
+            where: An additional filter.
 
         Raises:
             OutboxStoreError: The database failed.
-            TypeError: Something else was given than is asked for; nothing was asked.
-            ValueError: Two rows have the same sort keys, or one is NULL that should not.
+            TypeError: An argument has the wrong type. No query was run.
+            ValueError: Two rows have the same sort keys, or a NOT NULL key is NULL.
         """
         check_type("request", request, PageRequest)
         statement = self._where(where)
@@ -378,20 +377,20 @@ class OrderedQuery(Generic[RowT]):
         limit: int,
         where: Condition | None = None,
     ) -> ScrollResult[RowT]:
-        """Return the next rows.
+        """Return the rows after a position.
 
         Args:
-            session: Where to ask.
-            after: Where the part before ended; ``None``: from the start.
-            limit: How many rows at most, at least 1.
-            where: Which rows, of those of the statement: the same for each part; ``None``: all.
+            session: The session or connection to query.
+            after: The position from the previous result, or ``None`` to start at the beginning.
+            limit: The maximum number of rows, at least 1.
+            where: An additional filter. Use the same one for every call of a scroll.
 
         Raises:
             OutboxStoreError: The database failed.
-            ScrollPositionError: The position is one of another order; nothing was asked.
-            TypeError: Something else was given than is asked for, or a sort key is a ``Numeric``
-                on SQLite, where it is a float, or a quotient on MySQL, which rounds it.
-            ValueError: Two rows have the same sort keys, or one is NULL that should not.
+            ScrollPositionError: The position belongs to a different sort order. No query was run.
+            TypeError: An argument has the wrong type, or a sort key is inexact: a ``Numeric`` on
+                SQLite or a quotient on MySQL.
+            ValueError: Two rows have the same sort keys, or a NOT NULL key is NULL.
         """
         check_count("limit", limit)
         statement = self._where(where)
@@ -416,7 +415,7 @@ class OrderedQuery(Generic[RowT]):
     def _rows(
         self, session: Session | sa.Connection, statement: sa.Select[Any], limit: int
     ) -> tuple[Sequence[AnyRow], Sequence[_Keys]]:
-        """Return one row more than asked for, if there is one, and the sort keys of all."""
+        """Return up to ``limit + 1`` rows and their sort keys."""
         columns = self.order.columns()
         statement = statement.add_columns(*columns).order_by(None)
         statement = statement.order_by(*self.order.order_by()).limit(limit + 1)
@@ -432,15 +431,15 @@ class OrderedQuery(Generic[RowT]):
         for one, following in itertools.pairwise(keys):
             if one == following:
                 raise ValueError(
-                    f"two rows have the sort keys {one!r}: some would be missed; sort also by "
-                    "what tells them apart"
+                    f"two rows have the sort keys {one!r}, so rows would be skipped: add a key "
+                    "that distinguishes them"
                 )
 
 
 def _dialect(session: Session | sa.Connection, statement: sa.Select[Any]) -> sa.Dialect:
     if isinstance(session, sa.Connection):
         return session.dialect
-    # Of a connection: before the first one, MariaDB is not told from MySQL.
+    # The dialect can distinguish MariaDB from MySQL only after it has connected.
     return session.connection(bind_arguments={"clause": statement}).dialect
 
 

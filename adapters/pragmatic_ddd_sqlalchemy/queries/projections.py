@@ -1,7 +1,9 @@
-"""Views of aggregates as rows of a table, each with the version that it is of.
+"""Read-model projections: views stored as table rows with their aggregate's version.
 
-summaries = SqlAlchemyProjectionMaterializer(OrderSummary, order_summary, session)
-summaries.materialize(OrderSummary(order_id="o1", total=5), version=order.version)
+A view is written only if it is newer than the stored one::
+
+    summaries = SqlAlchemyProjectionMaterializer(OrderSummary, order_summary, session)
+    summaries.materialize(OrderSummary(order_id="o1", total=5), version=order.version)
 """
 
 from typing import Any, Generic, TypeVar, cast
@@ -22,21 +24,21 @@ ViewT = TypeVar("ViewT", bound=attrs.AttrsInstance)
 
 @attrs.frozen(eq=False)
 class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
-    """Writes and removes views, and knows of which versions they are.
+    """Writes and removes the views in one table, and tracks their versions.
 
-    So it is also the ``IReadModelVersionResolver`` of its table. On PostgreSQL, use its default,
-    READ COMMITTED: in a transaction that keeps its snapshot, a view that somebody else has just
-    inserted is an error.
+    It is also the table's ``IReadModelVersionResolver``. On PostgreSQL, keep the default isolation
+    level, READ COMMITTED. At higher levels, a concurrent insert of the same view causes an error.
 
     Attributes:
-        view_type: An attrs class, each of whose fields has a column of the same name.
-        table: Has one column as primary key, for the aggregate's id, and one for the version.
-        session: In whose transaction it works.
-        version_column: Name of the column for the version.
+        view_type: An attrs class. Each field needs a column of the same name.
+        table: A table with a version column and a single-column primary key for the aggregate id.
+        session: The session or connection whose transaction is used.
+        version_column: The name of the version column.
 
     Raises:
-        TypeError: Something else was given than is asked for.
-        ValueError: A column is missing, or the primary key has not one column, or no field.
+        TypeError: An argument has the wrong type.
+        ValueError: A column is missing, or the primary key is not a single column with a matching
+            field.
     """
 
     view_type: type[ViewT] = attrs.field()
@@ -47,7 +49,7 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
     @view_type.validator
     def _check_view_type(self, _: object, value: object) -> None:
         if not isinstance(value, type) or not attrs.has(value):
-            raise TypeError(f"view_type = {safe_repr(value)}: give an attrs class")
+            raise TypeError(f"view_type must be an attrs class, got {safe_repr(value)}")
 
     @session.validator
     def _check_session(self, _: object, value: object) -> None:
@@ -56,12 +58,15 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
 
     def __attrs_post_init__(self) -> None:
         if len(self.table.primary_key) != 1:
-            raise ValueError(f"table {self.table.fullname}: its primary key has not one column")
+            raise ValueError(
+                f"table {self.table.fullname} must have a single-column primary key, got "
+                f"{len(self.table.primary_key)} columns"
+            )
         names = {field.name for field in attrs.fields(self.view_type)}
         if self._key.key not in names:
             raise ValueError(
-                f"view_type {safe_repr(self.view_type)} has no field for {self._key.key}, the key of "
-                f"table {self.table.fullname}"
+                f"view_type {safe_repr(self.view_type)} has no field for {self._key.key}, the key "
+                f"of table {self.table.fullname}"
             )
         missing = {*names, self.version_column} - set(self.table.c.keys())
         if missing:
@@ -102,12 +107,12 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
         return found
 
     def _insert(self, values: dict[str, Any]) -> bool:
-        """Insert a row; return ``False`` where somebody else has just done so."""
+        """Insert a row. Return ``False`` if another transaction has just inserted it."""
         try:
             with self.session.begin_nested():
                 self.session.execute(sa.insert(self.table).values(values))
         except IntegrityError:
-            # A locking read sees also what came after this transaction's snapshot.
+            # A locking read also sees rows committed after this transaction's snapshot.
             if self._version_of(values[self._key.key], now=True) is None:
                 raise
             return False
@@ -125,17 +130,17 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
 
 @attrs.frozen(eq=False)
 class SqlAlchemyAggregateVersionResolver:
-    """Asks in a short transaction of its own each time, one that only reads.
+    """Reads an aggregate's current version in a separate, short, read-only transaction.
 
-    What a reconciler asks must be what is committed now, and must lock nothing that the repair
-    writes: a ``Repository`` would ask in its session's transaction.
+    A reconciler needs the latest committed version and must not lock anything that its repair
+    writes. A ``Repository`` is unsuitable because it reads in its session's transaction.
 
     Attributes:
-        aggregate_type: The class of the aggregates, as a ``Repository`` takes it.
-        sessions: Makes the sessions.
+        aggregate_type: The aggregate class, mapped as ``Repository`` requires.
+        sessions: The sessionmaker to use.
 
     Raises:
-        TypeError: It is no such class, or no sessionmaker.
+        TypeError: ``aggregate_type`` is not such a class, or ``sessions`` is not a sessionmaker.
     """
 
     aggregate_type: type[AggregateRoot]

@@ -1,24 +1,20 @@
-"""Detection of aggregates with events that a session without an outbox commits.
+"""Checks that stop or report a commit that would lose events or writes.
 
-    event collected ──▶ flush ──▶ the connection commits ──▶ still on the aggregate? ──▶ report
+Four cases are detected:
 
-Only databases with an outbox are checked, and as late as possible, because the application may
-drain the events itself. See ADR 0022.
+- A connection commits after a session on it has flushed but not committed, so the change would be
+  stored without its events. The commit is rejected, even if the session has since been closed or
+  garbage collected. Rolling back the connection is always allowed.
+- A swallowed error has rolled back the transaction, so the commit would silently persist nothing.
+  The commit is rejected, with or without events.
+- A SQL statement commits a session's transaction before its events are inserted. This is reported.
+- A session without an outbox commits aggregates that still have events. This is reported, but only
+  on databases with an outbox and as late as possible, because the application may drain the events
+  itself. See ADR 0022.
 
-Commits of a connection: what must not be left out.
-
-    session.flush() ──▶ connection.commit() ──▶ the change would be there, its events would not
-
-So it goes where a session is bound to a connection, and closed, or forgotten, without a commit;
-such a commit is refused. What is rolled back in the end needs no commit of its session.
-
-    an error undoes the transaction ──▶ it is swallowed ──▶ connection.commit() commits nothing
-
-That is refused as well, with events or without: nobody would be told.
-
-Commits are met in the dialect, as the last thing before the driver. A listener to the engine's
-``commit`` would meet them as well, and have SQLAlchemy ask for listeners to everything else: of
-each transaction of each engine in the process, with an outbox or without, that is a twelfth.
+Commits are intercepted in the dialect, just before the driver. A ``commit`` listener on the engine
+would make SQLAlchemy dispatch all other engine events too, which costs about 8% of every
+transaction in the process.
 """
 
 import contextlib
@@ -127,12 +123,14 @@ _checks: "WeakKeyDictionary[sa.RootTransaction, list[Callable[[], None]]]" = Wea
 
 @attrs.frozen(eq=False)
 class _Debtor:
-    """A session that writes in a transaction. Weak: a forgotten session holds no connection.
+    """A session's part in a connection's transaction.
+
+    The references are weak, so that an abandoned session does not keep its connection.
 
     Attributes:
-        root: The transaction of the connection.
-        stack: That of the session.
-        debt: What it owes, which is all that is left of a forgotten one.
+        root: The connection's transaction.
+        stack: The session's transaction.
+        debt: The status of its events, which outlives the session.
     """
 
     root: "ref[sa.RootTransaction]"
@@ -153,10 +151,10 @@ class _Debtor:
         return self.debt.is_open if stack is None else stack.is_unstored
 
     def refuse_empty_commit(self) -> None:
-        """Raise where the database would commit nothing of what the session has written.
+        """Check that the database has not rolled back the session's writes.
 
         Raises:
-            OutboxStoreError: The transaction must be rolled back, and may be repeated.
+            OutboxStoreError: The writes are lost. Roll back, then retry.
         """
         root = self.root()
         if root is not None and root.is_active:
@@ -165,7 +163,7 @@ class _Debtor:
 
 @attrs.frozen
 class _GuardedCommit:
-    """The ``do_commit`` of a dialect, behind the guard."""
+    """Wraps a dialect's ``do_commit`` with the checks."""
 
     dialect: sa.Dialect
     do_commit: Callable[[PoolProxiedConnection], None]
@@ -174,8 +172,8 @@ class _GuardedCommit:
         try:
             self._prepare(connection)
         except Exception:
-            # SQLAlchemy takes a commit that fails for one that has ended the transaction.
-            with contextlib.suppress(Exception):  # of a connection that is lost
+            # SQLAlchemy assumes that a failed commit has ended the transaction.
+            with contextlib.suppress(Exception):  # the connection may be lost
                 self.dialect.do_rollback(connection)
             raise
         self.do_commit(connection)
@@ -187,20 +185,20 @@ class _GuardedCommit:
         for debtor in debtors:
             if debtor.owes:
                 raise UnitOfWorkError(
-                    "the connection's transaction holds changes of a session whose events are "
-                    "not stored, and is rolled back: commit the session, or roll it back, before "
-                    "the connection"
+                    "the connection's transaction was rolled back because it contains changes of "
+                    "a session whose events are not stored: commit the session, or roll it back, "
+                    "before committing the connection"
                 )
-        for debtor in known:  # a session that has ended has written, too
+        for debtor in known:  # includes ended sessions, whose writes may be lost too
             debtor.refuse_empty_commit()
 
 
 def notice_connection(stack: FrameStack, connection: sa.Connection) -> None:
-    """Note that a session's transaction has taken up a connection."""
+    """Record that a session's transaction has started to use a connection."""
     root = connection.get_transaction()
     if root is None or root in stack.shares:
         return
-    # Its own savepoint, where it has made one, or whatever else ends when it is rolled back.
+    # The transaction that a rollback of the session ends: its savepoint, or else the root.
     stack.shares[root] = connection.get_nested_transaction() or root
     _guard(connection.dialect)
     debtor = _Debtor(ref(root), ref(stack), stack.debt)
@@ -209,7 +207,7 @@ def notice_connection(stack: FrameStack, connection: sa.Connection) -> None:
 
 
 def notice_end(stack: FrameStack) -> None:
-    """Note that a session's transaction has ended; what it leaves open must not be committed."""
+    """Record that a session's transaction has ended, and where it left unstored events."""
     if not stack.is_committed and stack.is_unstored:
         shares = stack.shares.items()
         stack.debt.left_in = [ref(root) for root, share in shares if share.is_active]
@@ -231,7 +229,7 @@ def _run_checks(connection: PoolProxiedConnection) -> None:
 
 
 def _guard(dialect: sa.Dialect) -> None:
-    """Have the commits of all engines with this dialect checked from now on; once is enough."""
+    """Install the commit checks on all engines that share this dialect. Idempotent."""
     if not isinstance(dialect.do_commit, _GuardedCommit):
         watch_errors(dialect)
         sa.event.listen(dialect, "do_execute", _check_statement)

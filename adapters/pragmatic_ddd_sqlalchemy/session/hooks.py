@@ -1,14 +1,17 @@
-"""The outbox in a session's life: which of its events are listened to, and what they cause.
+"""The SQLAlchemy session listeners that drive the outbox.
 
-    load, add ──▶ watch the aggregate     it collects ──▶ pin it to the transaction
-    before_flush ──▶ data-sync hooks
-    before_flush, before_commit ──▶ versioned writes, outbox rows
-    after_commit ──▶ the aggregates forget what is stored        (no SQL here)
-    after_transaction_end ──▶ announce, or drop what never happened
+Each step of a session triggers one action::
 
-``before_commit`` and ``after_commit`` also fire when a savepoint is released, and neither of
-them, nor ``after_rollback``, fires when a session is closed. ``after_transaction_end`` always does.
-With savepoints open, ``before_commit`` does not tell which of the transactions is committed.
+    load, add                     observe the aggregate
+    it collects an event          pin it to the transaction
+    before_flush                  call data-sync hooks, force versioned writes
+    before_commit                 flush, then insert the outbox rows
+    after_commit                  remove stored events from the aggregates (no SQL allowed)
+    after_transaction_end         notify the eager publisher, or discard rolled-back events
+
+``before_commit`` and ``after_commit`` also fire when a savepoint is released, and ``before_commit``
+does not indicate which of the open transactions is committing. Closing a session fires neither of
+them, nor ``after_rollback``. Only ``after_transaction_end`` always fires.
 """
 
 import attrs
@@ -29,16 +32,12 @@ from pragmatic_ddd_sqlalchemy.session.writer import OutboxWriter
 
 @attrs.frozen
 class SessionHook:
-    """Listens to the sessions of one class.
-
-    Attributes:
-        writer: Writes what they commit.
-    """
+    """Connects the sessions of one class to an ``OutboxWriter``."""
 
     writer: OutboxWriter
 
     def listen_to(self, sessions: type[OutboxSession]) -> None:
-        """Hook every session of a class that is made from now on."""
+        """Register the listeners on a session class."""
         notice_writes()
         for name in ("after_attach", "loaded_as_persistent"):
             event.listen(sessions, name, _watch)
@@ -51,7 +50,7 @@ class SessionHook:
         event.listen(sessions, "before_flush", self._before_flush)
         event.listen(sessions, "after_flush", _note_debt)
         event.listen(sessions, "before_commit", self._write)
-        # First of all: a listener that fails must not hide that the transaction is committed.
+        # Run first, so that a failing listener cannot hide the commit.
         event.listen(sessions, "after_commit", _note_commit, insert=True)
         event.listen(sessions, "after_transaction_end", self._end)
 
@@ -66,8 +65,8 @@ class SessionHook:
         if stack is None:
             return
         if session.in_nested_transaction():
-            # Releasing a savepoint is no commit. But it may be the outermost one, which releases
-            # what is still open first: that shows when it has done so.
+            # This is either a savepoint release or the outermost commit, which first releases all
+            # open savepoints. ``_end`` finds out which.
             stack.begin_commit()
         else:
             self._store_events(session, stack)
@@ -121,7 +120,7 @@ def _take_up(session: OutboxSession, _: SessionTransaction, connection: Connecti
 
 def _note_debt(session: OutboxSession, _context: object) -> None:
     stack = session.outbox_work.stack
-    if stack is not None and not stack.is_touched:  # else it is noted while it is committed
+    if stack is not None and not stack.is_touched:  # during a commit, the writer updates it
         stack.note_debt()
 
 

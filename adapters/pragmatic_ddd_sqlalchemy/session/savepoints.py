@@ -1,15 +1,12 @@
-"""What the open transactions of a session have collected and written: frames on a stack.
+"""The events and writes of a session's transaction, tracked per savepoint.
+
+The outermost transaction and each open savepoint have a frame on a stack::
 
     outermost transaction    frame ◀─┐
-      └─ savepoint           frame ──┘ released: joins the frame below; rolled back: undone
+      └─ savepoint           frame ──┘ merged on release, discarded on rollback
            └─ savepoint      frame
 
-A frame exists for the outermost transaction and for each savepoint in it. When the outermost
-transaction ends the whole stack is gone, so nothing leaks into the next one.
-
-What one transaction or savepoint of a session has collected and written.
-
-A frame knows only what happened in it; the stack of them is the whole transaction.
+The stack is dropped when the outermost transaction ends, so nothing leaks into the next one.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,18 +23,18 @@ from pragmatic_ddd.domain.aggregate import EventsMark, forget_operations, pull_b
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError
 from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
 
-State = InstanceState[Any]  # of whatever class is mapped
+State = InstanceState[Any]
 
 
 @attrs.frozen(eq=False)
 class Write:
-    """A write of an aggregate's row under its version check.
+    """A version-checked write of an aggregate's row.
 
     Attributes:
-        connection: Where it was written.
-        version: What it gave the row; ``None`` while only the database knows.
-        event_count: How many events the aggregate had raised by then.
-        is_new: Whether its first row was written in the same frame.
+        connection: The connection that wrote it.
+        version: The new version, or ``None`` if the database generated it and it is not loaded yet.
+        event_count: The number of events that the aggregate had raised by then.
+        is_new: Whether the row was inserted in the same frame.
     """
 
     connection: Connection
@@ -48,13 +45,12 @@ class Write:
 
 @attrs.define(eq=False)
 class Debt:
-    """What a transaction of a session owes the outbox; known also of a session that is forgotten.
+    """Whether a session's transaction still has events to store. Outlives the session.
 
     Attributes:
-        is_open: Whether, by the last flush or record, it had written what has unstored events.
-        is_settled: Whether it has ended.
-        left_in: Transactions of connections that, all the same, hold what it has written, and
-            never its events.
+        is_open: Whether it had unstored events as of the last flush or recorded message.
+        is_settled: Whether the session's transaction has ended.
+        left_in: Connection transactions that still contain its writes, but not its events.
     """
 
     is_open: bool = False
@@ -64,12 +60,12 @@ class Debt:
 
 @attrs.define(eq=False)
 class Pin:
-    """An aggregate with events, kept alive: the identity map of a session is weak.
+    """A strong reference to an aggregate with events, because the identity map is weak.
 
     Attributes:
         aggregate: The aggregate.
-        built: Its events so far, deferred ones built, while the transaction is committed.
-        left_with: Once it has left the session, how many of its events stay here.
+        built: During a commit, its events so far, with deferred events evaluated.
+        left_with: If it has left the session, how many of its events this transaction still stores.
     """
 
     aggregate: AggregateRoot
@@ -79,7 +75,7 @@ class Pin:
 
     @_events.default
     def _events_of_the_aggregate(self) -> TriggeredEvents:
-        return self.aggregate.triggered_events  # the same ones as long as it lives
+        return self.aggregate.triggered_events  # the same object for the aggregate's lifetime
 
     @property
     def event_count(self) -> int:
@@ -110,14 +106,14 @@ class Pin:
 
 @attrs.define(eq=False)
 class Frame:
-    """What happened in one transaction or savepoint, apart from those inside it.
+    """The changes made in one transaction or savepoint, excluding open savepoints inside it.
 
     Attributes:
-        transaction: Whose frame it is.
-        marks: How many events an aggregate had when it first collected here.
-        writes: Versioned writes. Weak: most aggregates that are written raise no events.
-        records: Messages without an aggregate.
-        carried: How many events of an instance given to ``merge`` its copy has taken over.
+        transaction: The transaction or savepoint.
+        marks: Each aggregate's event count just before its first event in this frame.
+        writes: Versioned writes. The keys are weak, because most written aggregates have no events.
+        records: Recorded messages that have no aggregate.
+        carried: For each instance passed to ``merge``, how many events were copied from it.
     """
 
     transaction: SessionTransaction
@@ -127,17 +123,17 @@ class Frame:
     carried: dict[State, tuple[AggregateRoot, int]] = attrs.field(factory=dict)
 
     def has_inserted(self, state: State) -> bool:
-        """Say whether an aggregate is new here."""
+        """Return whether the aggregate was inserted in this frame."""
         write = self.writes.get(state)
         return write is not None and write.is_new
 
     def note_write(self, state: State, write: Write) -> None:
-        """Note the last write of an aggregate's row; what is new stays so."""
+        """Record an aggregate's latest write, preserving ``is_new``."""
         is_new = write.is_new or self.has_inserted(state)
         self.writes[state] = write if is_new == write.is_new else attrs.evolve(write, is_new=is_new)
 
     def absorb(self, released: "Frame") -> None:
-        """Take over what a released savepoint leaves behind."""
+        """Merge the frame of a released savepoint into this one."""
         self.marks = released.marks | self.marks
         for state, write in released.writes.items():
             self.note_write(state, write)
@@ -147,25 +143,26 @@ class Frame:
 
 @attrs.define(eq=False)
 class FrameStack:
-    """One outermost transaction of a session, with the savepoints that are open in it.
+    """The outermost transaction of a session and its open savepoints.
 
     Attributes:
-        frames: The outermost first.
-        pins: Aggregates that have collected events in it, or noted operations or broken rules.
-        unwritten: Those of them whose row it has yet to write under its version check.
-        connection: Where its outbox rows go, once that is known.
-        checked: Aggregates of which it is known that their rows go there, too.
-        commits_begun: For each commit begun with savepoints open, and not ended: frames then.
+        frames: The frames, outermost first.
+        pins: Aggregates that have collected events, operations or broken rules.
+        unwritten: Pinned aggregates that still need a versioned write.
+        connection: The connection for the outbox rows, once it is known.
+        checked: Aggregates that are known to use the same connection.
+        commits_begun: The stack depth of each unfinished commit that began with savepoints open.
         is_committed: Whether the innermost transaction has just been committed or released.
-        is_touched: Whether the flush that is about to begin will write whatever is unwritten.
-        is_inserting: Whether the INSERT of its events has begun and was not rejected.
-        is_sealed: Whether its events have been written to the outbox.
-        refusal: Why it can only be rolled back: its aggregates have noted broken rules.
+        is_touched: Whether the unwritten aggregates are already marked for the next flush.
+        is_inserting: Whether the INSERT of the events has begun and was not rejected.
+        is_sealed: Whether the events have been written to the outbox.
+        rule_error: The error for broken rules. Once it is set, only a rollback is possible.
         stored: The rows written to the outbox.
-        reservation: What the eager path has reserved for them.
-        is_joined: Whether somebody else commits: the session is bound to a connection.
-        shares: Transactions of connections, and what of each ends when this is rolled back.
-        debt: What it owes the outbox, should its session be forgotten.
+        reservation: The eager publisher's reservation for those rows.
+        is_joined: Whether the session is bound to a connection, whose owner commits.
+        shares: For each connection's root transaction, the transaction that a rollback of the
+            session ends.
+        debt: The status that commit checks use if the session is garbage collected.
     """
 
     frames: list[Frame] = attrs.field(factory=list)
@@ -187,7 +184,7 @@ class FrameStack:
 
     @property
     def is_unstored(self) -> bool:
-        """Whether there are events of what it has written, and no outbox rows yet."""
+        """Whether recorded messages or events of flushed aggregates are not yet in the outbox."""
         if self.is_sealed:
             return False
         for frame in self.frames:
@@ -205,7 +202,7 @@ class FrameStack:
         self.frames.append(Frame(transaction))
 
     def pop(self) -> None:
-        """End the innermost savepoint: into the frame below when it was released, else undone."""
+        """End the innermost savepoint: merge its frame if it was released, otherwise undo it."""
         frame = self.frames.pop()
         if self.is_committed:
             self.top.absorb(frame)
@@ -215,7 +212,7 @@ class FrameStack:
         self.is_committed = False
 
     def pin(self, aggregate: AggregateRoot, *, mark: int) -> None:
-        """Keep an aggregate until the transaction ends; ``mark``: how many events to go back to."""
+        """Keep an aggregate until the transaction ends. A rollback keeps ``mark`` events."""
         state = instance_state(aggregate)
         pin = self.pins.get(state)
         if pin is None:
@@ -226,14 +223,14 @@ class FrameStack:
             self.unwritten[state] = pin
 
     def unpin(self, state: State) -> None:
-        """Let an aggregate go, with its events."""
+        """Stop tracking an aggregate. It keeps its events."""
         self.pins.pop(state, None)
         self.unwritten.pop(state, None)
         for frame in self.frames:
             frame.marks.pop(state, None)
 
     def leave(self, state: State, *, is_changed: bool) -> None:
-        """Note that an aggregate leaves the session: what was not written goes with it."""
+        """Record that an aggregate leaves the session with the events of its unflushed changes."""
         pin = self.pins.get(state)
         write = self.write_of(state)
         if pin is None:
@@ -245,17 +242,17 @@ class FrameStack:
             pin.left_with = write.event_count if is_changed else raised
 
     def discard(self, state: State) -> None:
-        """Note that changes of an aggregate are given up: its events since the last write go."""
+        """Drop the events that an aggregate has raised since its last write."""
         pin, write = self.pins.get(state), self.write_of(state)
         if pin is not None:
             pin.aggregate.triggered_events.cut_back(0 if write is None else write.event_count)
 
     def note_debt(self) -> None:
-        """Note what it owes by now."""
+        """Update the status that outlives the session."""
         self.debt.is_open = self.is_unstored
 
     def note_write(self, state: State, write: Write) -> None:
-        """Note that an aggregate's row has been written under its version check."""
+        """Record a versioned write of an aggregate's row."""
         self.unwritten.pop(state, None)
         if write.connection is not self.connection:
             self.checked.discard(state)
@@ -270,14 +267,14 @@ class FrameStack:
         return None
 
     def has_inserted(self, state: State) -> bool:
-        """Say whether an aggregate is new in this transaction."""
+        """Return whether the aggregate was inserted in this transaction."""
         return any(frame.has_inserted(state) for frame in self.frames)
 
     def carried_from(self, given: AggregateRoot) -> int:
-        """Return how many events of an instance its merged copy has taken over."""
+        """Return how many events of an instance were already copied by ``merge``."""
         state = instance_state(given)
         counts = [frame.carried[state][1] for frame in self.frames if state in frame.carried]
-        # Expunged after a flush, it has left events here that are stored as its own.
+        # If it was expunged after a flush, the events up to then are stored through its own pin.
         pin = self.pins.get(state)
         return max(counts, default=0 if pin is None or pin.left_with is None else pin.left_with)
 
@@ -289,7 +286,7 @@ class FrameStack:
                 yield state, pin
 
     def note_commit(self) -> None:
-        """Note a commit or release; after the outermost one, aggregates forget what is stored."""
+        """Record a commit or release. The outermost commit clears the stored events."""
         self.is_committed = True
         if len(self.frames) == 1:
             self._forget_stored_events()
@@ -297,22 +294,22 @@ class FrameStack:
             self.commits_begun.pop()
 
     def begin_commit(self) -> None:
-        """Note that, with a savepoint open, it or a transaction around it begins to commit."""
+        """Record the start of a commit or release while a savepoint is open."""
         self.commits_begun.append(len(self.frames))
 
     def take_up_commit(self) -> bool:
-        """Say whether the outermost commit has released the last savepoint; true once."""
+        """Return true, once, when the outermost commit has released the last savepoint."""
         if len(self.frames) > 1 or not self.commits_begun:
             return False
         self.commits_begun.clear()
         return True
 
     def refuse_broken(self) -> None:
-        """Refuse to commit what has noted broken rules, now and until it is rolled back.
+        """Reject this and every later commit of the transaction if a rule is broken.
 
         Raises:
-            BrokenRuleAggregateError: Its aggregates have, and forget them: who is refused may
-                mend it and come again.
+            BrokenRuleAggregateError: Aggregates have recorded broken rules. These are cleared, so
+                the caller can fix the aggregates and retry after a rollback.
         """
         noted = [one for pin in self.pins.values() for one in pull_broken_rules(pin.aggregate)]
         if noted:
@@ -321,7 +318,7 @@ class FrameStack:
             raise self.refusal
 
     def drop_events(self) -> None:
-        """Undo everything: loaded aggregates lose their events, new ones keep them."""
+        """Handle a rollback: loaded aggregates lose their events, and new ones keep them."""
         for state, pin in self.pins.items():
             if not self.top.has_inserted(state):
                 pull_broken_rules(pin.aggregate)
@@ -337,7 +334,8 @@ class FrameStack:
 
     def _undo(self, frame: Frame) -> None:
         for state, mark in frame.marks.items():
-            # Without a key it is new and was never flushed: an outer savepoint ends this one.
+            # No key means new and never flushed, which happens when an outer savepoint ends this
+            # one.
             if state.key is not None and not frame.has_inserted(state):
                 self.pins[state].aggregate.triggered_events.cut_back(mark)
             if not any(state in below.marks for below in self.frames):
@@ -346,7 +344,7 @@ class FrameStack:
             self._miss_write(state)
 
     def _miss_write(self, state: State) -> None:
-        """Have an aggregate written again whose write is undone, if it is still here."""
+        """After a rolled-back write, require a new one if the aggregate is still in the session."""
         pin = self.pins.get(state)
         if pin is None or self.write_of(state) is not None:
             return
@@ -357,5 +355,4 @@ class FrameStack:
 
 
 def _drop_first(aggregate: AggregateRoot, count: int) -> None:
-    """Remove an aggregate's first ``count`` events."""
     aggregate.triggered_events.drop_first(count)

@@ -1,4 +1,4 @@
-"""What one session has to do for the outbox: which of its aggregates raise events, and when."""
+"""Tracking of the aggregates in a session that raise events."""
 
 import contextlib
 import functools
@@ -25,23 +25,24 @@ T = TypeVar("T")
 
 @attrs.define(eq=False)
 class SessionWork:
-    """What one session has to do for the outbox.
+    """The outbox state of one session.
 
     Attributes:
-        stack: Its open transaction.
-        waiting: Aggregates that have collected events where no transaction can begin, as in an
-            in-process handler of an event just committed; the next transaction takes them.
-        waiting_records: The same for messages without an aggregate.
-        versions_before: Of aggregates that it inserts, the version before that.
-        versions_to_update: Of aggregates that it is just updating, the version before that.
-        has_hooks: Whether an aggregate has come in whose class has a data-sync hook.
-        held: What is to be done once SQLAlchemy is done with a commit; ``None``: do it at once.
+        stack: The open transaction, if any.
+        waiting: Aggregates that collected events while no transaction could begin, for example in
+            an in-process handler right after a commit. The next transaction stores their events.
+        waiting_records: Like ``waiting``, for messages without an aggregate.
+        versions_before: The original versions of inserted aggregates.
+        versions_to_update: The previous versions of aggregates that are being updated.
+        has_hooks: Whether the session has seen an aggregate with a data-sync hook.
+        held: Callbacks deferred until SQLAlchemy has finished a commit. With ``None``, callbacks
+            run immediately.
     """
 
     stack: FrameStack | None = None
     waiting: dict[State, AggregateRoot] = attrs.field(factory=dict)
     waiting_records: list[OutboxMessage] = attrs.field(factory=list)
-    versions_before: "WeakKeyDictionary[State, object] | None" = None  # most insert nothing
+    versions_before: "WeakKeyDictionary[State, object] | None" = None  # created lazily
     versions_to_update: dict[State, object] = attrs.field(factory=dict)
     has_hooks: bool = False
     held: list[Callable[[], None]] | None = None
@@ -60,7 +61,7 @@ class SessionWork:
             self.stack.push(transaction)
 
     def end(self, transaction: SessionTransaction) -> FrameStack | None:
-        """Close a frame; return the stack when it was that of the outermost transaction."""
+        """Close a frame. Return the stack if the outermost transaction has ended."""
         stack = self.stack
         if stack is None or stack.frames[-1].transaction is not transaction:
             return None
@@ -73,16 +74,16 @@ class SessionWork:
         return stack
 
     def hold(self) -> None:
-        """Hold back what is to be done when a transaction has ended.
+        """Defer the end-of-transaction callbacks.
 
-        A thread that is woken while this one still has the interpreter wakes up twice.
+        A sender thread that is woken while this thread still holds the GIL has to wake up twice.
         """
         self.held = []
 
     def let_go(self) -> Sequence[Callable[[], None]]:
-        """Do what was held back, and return it.
+        """Run the deferred callbacks and return them.
 
-        Whoever drops it frees what the transaction has left behind, its aggregates among that.
+        They keep the transaction's objects alive, so the caller decides when those are freed.
         """
         held, self.held = self.held or (), None
         for ending in held:
@@ -90,14 +91,14 @@ class SessionWork:
         return held
 
     def when_ended(self, ending: Callable[[], None]) -> None:
-        """Have something done now that a transaction has ended."""
+        """Run an end-of-transaction callback, or queue it if callbacks are deferred."""
         if self.held is None:
             ending()
         else:
             self.held.append(ending)
 
     def observe(self, session: Session, aggregate: AggregateRoot) -> None:
-        """Watch an aggregate that has come into the session, perhaps with events or operations."""
+        """Observe an aggregate that has entered the session. It may already have events."""
         observe_collection(aggregate, _collecting)
         if _has_hook(aggregate):
             self.has_hooks = True
@@ -105,7 +106,7 @@ class SessionWork:
             self.pin(session, aggregate, mark=0)
 
     def trigger_hooks(self, session: Session) -> None:
-        """Call the data-sync hooks of what the flush that is about to begin writes."""
+        """Call the data-sync hooks of the aggregates that the next flush writes."""
         if not self.has_hooks:
             return
         pinned = [] if self.stack is None else [pin.aggregate for pin in self.stack.pins.values()]
@@ -125,7 +126,7 @@ class SessionWork:
             stack.pin(aggregate, mark=mark)
 
     def leave(self, aggregate: AggregateRoot) -> None:
-        """Note that an aggregate was expunged, or that the session closes."""
+        """Record that an aggregate was expunged, or that the session is closing."""
         state = instance_state(aggregate)
         self.waiting.pop(state, None)
         if self.stack is not None:
@@ -133,7 +134,7 @@ class SessionWork:
             self.stack.leave(state, is_changed=is_changed)
 
     def discard(self, aggregate: AggregateRoot, names: Iterable[str] | None) -> None:
-        """Drop the events of changes that are about to be overwritten with what is stored."""
+        """Drop the events of changes that an expire or refresh is about to discard."""
         state = instance_state(aggregate)
         is_discarding = (
             _is_changed(state, cascade="refresh-expire")
@@ -144,9 +145,9 @@ class SessionWork:
             self.stack.discard(state)
 
     def overwritten(self, aggregate: AggregateRoot, names: Collection[str] | None) -> None:
-        """Drop the events of changes that a query has just overwritten with what is stored.
+        """Drop the events of changes that a query has just overwritten.
 
-        So ``populate_existing`` does where no flush comes first. Children keep their changes.
+        ``populate_existing`` does this if no flush precedes it. Children keep their changes.
         """
         state = instance_state(aggregate)
         is_overwritten = (
@@ -158,25 +159,25 @@ class SessionWork:
             self.stack.discard(state)
 
     def become_new(self, aggregate: AggregateRoot) -> None:
-        """Let an aggregate go with all its events: it was never inserted, after all."""
+        """Stop tracking an aggregate that has become transient. It keeps all its events."""
         state = instance_state(aggregate)
         self.waiting.pop(state, None)
         if self.stack is not None:
             self.stack.unpin(state)
 
     def note_version_before(self, state: State, version: object) -> None:
-        """Note the version that an aggregate has before it is inserted; the first one stays."""
+        """Remember an aggregate's version before its first INSERT."""
         if self.versions_before is None:
             self.versions_before = WeakKeyDictionary()
         self.versions_before.setdefault(state, version)
 
     def written(self, state: State, write: Write) -> None:
-        """Note that the flush has written an aggregate's row under its version check."""
+        """Record a versioned write by the flush."""
         if self.stack is not None:
             self.stack.note_write(state, write)
 
     def record(self, session: Session, message: OutboxMessage) -> None:
-        """Have a message stored that no aggregate has raised."""
+        """Queue a message without an aggregate for the next commit."""
         stack = self._open_stack(session)
         records = self.waiting_records if stack is None else stack.top.records
         records.append(message)
@@ -184,9 +185,9 @@ class SessionWork:
             stack.note_debt()
 
     def carry(self, session: Session, given: AggregateRoot, merged: AggregateRoot) -> None:
-        """Raise the events of an instance given to ``merge`` on its copy.
+        """Copy the events of an instance passed to ``merge`` to the merged instance.
 
-        They leave the given one when the copy's are stored: a merge may have to be repeated.
+        The original keeps them until they are stored, because the merge may have to be repeated.
         """
         stack = self._open_stack(session)
         ready = given.triggered_events.snapshot()
@@ -198,7 +199,7 @@ class SessionWork:
 
     def _open_stack(self, session: Session) -> FrameStack | None:
         if self.stack is None and session.autobegin:
-            # As a change of an attribute does, and not where SQLAlchemy would refuse that.
+            # Begin as an attribute change would, unless SQLAlchemy forbids it in this state.
             with contextlib.suppress(InvalidRequestError):
                 session.begin()
         stack = self.stack
@@ -206,8 +207,8 @@ class SessionWork:
             return None
         if stack.is_sealed:
             raise UnitOfWorkError(
-                "the events of this transaction are in the outbox already, so no more can be "
-                "raised: register your before_commit listener before the outbox is attached"
+                "cannot raise an event after the transaction's events were written to the "
+                "outbox: register your before_commit listener before the outbox is attached"
             )
         return stack
 
@@ -228,7 +229,7 @@ def _has_hook(aggregate: AggregateRoot) -> bool:
 
 
 def _is_changed(state: State, *, cascade: str) -> bool:
-    """Say whether an aggregate, or what belongs to it, has changes that are not flushed."""
+    """Return whether an aggregate or one of its children has unflushed changes."""
     if state.modified:
         return True
     return any(part.modified for _, _, part, _ in state.mapper.cascade_iterator(cascade, state))
@@ -238,28 +239,28 @@ NOT_ATTACHED = "no outbox is attached to this sessionmaker: call SqlAlchemyOutbo
 
 
 class OutboxSession(Session):
-    """A session with the outbox attached; ``attach`` mixes it into the session class.
+    """A session with an outbox. ``SqlAlchemyOutbox.attach`` mixes it into the session class.
 
     Attributes:
-        outbox: What it is attached to.
+        outbox: The attached outbox.
     """
 
     outbox: ClassVar[object]
 
     @functools.cached_property
     def outbox_work(self) -> SessionWork:
-        """What it has to do for the outbox."""
+        """The outbox state of this session."""
         return SessionWork()
 
     def expire(self, instance: object, attribute_names: Iterable[str] | None = None) -> None:
-        """Expire as ever; changes that were not flushed go, and their events with them."""
+        """Expire an instance, and drop the events of its unflushed changes."""
         names = None if attribute_names is None else list(attribute_names)
         if isinstance(instance, AggregateRoot):
             self.outbox_work.discard(instance, names)
         super().expire(instance, names)
 
     def expire_all(self) -> None:
-        """Expire as ever; changes that were not flushed go, and their events with them."""
+        """Expire all instances, and drop the events of their unflushed changes."""
         for instance in list(self.identity_map.values()):
             if isinstance(instance, AggregateRoot):
                 self.outbox_work.discard(instance, None)
@@ -271,7 +272,7 @@ class OutboxSession(Session):
         attribute_names: Iterable[str] | None = None,
         with_for_update: Any = None,  # noqa: ANN401  # SQLAlchemy has no public name for it
     ) -> None:
-        """Refresh as ever; changes that were not flushed go, and their events with them."""
+        """Refresh an instance, and drop the events of its unflushed changes."""
         names = None if attribute_names is None else list(attribute_names)
         if isinstance(instance, AggregateRoot):
             self.outbox_work.discard(instance, names)
@@ -284,11 +285,12 @@ class OutboxSession(Session):
         load: bool = True,
         options: Sequence[ORMOption] | None = None,
     ) -> T:
-        """Merge as ever; the events of an aggregate are carried to its copy.
+        """Merge an instance, and copy an aggregate's events to the merged instance.
 
         Raises:
-            UnitOfWorkError: They cannot be: deferred ones know only the given instance, and
-                aggregates that it merely refers to must be merged by themselves.
+            UnitOfWorkError: The aggregate has deferred events, which are bound to the original
+                instance, or it refers to another aggregate with events, which must be merged
+                separately.
         """
         _refuse_what_merge_would_lose(self, instance)
         merged = super().merge(instance, load=load, options=options)
@@ -303,7 +305,7 @@ class OutboxSession(Session):
         load: bool = True,
         options: Sequence[ORMOption] | None = None,
     ) -> Sequence[T]:
-        """Merge each of them."""
+        """Call ``merge`` for each instance."""
         return [self.merge(instance, load=load, options=options) for instance in instances]
 
     def bulk_save_objects(
@@ -313,10 +315,10 @@ class OutboxSession(Session):
         update_changed_only: bool = True,  # noqa: FBT001, FBT002  # as above
         preserve_order: bool = True,  # noqa: FBT001, FBT002  # as above
     ) -> None:
-        """Save without the unit of work, which is why aggregates with events are refused.
+        """Save objects in bulk. This bypasses the flush, so it cannot store events.
 
         Raises:
-            UnitOfWorkError: An aggregate has events, and would be saved without them.
+            UnitOfWorkError: An aggregate would be saved without its events.
         """
         saved = list(objects)
         for one in saved:
@@ -329,12 +331,12 @@ class OutboxSession(Session):
 
 def _refuse_what_merge_would_lose(session: Session, given: object) -> None:
     if _has_events(given) and _has_deferred_events(given):
-        raise UnitOfWorkError(f"merge() cannot carry deferred events of {_named(given)}: use add()")
+        raise UnitOfWorkError(f"merge() cannot copy deferred events of {_named(given)}: use add()")
     mapper = object_mapper(given)
     for referred, *_ in mapper.cascade_iterator("merge", instance_state(given)):
         if _has_events(referred) and object_session(referred) is not session:
             raise UnitOfWorkError(
-                f"merge() would lose the events of {_named(referred)}: merge it by itself"
+                f"merge() would lose the events of {_named(referred)}: merge it separately"
             )
 
 

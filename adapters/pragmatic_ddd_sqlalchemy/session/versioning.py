@@ -1,7 +1,7 @@
-"""Writes of aggregates under their version check: noticed when they happen, caused when missing.
+"""Version-checked writes of aggregates: tracks them, and forces one if a flush would skip it.
 
-The version check puts the events of one aggregate in order, so every aggregate with events needs
-one. SQLAlchemy leaves the root's row alone when only a child, or nothing, has changed.
+The version check orders the events of an aggregate, so every aggregate with events needs one.
+SQLAlchemy does not update the root's row if nothing, or only a child, has changed.
 """
 
 import functools
@@ -24,14 +24,14 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.session.savepoints import State, Write
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
 
-AnyMapper = Mapper[Any]  # of whatever class is mapped
+AnyMapper = Mapper[Any]
 
 _ABSENT = object()
 
 
 @functools.cache
 def notice_writes() -> None:
-    """Have the sessions with an outbox told of every aggregate that they write or overwrite."""
+    """Register the mapper listeners that report writes and refreshes to outbox sessions."""
     listeners: dict[str, Callable[..., None]] = {
         "before_insert": _before_insert,
         "after_insert": _after_insert,
@@ -53,12 +53,12 @@ def version_key(mapper: AnyMapper) -> str | None:
 
 
 def version_of(aggregate: AggregateRoot, state: State, write: Write | None) -> int:
-    """Return the number of the change that has been written; 0 for a class without versions.
+    """Return the version that was written, or 0 for an unversioned class.
 
-    Deleting an aggregate is a change as any other: its number is one above the last version.
+    A deletion counts as a change, so its version is the last version plus one.
 
     Raises:
-        UnitOfWorkError: The version is no whole number.
+        UnitOfWorkError: The version is not a positive integer.
     """
     key = version_key(state.mapper)
     if key is None:
@@ -70,13 +70,14 @@ def version_of(aggregate: AggregateRoot, state: State, write: Write | None) -> i
         version = _next(version) if state.deleted else version
     if not isinstance(version, int) or version < 1:
         raise UnitOfWorkError(
-            f"{type(aggregate).__name__} has version {version!r}: events need a whole number"
+            f"the version of {type(aggregate).__name__} must be a positive integer to store its "
+            f"events, got {version!r}"
         )
     return version
 
 
 def restore_version(aggregate: AggregateRoot, before: object) -> None:
-    """Give an aggregate that was not inserted after all the version that it had before."""
+    """Restore an aggregate's version after its INSERT was rolled back."""
     state: State = attributes.instance_state(aggregate)
     key = version_key(state.mapper)
     if key is None:
@@ -88,9 +89,9 @@ def restore_version(aggregate: AggregateRoot, before: object) -> None:
 
 
 def is_plainly_changed(state: State) -> bool:
-    """Say whether a flush will write an aggregate's row anyway, as far as a glance tells.
+    """Return whether a column has changed, so that a flush will write the row anyway.
 
-    It compares as the flush does. Where a listener takes the change back after all, it errs.
+    Values are compared as in a flush. A listener can still revert the change afterwards.
     """
     columns, values = state.mapper.column_attrs, state.dict
     return any(
@@ -102,10 +103,10 @@ def is_plainly_changed(state: State) -> bool:
 
 
 def touch(aggregate: AggregateRoot) -> None:
-    """Have the next flush write an aggregate's row under its version check; once is enough.
+    """Force a versioned write of an aggregate's row at the next flush. Idempotent.
 
     Raises:
-        UnitOfWorkError: The database makes its versions, and there is no column to write.
+        UnitOfWorkError: The database generates the version, and there is no column to update.
     """
     state: State = attributes.instance_state(aggregate)
     mapper = state.mapper
@@ -121,8 +122,8 @@ def touch(aggregate: AggregateRoot) -> None:
 
 
 def _unchanged(aggregate: AggregateRoot, state: State, key: str) -> Sequence[object]:
-    """Return the value of an attribute that has no net change; nothing where it has one."""
-    if key in state.committed_state:  # perhaps set to what it was, as merge() does
+    """Return the attribute's value in a sequence, which is empty if the value has changed."""
+    if key in state.committed_state:  # may have been set to the same value, as by merge()
         return attributes.get_history(aggregate, key).unchanged or ()
     return (attributes.get_attribute(aggregate, key),)
 
@@ -132,8 +133,8 @@ def _touchable_key(mapper: AnyMapper) -> str:
         if _is_touchable(prop, mapper):
             return prop.key
     raise UnitOfWorkError(
-        f"{mapper.class_.__name__} has events, and the database makes its versions: it needs a "
-        f"plain column for the UPDATE that raises the version when nothing else has changed"
+        f"{mapper.class_.__name__} has events and a database-generated version, so it needs a "
+        "plain column for the UPDATE that increments the version when nothing else has changed"
     )
 
 
@@ -159,7 +160,7 @@ def _before_insert(mapper: AnyMapper, _: Connection, aggregate: AggregateRoot) -
     if work is not None and key is not None:
         work.note_version_before(state, state.dict.get(key, _ABSENT))
         if not state.dict.get(key):
-            # Else its 0 would be written where it takes the row of one that is just deleted.
+            # Otherwise version 0 is written if the flush reuses the row of a deleted aggregate.
             state.dict.pop(key, None)
             state.committed_state.pop(key, None)
 
@@ -181,7 +182,7 @@ def _before_update(mapper: AnyMapper, _: Connection, aggregate: AggregateRoot) -
 
 
 def _after_update(mapper: AnyMapper, connection: Connection, aggregate: AggregateRoot) -> None:
-    """Note the write, if there was one: this is called whenever something looked changed."""
+    """Record the write, if there was one. SQLAlchemy calls this for every dirty instance."""
     state: State = attributes.instance_state(aggregate)
     work = _work_of(state)
     if work is not None:
@@ -232,8 +233,8 @@ def _committed_version(mapper: AnyMapper, state: State) -> object:
 def _refuse_fall(aggregate: AggregateRoot, before: object, version: object) -> None:
     if isinstance(before, int) and isinstance(version, int) and version < before:
         raise UnitOfWorkError(
-            f"{type(aggregate).__name__} {id_of(aggregate)!r} is stored in version {before}, and "
-            f"would be again, as version {version}: mark_new() is for what no session has loaded"
+            f"{type(aggregate).__name__} {id_of(aggregate)!r} is stored with version {before} and "
+            f"cannot go back to version {version}: do not call mark_new() on a loaded aggregate"
         )
 
 

@@ -1,13 +1,12 @@
-"""What happens right before the outermost commit: versioned writes, then outbox rows.
+"""Writing of a session's events to the outbox, just before the outermost commit.
 
-    touch, flush, build deferred events ──▶ until nothing new ──▶ encode ──▶ reserve ──▶ INSERT
+The steps are::
 
-The rows come after the aggregates' own UPDATE, in the same transaction: within one aggregate,
-the order of their ids is the order of the commits.
+    touch, flush, build deferred events (until stable) ──▶ encode ──▶ reserve ──▶ INSERT
 
-On which connection of a session its events are stored: the one its aggregates are stored on.
-
-Anything else is refused, because aggregates and events would be two facts.
+The rows are inserted after the aggregates' UPDATE, in the same transaction, so within an aggregate
+the order of row ids is the order of commits. Events must use the same connection as their
+aggregates. Any other set-up is rejected, because it would not be atomic.
 """
 
 import logging
@@ -50,19 +49,19 @@ def outbox_connection(
     store: SqlAlchemyOutboxStore,
     statement: sa.Update,
 ) -> sa.Connection:
-    """Return where the rows go, if that is where the aggregates of ``states`` go as well.
+    """Return the connection for the outbox rows, after checking that the aggregates use it too.
 
-    The stack remembers it, and whom it was checked for.
+    The connection and the checked aggregates are cached on the stack.
 
     Args:
-        session: Whose transaction it is.
-        stack: What is known of that transaction.
-        states: Aggregates with events.
-        store: The outbox.
-        statement: A write to the outbox table, by which ``get_bind`` chooses the bind.
+        session: The session.
+        stack: The state of its transaction.
+        states: The aggregates with events.
+        store: The outbox store.
+        statement: A write to the outbox table, which ``get_bind`` uses to choose the bind.
 
     Raises:
-        UnitOfWorkError: They could not be stored in one transaction.
+        UnitOfWorkError: Aggregates and events cannot be stored in one transaction.
     """
     bind = _bind(session, store, statement)
     connection = session.connection(bind_arguments={"bind": bind})
@@ -82,20 +81,21 @@ def _bind(
         return session.get_bind(clause=statement)
     except UnboundExecutionError as error:
         raise UnitOfWorkError(
-            f"the session has no bind for the outbox: bind {store.table.fullname} where "
-            "its aggregates are bound"
+            f"the session has no bind for the outbox: bind {store.table.fullname} to the same "
+            "engine as the aggregates"
         ) from error
 
 
 def _refuse_what_is_not_atomic(session: Session, connection: sa.Connection) -> None:
     if session.twophase:
         raise UnitOfWorkError(
-            "the outbox does not take part in two-phase commits: what another session prepares "
-            "is neither visible nor gone"
+            "the outbox does not support two-phase commits, because prepared rows are neither "
+            "visible nor rolled back: use a session without twophase=True"
         )
     if commits_each_statement(connection):
         raise UnitOfWorkError(
-            "the session's connection is in AUTOCOMMIT, where aggregate and events are two facts"
+            "the session's connection is in AUTOCOMMIT, so aggregates and their events would not "
+            "be stored atomically"
         )
 
 
@@ -106,7 +106,6 @@ def _refuse_other_connections(
     connection: sa.Connection,
     states: Iterable[State],
 ) -> None:
-    """Raise where aggregates are stored on another connection than the one to the outbox' bind."""
     for state in states:
         write = stack.write_of(state)
         if write is not None:
@@ -118,9 +117,9 @@ def _refuse_other_connections(
             is_other = session.connection(bind_arguments=arguments) is not connection
         if is_other:
             raise UnitOfWorkError(
-                f"{state.class_.__name__} is stored on another connection than the "
-                f"outbox: bind it and the outbox table to the same engine. If the session "
-                "overrides get_bind, return the primary for Insert, Update and Delete statements"
+                f"{state.class_.__name__} is stored on a different connection from the outbox: "
+                "bind it and the outbox table to the same engine. If the session overrides "
+                "get_bind, return the primary for Insert, Update and Delete statements"
             )
 
 
@@ -129,15 +128,15 @@ class IEagerPath(Protocol):
 
     @abstractmethod
     def reserve(self, count: int) -> Reservation | None:
-        """Reserve room for rows that are about to be inserted; ``None`` when there is none."""
+        """Reserve capacity for rows about to be inserted. Return ``None`` if there is none."""
 
     @abstractmethod
     def announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
-        """Push what has been committed; never raises."""
+        """Queue committed rows for publishing. Never raises."""
 
     @abstractmethod
     def cancel(self, reservation: Reservation) -> None:
-        """Give up a reservation whose transaction ended without a commit; never raises."""
+        """Cancel a reservation whose transaction did not commit. Never raises."""
 
 
 def mapping_problems(mapper: Mapper[Any]) -> Iterator[str]:
@@ -200,13 +199,13 @@ _MOST_ROUNDS = 100
 
 @attrs.frozen(kw_only=True)
 class OutboxWriter:
-    """Writes the events of a session's transaction to the outbox, and tells the eager path.
+    """Writes the events of a session's transaction to the outbox and notifies the eager path.
 
     Attributes:
-        store: Where the rows go, through the session's own connection.
+        store: Inserts the rows on the session's connection.
         encoding: How events are encoded.
-        eager: Told after the commit; ``None``: everything is the relay's.
-        places: Tells messages which place was before theirs; ``None``: nobody does.
+        eager: Notified after the commit. With ``None``, the relay publishes all events.
+        places: Adds previous sequence positions to the messages, if set.
     """
 
     store: SqlAlchemyOutboxStore
@@ -221,11 +220,11 @@ class OutboxWriter:
         return sa.update(self.store.table)  # SQLAlchemy's routing recipe sends Insert to replicas
 
     def before_flush(self, session: Session, stack: FrameStack) -> None:
-        """Have the flush write every aggregate with events.
+        """Make the flush write every aggregate that has events.
 
         Raises:
-            UnitOfWorkError: Their rows could not be stored in the same transaction, so that the
-                flush must not write anything either.
+            UnitOfWorkError: The events cannot be stored in the same transaction, so the flush must
+                not run.
         """
         pins = stack.unwritten.items()
         states = [state for state, pin in pins if pin.event_count and state not in stack.checked]
@@ -235,13 +234,13 @@ class OutboxWriter:
             touch_unwritten(session, stack)
 
     def write(self, session: Session, stack: FrameStack) -> None:
-        """Store the events of a transaction that is about to be committed.
+        """Store the events of a transaction that is about to commit.
 
         Raises:
-            BrokenRuleAggregateError: An aggregate has noted broken rules. Nothing was stored.
-            ForeignEventError: The id of an aggregate was changed after it had raised an event.
-            UnitOfWorkError: It could not be done in one transaction, or events raise events
-                without end. Nothing was stored; roll back.
+            BrokenRuleAggregateError: An aggregate has recorded broken rules. Nothing was stored.
+            ForeignEventError: An aggregate's id was changed after it raised an event.
+            UnitOfWorkError: The events cannot be stored atomically, or building them keeps raising
+                more. Nothing was stored; roll back.
         """
         stack.debt.is_open |= bool(stack.pins)
         pins = self._settle(session, stack)
@@ -253,9 +252,9 @@ class OutboxWriter:
         stack.debt.is_open = False
 
     def finish(self, stack: FrameStack) -> None:
-        """Announce what a transaction has stored, or give up what it has reserved.
+        """Announce the committed rows to the eager path, or cancel the reservation.
 
-        Nothing that goes wrong here reaches the caller: the outcome of the transaction stands.
+        Errors are logged and not raised, because they cannot change the transaction's outcome.
         """
         if self.eager is None or stack.is_joined:
             return
@@ -264,17 +263,17 @@ class OutboxWriter:
                 self.eager.announce(stack.stored, stack.reservation)
             elif stack.reservation is not None:
                 self.eager.cancel(stack.reservation)
-        except Exception:  # the transaction has ended, so this is nobody's to handle
+        except Exception:  # the transaction has ended, so the caller cannot act on this
             _logger.exception("eager path failed: %d events left to the relay", len(stack.stored))
 
     def _settle(self, session: Session, stack: FrameStack) -> list[tuple[State, Pin]]:
-        """Flush and build deferred events until nothing new comes of it.
+        """Flush and build deferred events until no new events or changes appear.
 
         Returns:
             The aggregates whose events are to be stored.
         """
         for rounds in range(_MOST_ROUNDS):
-            touch_unwritten(session, stack)  # else it might not flush, if nothing else has changed
+            touch_unwritten(session, stack)  # a flush does nothing if no object is dirty
             stack.is_touched = True
             try:
                 session.flush()
@@ -285,15 +284,18 @@ class OutboxWriter:
                     pin.begin()
             pins = list(stack.pins_with_events())
             built = [pin.build() for _, pin in pins]
-            # What listeners to the first flush have changed is in the second one.
+            # A second flush picks up changes that listeners made during the first.
             if not any(built) and (rounds or not (stack.unwritten or session.dirty)):
                 return pins
-        raise UnitOfWorkError(f"events still raise events after {_MOST_ROUNDS} rounds")
+        raise UnitOfWorkError(
+            "deferred events or flush listeners are still raising new events after "
+            f"{_MOST_ROUNDS} rounds: check for a cycle"
+        )
 
     def _messages(
         self, stack: FrameStack, pins: Iterable[tuple[State, Pin]]
     ) -> list[OutboxMessage]:
-        """Encode, giving each event its place: the version written, and an index in it."""
+        """Encode the events with their sequence position: the written version and an index."""
         places: dict[tuple[str, str, int], tuple[AggregateRoot, list[DomainEvent]]] = {}
         for state, pin in pins:
             aggregate = pin.aggregate
@@ -346,17 +348,17 @@ class OutboxWriter:
 
 
 def touch_unwritten(session: Session, stack: FrameStack) -> None:
-    """Have the next flush write every aggregate that has events and was not written yet.
+    """Force a write of every aggregate that has events and has not been written yet.
 
-    It does so by itself where a value has changed, unless a listener takes that back: then the
-    aggregate is still unwritten afterwards, has no change any more, and the next flush writes it.
+    Aggregates with a changed column are left to the flush. If a listener reverts that change, the
+    aggregate stays unwritten and is touched before the next flush.
     """
     pins = stack.unwritten.items()
     unchanged = [one for one in pins if one[1].event_count and not is_plainly_changed(one[0])]
     if not unchanged:
         return
     deleted = session.deleted
-    with session.no_autoflush:  # it may load a version, and is called by the flush itself
+    with session.no_autoflush:  # this runs inside a flush and may load a version
         for state, pin in unchanged:
             is_kept = state.persistent and pin.aggregate not in deleted
             if is_kept and version_key(state.mapper) is not None:
@@ -364,7 +366,7 @@ def touch_unwritten(session: Session, stack: FrameStack) -> None:
 
 
 def _refuse_other_id(aggregate: AggregateRoot, state: State, events: list[DomainEvent]) -> None:
-    """Raise where an aggregate's id was changed after it had raised events."""
+    """Check that the aggregate's id has not changed since it raised the events."""
     if state.dict.get("id") is None and hasattr(state.class_, "id"):
         return  # expired or computed
     for event in events:
@@ -377,6 +379,6 @@ def _refuse_other_id(aggregate: AggregateRoot, state: State, events: list[Domain
 def _reserve(eager: IEagerPath, count: int) -> Reservation | None:
     try:
         return eager.reserve(count)
-    except Exception:  # without a reservation the rows are the relay's: no reason to fail
+    except Exception:  # the relay publishes unreserved rows, so the commit can proceed
         _logger.exception("eager path failed: %d events left to the relay", count)
         return None

@@ -1,16 +1,17 @@
-"""Claim, verify, publish: how rows become somebody's without one overtaking another.
+"""Claiming of outbox rows in per-aggregate order, and dead-lettering.
 
-1. Lock due rows of whose aggregate no older row is hindered (owned, waiting for a retry, or
-   FAILED), passing over those that others have locked. To lock too many only costs time.
-2. In a later statement, whose snapshot is new, find for each aggregate the oldest unsent row
-   that is not locked here, and take only what is before it.
+A claim has two steps:
 
-A row that was passed over, or that has become unsent-and-owned since the first statement, is
-thus seen by the second. Who owns a row and has seen every older one sent, or owns them too, can
-never be overtaken: nothing older becomes unsent again.
+1. Lock due rows that have no older blocking row (claimed, waiting for a retry, or FAILED) in their
+   aggregate, and skip rows that are already locked. Locking too many only costs time.
+2. In a later statement, with a new snapshot, find each aggregate's oldest unsent row that step 1
+   did not lock, and claim only the rows before it.
 
-A row that cannot be read, because a person or another program has written it, becomes a dead
-letter at once: it must not keep the others from being claimed.
+Step 2 therefore sees any row that was skipped or has been claimed since step 1. Once every older
+row is sent or part of the same claim, order is guaranteed, because a sent row never becomes unsent.
+
+A row that is unreadable, because it was edited by hand or by another program, is dead-lettered
+immediately so that other rows can still be claimed.
 """
 
 import logging
@@ -42,15 +43,15 @@ _logger = logging.getLogger(__name__)
 def bury(
     connection: sa.Connection, dialect: IOutboxDialect, failures: Sequence[dict[str, Any]]
 ) -> int:
-    """Mark rows FAILED, each only for the token that owns it, and park their tails.
+    """Mark rows FAILED, fenced by claim token, and park the later rows of their aggregates.
 
     Args:
-        connection: Its open transaction does all of it.
-        dialect: The SQL.
-        failures: For each row ``id``, ``claim_token``, ``error`` and ``counted``.
+        connection: A connection with an open transaction.
+        dialect: The SQL for the table.
+        failures: The ``id``, ``claim_token``, ``error`` and ``counted`` of each row.
 
     Returns:
-        How many rows were still their owner's.
+        The number of rows whose claim was still valid.
     """
     changed = sum(
         dialect.statements.mark_failed.execute(connection, {"batch": batch}).rowcount
@@ -60,27 +61,28 @@ def bury(
     return changed
 
 
-# A claim that has got nothing, but has put a straggler in its place or buried a row, looks again.
+# An empty claim is repeated if it rescheduled or dead-lettered a row.
 _ROUNDS = 3
 
 
 @attrs.define(eq=False)
 class Claiming:
-    """Takes rows of one table."""
+    """Claims rows of one outbox table."""
 
     dialect: IOutboxDialect
     transactions: OwnTransactions
-    # After how many rows the last batch reached its byte limit. The next claim looks at twice as
-    # many first: MySQL and SQLite have to read a payload to know its size.
+    # The number of rows at which the last batch reached its byte limit. The next claim starts with
+    # twice as many, because MySQL and SQLite must read a payload to get its size.
     _cutoff: int | None = attrs.field(default=None, init=False)
 
     def claim_pending(
         self, batch_size: int, lease_seconds: float, confirmed_token: str | None
     ) -> list[ClaimedMessage]:
-        """Take due rows, the first due first.
+        """Claim due rows, earliest due time first.
 
-        Rows whose owner let the lease lapse come apart from others, and alone from the second
-        time on. Rows with the confirmed token count as SENT: their marks are under way.
+        Rows whose lease expired are claimed separately from other rows, and one at a time if they
+        were attempted before. Rows with ``confirmed_token`` count as SENT, because their results
+        are being recorded.
         """
         confirmed = confirmed_token or NOBODY
 
@@ -100,7 +102,7 @@ class Claiming:
         return []
 
     def claim(self, ids: Sequence[int], lease_seconds: float) -> list[ClaimedMessage]:
-        """Take those of the rows that nobody owns and that have not failed."""
+        """Claim the given rows if they are unclaimed and have never failed."""
         batch = as_json(sorted(set(ids)))
 
         def claim(connection: sa.Connection) -> list[ClaimedMessage]:
@@ -130,7 +132,7 @@ class Claiming:
         lease_seconds: float,
         confirmed: str,
     ) -> tuple[list[ClaimedMessage], int]:
-        """Return what was taken, and how many rows turned out to be unreadable."""
+        """Return the claimed messages and the number of unreadable rows."""
         if not locked.rows:
             return [], 0
         token = secrets.token_hex(16)
@@ -141,7 +143,7 @@ class Claiming:
             lease_seconds=lease_seconds,
             confirmed_token=confirmed,
         )
-        taken_over = any(map(_lapsed, locked.rows))  # or none of them
+        taken_over = any(map(_lapsed, locked.rows))  # true for all rows or for none
         deadline = started + lease_seconds
         taken: list[ClaimedMessage] = []
         unreadable: dict[int, ValueError] = {}
@@ -164,7 +166,7 @@ class Claiming:
         token: str,
         unreadable: Mapping[int, ValueError],
     ) -> set[int]:
-        """Make dead letters, and give back what they block; return the rows given back."""
+        """Dead-letter unreadable rows, release the rows they block, and return the released ids."""
         places = {row.id: place for row, place in zip(locked.rows, locked.places, strict=True)}
         first_bad = {places[row_id]: row_id for row_id in sorted(unreadable, reverse=True)}
         free = {
@@ -188,7 +190,7 @@ class Claiming:
         for row_id, error in unreadable.items():
             aggregate = locked.aggregates[places[row_id]]
             _logger.error(
-                "row %d of %s %s cannot be read, is FAILED and blocks its aggregate: %s",
+                "row %d of %s %s cannot be read; it is now FAILED and blocks its aggregate: %s",
                 row_id,
                 aggregate.aggregate_type,
                 aggregate.aggregate_id,
@@ -197,9 +199,9 @@ class Claiming:
         return free
 
     def _put_in_place(self, connection: sa.Connection, locked: Locked, batch_size: int) -> int:
-        """Make older rows due before the younger ones that could not be taken because of them.
+        """Move the due time of older rows up to that of the newer rows that they block.
 
-        Else, with enough of the younger ones, every claim would find these and no other.
+        Otherwise the newer rows could fill every batch, and the older ones would never be claimed.
         """
         statements = self.dialect.statements
         stragglers = statements.lock_stragglers.execute(
@@ -216,17 +218,17 @@ def _lock(
     connection: sa.Connection, statement: Sql, parameters: dict[str, object]
 ) -> list[LockedRow]:
     rows = statement.execute(connection, parameters).all()
-    if not rows or len(rows[0]) == len(LockedRow._fields) - 1:  # the marking statement returns them
+    if not rows or len(rows[0]) == len(LockedRow._fields) - 1:  # without the message columns
         return [LockedRow(*row) for row in rows]
     return [LockedRow._make((*row[:7], row[7:])) for row in rows]
 
 
 def _of_one_kind(rows: Sequence[LockedRow]) -> Sequence[LockedRow]:
-    """Return the first row, and those that may be sent with it.
+    """Return the first row and the rows that may share its batch.
 
-    A message that kills its process brings down whatever is in the same batch. The first lapse
-    may have any reason, and is as a rule of many rows at once: they come back together. From the
-    second on each is a suspect, and comes alone.
+    A message that crashes the process takes its whole batch with it. A first lease expiry can have
+    any cause and usually affects many rows, so they are retried together. From the second expiry
+    on, each row is a possible poison message and is retried alone.
     """
     if not any(map(_lapsed, rows)):
         return rows

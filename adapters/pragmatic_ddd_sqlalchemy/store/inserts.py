@@ -1,11 +1,6 @@
-"""Store: how messages become rows, within a transaction that somebody else commits.
+"""Insertion of outbox messages in the caller's transaction.
 
-What the messages themselves show is refused first, before anything is sent.
-
-Checks that a writer inserts into the very table that its store reads.
-
-One ``Table`` can name a different table on each connection: through ``schema_translate_map``,
-which SQLAlchemy knows, or through ``search_path`` and ``USE``, which only the server knows.
+Messages are validated before any statement is sent.
 """
 
 import datetime as dt
@@ -40,7 +35,11 @@ _SCHEMA_ON_MYSQL = sa.text("SELECT DATABASE()")
 
 @attrs.frozen(eq=False)
 class TableLocation:
-    """The table that a store reads.
+    """Checks that a writer inserts into the same table that the store reads.
+
+    One ``Table`` can resolve to a different table on each connection: through
+    ``schema_translate_map``, which SQLAlchemy knows, or through ``search_path`` and ``USE``, which
+    only the server knows.
 
     Attributes:
         engine: The store's engine.
@@ -92,8 +91,8 @@ class TableLocation:
     def _resolve_for_store(self) -> str | None:
         if (schema := schema_of(self.table, self.engine)) is not None:
             return schema
-        # A pool of its own: the writer may hold the last connection of the engine's pool, and
-        # pooled connections keep the default schema that their last user has set.
+        # Use a separate pool: the writer may hold the engine's last connection, and pooled
+        # connections keep the default schema that their last user set.
         pool = self.engine.pool.recreate()
         try:
             with sa.Connection(self.engine, pool.connect()) as connection:
@@ -116,7 +115,7 @@ class TableLocation:
 
 @attrs.frozen
 class Storing:
-    """Puts messages into one table; no grace of theirs ends later than the horizon."""
+    """Inserts messages into one outbox table. A grace period must not exceed the horizon."""
 
     table: sa.Table
     horizon: dt.timedelta
@@ -135,7 +134,7 @@ class Storing:
             checked_token(reservation.claim_token)
         rows = [row_of(message) for message in messages]
         started = time.monotonic()
-        try:  # as ``translated``, without what a generator takes on the way of each commit
+        try:  # like ``translated``, but without the cost of a generator on every commit
             refuse_undone(connection)
             refuse_narrow(connection)
             self.location.check_translation(connection)
@@ -156,11 +155,11 @@ class Storing:
 def _dropped(
     table: sa.Table, rows: Sequence[dict[str, Any]], inserted: Mapping[str, Inserted]
 ) -> OutboxSchemaError:
-    """Return the error for rows that the database was given, and does not know of."""
+    """Return the error for inserted rows that the database did not store."""
     dropped = [row["message_id"] for row in rows if row["message_id"] not in inserted]
     problem = (
-        f"the database has dropped {len(dropped)} of {len(rows)} messages in silence, the first "
-        f"is {dropped[0]!r}: {table.fullname} must have no trigger or rule that does so"
+        f"the database silently dropped {len(dropped)} of {len(rows)} messages, starting with "
+        f"{dropped[0]!r}: {table.fullname} must have no trigger or rule that discards rows"
     )
     return OutboxSchemaError([problem])
 

@@ -1,4 +1,8 @@
-"""What keeps the outbox tidy, and what people do with dead letters."""
+"""Outbox maintenance: rescheduling, purging, and replaying or skipping dead letters.
+
+Rows that a dead letter blocks are *parked*: their due time is moved into the future so that claims
+need not scan them. Replaying or skipping the dead letter *wakes* them.
+"""
 
 import datetime as dt
 import logging
@@ -18,28 +22,28 @@ from pragmatic_ddd_sqlalchemy.transactions import OwnTransactions, pause
 
 _logger = logging.getLogger(__name__)
 
-# As many rows as a claim may have to pass over without anybody noticing.
+# A claim can skip about this many rows without a noticeable delay.
 _TIDIED_AT_ONCE = 5000
 _LOOKED_AHEAD = 500
 
-# How often it is looked for rows that somebody had locked when they were to be woken.
+# How many times to try again to wake rows that another transaction had locked.
 _WAKING_TRIES = 8
 
 
 @attrs.frozen
 class Maintenance:
-    """Bounded work in short transactions."""
+    """Runs maintenance in short transactions of bounded size."""
 
     statements: Statements[Sql]
     transactions: OwnTransactions
     horizon: dt.timedelta
 
     def tidy(self) -> int:
-        """Park what waits behind a FAILED row, and bring back what is due too late."""
+        """Park rows that a dead letter blocks, and correct due times after a clock step."""
         return self.transactions.write(self._park) + self._bring_back()
 
     def purge(self, older_than: dt.timedelta, batch_size: int) -> int:
-        """Delete rows that ended long ago."""
+        """Delete old SENT and SKIPPED rows."""
         return self._change(
             self.statements.lock_ended,
             {"older_than": older_than.total_seconds(), "limit": batch_size},
@@ -48,11 +52,11 @@ class Maintenance:
         )
 
     def replay(self, message_ids: Sequence[str], *, out_of_order: bool) -> int:
-        """Make dead letters PENDING, and what they blocked due."""
+        """Set dead letters to PENDING and wake the rows that they blocked."""
         return self._revive(message_ids, self.statements.replay, {}, also_skipped=out_of_order)
 
     def skip(self, message_ids: Sequence[str], *, by: str, reason: str) -> int:
-        """Make dead letters SKIPPED, and what they blocked due."""
+        """Set dead letters to SKIPPED and wake the rows that they blocked."""
         check_non_blank("by", by)
         check_non_blank("reason", reason)
         note = shortened(f"skipped by {by}: {reason}", LONGEST_ERROR)
@@ -64,10 +68,10 @@ class Maintenance:
         )
 
     def _park(self, connection: sa.Connection) -> int:
-        """Park newcomers, but only behind what is sure to be FAILED still when they are parked.
+        """Park due rows that a dead letter blocks, while holding a lock on that dead letter.
 
-        Else one that is parked just as its head is skipped would wait in vain. Who replays or
-        skips waits for the heads locked here, and sees then what was parked.
+        Without the lock, a row could be parked just as its dead letter is skipped, and would not be
+        woken. With it, a concurrent replay or skip waits and then sees the parked rows.
         """
         statements = self.statements
         limit = {"limit": _TIDIED_AT_ONCE}
@@ -94,7 +98,7 @@ class Maintenance:
             statements.bring_back,
             horizon,
         )
-        # Mostly there is none ahead: that is to cost next to nothing, whatever else waits.
+        # Usually no row is dated in the future. Small batches keep that case cheap in any backlog.
         for _ in range(_TIDIED_AT_ONCE // _LOOKED_AHEAD):
             found = self._change(
                 statements.lock_ahead, {"limit": _LOOKED_AHEAD}, statements.bring_back, horizon
@@ -152,19 +156,21 @@ class Maintenance:
             self.statements.wake.execute(connection, {"batch": as_json(sorted(parked))})
 
     def _wake_the_rest(self, aggregates: Sequence[dict[str, Any]]) -> None:
-        """Wake what somebody had locked just then, such as a claim that was to pass it over."""
+        """Wake the rows that another transaction, such as a claim, had locked the first time."""
         batch = {"batch": as_json(aggregates)}
         find = self.statements.find_parked
-        problem: object = "it is locked"
+        problem: object = "they are locked"
         try:
             for tries in range(_WAKING_TRIES):
                 if self.transactions.read(lambda it: find.execute(it, batch).first()) is None:
                     return
                 self.transactions.write(lambda it: self._wake(it, aggregates))
                 pause(tries)
-        except OutboxStoreError as error:  # the dead letters are replayed, or skipped, all the same
+        except OutboxStoreError as error:  # the replay or skip itself has succeeded
             problem = error
-        _logger.warning("what waits behind dead letters may be sent an hour late: %s", problem)
+        _logger.warning(
+            "rows that the dead letters blocked may be sent up to an hour late: %s", problem
+        )
 
 
 def _aggregates(rows: Sequence[Row]) -> list[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""The outbox in a database, over SQLAlchemy."""
+"""The SQLAlchemy implementation of ``IOutboxStore``."""
 
 import datetime as dt
 from collections.abc import Callable, Mapping, Sequence
@@ -40,22 +40,22 @@ from pragmatic_ddd_sqlalchemy.tables import LONGEST_RECEIPT, outbox_message
 from pragmatic_ddd_sqlalchemy.transactions import OwnTransactions, SqlAlchemyTransactionOperations
 
 _SMALLEST_WAIT = dt.timedelta(microseconds=1)
-# The first would commit the marks and half a claim at once, the second refuses who comes second.
+# Under concurrent use, StaticPool would commit half a claim, and AssertionPool would raise.
 _OF_ONE_CONNECTION = (sa.StaticPool, sa.AssertionPool)
 
 
 @attrs.define(eq=False)
 class SqlAlchemyOutboxStore:
-    """Keeps outbox messages in a table. Safe to call from any thread.
+    """Stores outbox messages in a database table. Thread-safe.
 
     Attributes:
-        engine: A sync engine; its pool serves the store's own short transactions. A forked child
-            begins with an empty one: it must not talk on its parent's connections.
-        table: Made by ``outbox_table``.
-        transactions: Whose transaction ``store`` joins.
-        horizon: Nothing is due later than this from now: at least the longest lease, grace,
-            backoff and parking (an hour). A retry is due by then, and what is due still later,
-            because the database's clock has stepped back, is brought back.
+        engine: A sync engine, whose pool serves the store's short transactions. A forked child
+            starts with an empty pool, so it never uses its parent's connections.
+        table: A table from ``outbox_table``.
+        transactions: Provides the transaction that ``store`` joins.
+        horizon: How far in the future a row can be due. It must cover the longest lease, grace
+            period, backoff and parking time (one hour). Retry delays are capped at the horizon.
+            Rows that are due later, because the database clock stepped back, are rescheduled.
     """
 
     engine: sa.Engine
@@ -104,7 +104,7 @@ class SqlAlchemyOutboxStore:
         messages: Sequence[OutboxMessage],
         reservation: Reservation | None = None,
     ) -> list[StoredMessage]:
-        """Do what ``store`` does, in the transaction that a connection has open."""
+        """Like ``store``, but in the open transaction of ``connection``."""
         if not messages:
             return []
         return self._storing.store(connection, messages, reservation)
@@ -115,7 +115,7 @@ class SqlAlchemyOutboxStore:
         messages: Sequence[OutboxMessage],
         reservation: Reservation | None = None,
     ) -> Callable[[], list[StoredMessage]] | None:
-        """Return ``None``, which tells the caller to use ``store_in``.
+        """Return ``None``, which means that the caller must use ``store_in``.
 
         Kept for compatibility: no connection sends the INSERT together with the COMMIT.
         """
@@ -130,7 +130,7 @@ class SqlAlchemyOutboxStore:
     @property
     def settles_beside_claims(self) -> bool:
         has_many = not isinstance(self.engine.pool, _OF_ONE_CONNECTION)
-        return has_many and self._dialect.settles_beside_claims
+        return has_many and self._dialect.has_concurrent_writers
 
     def claim_pending(
         self, *, batch_size: int, lease: dt.timedelta, confirmed_token: str | None = None
@@ -226,7 +226,8 @@ class SqlAlchemyOutboxStore:
 
     def _begin_without_connections(self) -> None:
         if not is_in_memory(self.engine):
-            self._inherited = self.engine.pool  # kept: what is thrown away might say goodbye
+            # Keep a reference: garbage collection could close the parent's connections.
+            self._inherited = self.engine.pool
             self.engine.dispose(close=False)
 
     def _settle(
