@@ -44,15 +44,15 @@ from pragmatic_ddd.errors import (
 # Strings are PostgreSQL SQLSTATEs, and integers are MySQL or MariaDB error numbers.
 
 # Serialization failure; record changed since the snapshot (MariaDB).
-LOST_RACE = frozenset({"40001", 1020})
+_CONCURRENT_UPDATE = frozenset({"40001", 1020})
 # MySQL's deadlock has SQLSTATE 40001 too, which only some drivers expose.
-SERIALIZATION_FAILURE = LOST_RACE | {1213}
-MISSING_TABLE = frozenset({"42P01", 1146})
+_SERIALIZATION_FAILURE = _CONCURRENT_UPDATE | {1213}
+_MISSING_TABLE = frozenset({"42P01", 1146})
 # The server closes the connection after this error.
 PACKET_TOO_LARGE = 1153
 
 # Also deadlock, lock not available and lock wait timeout.
-_CONFLICT = SERIALIZATION_FAILURE | {"40P01", "55P03", 1205}
+_CONFLICT = _SERIALIZATION_FAILURE | {"40P01", "55P03", 1205}
 # For MySQL: --read-only, a read-only transaction, a read-only InnoDB.
 _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
 _SQLITE_READ_ONLY = 8  # in the lowest byte of the extended result code
@@ -179,14 +179,14 @@ class ColumnValueError(InfrastructureError, DontWrapMixin):
 
 
 @contextlib.contextmanager
-def lost_races_told() -> Iterator[None]:
+def conflicts_translated() -> Iterator[None]:
     """Raise ``ConcurrencyError`` for a concurrent modification. Other errors pass through."""
     try:
         yield
     except (StaleDataError, ObjectDeletedError) as error:
         raise ConcurrencyError(str(error)) from error
     except DBAPIError as error:
-        if server_code(error) in LOST_RACE:
+        if server_code(error) in _CONCURRENT_UPDATE:
             raise ConcurrencyError(f"{type(error.orig).__name__}: {error.orig}") from error
         raise
 
@@ -204,10 +204,10 @@ def translated(
     try:
         yield
     except SQLAlchemyError as error:
-        raise translation(error, connection, table) from error
+        raise translate_error(error, connection, table) from error
 
 
-def translation(
+def translate_error(
     error: SQLAlchemyError, connection: sa.Connection | None, table: sa.Table | None
 ) -> OutboxStoreError:
     """Return the error that ``translated`` would raise, with the same side effects."""
@@ -216,8 +216,8 @@ def translation(
     if not isinstance(error, DBAPIError):
         return OutboxStoreError(f"{type(error).__name__}: {error}")
     if connection is not None:
-        _invalidate_if_useless(connection, error)
-    return _translation_of_driver(error, table)
+        _invalidate_if_unusable(connection, error)
+    return _translate_driver_error(error, table)
 
 
 def unknown_outcome(error: BaseException) -> CommitOutcomeUnknownError:
@@ -229,24 +229,24 @@ def unknown_outcome(error: BaseException) -> CommitOutcomeUnknownError:
     )
 
 
-def _invalidate_if_useless(connection: sa.Connection, error: BaseException) -> None:
+def _invalidate_if_unusable(connection: sa.Connection, error: BaseException) -> None:
     """Invalidate an unusable connection, in case its engine has no failover listeners."""
-    if _is_useless_after(error) and not connection.closed and not connection.invalidated:
+    if _is_unusable_after(error) and not connection.closed and not connection.invalidated:
         connection.invalidate(error)
 
 
-def _is_useless_after(error: BaseException) -> bool:
+def _is_unusable_after(error: BaseException) -> bool:
     return is_read_only(error) or server_code(error) == PACKET_TOO_LARGE
 
 
-def _translation_of_driver(error: DBAPIError, table: sa.Table | None) -> OutboxStoreError:
+def _translate_driver_error(error: DBAPIError, table: sa.Table | None) -> OutboxStoreError:
     text = f"{type(error.orig).__name__}: {error.orig}"
     if table is not None and _is_missing(table, error):
         statements = table.info.get(DDL, "ddl")
         text += f"; table {table.fullname} does not exist: "
         text += f"create it with the statements from {statements}()"
     code = server_code(error)
-    if code in SERIALIZATION_FAILURE:
+    if code in _SERIALIZATION_FAILURE:
         return SerializationFailureError(text)
     if code == PACKET_TOO_LARGE:
         text += "; increase max_allowed_packet or reduce the size of the data"
@@ -260,5 +260,5 @@ def _translation_of_driver(error: DBAPIError, table: sa.Table | None) -> OutboxS
 
 def _is_missing(table: sa.Table, error: DBAPIError) -> bool:
     text = str(error.orig)
-    is_told = server_code(error) in MISSING_TABLE or "no such table: " in text
-    return is_told and table.name in text
+    is_missing_table = server_code(error) in _MISSING_TABLE or "no such table: " in text
+    return is_missing_table and table.name in text

@@ -79,11 +79,11 @@ class EventPlaces:
         updated: dict[str, OutboxMessage] = {}
         with translated(connection, self.table):
             for rows in _rounds(changes):
-                for change, headers in self._moved(connection, rows):
+                for change, headers in self._advance(connection, rows):
                     updated |= _chained(changes[change], headers)
         return [updated.get(message.message_id, message) for message in messages]
 
-    def _moved(
+    def _advance(
         self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
     ) -> Iterator[tuple[Change, Mapping[str, str]]]:
         """Advance the positions of distinct aggregates, and yield each first event's headers."""

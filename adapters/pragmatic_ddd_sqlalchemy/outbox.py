@@ -43,8 +43,8 @@ from pragmatic_ddd.application.outbox.unit_of_work import OutboxRecorder
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_sqlalchemy.connections.engine import (
-    commits_each_statement,
-    refuse_other_database,
+    check_same_database,
+    is_autocommit,
     refuse_unsafe,
 )
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
@@ -62,29 +62,29 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 MessageWriter = Callable[[OutboxMessage], object]
 
 
-def in_session(session: OutboxSession) -> MessageWriter:
+def _session_writer(session: OutboxSession) -> MessageWriter:
     """Return a writer that buffers messages until the session commits."""
 
     def write(message: OutboxMessage) -> None:
-        session.outbox_work.record(session, _without_place(message))
+        session.outbox_work.record(session, _without_position(message))
 
     return write
 
 
-def on_connection(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> MessageWriter:
+def _connection_writer(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> MessageWriter:
     """Return a writer that inserts messages immediately, in the connection's transaction."""
     watch_errors(connection.dialect)
 
     def write(message: OutboxMessage) -> None:
-        refuse_other_database(connection.engine, store.engine)
-        if commits_each_statement(connection):
+        check_same_database(connection.engine, store.engine)
+        if is_autocommit(connection):
             raise UnitOfWorkError("the connection is in AUTOCOMMIT: record events in a transaction")
-        store.store_in(connection, [_without_place(message)])
+        store.store_in(connection, [_without_position(message)])
 
     return write
 
 
-def _without_place(message: OutboxMessage) -> OutboxMessage:
+def _without_position(message: OutboxMessage) -> OutboxMessage:
     # With a version the row could be claimed on insert, which is safe only after a version check.
     return attrs.evolve(message, aggregate_version=None, event_index=0)
 
@@ -174,7 +174,9 @@ class SqlAlchemyOutbox:
             TypeError: ``target`` is neither a session nor a sync connection.
         """
         if isinstance(target, sa.Connection):
-            return OutboxRecorder(encoding=self.encoding, write=on_connection(target, self.store))
+            return OutboxRecorder(
+                encoding=self.encoding, write=_connection_writer(target, self.store)
+            )
         session = getattr(target, "sync_session", target)
         if not isinstance(session, Session):
             raise TypeError(
@@ -182,7 +184,7 @@ class SqlAlchemyOutbox:
             )
         if not isinstance(session, OutboxSession) or session.outbox is not self:
             raise UnitOfWorkError("this outbox is not attached to the session's sessionmaker")
-        return OutboxRecorder(encoding=self.encoding, write=in_session(session))
+        return OutboxRecorder(encoding=self.encoding, write=_session_writer(session))
 
     def _attach_async(self, sessions: IAsyncSessions) -> None:
         inner = sessions.kw.get("sync_session_class") or sessions.class_.sync_session_class
@@ -204,19 +206,19 @@ class SqlAlchemyOutbox:
         return hooked
 
 
-def _check_same_table(store: SqlAlchemyOutboxStore, of_eager: object) -> None:
+def _check_same_table(store: SqlAlchemyOutboxStore, eager_store: object) -> None:
     """Reject an eager publisher that would record its results in another table."""
-    if not isinstance(of_eager, SqlAlchemyOutboxStore):
+    if not isinstance(eager_store, SqlAlchemyOutboxStore):
         return
     schemas = [
         # The default schema is unknown until the engine has connected.
         schema_of(one.table, one.engine) or getattr(one.engine.dialect, "default_schema_name", None)
-        for one in (store, of_eager)
+        for one in (store, eager_store)
     ]
-    if store.table.name != of_eager.table.name or (all(schemas) and schemas[0] != schemas[1]):
+    if store.table.name != eager_store.table.name or (all(schemas) and schemas[0] != schemas[1]):
         problem = (
             f"the outbox writes to {store.table.name} in schema {schemas[0]}, but the store of its "
-            f"eager publisher uses {of_eager.table.name} in schema {schemas[1]}: create an "
+            f"eager publisher uses {eager_store.table.name} in schema {schemas[1]}: create an "
             "EagerOutboxPublisher for each store"
         )
         raise ConfigurationError([problem])

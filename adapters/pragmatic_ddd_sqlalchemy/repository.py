@@ -25,7 +25,7 @@ from pragmatic_ddd.application.arguments import check_class, check_type, of_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated
+from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
@@ -85,7 +85,7 @@ class Repository(Generic[AggregateT]):
     def insert(self, aggregate: AggregateT) -> None:
         check_type("aggregate", aggregate, self.aggregate_type)
         if not _is_new(aggregate):
-            raise UnitOfWorkError(f"{_named(aggregate)} is already stored: use update()")
+            raise UnitOfWorkError(f"{_describe(aggregate)} is already stored: use update()")
         self._write(aggregate)
 
     def update(self, aggregate: AggregateT) -> None:
@@ -98,12 +98,12 @@ class Repository(Generic[AggregateT]):
 
     def find_by_id(self, aggregate_id: object) -> AggregateT | None:
         self._ids(aggregate_id)
-        with _told():
+        with _errors_translated():
             return self.session.get(self.aggregate_type, aggregate_id)
 
     def remove(self, aggregate: AggregateT) -> None:
         self._check_loaded(aggregate)
-        with _told():
+        with _errors_translated():
             self._attach(aggregate)
             delete(self.session, aggregate)
             self.session.flush()
@@ -113,13 +113,15 @@ class Repository(Generic[AggregateT]):
 
     def current_version(self, aggregate_id: object) -> int | None:
         ids = zip(self._mapper.primary_key, self._ids(aggregate_id), strict=True)
-        is_it = (self._attribute(column) == one for column, one in ids)
+        conditions = (self._attribute(column) == one for column, one in ids)
         version = self._attribute(self._mapper.version_id_col)
-        with _told():
-            return self.session.scalar(sa.select(version).select_from(self._mapper).where(*is_it))
+        with _errors_translated():
+            return self.session.scalar(
+                sa.select(version).select_from(self._mapper).where(*conditions)
+            )
 
     def _write(self, aggregate: AggregateT) -> None:
-        with _told():
+        with _errors_translated():
             aggregate.trigger_data_sync_hook()
             is_new = _is_new(aggregate)
             self._attach(aggregate)
@@ -130,19 +132,19 @@ class Repository(Generic[AggregateT]):
     def _attach(self, aggregate: AggregateT) -> None:
         if sa.inspect(aggregate).key is None and not aggregate.is_new:
             raise UnitOfWorkError(
-                f"{_named(aggregate)} has version {aggregate.version}, but no session has loaded "
-                "or stored it: modify the instance that find_by_id() returns"
+                f"{_describe(aggregate)} has version {aggregate.version}, but no session has "
+                "loaded or stored it: modify the instance that find_by_id() returns"
             )
         try:
             self.session.add(aggregate)
         except InvalidRequestError as error:
             # This instance, or another one with the same identity, already belongs to a session.
-            raise UnitOfWorkError(f"{_named(aggregate)} is in use elsewhere: {error}") from error
+            raise UnitOfWorkError(f"{_describe(aggregate)} is in use elsewhere: {error}") from error
 
     def _check_loaded(self, aggregate: AggregateT) -> None:
         check_type("aggregate", aggregate, self.aggregate_type)
         if _is_new(aggregate):
-            raise UnitOfWorkError(f"{_named(aggregate)} is new: insert() it first")
+            raise UnitOfWorkError(f"{_describe(aggregate)} is new: insert() it first")
 
     def _ids(self, aggregate_id: object) -> tuple[object, ...]:
         ids = aggregate_id if isinstance(aggregate_id, tuple) else (aggregate_id,)
@@ -159,8 +161,8 @@ class Repository(Generic[AggregateT]):
 
 
 @contextlib.contextmanager
-def _told() -> Iterator[None]:
-    with translated(), lost_races_told():
+def _errors_translated() -> Iterator[None]:
+    with translated(), conflicts_translated():
         yield
 
 
@@ -169,5 +171,5 @@ def _is_new(aggregate: AggregateRoot) -> bool:
     return sa.inspect(aggregate).key is None and aggregate.is_new
 
 
-def _named(aggregate: AggregateRoot) -> str:
+def _describe(aggregate: AggregateRoot) -> str:
     return f"{type(aggregate).__name__} {id_of(aggregate)!r}"

@@ -20,21 +20,21 @@ from pragmatic_ddd.ports.outbox_message import (
     OutboxStatus,
 )
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from pragmatic_ddd_sqlalchemy.tables import LONGEST_ERROR, LONGEST_KEY, LONGEST_TOKEN
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MAX_TOKEN_LENGTH
 
 # PostgreSQL cannot store NUL, and a lone surrogate cannot be encoded for any database.
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 # A token that matches no row. It is not empty because MariaDB can be configured to treat an empty
 # string as NULL, which would match every unclaimed row.
-NOBODY = "nobody"
-BITS = {"aggregate_version": 64, "event_index": 32, "event_version": 32}
+NO_TOKEN = "nobody"  # noqa: S105  # not a secret
+_BITS = {"aggregate_version": 64, "event_index": 32, "event_version": 32}
 
 
-_PLAIN_NUMBERS = 1 << 31
-_LIMITS = {name: 1 << (bits - 1) for name, bits in BITS.items()}
+_INT32_LIMIT = 1 << 31
+_LIMITS = {name: 1 << (bits - 1) for name, bits in _BITS.items()}
 
 
-def shortened(text: str, length: int) -> str:
+def truncated(text: str, length: int) -> str:
     """Truncate text to ``length`` and replace characters that cannot be stored."""
     text = text[:length]
     if _UNSTORABLE.search(text) is None:
@@ -42,9 +42,9 @@ def shortened(text: str, length: int) -> str:
     return _UNSTORABLE.sub("\N{REPLACEMENT CHARACTER}", text)
 
 
-def unique(values: Iterable[str]) -> list[str]:
+def distinct_keys(values: Iterable[str]) -> list[str]:
     """Return the distinct values that are valid keys, in their original order."""
-    return [value for value in dict.fromkeys(values) if _is_keepable(value, LONGEST_KEY)]
+    return [value for value in dict.fromkeys(values) if _is_valid_key(value, MAX_KEY_LENGTH)]
 
 
 def checked_token(claim_token: str) -> str:
@@ -53,10 +53,10 @@ def checked_token(claim_token: str) -> str:
     Raises:
         RefusedByDatabaseError: The token is invalid or reserved.
     """
-    if claim_token == NOBODY:
-        raise RefusedByDatabaseError(f"claim token {NOBODY!r} is reserved: use a different token")
-    if not _is_keepable(claim_token, LONGEST_TOKEN):
-        raise _refused_text("claim token", claim_token, LONGEST_TOKEN)
+    if claim_token == NO_TOKEN:
+        raise RefusedByDatabaseError(f"claim token {NO_TOKEN!r} is reserved: use a different token")
+    if not _is_valid_key(claim_token, MAX_TOKEN_LENGTH):
+        raise _invalid_key("claim token", claim_token, MAX_TOKEN_LENGTH)
     return claim_token
 
 
@@ -79,27 +79,27 @@ def checked_text(name: str, value: str) -> str:
     Raises:
         RefusedByDatabaseError: The key is invalid.
     """
-    if _is_keepable(value, LONGEST_KEY):
+    if _is_valid_key(value, MAX_KEY_LENGTH):
         return value
-    raise _refused_text(name, value, LONGEST_KEY)
+    raise _invalid_key(name, value, MAX_KEY_LENGTH)
 
 
-def fits_at_a_glance(message: OutboxMessage) -> bool:
+def _is_trivially_valid(message: OutboxMessage) -> bool:
     """Check the common case quickly. If this returns false, check each field separately."""
     keys = message.message_id, message.aggregate_type, message.aggregate_id, message.event_type
     try:
         text = "".join(keys)
     except TypeError:  # a key is not a string
         return False
-    if not (text.isascii() and len(text) <= LONGEST_KEY and all(keys)):
+    if not (text.isascii() and len(text) <= MAX_KEY_LENGTH and all(keys)):
         return False
     version, index = message.aggregate_version, message.event_index
     return (
         not (" " in text or "\0" in text)
         and type(index) is type(message.event_version) is int
-        and 0 <= index < _PLAIN_NUMBERS
-        and 0 <= message.event_version < _PLAIN_NUMBERS
-        and (version is None or (type(version) is int and 0 <= version < _PLAIN_NUMBERS))
+        and 0 <= index < _INT32_LIMIT
+        and 0 <= message.event_version < _INT32_LIMIT
+        and (version is None or (type(version) is int and 0 <= version < _INT32_LIMIT))
     )
 
 
@@ -108,11 +108,11 @@ def checked_key(message: OutboxMessage, key: str) -> str:
     value: str = getattr(message, key)
     if not isinstance(value, str):
         raise RefusedByDatabaseError(
-            f"{key}{_of(message)} must be a string, got {reprlib.repr(value)}"
+            f"{key}{_of_message(message)} must be a string, got {reprlib.repr(value)}"
         )
-    if _is_keepable(value, LONGEST_KEY):
+    if _is_valid_key(value, MAX_KEY_LENGTH):
         return value
-    raise _refused_text(key, value, LONGEST_KEY, _of(message))
+    raise _invalid_key(key, value, MAX_KEY_LENGTH, _of_message(message))
 
 
 def checked_number(message: OutboxMessage, name: str) -> int | None:
@@ -124,29 +124,30 @@ def checked_number(message: OutboxMessage, name: str) -> int | None:
     limit = _LIMITS[name]
     if isinstance(value, bool) or not isinstance(value, int) or not -limit <= value < limit:
         raise RefusedByDatabaseError(
-            f"{name}{_of(message)} must be a {BITS[name]}-bit integer, got {reprlib.repr(value)}"
+            f"{name}{_of_message(message)} must be a {_BITS[name]}-bit integer, got "
+            f"{reprlib.repr(value)}"
         )
     return int(value)  # a subclass of int may override __str__
 
 
-def headers_text(message: OutboxMessage) -> str:
+def _headers_text(message: OutboxMessage) -> str:
     if not message.headers:
         return "{}"
     if not isinstance(message.headers, Mapping):
         raise RefusedByDatabaseError(
-            f"headers{_of(message)} must be a mapping of strings to strings, got "
+            f"headers{_of_message(message)} must be a mapping of strings to strings, got "
             f"{reprlib.repr(message.headers)}"
         )
     for name, value in message.headers.items():
         if not (_is_storable(name) and _is_storable(value)):
             raise RefusedByDatabaseError(
-                f"headers{_of(message)} must be strings without NUL or lone surrogates, got "
-                f"{name!a:.60}: {value!a:.60}"
+                f"headers{_of_message(message)} must be strings without NUL or lone surrogates, "
+                f"got {name!a:.60}: {value!a:.60}"
             )
     return json.dumps(dict(message.headers))
 
 
-def payload_text(message: OutboxMessage) -> str:
+def _payload_text(message: OutboxMessage) -> str:
     try:
         return message.payload.decode()
     except UnicodeDecodeError as error:
@@ -155,16 +156,16 @@ def payload_text(message: OutboxMessage) -> str:
         ) from error
 
 
-def _is_keepable(key: str, longest: int) -> bool:
+def _is_valid_key(key: str, max_length: int) -> bool:
     # MySQL and MariaDB ignore trailing spaces when they compare keys.
-    is_fitting = 1 <= len(key) <= longest and key[-1] != " "
-    return is_fitting and (key.isascii() or _UNSTORABLE.search(key) is None) and "\0" not in key
+    fits = 1 <= len(key) <= max_length and key[-1] != " "
+    return fits and (key.isascii() or _UNSTORABLE.search(key) is None) and "\0" not in key
 
 
-def _refused_text(name: str, value: str, longest: int, where: str = "") -> RefusedByDatabaseError:
+def _invalid_key(name: str, value: str, max_length: int, where: str = "") -> RefusedByDatabaseError:
     return RefusedByDatabaseError(
-        f"{name}{where} must have 1 to {longest} characters and no NUL, lone surrogate or "
-        f"trailing space, got {shortened(value, longest)!r}"
+        f"{name}{where} must have 1 to {max_length} characters and no NUL, lone surrogate or "
+        f"trailing space, got {truncated(value, max_length)!r}"
     )
 
 
@@ -172,8 +173,8 @@ def _is_storable(text: object) -> bool:
     return isinstance(text, str) and not _UNSTORABLE.search(text)
 
 
-def _of(message: OutboxMessage) -> str:
-    return f" of message {shortened(str(message.message_id), LONGEST_KEY)!r}"
+def _of_message(message: OutboxMessage) -> str:
+    return f" of message {truncated(str(message.message_id), MAX_KEY_LENGTH)!r}"
 
 
 # The order matters: rows are unpacked by position, which is three times as fast as by name.
@@ -202,7 +203,7 @@ ENTRY_COLUMNS = (
 )
 # Shown to operators instead of an unreadable payload.
 _UNREADABLE = '"(cannot be read)"'
-_CLAIMED = len(CLAIMED_COLUMNS)
+_CLAIMED_COLUMN_COUNT = len(CLAIMED_COLUMNS)
 # Twice as fast as json.loads(), because it does not skip surrounding whitespace.
 _decode = json.JSONDecoder().raw_decode
 _ONLY_TEXT = frozenset({str})
@@ -213,7 +214,7 @@ _KEYS = ("message_id", "aggregate_type", "aggregate_id", "event_type")
 
 # In characters. In practice max_allowed_packet is at least a million bytes, and one JSON character
 # takes at most four bytes of a statement.
-_LONGEST_BATCH = 250_000
+_MAX_BATCH_LENGTH = 250_000
 
 
 # json.dumps() would create an encoder on every call.
@@ -230,7 +231,7 @@ def batches(values: Sequence[object]) -> Iterator[str]:
     if not values:
         return
     text = as_json(values)
-    if len(text) <= _LONGEST_BATCH or len(values) == 1:
+    if len(text) <= _MAX_BATCH_LENGTH or len(values) == 1:
         yield text
     else:
         half = len(values) // 2
@@ -252,12 +253,12 @@ def row_of(message: OutboxMessage) -> dict[str, Any]:
         "event_index": message.event_index,
         "event_type": message.event_type,
         "event_version": message.event_version,
-        "payload": payload_text(message),
-        "headers": headers_text(message),
+        "payload": _payload_text(message),
+        "headers": _headers_text(message),
     }
-    if not fits_at_a_glance(message):
+    if not _is_trivially_valid(message):
         row |= {key: checked_key(message, key) for key in _KEYS}
-        row |= {name: checked_number(message, name) for name in BITS}
+        row |= {name: checked_number(message, name) for name in _BITS}
     return row
 
 
@@ -269,7 +270,7 @@ def fence_of(claimed: ClaimedMessage) -> dict[str, object]:
 def failure_of(failed: FailedTry) -> dict[str, object]:
     """Return the parameters that record a failed attempt."""
     return fence_of(failed.claimed) | {
-        "error": shortened(failed.error, LONGEST_ERROR),
+        "error": truncated(failed.error, MAX_ERROR_LENGTH),
         "counted": int(failed.counted),
     }
 
@@ -327,12 +328,12 @@ def claimed_of(row: Row, *, claim_token: str, deadline: float, taken_over: bool)
 
 def entry_of(row: Row) -> OutboxEntry:
     """Build an entry from a row of ``ENTRY_COLUMNS``, even if its message is unreadable."""
-    row_id, attempts, failures, *values = row[:_CLAIMED]
+    row_id, attempts, failures, *values = row[:_CLAIMED_COLUMN_COUNT]
     try:
         message = message_of(values)
     except ValueError:
         message = message_of([*values[:-2], _UNREADABLE, "{}"])
-    status, due_at, last_error, created_at, sent_at, receipt = row[_CLAIMED:]
+    status, due_at, last_error, created_at, sent_at, receipt = row[_CLAIMED_COLUMN_COUNT:]
     return OutboxEntry(
         id=row_id,
         message=message,

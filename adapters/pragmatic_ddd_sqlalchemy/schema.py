@@ -15,23 +15,23 @@ from sqlalchemy.exc import NoSuchTableError
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.errors import OutboxSchemaError
-from pragmatic_ddd_sqlalchemy.connections.engine import read_only, refuse_async
-from pragmatic_ddd_sqlalchemy.connections.limits import capacity_of
+from pragmatic_ddd_sqlalchemy.connections.engine import check_sync_engine, read_only
+from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.tables import (
+    BLOCKING,
     DUE,
     FAILED,
     GENERATED,
     GENERATED_KEYS,
-    HINDERED,
     UNSENT,
     index_name,
     outbox_message,
 )
 
-_REWRITTEN = (
+_NORMALIZATIONS = (
     (re.compile(r"::(character varying|\w+)(\[\])?"), ""),
     (re.compile(r"\b_utf8mb[34]\b|\\"), ""),
     (re.compile(r"= any\s*\(+array"), "in"),
@@ -43,17 +43,17 @@ _REWRITTEN = (
 
 def same_expression(one: str, other: str) -> bool:
     """Compare two SQL conditions, ignoring casts, identifier quotes, parentheses and spaces."""
-    return _plain(one) == _plain(other)
+    return _normalized(one) == _normalized(other)
 
 
-def _plain(expression: str) -> str:
+def _normalized(expression: str) -> str:
     plain = expression.lower()
-    for written, rewritten in _REWRITTEN:
+    for written, rewritten in _NORMALIZATIONS:
         plain = written.sub(rewritten, plain)
     return plain
 
 
-Catalog = Callable[[sa.Connection, sa.Table], Iterator[str]]
+_CatalogCheck = Callable[[sa.Connection, sa.Table], Iterator[str]]
 
 _SEQUENCE = sa.text("""
 SELECT s.seqcache, s.seqincrement, s.seqcycle FROM pg_sequence AS s
@@ -62,12 +62,12 @@ WHERE s.seqrelid = CAST(pg_get_serial_sequence(:table, 'id') AS regclass)
 _PERSISTENCE = sa.text("SELECT relpersistence FROM pg_class WHERE oid = CAST(:table AS regclass)")
 _SERVER_ENCODING = sa.text("SHOW server_encoding")
 
-_TABLE = sa.text("""
+_MYSQL_ENGINE = sa.text("""
 SELECT engine FROM information_schema.tables
 WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
 """)
 # Without the aliases, MySQL returns the column names in upper case.
-_COLUMNS = sa.text("""
+_MYSQL_COLUMNS = sa.text("""
 SELECT column_name AS name, collation_name AS collation,
     generation_expression AS expression, extra AS extra
 FROM information_schema.columns
@@ -77,17 +77,17 @@ WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
 _SQLITE_TABLE = sa.text("SELECT sql FROM sqlite_master WHERE type = 'table' AND name = :name")
 
 
-def catalog_of(dialect_name: str) -> Catalog:
+def _catalog_check(dialect_name: str) -> _CatalogCheck:
     """Return the function that checks the system catalog of this database."""
     return {
-        "postgresql": _postgresql,
-        "mysql": _mysql,
-        "mariadb": _mysql,
-        "sqlite": _sqlite,
+        "postgresql": _postgresql_problems,
+        "mysql": _mysql_problems,
+        "mariadb": _mysql_problems,
+        "sqlite": _sqlite_problems,
     }[dialect_name]
 
 
-def _postgresql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+def _postgresql_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     # Not the dialect's quoting, which doubles percent signs for use in a statement's text.
     parts = [part.replace('"', '""') for part in (table.schema, table.name) if part]
     quoted = {"table": ".".join(f'"{part}"' for part in parts)}
@@ -107,15 +107,15 @@ def _postgresql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     encoding = connection.execute(_SERVER_ENCODING).scalar_one()
     if encoding != "UTF8":
         yield f"the database encoding must be UTF8, not {encoding}"
-    yield from capacity_of(connection).problems
+    yield from limits_of(connection).problems
 
 
-def _mysql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+def _mysql_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     where = {"schema": table.schema, "name": table.name}
-    engine = connection.execute(_TABLE, where).scalar_one()
+    engine = connection.execute(_MYSQL_ENGINE, where).scalar_one()
     if engine != "InnoDB":
         yield f"the table must use InnoDB, not {engine}: the outbox requires transactions"
-    columns = {row.name: row for row in connection.execute(_COLUMNS, where)}
+    columns = {row.name: row for row in connection.execute(_MYSQL_COLUMNS, where)}
     for name, column in columns.items():
         if name in table.columns and column.collation is not None:
             yield from _collation_problems(name, str(column.collation))
@@ -124,7 +124,7 @@ def _mysql(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
         is_stored = live is not None and "STORED" in str(live.extra).upper()
         if live is None or not is_stored or not same_expression(str(live.expression), value):
             yield f"column {name} must be {kind} GENERATED ALWAYS AS ({value}) STORED"
-    yield from capacity_of(connection).problems
+    yield from limits_of(connection).problems
 
 
 def _collation_problems(name: str, collation: str) -> Iterator[str]:
@@ -135,7 +135,7 @@ def _collation_problems(name: str, collation: str) -> Iterator[str]:
         )
 
 
-def _sqlite(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+def _sqlite_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     sql = str(connection.execute(_SQLITE_TABLE, {"name": table.name}).scalar())
     if "AUTOINCREMENT" not in sql.upper():
         yield "id must be INTEGER PRIMARY KEY AUTOINCREMENT, so that ids are never reused"
@@ -146,7 +146,7 @@ AnyType = sa.types.TypeEngine[Any]
 _MICROSECONDS = 6
 
 
-def type_problem(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> str | None:
+def _type_problem(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> str | None:
     """Describe the problem with a live column's type, or return ``None`` if there is none."""
     if dialect_name == "sqlite" or _is_sufficient(column, live, dialect_name):
         return None
@@ -165,13 +165,13 @@ def _is_sufficient(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -
         large = isinstance(wanted, sa.BigInteger)
         return isinstance(live, sa.BigInteger if large else sa.Integer)
     if isinstance(wanted, mysql.LONGTEXT):
-        return _is_endless_text(live, dialect_name)
+        return _is_unbounded_text(live, dialect_name)
     if not isinstance(live, sa.String) or isinstance(live, sa.CHAR):
         return False
     return live.length is None or live.length >= _length(wanted)
 
 
-def _is_endless_text(live: AnyType, dialect_name: str) -> bool:
+def _is_unbounded_text(live: AnyType, dialect_name: str) -> bool:
     if dialect_name == "postgresql":
         return isinstance(live, sa.String) and live.length is None
     return isinstance(live, mysql.LONGTEXT)
@@ -190,7 +190,7 @@ _BY_AGGREGATE = ("aggregate_type", "aggregate_id", "id")
 _PARTIAL_INDEXES: dict[str, tuple[tuple[str, ...], str]] = {
     "due": (("due_at", "id"), DUE),
     "unsent": (_BY_AGGREGATE, UNSENT),
-    "hindered": (_BY_AGGREGATE, HINDERED),
+    "hindered": (_BY_AGGREGATE, BLOCKING),
     "failed": (("id",), FAILED),
     "ended": (("sent_at",), "sent_at IS NOT NULL"),
 }
@@ -211,13 +211,13 @@ def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None
         ConfigurationError: The engine is async.
         TypeError: An argument has the wrong type.
     """
-    refuse_async(engine)
+    check_sync_engine(engine)
     check_type("table", table, sa.Table)
     with translated(), read_only(engine).connect() as connection:
         dialect = outbox_dialect(table, connection.dialect)
-        if not dialect.serves(connection.dialect):
+        if not dialect.supports(connection.dialect):
             version = ".".join(map(str, connection.dialect.server_version_info or ()))
-            problems = [f"the outbox requires {dialect.oldest_server} or newer, got {version}"]
+            problems = [f"the outbox requires {dialect.min_server_version} or newer, got {version}"]
         else:
             problems = list(_problems(connection, table))
     if problems:
@@ -243,7 +243,7 @@ def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
         yield from _generated_index_problems(table, indexes)
     else:
         yield from _partial_index_problems(table, indexes, connection.dialect.name)
-    yield from catalog_of(connection.dialect.name)(connection, table)
+    yield from _catalog_check(connection.dialect.name)(connection, table)
 
 
 def _column_problems(
@@ -254,7 +254,7 @@ def _column_problems(
         if found is None:
             yield f"column {column.name} is missing"
             continue
-        problem = type_problem(column, found["type"], dialect_name)
+        problem = _type_problem(column, found["type"], dialect_name)
         if problem:
             yield problem
         if column.nullable and not found["nullable"]:

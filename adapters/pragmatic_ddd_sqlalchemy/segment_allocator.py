@@ -23,13 +23,13 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
 from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, refuse_unsafe
 from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
-from pragmatic_ddd_sqlalchemy.tables import LONGEST_KEY, id_segment_table
-from pragmatic_ddd_sqlalchemy.transactions import pause, replace_useless_connections
+from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH, id_segment_table
+from pragmatic_ddd_sqlalchemy.transactions import back_off, enable_failover
 
 T = TypeVar("T")
 
-_TRIES = 8
-_WAITS_FOR_ITSELF = (
+_MAX_ATTEMPTS = 8
+_WOULD_DEADLOCK = (
     "this thread has a write transaction open on the same SQLite file and would deadlock"
 )
 
@@ -58,18 +58,18 @@ class SqlAlchemySegmentAllocator:
         factory=lambda: id_segment_table(sa.MetaData()), validator=of_type(sa.Table)
     )
     _writers: SqliteWriters | None = attrs.field(default=None, init=False, repr=False)
-    _inherited: sa.Pool | None = attrs.field(default=None, init=False, repr=False)
+    _parent_pool: sa.Pool | None = attrs.field(default=None, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         refuse_unsafe(self.engine)
-        replace_useless_connections(self.engine)
+        enable_failover(self.engine)
         if self.engine.dialect.name == "sqlite":
             self._writers = SqliteWriters.of(self.engine)
-        reset_in_child(self._begin_without_connections)
+        reset_in_child(self._reset_pool_after_fork)
 
-    def _begin_without_connections(self) -> None:
+    def _reset_pool_after_fork(self) -> None:
         # Keep a reference: garbage collection could close the parent's connections.
-        self._inherited = self.engine.pool
+        self._parent_pool = self.engine.pool
         self.engine.dispose(close=False)
 
     def create(self, sequence: str, *, first: int = 1) -> None:
@@ -86,9 +86,9 @@ class SqlAlchemySegmentAllocator:
             ValueError: ``sequence`` is blank or too long, or ``first`` is below 1 or too large.
         """
         check_non_blank("sequence", sequence)
-        if len(sequence) > LONGEST_KEY:
+        if len(sequence) > MAX_KEY_LENGTH:
             raise ValueError(
-                f"sequence must have at most {LONGEST_KEY} characters, got {sequence!r:.60}"
+                f"sequence must have at most {MAX_KEY_LENGTH} characters, got {sequence!r:.60}"
             )
         check_count("first", first)
         if first > MAX_ID:
@@ -121,12 +121,12 @@ class SqlAlchemySegmentAllocator:
         if size > MAX_ID - last:
             raise IdSequenceExhaustedError(sequence, f"{last} + {size} > {MAX_ID}")
         ids = self.table.c
-        raised = connection.execute(
+        updated = connection.execute(
             sa.update(self.table)
             .where(ids.sequence == sequence, ids.last_id == last)
             .values(last_id=last + size)
         )
-        if raised.rowcount != 1:  # never reserve a segment twice, even if the row lock failed
+        if updated.rowcount != 1:  # never reserve a segment twice, even if the row lock failed
             raise IdAllocationError(sequence, "the sequence was updated concurrently")
         return IdSegment(sequence, last + 1, last + size)
 
@@ -141,18 +141,18 @@ class SqlAlchemySegmentAllocator:
 
     def _in_own_transaction(self, sequence: str, work: Callable[[sa.Connection], T]) -> T:
         if self.would_wait_for_caller():
-            raise IdAllocationError(sequence, _WAITS_FOR_ITSELF)
+            raise IdAllocationError(sequence, _WOULD_DEADLOCK)
         try:
-            for tries in range(1, _TRIES):
+            for attempt in range(1, _MAX_ATTEMPTS):
                 try:
                     return self._once(work)
                 except DBAPIError as error:
-                    if not _may_go_well_again(error):
+                    if not _is_retryable(error):
                         raise
-                pause(tries)
+                back_off(attempt)
             return self._once(work)
         except SQLAlchemyError as error:
-            raise IdAllocationError(sequence, self._told(error)) from error
+            raise IdAllocationError(sequence, self._describe(error)) from error
 
     def _once(self, work: Callable[[sa.Connection], T]) -> T:
         with self.engine.connect() as connection:
@@ -161,13 +161,13 @@ class SqlAlchemySegmentAllocator:
             with connection.begin():
                 return work(connection)
 
-    def _told(self, error: SQLAlchemyError) -> str:
+    def _describe(self, error: SQLAlchemyError) -> str:
         text = f"{type(error).__name__}: {getattr(error, 'orig', error)}"
         if self.table.name in text:
             text += f"; if table {self.table.fullname} is missing, create it with id_segment_ddl()"
         return text
 
 
-def _may_go_well_again(error: DBAPIError) -> bool:
+def _is_retryable(error: DBAPIError) -> bool:
     """Return whether a retry may succeed. Concurrent ``create`` calls raise ``IntegrityError``."""
     return isinstance(error, IntegrityError) or is_conflict(error) or is_read_only(error)

@@ -23,14 +23,14 @@ from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.errors import DDL
 
-LONGEST_KEY = 200
-LONGEST_TOKEN = 64
-LONGEST_ERROR = 4000
-LONGEST_RECEIPT = 500
+MAX_KEY_LENGTH = 200
+MAX_TOKEN_LENGTH = 64
+MAX_ERROR_LENGTH = 4000
+MAX_RECEIPT_LENGTH = 500
 
 DUE = "status IN ('PENDING', 'PROCESSING')"
 UNSENT = "status NOT IN ('SENT', 'SKIPPED')"
-HINDERED = f"{UNSENT} AND (status <> 'PENDING' OR failures > 0 OR claim_token IS NOT NULL)"
+BLOCKING = f"{UNSENT} AND (status <> 'PENDING' OR failures > 0 OR claim_token IS NOT NULL)"
 FAILED = "status = 'FAILED'"
 _STATES = f"status IN ({', '.join(repr(str(status)) for status in OutboxStatus)})"
 
@@ -38,7 +38,7 @@ _STATES = f"status IN ({', '.join(repr(str(status)) for status in OutboxStatus)}
 GENERATED = {
     "due_sort": ("DATETIME(6)", f"CASE WHEN {DUE} THEN due_at END"),
     "unsent": ("TINYINT", f"CASE WHEN {UNSENT} THEN 1 END"),
-    "hindered": ("TINYINT", f"CASE WHEN {HINDERED} THEN 1 END"),
+    "hindered": ("TINYINT", f"CASE WHEN {BLOCKING} THEN 1 END"),
 }
 GENERATED_KEYS = {
     "due": ("due_sort", "id"),
@@ -71,12 +71,12 @@ def outbox_table(
             sa.Identity(cache=1),
             primary_key=True,
         ),
-        sa.Column("message_id", key_text(), nullable=False),
-        sa.Column("aggregate_type", key_text(), nullable=False),
-        sa.Column("aggregate_id", key_text(), nullable=False),
+        sa.Column("message_id", _key_text(), nullable=False),
+        sa.Column("aggregate_type", _key_text(), nullable=False),
+        sa.Column("aggregate_id", _key_text(), nullable=False),
         sa.Column("aggregate_version", sa.BigInteger()),
         sa.Column("event_index", sa.Integer(), nullable=False),
-        sa.Column("event_type", key_text(), nullable=False),
+        sa.Column("event_type", _key_text(), nullable=False),
         sa.Column("event_version", sa.Integer(), nullable=False),
         sa.Column("payload", long_text(), nullable=False),
         sa.Column("headers", long_text(), nullable=False),
@@ -84,17 +84,17 @@ def outbox_table(
         sa.Column("attempts", sa.Integer(), nullable=False),
         sa.Column("failures", sa.Integer(), nullable=False),
         sa.Column("due_at", instant(), nullable=False),
-        sa.Column("claim_token", exact_text(LONGEST_TOKEN)),
+        sa.Column("claim_token", exact_text(MAX_TOKEN_LENGTH)),
         sa.Column("claimed_at", instant()),
-        sa.Column("last_error", exact_text(LONGEST_ERROR)),
+        sa.Column("last_error", exact_text(MAX_ERROR_LENGTH)),
         sa.Column("created_at", instant(), nullable=False),
         sa.Column("sent_at", instant()),
-        sa.Column("receipt", exact_text(LONGEST_RECEIPT)),
+        sa.Column("receipt", exact_text(MAX_RECEIPT_LENGTH)),
         sa.UniqueConstraint("message_id", name=f"{name}_message_id"),
         sa.CheckConstraint(_STATES, name=f"{name}_status"),
         schema=schema,
         sqlite_autoincrement=True,
-        **innodb(),
+        **_innodb(),
     )
     _index_partially(table)
     _index_by_generated_columns(table)
@@ -115,10 +115,11 @@ def ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
     dialect = dialect_named(dialect_name)
     chosen = outbox_table(sa.MetaData()) if table is None else table
     check_type("table", chosen, sa.Table)
-    return list(_statements(chosen, dialect))
+    return list(_outbox_statements(chosen, dialect))
 
 
 def dialect_named(name: str) -> sa.Dialect:
+    """Return the SQLAlchemy dialect of a supported database, or raise ``ValueError``."""
     url = _DIALECT_URLS.get(name)
     if url is None:
         raise ValueError(
@@ -132,8 +133,8 @@ def index_name(table: sa.Table, suffix: str) -> str:
     return f"{table.name}_{suffix}"
 
 
-def key_text() -> sa.types.TypeEngine[str]:
-    return exact_text(LONGEST_KEY)
+def _key_text() -> sa.types.TypeEngine[str]:
+    return exact_text(MAX_KEY_LENGTH)
 
 
 def exact_text(length: int) -> sa.types.TypeEngine[str]:
@@ -156,7 +157,7 @@ def instant() -> sa.types.TypeEngine[dt.datetime]:
     return sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), *_MYSQL)
 
 
-def innodb() -> dict[str, Any]:
+def _innodb() -> dict[str, Any]:
     """Return the options that make a table transactional on MySQL and MariaDB."""
     options = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}
     return {f"{dialect}_{key}": value for dialect in _MYSQL for key, value in options.items()}
@@ -167,7 +168,7 @@ def _index_partially(table: sa.Table) -> None:
     for suffix, columns, rows in (
         ("due", (table.c.due_at, table.c.id), DUE),
         ("unsent", by_aggregate, UNSENT),
-        ("hindered", by_aggregate, HINDERED),
+        ("hindered", by_aggregate, BLOCKING),
         ("failed", (table.c.id,), FAILED),
     ):
         predicate = sa.text(rows)
@@ -214,17 +215,17 @@ def _backticked(name: str) -> str:
     return "`" + name.replace("`", "``").replace("%", "%%") + "`"
 
 
-def _statements(table: sa.Table, dialect: sa.Dialect) -> Iterator[str]:
-    yield _printed(sa.schema.CreateTable(table), dialect)
+def _outbox_statements(table: sa.Table, dialect: sa.Dialect) -> Iterator[str]:
+    yield _compiled(sa.schema.CreateTable(table), dialect)
     for index in sorted(table.indexes, key=lambda index: str(index.name)):
         creation = sa.schema.CreateIndex(index)
         if dialect.name in _PARTIAL or index.name == index_name(table, "ended"):
-            yield _printed(creation, dialect)
+            yield _compiled(creation, dialect)
     if dialect.name in _MYSQL:
-        yield _printed(_generated_columns(table), dialect)
+        yield _compiled(_generated_columns(table), dialect)
 
 
-def _printed(element: sa.schema.ExecutableDDLElement, dialect: sa.Dialect) -> str:
+def _compiled(element: sa.schema.ExecutableDDLElement, dialect: sa.Dialect) -> str:
     return str(element.compile(dialect=dialect)).strip()
 
 
@@ -232,7 +233,7 @@ metadata = sa.MetaData()
 outbox_message = outbox_table(metadata)
 
 
-def creating(table: sa.Table, dialect_name: str) -> list[str]:
+def _create_statements(table: sa.Table, dialect_name: str) -> list[str]:
     dialect = dialect_named(dialect_name)
     check_type("table", table, sa.Table)
     indexes = sorted(table.indexes, key=lambda index: str(index.name))
@@ -255,8 +256,8 @@ def event_places_table(
     return sa.Table(
         name,
         metadata,
-        sa.Column("aggregate_type", key_text(), primary_key=True),
-        sa.Column("aggregate_id", key_text(), primary_key=True),
+        sa.Column("aggregate_type", _key_text(), primary_key=True),
+        sa.Column("aggregate_id", _key_text(), primary_key=True),
         sa.Column("epoch", sa.Integer(), nullable=False),
         sa.Column("aggregate_version", sa.BigInteger(), nullable=False),
         sa.Column("event_index", sa.Integer(), nullable=False),
@@ -264,7 +265,7 @@ def event_places_table(
         sa.Column("previous_index", sa.Integer()),
         schema=schema,
         info={DDL: "event_places_ddl"},
-        **innodb(),
+        **_innodb(),
     )
 
 
@@ -279,7 +280,9 @@ def event_places_ddl(dialect_name: str, table: sa.Table | None = None) -> list[s
         TypeError: ``table`` is not a table.
         ValueError: The database is not supported.
     """
-    return creating(event_places_table(sa.MetaData()) if table is None else table, dialect_name)
+    return _create_statements(
+        event_places_table(sa.MetaData()) if table is None else table, dialect_name
+    )
 
 
 def id_segment_table(
@@ -289,11 +292,11 @@ def id_segment_table(
     return sa.Table(
         name,
         metadata,
-        sa.Column("sequence", key_text(), primary_key=True),
+        sa.Column("sequence", _key_text(), primary_key=True),
         sa.Column("last_id", sa.BigInteger(), nullable=False),
         schema=schema,
         info={DDL: "id_segment_ddl"},
-        **innodb(),
+        **_innodb(),
     )
 
 
@@ -324,13 +327,13 @@ def inbox_table(
     return sa.Table(
         name,
         metadata,
-        sa.Column("subscriber", key_text(), primary_key=True),
-        sa.Column("message_id", key_text(), primary_key=True),
+        sa.Column("subscriber", _key_text(), primary_key=True),
+        sa.Column("message_id", _key_text(), primary_key=True),
         sa.Column("handled_at", instant(), nullable=False),
         sa.Index(f"{name}_handled", "handled_at"),
         schema=schema,
         info={DDL: "inbox_ddl"},
-        **innodb(),
+        **_innodb(),
     )
 
 
@@ -344,16 +347,16 @@ def watermark_table(
     return sa.Table(
         name,
         metadata,
-        sa.Column("subscriber", key_text(), primary_key=True),
-        sa.Column("aggregate_type", key_text(), primary_key=True),
-        sa.Column("aggregate_id", key_text(), primary_key=True),
+        sa.Column("subscriber", _key_text(), primary_key=True),
+        sa.Column("aggregate_type", _key_text(), primary_key=True),
+        sa.Column("aggregate_id", _key_text(), primary_key=True),
         sa.Column("epoch", sa.Integer(), nullable=False),
         sa.Column("aggregate_version", sa.BigInteger(), nullable=False),
         sa.Column("event_index", sa.Integer(), nullable=False),
         sa.Column("handled_at", instant(), nullable=False),
         schema=schema,
         info={DDL: "watermark_ddl"},
-        **innodb(),
+        **_innodb(),
     )
 
 
@@ -368,7 +371,7 @@ def inbox_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
         TypeError: ``table`` is not a table.
         ValueError: The database is not supported.
     """
-    return creating(inbox_table(sa.MetaData()) if table is None else table, dialect_name)
+    return _create_statements(inbox_table(sa.MetaData()) if table is None else table, dialect_name)
 
 
 def watermark_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
@@ -382,4 +385,6 @@ def watermark_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]
         TypeError: ``table`` is not a table.
         ValueError: The database is not supported.
     """
-    return creating(watermark_table(sa.MetaData()) if table is None else table, dialect_name)
+    return _create_statements(
+        watermark_table(sa.MetaData()) if table is None else table, dialect_name
+    )

@@ -19,10 +19,10 @@ from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     READ_ONLY,
-    commits_each_statement,
-    refuse_unprepared,
+    check_engine,
+    is_autocommit,
 )
-from pragmatic_ddd_sqlalchemy.connections.limits import refuse_narrow
+from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
 from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect
@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 
 @attrs.define
-class _Open:
+class _OpenTransaction:
     connection: sa.Connection
     rollback_only: bool = False
 
@@ -57,7 +57,7 @@ class SqlAlchemyTransactionOperations:
     _thread: threading.local = attrs.field(factory=threading.local, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        refuse_unprepared(self.engine)
+        check_engine(self.engine)
         watch_errors(self.engine.dialect)
 
     @property
@@ -83,7 +83,7 @@ class SqlAlchemyTransactionOperations:
         current = self._current()
         return self._begin(work) if current is None else self._join(current, work)
 
-    def _join(self, current: _Open, work: Callable[[], T]) -> T:
+    def _join(self, current: _OpenTransaction, work: Callable[[], T]) -> T:
         try:
             return synchronous_result("work", work())
         except BaseException:
@@ -94,15 +94,15 @@ class SqlAlchemyTransactionOperations:
         with translated():
             connection = self.engine.connect()
         try:
-            return self._run(_Open(connection), work)
+            return self._run(_OpenTransaction(connection), work)
         finally:
             connection.close()
 
-    def _run(self, opened: _Open, work: Callable[[], T]) -> T:
+    def _run(self, opened: _OpenTransaction, work: Callable[[], T]) -> T:
         connection = opened.connection
         with translated(connection):
             transaction = connection.begin()
-        if commits_each_statement(connection):
+        if is_autocommit(connection):
             raise UnitOfWorkError(
                 "the engine's driver is in AUTOCOMMIT, so the work would not be atomic"
             )
@@ -131,8 +131,8 @@ class SqlAlchemyTransactionOperations:
                 raise
         return result
 
-    def _current(self) -> _Open | None:
-        current: _Open | None = getattr(self._thread, "current", None)
+    def _current(self) -> _OpenTransaction | None:
+        current: _OpenTransaction | None = getattr(self._thread, "current", None)
         return current
 
 
@@ -156,12 +156,14 @@ _PROBES = {
     # SQLite cannot report that a file was opened read-only, so files are always reopened.
     "sqlite": "PRAGMA database_list",
 }
-_KEPT = frozenset({"off", "OFF", ""})  # the last is the file name of an in-memory database
+_WRITABLE_VALUES = frozenset(
+    {"off", "OFF", ""}
+)  # the last is the file name of an in-memory database
 
 _watched: "WeakSet[sa.Dialect]" = WeakSet()
 
 
-def replace_useless_connections(engine: sa.Engine) -> None:
+def enable_failover(engine: sa.Engine) -> None:
     """Make the engine's pool replace connections that can no longer write. Idempotent."""
     if engine.dialect in _watched:
         return
@@ -211,15 +213,15 @@ class _ReadOnlyCheck:
             connection.rollback()
         except self.driver_error:
             return False
-        return all(row[-1] in _KEPT for row in rows)
+        return all(row[-1] in _WRITABLE_VALUES for row in rows)
 
 
-_TRIES = 8
-_FIRST_PAUSE_SECONDS = 0.002
+_MAX_ATTEMPTS = 8
+_BASE_BACKOFF_SECONDS = 0.002
 
 
 @attrs.frozen
-class OwnTransactions:
+class StoreTransactions:
     """Runs each store operation in a separate short transaction on a pooled connection.
 
     The transactions use READ COMMITTED without changing the engine's isolation level. A write is
@@ -236,7 +238,7 @@ class OwnTransactions:
     )
 
     def __attrs_post_init__(self) -> None:
-        replace_useless_connections(self.engine)
+        enable_failover(self.engine)
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work``, commit, and return its result.
@@ -246,13 +248,13 @@ class OwnTransactions:
                 was lost during the commit.
         """
         with translated(table=self.table):
-            for tries in range(1, _TRIES):
+            for attempt in range(1, _MAX_ATTEMPTS):
                 try:
                     return self._once(work, {}, self.dialect.opening)
                 except DBAPIError as error:
                     if not is_conflict(error) and not is_read_only(error):
                         raise
-                pause(tries)
+                back_off(attempt)
             return self._once(work, {}, self.dialect.opening)
 
     def read(self, work: Callable[[sa.Connection], T]) -> T:
@@ -275,27 +277,27 @@ class OwnTransactions:
             options = {**options, "isolation_level": level}
         with self._connections.connect() as connection:
             self._check_server(connection)
-            self._refuse_autocommit(connection)
+            self._check_not_autocommit(connection)
             connection.execution_options(**options)
             with connection.begin():
-                refuse_narrow(connection)
+                check_character_set(connection)
                 if opening is not None:
                     opening.execute(connection)
                 return work(connection)
 
     def _check_server(self, connection: sa.Connection) -> None:
-        if not self.dialect.serves(connection.dialect):
+        if not self.dialect.supports(connection.dialect):
             version = ".".join(map(str, connection.dialect.server_version_info or ()))
             raise OutboxSchemaError(
-                [f"the outbox requires {self.dialect.oldest_server} or newer, got {version}"]
+                [f"the outbox requires {self.dialect.min_server_version} or newer, got {version}"]
             )
 
-    def _refuse_autocommit(self, connection: sa.Connection) -> None:
-        if commits_each_statement(connection):
+    def _check_not_autocommit(self, connection: sa.Connection) -> None:
+        if is_autocommit(connection):
             problem = f"the driver of {self.engine.url} is in AUTOCOMMIT"
             raise ConfigurationError([f"{problem}, so claims would hold no locks: turn it off"])
 
 
-def pause(tries: int) -> None:
+def back_off(attempt: int) -> None:
     """Sleep before a retry, with exponential backoff and jitter."""
-    time.sleep(random.uniform(0, _FIRST_PAUSE_SECONDS * 2**tries))  # noqa: S311  # jitter
+    time.sleep(random.uniform(0, _BASE_BACKOFF_SECONDS * 2**attempt))  # noqa: S311  # jitter

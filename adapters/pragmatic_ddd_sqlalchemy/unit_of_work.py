@@ -27,8 +27,8 @@ from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import AggregateNotFoundError, UnitOfWorkError
 from pragmatic_ddd.ports import DryRunResult, IRepository
 from pragmatic_ddd_sqlalchemy.errors import (
+    conflicts_translated,
     is_commit_outcome_unknown,
-    lost_races_told,
     translated,
     unknown_outcome,
 )
@@ -54,9 +54,9 @@ class SqlAlchemyUnitOfWork:
     _registered: RegisteredWork = attrs.field(factory=RegisteredWork, init=False)
     _to_remove: list[AggregateRoot] = attrs.field(factory=list, init=False)
     _work: SessionWork = attrs.field(init=False, repr=False)
-    _is_ending: bool = attrs.field(default=False, init=False)
+    _is_committing: bool = attrs.field(default=False, init=False)
     _has_ended: bool = attrs.field(default=False, init=False)
-    _left_behind: object = attrs.field(default=None, init=False, repr=False)
+    _free_on_exit: object = attrs.field(default=None, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         if not isinstance(self.session, OutboxSession):
@@ -71,7 +71,7 @@ class SqlAlchemyUnitOfWork:
             found = self.session.get(aggregate_type, aggregate_id)
         except Exception:
             _check_mapped("aggregate_type", aggregate_type)
-            with translated(), lost_races_told():
+            with translated(), conflicts_translated():
                 raise
         if found is None:
             raise AggregateNotFoundError(aggregate_type.aggregate_name, aggregate_id)
@@ -81,7 +81,7 @@ class SqlAlchemyUnitOfWork:
         self._check_open()
         check_type("aggregate", aggregate, AggregateRoot)
         _check_mapped("aggregate", type(aggregate))
-        with translated(), lost_races_told():
+        with translated(), conflicts_translated():
             self.session.add(aggregate)
 
     def remove(self, aggregate: AggregateRoot) -> None:
@@ -102,7 +102,7 @@ class SqlAlchemyUnitOfWork:
         repository: IRepository[AggregateT] | None = None,
         logic: Callable[[AggregateT], object] | None = None,
     ) -> None:
-        self._check_not_ending()
+        self._check_not_committing()
         registration = Registration(
             aggregate=aggregate, rule=rule, repository=repository, logic=logic
         )
@@ -118,21 +118,21 @@ class SqlAlchemyUnitOfWork:
         their mapped attributes only. New aggregates would keep their changes, so the logic runs on
         copies of them, which still refer to the original loaded aggregates.
         """
-        self._begin_to_end()
+        self._start_commit()
         # A shared memo copies each new aggregate once and maps loaded aggregates to themselves.
         copies: dict[int, Any] = {id(one): one for one in self._loaded_aggregates()}
         try:
             return self._registered.try_run(lambda one: copy.deepcopy(one, copies))
         except SQLAlchemyError:
-            with translated(), lost_races_told():
+            with translated(), conflicts_translated():
                 raise
         finally:
             self.rollback()
 
     def commit(self) -> None:
-        self._begin_to_end()
+        self._start_commit()
         work = self._work
-        work.hold()
+        work.defer_callbacks()
         try:
             if self._registered or self._to_remove:  # most units of work have neither
                 self._save_registered()
@@ -142,12 +142,12 @@ class SqlAlchemyUnitOfWork:
             self.rollback()
             if may_be_committed:
                 raise unknown_outcome(error) from error
-            with translated(), lost_races_told():
+            with translated(), conflicts_translated():
                 raise
         finally:
             # Free the transaction's objects later. Freeing is slower than announcing the events,
             # and the sender thread cannot run while this thread holds the GIL.
-            self._left_behind = work.let_go()
+            self._free_on_exit = work.run_deferred()
         self._has_ended = True
 
     def rollback(self) -> None:
@@ -171,7 +171,7 @@ class SqlAlchemyUnitOfWork:
     ) -> None:
         self.rollback()
         self.session.close()
-        self._left_behind = None
+        self._free_on_exit = None
 
     def _may_be_committed(self, error: BaseException) -> bool:
         """Return whether a database error occurred during COMMIT or in a listener after it."""
@@ -206,14 +206,14 @@ class SqlAlchemyUnitOfWork:
     def _is_removed(self, aggregate: AggregateRoot) -> bool:
         return attributes.instance_state(aggregate).deleted or aggregate in self.session.deleted
 
-    def _begin_to_end(self) -> None:
-        if self._has_ended or self._is_ending:
-            self._check_not_ending()
-        self._is_ending = True
+    def _start_commit(self) -> None:
+        if self._has_ended or self._is_committing:
+            self._check_not_committing()
+        self._is_committing = True
 
-    def _check_not_ending(self) -> None:
+    def _check_not_committing(self) -> None:
         self._check_open()
-        if self._is_ending:
+        if self._is_committing:
             raise UnitOfWorkError(
                 "this unit of work is committing: its logic and rules cannot register or commit"
             )
@@ -255,12 +255,12 @@ class SqlAlchemyUnitsOfWork:
     sessions: sessionmaker[Any]
 
     def __attrs_post_init__(self) -> None:
-        made = getattr(self.sessions, "class_", None)
-        if not isinstance(made, type):
+        session_class = getattr(self.sessions, "class_", None)
+        if not isinstance(session_class, type):
             check_type("sessions", self.sessions, sessionmaker)
-        elif not issubclass(made, Session):
+        elif not issubclass(session_class, Session):
             raise UnitOfWorkError(_NOT_SYNC)
-        elif not issubclass(made, OutboxSession):
+        elif not issubclass(session_class, OutboxSession):
             raise UnitOfWorkError(NOT_ATTACHED)
 
     def __call__(self) -> SqlAlchemyUnitOfWork:

@@ -54,20 +54,20 @@ class EnumValueType(sa.types.TypeDecorator[EnumT]):
 
     def process_bind_param(self, value: EnumT | None, dialect: sa.Dialect) -> Any:  # noqa: ANN401  # text or a number
         if value is not None and not isinstance(value, self.kind):
-            raise self._refusal(f"{reprlib.repr(value)} is not a member")
+            raise self._invalid(f"{reprlib.repr(value)} is not a member")
         return None if value is None else value.value
 
     def process_result_value(self, value: Any, dialect: sa.Dialect) -> EnumT | None:  # noqa: ANN401  # as above
         try:
             return None if value is None else self.kind(value)
         except ValueError as error:
-            raise self._refusal(f"stored value {value!r} is not in the enum") from error
+            raise self._invalid(f"stored value {value!r} is not in the enum") from error
 
     def __repr__(self) -> str:
         """Return the storage type for Alembic, so that migrations do not import the enum."""
         return "sa.Integer()" if self._has_numbers else f"exact_text({self.length})"
 
-    def _refusal(self, reason: str) -> ColumnValueError:
+    def _invalid(self, reason: str) -> ColumnValueError:
         return ColumnValueError(self.kind.__qualname__, reason)
 
 
@@ -81,17 +81,17 @@ def _has_numbers(kind: type[enum.Enum], length: int) -> bool:
     if kinds not in ({str}, {int}):
         raise TypeError(f"the values of {kind!r} must be all strings or all integers")
     if kinds == {int}:
-        unfit, room = [value for value in values if value not in _INTEGERS], "32 bits"
+        too_large, limit = [value for value in values if value not in _INTEGERS], "32 bits"
     else:
-        unfit, room = [value for value in values if len(value) > length], f"length = {length}"
-    if unfit:
-        raise ValueError(f"value {unfit[0]!r} of {kind!r} does not fit into {room}")
+        too_large, limit = [value for value in values if len(value) > length], f"length = {length}"
+    if too_large:
+        raise ValueError(f"value {too_large[0]!r} of {kind!r} does not fit into {limit}")
     if kinds == {str}:
-        _check_told_apart(kind, values)
+        _check_distinct(kind, values)
     return kinds == {int}
 
 
-def _check_told_apart(kind: type[enum.Enum], values: list[str]) -> None:
+def _check_distinct(kind: type[enum.Enum], values: list[str]) -> None:
     seen: dict[str, str] = {}
     for value in values:
         other = seen.setdefault(value.rstrip(" "), value)

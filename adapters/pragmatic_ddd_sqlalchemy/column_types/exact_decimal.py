@@ -24,11 +24,13 @@ from sqlalchemy.sql.elements import ExpressionClauseList, Grouping
 from pragmatic_ddd.application.arguments import check_count, check_type
 from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 
-_LARGEST_PRECISION = 65  # MySQL's limit; PostgreSQL allows more
-_LARGEST_SCALE = 30  # MySQL 8's limit
+_MAX_PRECISION = 65  # MySQL's limit; PostgreSQL allows more
+_MAX_SCALE = 30  # MySQL 8's limit
 _SQLITE_DIGITS = 18  # always fits into a 64-bit integer
-_SCALED_ANEW = frozenset({operators.mul, operators.truediv, operators.floordiv, operators.mod})
-_OF_CONDITIONS = frozenset({operators.and_, operators.or_})
+_RESCALING_OPERATORS = frozenset(
+    {operators.mul, operators.truediv, operators.floordiv, operators.mod}
+)
+_BOOLEAN_OPERATORS = frozenset({operators.and_, operators.or_})
 
 
 class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Comparator[Decimal]):
@@ -36,17 +38,19 @@ class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Compara
 
     def operate(self, op: operators.OperatorType, *other: Any, **kwargs: Any) -> Any:  # noqa: ANN401  # SQLAlchemy's signature
         elements = [_element(one) for one in other]
-        if op in _SCALED_ANEW and not all(op is operators.mul and _is_whole(e) for e in elements):
+        if op in _RESCALING_OPERATORS and not all(
+            op is operators.mul and _is_integer(e) for e in elements
+        ):
             raise ColumnValueError(
                 "exact decimals",
                 f"{op.__name__} in SQL would change the scale, and only multiplication by an "
                 "integer is supported: compute in Python or, except on SQLite, use "
                 "sa.cast(column, sa.Numeric)",
             )
-        if op not in _SCALED_ANEW:
+        if op not in _RESCALING_OPERATORS:
             scale = cast("ExactDecimalType", self.type).scale  # no other type has this comparator
             for each in elements:
-                _refuse_other_scale(op, each, scale)
+                _check_same_scale(op, each, scale)
         return super().operate(op, *other, **kwargs)
 
     reverse_operate = operate
@@ -75,12 +79,10 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
     def __init__(self, precision: int, scale: int) -> None:
         check_count("precision", precision)
         check_type("scale", scale, int)
-        if precision > _LARGEST_PRECISION:
-            raise ValueError(f"precision must be at most {_LARGEST_PRECISION}, got {precision}")
-        if not 0 <= scale <= min(precision, _LARGEST_SCALE):
-            raise ValueError(
-                f"scale must be from 0 to {min(precision, _LARGEST_SCALE)}, got {scale}"
-            )
+        if precision > _MAX_PRECISION:
+            raise ValueError(f"precision must be at most {_MAX_PRECISION}, got {precision}")
+        if not 0 <= scale <= min(precision, _MAX_SCALE):
+            raise ValueError(f"scale must be from 0 to {min(precision, _MAX_SCALE)}, got {scale}")
         super().__init__(precision, scale)
         self.precision = precision
         self.scale = scale
@@ -95,18 +97,18 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
             return None
         digits = self._scaled(value)
         if dialect.name != "sqlite":
-            return self._with_point(digits)
+            return self._unscaled(digits)
         if abs(digits) >= 10**_SQLITE_DIGITS:
-            raise self._refusal(f"{value} exceeds SQLite's limit of {_SQLITE_DIGITS} digits")
+            raise self._invalid(f"{value} exceeds SQLite's limit of {_SQLITE_DIGITS} digits")
         return digits
 
     def process_result_value(self, value: Any, dialect: sa.Dialect) -> Decimal | None:  # noqa: ANN401  # depends on the driver
         if value is None:
             return None
         if isinstance(value, int) and dialect.name == "sqlite":
-            return self._with_point(value)
+            return self._unscaled(value)
         if isinstance(value, float):
-            raise self._refusal(f"expected an exact number, but read the float {value!r}")
+            raise self._invalid(f"expected an exact number, but read the float {value!r}")
         return Decimal(value)
 
     def literal_processor(self, dialect: sa.Dialect) -> Callable[[Any], str]:
@@ -121,7 +123,7 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
         value: Any,  # noqa: ANN401  # any operand
     ) -> sa.types.TypeEngine[Any]:
         """Bind an integer factor without scaling it."""
-        return sa.BigInteger() if op in _SCALED_ANEW else self
+        return sa.BigInteger() if op in _RESCALING_OPERATORS else self
 
     def __repr__(self) -> str:
         """Return the constructor call for Alembic."""
@@ -130,33 +132,33 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
     def _scaled(self, value: Decimal | int) -> int:
         """Return the scaled integer, 1250 for 12.50, independently of the decimal context."""
         if isinstance(value, bool) or not isinstance(value, Decimal | int):
-            raise self._refusal(f"expected a Decimal, got {type(value).__name__} {value!r:.60}")
+            raise self._invalid(f"expected a Decimal, got {type(value).__name__} {value!r:.60}")
         exact = Decimal(value)
         if not exact.is_finite():
-            raise self._refusal(f"{exact} is not a finite number")
+            raise self._invalid(f"{exact} is not a finite number")
         sign, digits, exponent = exact.as_tuple()
         significant = "".join(map(str, digits)).lstrip("0")
         if not significant:
             return 0
         shift = int(exponent) + self.scale
         if len(significant) + shift > self.precision:
-            raise self._refusal(f"{value} has more than {self.precision} digits")
+            raise self._invalid(f"{value} has more than {self.precision} digits")
         end = len(significant) + min(0, shift)
         if significant[max(0, end) :].strip("0"):
-            raise self._refusal(
+            raise self._invalid(
                 f"{value} has more than {self.scale} decimal places: round it first"
             )
         scaled = int((significant[: max(0, end)] or "0") + "0" * shift)
         return -scaled if sign else scaled
 
-    def _with_point(self, digits: int) -> Decimal:
+    def _unscaled(self, digits: int) -> Decimal:
         return Decimal((digits < 0, tuple(map(int, str(abs(digits)))), -self.scale))
 
-    def _refusal(self, reason: str) -> ColumnValueError:
+    def _invalid(self, reason: str) -> ColumnValueError:
         return ColumnValueError(f"decimals ({self.precision}, {self.scale})", reason)
 
 
-def refuse_mixed_scales(
+def _check_scales(
     op: operators.OperatorType | None, operands: "Iterable[sa.ColumnElement[Any]]"
 ) -> None:
     """Reject an operation on an exact decimal and a number of a different scale, in any order.
@@ -166,12 +168,12 @@ def refuse_mixed_scales(
     """
     numbers = [one for one in operands if _is_number(one.type)]
     scales = [one.type.scale for one in numbers if isinstance(one.type, ExactDecimalType)]
-    if op is None or not scales or op in _OF_CONDITIONS:
+    if op is None or not scales or op in _BOOLEAN_OPERATORS:
         return
-    if op is operators.mul and sum(not _is_whole(one) for one in numbers) == 1:
+    if op is operators.mul and sum(not _is_integer(one) for one in numbers) == 1:
         return
     for one in numbers:
-        _refuse_other_scale(op, one, scales[0])
+        _check_same_scale(op, one, scales[0])
 
 
 def _element(other: object) -> object:
@@ -185,13 +187,13 @@ def _is_number(kind: object) -> bool:
     return isinstance(kind, ExactDecimalType | sa.Numeric | sa.Float | sa.Integer)
 
 
-def _is_whole(factor: object) -> bool:
+def _is_integer(factor: object) -> bool:
     if isinstance(factor, sa.ColumnElement):
         return isinstance(factor.type, sa.Integer)
     return isinstance(factor, int) and not isinstance(factor, bool)
 
 
-def _refuse_other_scale(op: operators.OperatorType, other: object, scale: int) -> None:
+def _check_same_scale(op: operators.OperatorType, other: object, scale: int) -> None:
     kind = other.type if isinstance(other, sa.ColumnElement) else None
     if not _is_number(kind):
         return
@@ -203,7 +205,7 @@ def _refuse_other_scale(op: operators.OperatorType, other: object, scale: int) -
         )
 
 
-_OF_SEVERAL = frozenset(
+_MULTI_VALUE_OPERATORS = frozenset(
     {
         operators.between_op,
         operators.not_between_op,
@@ -218,7 +220,7 @@ class ExactSqliteCompiler(SQLiteCompiler):
 
     def visit_binary(self, binary: "sa.BinaryExpression[Any]", *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # SQLAlchemy's signature
         """Check and compile an expression with two operands."""
-        refuse_mixed_scales(binary.operator, [binary.left, *_behind(binary)])
+        _check_scales(binary.operator, [binary.left, *_right_operands(binary)])
         sql: str = super().visit_binary(binary, *args, **kwargs)  # type: ignore[no-untyped-call]
         return sql
 
@@ -228,15 +230,15 @@ class ExactSqliteCompiler(SQLiteCompiler):
         **kwargs: Any,  # noqa: ANN401  # as above
     ) -> str:
         """Check and compile a sum or product with three or more operands."""
-        refuse_mixed_scales(clauselist.operator, clauselist.clauses)
+        _check_scales(clauselist.operator, clauselist.clauses)
         sql: str = super().visit_expression_clauselist(clauselist, **kwargs)  # type: ignore[no-untyped-call]
         return sql
 
 
-def _behind(binary: "sa.BinaryExpression[Any]") -> "Sequence[sa.ColumnElement[Any]]":
+def _right_operands(binary: "sa.BinaryExpression[Any]") -> "Sequence[sa.ColumnElement[Any]]":
     """Return the right-hand operands. BETWEEN has two, and IN can have many."""
     right = binary.right
-    if binary.operator not in _OF_SEVERAL:
+    if binary.operator not in _MULTI_VALUE_OPERATORS:
         return [right]
     inner = right.element if isinstance(right, Grouping) else right
     several: Sequence[sa.ColumnElement[Any]] = getattr(inner, "clauses", [inner])

@@ -15,9 +15,9 @@ from pragmatic_ddd_sqlalchemy.errors import ColumnValueError
 from pragmatic_ddd_sqlalchemy.tables import instant
 
 # An upper bound on the UTC offset of a session's time zone.
-_FARTHEST_ZONE = dt.timedelta(hours=16)
-_FIRST = dt.datetime.min.replace(tzinfo=dt.UTC) + _FARTHEST_ZONE
-_LAST = dt.datetime.max.replace(tzinfo=dt.UTC) - _FARTHEST_ZONE
+_MAX_UTC_OFFSET = dt.timedelta(hours=16)
+_FIRST = dt.datetime.min.replace(tzinfo=dt.UTC) + _MAX_UTC_OFFSET
+_LAST = dt.datetime.max.replace(tzinfo=dt.UTC) - _MAX_UTC_OFFSET
 
 
 class UtcInstantType(sa.types.TypeDecorator[dt.datetime]):

@@ -26,7 +26,7 @@ from pragmatic_ddd_sqlalchemy.tables import long_text
 T = TypeVar("T")
 
 # JSONB returns floats of this size or larger as integers.
-_WITHOUT_POINT = 1e16
+_JSONB_FLOAT_LIMIT = 1e16
 
 
 def json_document() -> sa.types.TypeEngine[Any]:
@@ -54,7 +54,7 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
 
     def __init__(self, codec: ValueCodec[T]) -> None:
         check_type("codec", codec, ValueCodec)
-        _check_never_changed(codec.kind)
+        _check_immutable(codec.kind)
         super().__init__()
         self.codec = codec
 
@@ -64,7 +64,7 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
     def process_bind_param(self, value: T | None, dialect: sa.Dialect) -> Any:  # noqa: ANN401  # JSON, or its text
         if value is None:
             return None
-        written = self._written(value, dialect)
+        written = self._to_json(value, dialect)
         return written if dialect.name == "postgresql" else _text(written)
 
     def process_result_value(self, value: Any, dialect: sa.Dialect) -> T | None:  # noqa: ANN401  # as above
@@ -75,28 +75,28 @@ class ValueObjectType(sa.types.TypeDecorator[T]):
                 value if dialect.name == "postgresql" else json.loads(value)
             )
         except ValueError as error:
-            raise self._refusal(f"the stored value cannot be decoded: {error}") from error
+            raise self._invalid(f"the stored value cannot be decoded: {error}") from error
 
     def literal_processor(self, dialect: sa.Dialect) -> Callable[[Any], str]:
         write = sa.String().dialect_impl(dialect).literal_processor(dialect)
         assert write is not None  # noqa: S101  # every dialect can write text
-        return lambda value: write(_text(self._written(value, dialect)))
+        return lambda value: write(_text(self._to_json(value, dialect)))
 
     def __repr__(self) -> str:
         """Return the storage type for Alembic, so that migrations do not import the class."""
         return "json_document()"
 
-    def _written(self, value: T, dialect: sa.Dialect) -> object:
+    def _to_json(self, value: T, dialect: sa.Dialect) -> object:
         try:
             written = self.codec.to_json(value)
         except ValueError as error:
-            raise self._refusal(str(error)) from error
+            raise self._invalid(str(error)) from error
         problem = next(_problems(written, in_jsonb=dialect.name == "postgresql"), None)
         if problem is not None:
-            raise self._refusal(problem)
+            raise self._invalid(problem)
         return written
 
-    def _refusal(self, reason: str) -> ColumnValueError:
+    def _invalid(self, reason: str) -> ColumnValueError:
         return ColumnValueError(_name(self.codec.kind), reason)
 
 
@@ -108,7 +108,7 @@ def _name(kind: Any) -> str:  # noqa: ANN401  # a class, or an annotation
     return kind.__qualname__ if isinstance(kind, type) and not typing.get_args(kind) else str(kind)
 
 
-def _check_never_changed(kind: Any) -> None:  # noqa: ANN401  # as above
+def _check_immutable(kind: Any) -> None:  # noqa: ANN401  # as above
     owner = typing.get_origin(kind) or kind
     if getattr(owner, "__hash__", None) is None:
         raise TypeError(
@@ -119,7 +119,7 @@ def _check_never_changed(kind: Any) -> None:  # noqa: ANN401  # as above
         raise TypeError(f"codec: {_name(kind)} does not compare by value: use @attrs.frozen")
     for argument in typing.get_args(kind):
         if argument not in (Ellipsis, type(None)):
-            _check_never_changed(argument)
+            _check_immutable(argument)
 
 
 def _problems(written: object, *, in_jsonb: bool) -> Iterator[str]:
@@ -127,7 +127,7 @@ def _problems(written: object, *, in_jsonb: bool) -> Iterator[str]:
     if isinstance(written, str):
         yield from _problems_of_text(written, in_jsonb=in_jsonb)
     elif isinstance(written, float):
-        if not abs(written) < (_WITHOUT_POINT if in_jsonb else float("inf")):
+        if not abs(written) < (_JSONB_FLOAT_LIMIT if in_jsonb else float("inf")):
             yield "a float that is too large or not finite cannot be read back unchanged"
     elif isinstance(written, list | tuple):
         for item in written:

@@ -33,7 +33,7 @@ _READ_ONLY_OPTION = "sqlite_read_only"
 READ_ONLY = {_READ_ONLY_OPTION: True}
 
 _BUSY_TIMEOUT = dt.timedelta(seconds=30)
-_CREATED = "pass the result of create_engine()"
+_ENGINE_ADVICE = "pass the result of create_engine()"
 
 
 @runtime_checkable
@@ -62,10 +62,12 @@ def create_sqlite_engine(
         ConfigurationError: ``path`` is a URL or names an in-memory database.
     """
     if str(path).startswith("sqlite:"):
-        raise _refusal(f"{str(path)!r} is a URL: pass a file path, such as 'shop.db'")
+        raise _configuration_error(f"{str(path)!r} is a URL: pass a file path, such as 'shop.db'")
     engine = sa.create_engine(sa.URL.create("sqlite", database=str(path)), **options)
     if is_in_memory(engine):
-        raise _refusal(f"{str(path)!r} is an in-memory database: use create_memory_engine()")
+        raise _configuration_error(
+            f"{str(path)!r} is an in-memory database: use create_memory_engine()"
+        )
     return make_sqlite_safe(engine, busy_timeout=busy_timeout)
 
 
@@ -98,7 +100,7 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     """
     check_type("busy_timeout", busy_timeout, dt.timedelta)
     if not isinstance(engine, sa.Engine):
-        raise _no_engine(engine, "for an AsyncEngine, pass its sync_engine")
+        raise _not_an_engine(engine, "for an AsyncEngine, pass its sync_engine")
     if engine.dialect.name != "sqlite" or is_safe(engine):
         return engine
     in_memory = is_in_memory(engine)
@@ -119,7 +121,7 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
         engine.dialect.statement_compiler = ExactSqliteCompiler
     sa.event.listen(engine, "connect", prepare)
     sa.event.listen(engine, "begin", _begin)
-    sa.event.listen(engine, "invalidate", _give_up_locks)
+    sa.event.listen(engine, "invalidate", _release_locks)
     if not in_memory:
         fork_gate().hold_while_in_use(engine)
         engine.dispose()
@@ -140,7 +142,7 @@ def read_only(engine: E) -> E:
         TypeError: ``engine`` is not an engine.
     """
     if not isinstance(engine, _AnyEngine):
-        raise _no_engine(engine, _CREATED)
+        raise _not_an_engine(engine, _ENGINE_ADVICE)
     return engine.execution_options(**READ_ONLY)  # type: ignore[return-value]  # same type
 
 
@@ -163,7 +165,7 @@ def is_in_memory(engine: sa.Engine) -> bool:
     return not name or ":memory:" in name or names_memory
 
 
-def refuse_unprepared(engine: sa.Engine) -> None:
+def check_engine(engine: sa.Engine) -> None:
     """Check that the outbox can use an engine.
 
     Raises:
@@ -171,22 +173,24 @@ def refuse_unprepared(engine: sa.Engine) -> None:
             without ``make_sqlite_safe``.
         TypeError: ``engine`` is not an engine.
     """
-    refuse_async(engine)
+    check_sync_engine(engine)
     if _default_isolation_level(engine) == "AUTOCOMMIT":
-        raise _refusal(
+        raise _configuration_error(
             f"{engine.url} is in AUTOCOMMIT, so aggregates and their events would not be stored "
             "atomically: use an engine with transactions"
         )
     if engine.get_execution_options().get(_READ_ONLY_OPTION):
-        raise _refusal(f"{engine.url} is marked as read-only: pass the engine without read_only()")
+        raise _configuration_error(
+            f"{engine.url} is marked as read-only: pass the engine without read_only()"
+        )
     if not is_safe(engine):
-        raise _refusal(
+        raise _configuration_error(
             f"{engine.url} would begin transactions too late: create it with "
             "create_sqlite_engine(path), or call make_sqlite_safe(engine) first"
         )
 
 
-def refuse_async(engine: sa.Engine) -> None:
+def check_sync_engine(engine: sa.Engine) -> None:
     """Check that an engine can be used without an event loop.
 
     Raises:
@@ -195,14 +199,14 @@ def refuse_async(engine: sa.Engine) -> None:
     """
     dialect = getattr(engine, "dialect", None)
     if isinstance(dialect, sa.Dialect) and dialect.is_async:
-        raise _refusal(
+        raise _configuration_error(
             f"the outbox store needs a sync engine, but {dialect.name}+{dialect.driver} is async: "
             "keep writing through your AsyncSession, and give the outbox store, eager publisher, "
             "relay and validate_schema() a separate engine, such as "
             "create_engine('postgresql+psycopg://...')"
         )
     if not isinstance(engine, sa.Engine):
-        raise _no_engine(engine, _CREATED)
+        raise _not_an_engine(engine, _ENGINE_ADVICE)
 
 
 def refuse_unsafe(engine: sa.Engine) -> None:
@@ -212,24 +216,24 @@ def refuse_unsafe(engine: sa.Engine) -> None:
         ConfigurationError: Another thread would see a different database, or could commit this
             thread's unfinished transaction.
     """
-    refuse_unprepared(engine)
+    check_engine(engine)
     if is_in_memory(engine):
-        raise _refusal(
+        raise _configuration_error(
             f"{engine.url} is an in-memory database: another thread would see no tables, or "
             "commit this thread's transaction; use create_sqlite_engine(path)"
         )
     if isinstance(engine.pool, StaticPool):
-        raise _refusal(
+        raise _configuration_error(
             f"{engine.url} has one connection for all threads (StaticPool): one thread could "
             "commit another's transaction; use a different pool class"
         )
 
 
-def _no_engine(given: object, advice: str) -> TypeError:
+def _not_an_engine(given: object, advice: str) -> TypeError:
     return TypeError(f"engine must be a sqlalchemy.Engine, got {safe_repr(given)}: {advice}")
 
 
-def _refusal(problem: str) -> ConfigurationError:
+def _configuration_error(problem: str) -> ConfigurationError:
     return ConfigurationError([problem])
 
 
@@ -238,7 +242,7 @@ def _default_isolation_level(engine: sa.Engine) -> object:
     return given or getattr(engine.dialect, "_on_connect_isolation_level", None)
 
 
-def _give_up_locks(connection: DBAPIConnection, *_: object) -> None:
+def _release_locks(connection: DBAPIConnection, *_: object) -> None:
     """Roll back before a connection is closed after Ctrl-C or ``sys.exit()`` in a statement.
 
     The traceback still refers to the statement, which would keep the closed connection alive and
@@ -255,7 +259,7 @@ def _begin(connection: sa.Connection) -> None:
 _FAMILY = {"mariadb": "mysql"}
 
 
-def refuse_other_database(engine: sa.Engine, of_store: sa.Engine) -> None:
+def check_same_database(engine: sa.Engine, store_engine: sa.Engine) -> None:
     """Check that a writer's engine uses the database that the store reads.
 
     Async sessions have a separate engine, so the backend and database name are compared. Hosts are
@@ -271,15 +275,17 @@ def refuse_other_database(engine: sa.Engine, of_store: sa.Engine) -> None:
             f"{engine.url!r} would begin transactions too late: call make_sqlite_safe(engine) "
             "first; for an AsyncEngine, pass its sync_engine"
         )
-    if engine.pool is not of_store.pool and database_of(engine.url) != database_of(of_store.url):
+    if engine.pool is not store_engine.pool and database_of(engine.url) != database_of(
+        store_engine.url
+    ):
         raise UnitOfWorkError(
-            f"events are written to {engine.url!r}, but the outbox is read from {of_store.url!r}: "
-            "no event would ever be sent. Use the same database name in both URLs, even behind a "
-            "pooler"
+            f"events are written to {engine.url!r}, but the outbox is read from "
+            f"{store_engine.url!r}: no event would ever be sent. Use the same database name in "
+            "both URLs, even behind a pooler"
         )
 
 
-def commits_each_statement(connection: sa.Connection) -> bool:
+def is_autocommit(connection: sa.Connection) -> bool:
     """Return whether SQLAlchemy or the driver has put the connection in AUTOCOMMIT."""
     level = connection.get_execution_options().get("isolation_level")
     if level is None:
@@ -294,9 +300,9 @@ def _driver_commits(connection: sa.Connection) -> bool:
         return False  # make_sqlite_safe sets it deliberately and issues BEGIN itself
     pooled = connection.connection
     # In MySQL drivers ``autocommit`` is a setter, and older async adapters hide the getter.
-    ask = getattr(pooled.driver_connection, "get_autocommit", None)
-    if callable(ask):
-        return bool(ask())
+    get_autocommit = getattr(pooled.driver_connection, "get_autocommit", None)
+    if callable(get_autocommit):
+        return bool(get_autocommit())
     return getattr(pooled.dbapi_connection, "autocommit", False) is True
 
 
@@ -310,7 +316,7 @@ def database_of(url: sa.URL) -> tuple[str, object]:
     return backend, Path(url.database).resolve()
 
 
-_OPTION = "pragmatic_ddd_sqlite_writers"
+_WRITERS_OPTION = "pragmatic_ddd_sqlite_writers"
 
 
 @attrs.define(eq=False)
@@ -331,25 +337,25 @@ class SqliteWriters:
     _threads: dict[int, int] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._begin_empty()
+        self._reset()
         sa.event.listen(self.engine, "begin", self._note)
         sa.event.listen(self.engine, "commit", self._end)
         sa.event.listen(self.engine, "rollback", self._end)
         sa.event.listen(self.engine, "reset", self._forget)
         sa.event.listen(self.engine, "invalidate", self._forget)
-        reset_in_child(self._begin_empty)
+        reset_in_child(self._reset)
 
     @classmethod
     def of(cls, engine: sa.Engine) -> Self:
         """Return the engine's single tracker, which lives as long as the engine."""
-        known = engine.get_execution_options().get(_OPTION)
+        known = engine.get_execution_options().get(_WRITERS_OPTION)
         if isinstance(known, cls):
             return known
         writers = cls(engine)
-        engine.update_execution_options(**{_OPTION: writers})
+        engine.update_execution_options(**{_WRITERS_OPTION: writers})
         return writers
 
-    def _begin_empty(self) -> None:
+    def _reset(self) -> None:
         self._threads = {}
 
     def has_this_thread(self) -> bool:

@@ -25,7 +25,7 @@ from pragmatic_ddd.application.process import around_fork, reset_in_child
 
 _logger = logging.getLogger(__name__)
 
-_PATIENCE_SECONDS = 10.0
+_MAX_WAIT_SECONDS = 10.0
 _POLL_SECONDS = 0.001
 
 
@@ -50,15 +50,15 @@ class ForkGate:
 
     def __attrs_post_init__(self) -> None:
         around_fork(before=self._close, after=self._open)
-        reset_in_child(self._begin_open)
+        reset_in_child(self._reset)
 
     def hold_while_connecting(self, engine: sa.Engine) -> None:
         """Delay forks while a thread is connecting. Idempotent."""
-        _watch(engine.pool, self, holds_idle_ones=False)
+        _watch(engine.pool, self, gates_checkouts=False)
 
     def hold_while_in_use(self, engine: sa.Engine) -> None:
         """Delay forks while connections are in use, and close idle ones before each fork."""
-        _watch(engine.pool, self, holds_idle_ones=True)
+        _watch(engine.pool, self, gates_checkouts=True)
         sa.event.listen(engine, "checkout", lambda _, entry, __: self.enter(entry))
         sa.event.listen(engine, "detach", lambda _, entry: self.inside.pop(entry, None))
         self._to_close.add(engine)
@@ -76,9 +76,9 @@ class ForkGate:
 
     def _close(self) -> None:
         me = threading.get_ident()
-        end = time.monotonic() + _PATIENCE_SECONDS
+        end = time.monotonic() + _MAX_WAIT_SECONDS
         self._forking.append(me)
-        while not self._is_the_turn_of(me):
+        while not self._may_fork(me):
             if time.monotonic() > end:
                 _logger.warning(
                     "the process forks while a database connection is being opened or a SQLite "
@@ -89,7 +89,7 @@ class ForkGate:
         for engine in list(self._to_close):
             engine.dispose()
 
-    def _is_the_turn_of(self, thread: int) -> bool:
+    def _may_fork(self, thread: int) -> bool:
         """Return whether the thread may fork. Its own entries are ignored to avoid a deadlock."""
         return self._forking[0] == thread and set(self.inside.copy().values()) <= {thread}
 
@@ -98,7 +98,7 @@ class ForkGate:
         if me in self._forking:  # Ctrl-C may have interrupted _close
             self._forking.remove(me)
 
-    def _begin_open(self) -> None:
+    def _reset(self) -> None:
         self.inside.clear()
         self._forking.clear()
 
@@ -115,20 +115,20 @@ class _GatedPool:
 
     Attributes:
         gate: The gate to enter.
-        holds_idle_ones: Whether checking out an existing connection also delays a fork.
+        gates_checkouts: Whether checking out an existing connection also delays a fork.
     """
 
     gate: ForkGate
-    holds_idle_ones: bool
+    gates_checkouts: bool
     _connect: Callable[[], PoolProxiedConnection]
     _create: Callable[[ConnectionPoolEntry], DBAPIConnection]
-    _take_back: Callable[[ConnectionPoolEntry], None]
+    _check_in: Callable[[ConnectionPoolEntry], None]
     _recreate: Callable[[], sa.Pool]
 
     def __call__(self) -> PoolProxiedConnection:
         purpose = self, threading.get_ident()
         try:
-            if self.holds_idle_ones:
+            if self.gates_checkouts:
                 self.gate.enter(purpose)
             return self._connect()
         finally:
@@ -139,25 +139,25 @@ class _GatedPool:
         self.gate.enter((self, threading.get_ident()))
         return self._create(rec)
 
-    def take_back(self, record: ConnectionPoolEntry) -> None:
+    def check_in(self, record: ConnectionPoolEntry) -> None:
         """Leave the gate only once the connection is pooled, where the next fork can close it."""
         inside, purpose = self.gate.inside, object()
         try:
             if record in inside:  # change the key: another thread may check the record out at once
                 inside[purpose] = threading.get_ident()
                 del inside[record]
-            self._take_back(record)
+            self._check_in(record)
         finally:
             inside.pop(purpose, None)
 
     def recreate(self) -> sa.Pool:
         """Gate the replacement pool that ``Engine.dispose`` creates."""
         pool = self._recreate()
-        _watch(pool, self.gate, holds_idle_ones=self.holds_idle_ones)
+        _watch(pool, self.gate, gates_checkouts=self.gates_checkouts)
         return pool
 
 
-def _watch(pool: sa.Pool, gate: ForkGate, *, holds_idle_ones: bool) -> None:
+def _watch(pool: sa.Pool, gate: ForkGate, *, gates_checkouts: bool) -> None:
     """Wrap the methods of a pool.
 
     Events are not enough: none fires after all connect listeners have finished, and any listener on
@@ -167,15 +167,15 @@ def _watch(pool: sa.Pool, gate: ForkGate, *, holds_idle_ones: bool) -> None:
         return
     gated = _GatedPool(
         gate=gate,
-        holds_idle_ones=holds_idle_ones,
+        gates_checkouts=gates_checkouts,
         connect=pool.connect,
         create=pool._invoke_creator,  # noqa: SLF001  # SQLAlchemy has no public name for it
-        take_back=pool._return_conn,  # noqa: SLF001  # the "checkin" event fires too early
+        check_in=pool._return_conn,  # noqa: SLF001  # the "checkin" event fires too early
         recreate=pool.recreate,
     )
     vars(pool).update(
         connect=gated,
         _invoke_creator=gated.create,
-        _return_conn=gated.take_back,
+        _return_conn=gated.check_in,
         recreate=gated.recreate,
     )

@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 
-_KEPT_AS = "pragmatic_ddd.connection_capacity"
+_INFO_KEY = "pragmatic_ddd.connection_capacity"
 _MYSQL = sa.text("""
 SELECT @@character_set_client, @@character_set_connection,
     COALESCE(@@character_set_results, 'utf8mb4'), @@max_allowed_packet
@@ -23,78 +23,78 @@ SELECT @@character_set_client, @@character_set_connection,
 _POSTGRESQL = sa.text("SHOW client_encoding")
 
 # A generous estimate of an INSERT's size without its text values.
-_FRAME_BYTES = 2048
+_OVERHEAD_BYTES = 2048
 _ESCAPED = "\0\n\r\x1a\"'\\"
 
 
 @attrs.frozen(kw_only=True)
-class ConnectionCapacity:
+class ConnectionLimits:
     """The limits of one connection.
 
     Attributes:
         problems: A description of the problem if the connection cannot transfer all of Unicode.
-        largest_packet_bytes: The server's packet size limit, or ``None`` if it has none.
+        max_packet_bytes: The server's packet size limit, or ``None`` if it has none.
     """
 
     problems: tuple[str, ...] = ()
-    largest_packet_bytes: int | None = None
+    max_packet_bytes: int | None = None
 
 
-def capacity_of(connection: sa.Connection) -> ConnectionCapacity:
+def limits_of(connection: sa.Connection) -> ConnectionLimits:
     """Return the limits of a connection, cached for its lifetime."""
-    known = connection.info.get(_KEPT_AS)
-    if isinstance(known, ConnectionCapacity):
+    known = connection.info.get(_INFO_KEY)
+    if isinstance(known, ConnectionLimits):
         return known
-    capacity = _asked(connection)
-    connection.info[_KEPT_AS] = capacity
-    return capacity
+    limits = _query_limits(connection)
+    connection.info[_INFO_KEY] = limits
+    return limits
 
 
-def refuse_narrow(connection: sa.Connection) -> None:
+def check_character_set(connection: sa.Connection) -> None:
     """Check that a connection can transfer every Unicode character.
 
     Raises:
         OutboxSchemaError: The connection uses a narrower character set.
     """
-    problems = capacity_of(connection).problems
+    problems = limits_of(connection).problems
     if problems:
         raise OutboxSchemaError(problems)
 
 
-def refuse_oversized(connection: sa.Connection, rows: Iterable[Mapping[str, Any]]) -> None:
+def check_packet_size(connection: sa.Connection, rows: Iterable[Mapping[str, Any]]) -> None:
     """Check that each row fits into one packet.
 
     Raises:
         RefusedByDatabaseError: A row exceeds the server's limit. Nothing was sent.
     """
-    largest = capacity_of(connection).largest_packet_bytes
-    if largest is None:
+    limit = limits_of(connection).max_packet_bytes
+    if limit is None:
         return
     for row in rows:
         texts = [value for value in row.values() if isinstance(value, str)]
         # A character takes at most four bytes, so most rows need no exact count.
-        if _FRAME_BYTES + 4 * sum(map(len, texts)) <= largest:
+        if _OVERHEAD_BYTES + 4 * sum(map(len, texts)) <= limit:
             continue
-        size = _FRAME_BYTES + sum(map(_bytes_in_statement, texts))
-        if size > largest:
+        size = _OVERHEAD_BYTES + sum(map(_bytes_in_statement, texts))
+        if size > limit:
             raise RefusedByDatabaseError(
                 f"message {row['message_id']!r} needs a statement of {size} bytes, but the "
-                f"server's limit is {largest}: increase max_allowed_packet or reduce the size of "
+                f"server's limit is {limit}: increase max_allowed_packet or reduce the size of "
                 "the event"
             )
 
 
-def _asked(connection: sa.Connection) -> ConnectionCapacity:
+def _query_limits(connection: sa.Connection) -> ConnectionLimits:
     if connection.dialect.name == "postgresql":
         encoding = str(connection.execute(_POSTGRESQL).scalar_one())
-        return ConnectionCapacity(problems=_problems({encoding} - {"UTF8"}, "client_encoding=utf8"))
+        return ConnectionLimits(problems=_problems({encoding} - {"UTF8"}, "client_encoding=utf8"))
     if connection.dialect.name in ("mysql", "mariadb"):
         *character_sets, packet = connection.execute(_MYSQL).one()
-        return ConnectionCapacity(
+        return ConnectionLimits(
             problems=_problems({*map(str, character_sets)} - {"utf8mb4"}, "charset=utf8mb4"),
-            largest_packet_bytes=int(packet),
+            max_packet_bytes=int(packet),
         )
-    return ConnectionCapacity()
+    return ConnectionLimits()
 
 
 def _problems(narrow: set[str], remedy: str) -> tuple[str, ...]:

@@ -18,30 +18,30 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd_sqlalchemy.connections.engine import commits_each_statement
+from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit
 from pragmatic_ddd_sqlalchemy.errors import server_code
 
 _MYSQL = ("mysql", "mariadb")
-_FORGETFUL = (*_MYSQL, "sqlite")  # these keep accepting statements
+_CONTINUE_AFTER_ROLLBACK = (*_MYSQL, "sqlite")  # these keep accepting statements
 # Record changed since the snapshot, lock table full, deadlock.
-_UNDOING_CODES = frozenset({1020, 1206, 1213})
+_ROLLBACK_CODES = frozenset({1020, 1206, 1213})
 # Lock wait timeout. It rolls back the transaction only with innodb_rollback_on_timeout.
 _TIMEOUT_CODE = 1205
 # libpq transaction states, as psycopg and psycopg2 report them: idle, and in a failed transaction.
-_NONE, _FAILED = 0, 3
-_NOTHING_LEFT = (
+_IDLE, _FAILED = 0, 3
+_ALREADY_ENDED = (
     "the transaction cannot be committed because an error or a statement has already ended it: "
     "roll back and retry"
 )
 
 
 @attrs.frozen
-class _Suspects:
+class _ErrorTracker:
     """Root transactions that had an error, and those that were or may have been rolled back."""
 
     dialects: "WeakSet[sa.Dialect]" = attrs.field(factory=WeakSet)
     with_error: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
-    undone: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
+    rolled_back: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
     timed_out: "WeakSet[sa.RootTransaction]" = attrs.field(factory=WeakSet)
 
     def note(self, context: ExceptionContext) -> None:
@@ -52,48 +52,48 @@ class _Suspects:
         self.with_error.add(transaction)
         if connection.dialect.name in _MYSQL:
             code = server_code(context.sqlalchemy_exception)
-            if code in _UNDOING_CODES:
-                self.undone.add(transaction)
+            if code in _ROLLBACK_CODES:
+                self.rolled_back.add(transaction)
             elif code == _TIMEOUT_CODE:
                 self.timed_out.add(transaction)
         elif connection.dialect.name == "sqlite" and not _is_in_transaction(connection):
-            self.undone.add(transaction)
+            self.rolled_back.add(transaction)
 
 
 @functools.cache
-def _suspects() -> _Suspects:
-    return _Suspects()
+def _tracker() -> _ErrorTracker:
+    return _ErrorTracker()
 
 
 def watch_errors(dialect: sa.Dialect) -> None:
     """Start tracking errors in an engine's transactions, without altering them. Idempotent."""
-    suspects = _suspects()
-    if dialect not in suspects.dialects:
-        sa.event.listen(dialect, "handle_error", suspects.note)
-        suspects.dialects.add(dialect)
+    tracker = _tracker()
+    if dialect not in tracker.dialects:
+        sa.event.listen(dialect, "handle_error", tracker.note)
+        tracker.dialects.add(dialect)
 
 
-def refuse_undone(connection: sa.Connection) -> None:
+def check_not_rolled_back(connection: sa.Connection) -> None:
     """Check that MySQL, MariaDB or SQLite has not rolled back the connection's transaction.
 
     Raises:
         OutboxStoreError: It was rolled back. Roll back on the client too, then retry.
     """
-    if connection.dialect.name not in _FORGETFUL:
+    if connection.dialect.name not in _CONTINUE_AFTER_ROLLBACK:
         return
     watch_errors(connection.dialect)  # store_in() accepts a connection of any engine
-    transaction, suspects = connection.get_transaction(), _suspects()
-    is_undone = transaction in suspects.undone or (
-        transaction in suspects.timed_out and _rolls_back_on_timeout(connection)
+    transaction, tracker = connection.get_transaction(), _tracker()
+    is_rolled_back = transaction in tracker.rolled_back or (
+        transaction in tracker.timed_out and _rolls_back_on_timeout(connection)
     )
-    if is_undone:
+    if is_rolled_back:
         raise OutboxStoreError(
             "after an error the database rolled back the entire transaction, not only the failed "
             "statement or savepoint: roll back and retry"
         )
 
 
-def refuse_empty_commit(connection: sa.Connection) -> None:
+def check_committable(connection: sa.Connection) -> None:
     """Check that a commit would persist the transaction's writes.
 
     The server is queried only after an error, so this is cheap enough for every commit. It cannot
@@ -104,17 +104,17 @@ def refuse_empty_commit(connection: sa.Connection) -> None:
         OutboxStoreError: The writes are lost. Roll back, then retry.
     """
     if connection.dialect.name == "postgresql" and _transaction_status(connection) == _FAILED:
-        raise OutboxStoreError(_NOTHING_LEFT)
-    if connection.get_transaction() not in _suspects().with_error:
+        raise OutboxStoreError(_ALREADY_ENDED)
+    if connection.get_transaction() not in _tracker().with_error:
         return
-    if commits_each_statement(connection) or _begins_late(connection):
+    if is_autocommit(connection) or _begins_late(connection):
         return
-    refuse_undone(connection)
+    check_not_rolled_back(connection)
     if _transaction_status(connection) is None:  # asyncpg
-        refuse_rolling_back(connection)
+        check_not_aborted(connection)
 
 
-def refuse_rolling_back(connection: sa.Connection) -> None:
+def check_not_aborted(connection: sa.Connection) -> None:
     """Check that PostgreSQL would not turn a COMMIT into a rollback.
 
     This is needed only if no further statement precedes the COMMIT, as that would fail anyway.
@@ -122,8 +122,8 @@ def refuse_rolling_back(connection: sa.Connection) -> None:
     Raises:
         OutboxStoreError: The transaction is aborted. Roll back, then retry.
     """
-    if connection.dialect.name == "postgresql" and not _is_whole(connection):
-        raise OutboxStoreError(_NOTHING_LEFT)
+    if connection.dialect.name == "postgresql" and not _is_intact(connection):
+        raise OutboxStoreError(_ALREADY_ENDED)
 
 
 def _begins_late(connection: sa.Connection) -> bool:
@@ -133,10 +133,10 @@ def _begins_late(connection: sa.Connection) -> bool:
     return getattr(connection.connection.driver_connection, "isolation_level", None) is not None
 
 
-def _is_whole(connection: sa.Connection) -> bool:
+def _is_intact(connection: sa.Connection) -> bool:
     status = _transaction_status(connection)
     if status is not None:
-        return status not in (_NONE, _FAILED)
+        return status not in (_IDLE, _FAILED)
     try:
         connection.execute(sa.text("SELECT 1"))
     except DBAPIError:

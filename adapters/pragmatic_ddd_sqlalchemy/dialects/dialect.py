@@ -2,7 +2,7 @@
 
 The text of a statement does not depend on the number of rows: a batch is passed as one JSON
 parameter, ``:batch``. Statements named ``lock_*`` skip rows that another transaction has locked,
-except ``lock_dead``, which waits.
+except ``lock_dead_letters``, which waits.
 """
 
 import functools
@@ -38,7 +38,7 @@ class LockedRow(NamedTuple):
     aggregate_type: str
     aggregate_id: str
     due_at: Any
-    lapsed: bool
+    lease_expired: bool
     tried: bool
     payload_bytes: int
     claimed: Row = ()
@@ -73,30 +73,30 @@ class Locked:
         return self._by_aggregate[0]
 
     @property
-    def places(self) -> Sequence[int]:
+    def aggregate_indexes(self) -> Sequence[int]:
         """For each row, the index of its aggregate in ``aggregates``."""
         return self._by_aggregate[1]
 
     @functools.cached_property
     def _by_aggregate(self) -> tuple[Sequence[LockedAggregate], Sequence[int]]:
-        place_of: dict[tuple[str, str], int] = {}
+        index_of: dict[tuple[str, str], int] = {}
         tops: list[int] = []
         due: list[Any] = []
-        places: list[int] = []
+        aggregate_indexes: list[int] = []
         for row_id, kind, key, due_at, *_ in self.rows:
-            place = place_of.setdefault((kind, key), len(tops))
-            if place == len(tops):
+            index = index_of.setdefault((kind, key), len(tops))
+            if index == len(tops):
                 tops.append(row_id)
                 due.append(due_at)
             else:
-                tops[place] = max(tops[place], row_id)
-                due[place] = min(due[place], due_at)
-            places.append(place)
+                tops[index] = max(tops[index], row_id)
+                due[index] = min(due[index], due_at)
+            aggregate_indexes.append(index)
         aggregates = [
             LockedAggregate(kind, key, top, due_at)
-            for (kind, key), top, due_at in zip(place_of, tops, due, strict=True)
+            for (kind, key), top, due_at in zip(index_of, tops, due, strict=True)
         ]
-        return aggregates, places
+        return aggregates, aggregate_indexes
 
 
 def aggregates_json(locked: Locked) -> str:
@@ -104,13 +104,13 @@ def aggregates_json(locked: Locked) -> str:
     return as_json(
         [
             {
-                "place": place,
+                "place": index,
                 "aggregate_type": aggregate.aggregate_type,
                 "aggregate_id": aggregate.aggregate_id,
                 "top": aggregate.top,
                 "due_at": str(aggregate.due_at),
             }
-            for place, aggregate in enumerate(locked.aggregates)
+            for index, aggregate in enumerate(locked.aggregates)
         ]
     )
 
@@ -131,24 +131,24 @@ class Statements(Generic[T]):
         release: Fenced.
         retry_later: Fenced. The delay is capped at ``horizon``.
         mark_failed: Fenced.
-        lock_newcomers: Selects, among the first ``limit`` due rows, those that a FAILED row blocks.
-        lock_heads: Locks the FAILED rows of the given aggregates against a replay or skip.
+        lock_blocked: Selects, among the first ``limit`` due rows, those that a FAILED row blocks.
+        lock_blockers: Locks the FAILED rows of the given aggregates against a replay or skip.
         park: Postpones rows by id.
-        lock_strays: Selects rows that are due beyond ``horizon``, because the clock stepped back.
-        lock_ahead: Selects, among the next ``limit`` rows to become due, those created or claimed
-            in the future. This detects smaller clock steps.
-        bring_back: Makes such rows due now or, if they are claimed, after one lease.
+        lock_beyond_horizon: Selects rows due beyond ``horizon``, after the clock stepped back.
+        lock_future_dated: Selects, among the next ``limit`` rows to become due, those created or
+            claimed in the future. This detects smaller clock steps.
+        reset_due: Makes such rows due now or, if they are claimed, after one lease.
         next_due: Returns the seconds until the next row becomes due.
         backlog: Returns the counts by status and the age of the oldest row in seconds.
         list_failed: Takes ``after_id`` and ``limit``.
         find: Takes ``message_id``.
-        lock_dead: Selects FAILED rows by message id, and SKIPPED rows if ``also_skipped`` is set.
+        lock_dead_letters: Selects FAILED rows by message id; SKIPPED too with ``also_skipped``.
         replay: Resets rows to PENDING by id.
         skip: Sets rows to SKIPPED by id. Takes ``note``.
         lock_parked: Selects the unclaimed rows of the given aggregates that are not yet due.
         find_parked: Selects one such row, even if it is locked.
         wake: Makes rows due by id.
-        lock_ended: Selects up to ``limit`` rows sent or skipped at least ``older_than`` seconds
+        lock_purgeable: Selects up to ``limit`` rows sent or skipped at least ``older_than`` seconds
             ago.
         delete: Deletes rows by id.
     """
@@ -162,23 +162,23 @@ class Statements(Generic[T]):
     release: T
     retry_later: T
     mark_failed: T
-    lock_newcomers: T
-    lock_heads: T
+    lock_blocked: T
+    lock_blockers: T
     park: T
-    lock_strays: T
-    lock_ahead: T
-    bring_back: T
+    lock_beyond_horizon: T
+    lock_future_dated: T
+    reset_due: T
     next_due: T
     backlog: T
     list_failed: T
     find: T
-    lock_dead: T
+    lock_dead_letters: T
     replay: T
     skip: T
     lock_parked: T
     find_parked: T
     wake: T
-    lock_ended: T
+    lock_purgeable: T
     delete: T
 
 
@@ -197,7 +197,7 @@ def names_of(table: sa.Table, dialect: sa.Dialect) -> dict[str, str | sa.Table]:
     }
 
 
-def named(text: str, names: Mapping[str, str | sa.Table]) -> Sql:
+def render(text: str, names: Mapping[str, str | sa.Table]) -> Sql:
     """Replace placeholders, such as ``{outbox}``, with names and SQL fragments."""
     table = None
     for placeholder, name in names.items():
@@ -207,10 +207,10 @@ def named(text: str, names: Mapping[str, str | sa.Table]) -> Sql:
     return Sql(text, table)
 
 
-def prepared(texts: Statements[str], names: Mapping[str, str | sa.Table]) -> Statements[Sql]:
+def render_all(texts: Statements[str], names: Mapping[str, str | sa.Table]) -> Statements[Sql]:
     """Replace the placeholders in every statement."""
     fields = attrs.asdict(texts)
-    return Statements(**{field: named(text, names) for field, text in fields.items()})
+    return Statements(**{field: render(text, names) for field, text in fields.items()})
 
 
 @attrs.frozen(kw_only=True)
@@ -231,7 +231,7 @@ class IOutboxDialect(Protocol):
             the database has only one level, or if ``opening`` sets it.
         opening: The first statement of each write transaction, if any.
         has_concurrent_writers: Whether two transactions can write concurrently.
-        oldest_server: The minimum server version, for error messages.
+        min_server_version: The minimum server version, for error messages.
     """
 
     @property
@@ -252,10 +252,10 @@ class IOutboxDialect(Protocol):
 
     @property
     @abstractmethod
-    def oldest_server(self) -> str: ...
+    def min_server_version(self) -> str: ...
 
     @abstractmethod
-    def serves(self, dialect: sa.Dialect) -> bool:
+    def supports(self, dialect: sa.Dialect) -> bool:
         """Return whether the connected server is new enough for this SQL."""
 
     @abstractmethod
@@ -284,14 +284,14 @@ class IOutboxDialect(Protocol):
         """Claim the locked rows that would not overtake an unsent row, as PROCESSING.
 
         This must run as a separate statement after the lock, so that it gets a new snapshot. Rows
-        with ``confirmed_token`` count as SENT. Pass ``NOBODY`` if there are none.
+        with ``confirmed_token`` count as SENT. Pass ``NO_TOKEN`` if there are none.
 
         Returns:
             The ``CLAIMED_COLUMNS`` of the claimed rows, after the update.
         """
 
     @abstractmethod
-    def park_tails(self, connection: sa.Connection, ids: Sequence[int]) -> None:
+    def park_successors(self, connection: sa.Connection, ids: Sequence[int]) -> None:
         """Postpone the rows that the given FAILED rows block. Locked rows are skipped."""
 
 
@@ -300,17 +300,17 @@ def insert_parameters(
 ) -> dict[str, object]:
     """Return the parameters for a batch INSERT."""
     marked = _marked(rows, reservation)
-    return {"batch": as_json(marked)} | reserved(reservation)
+    return {"batch": as_json(marked)} | reservation_parameters(reservation)
 
 
 def _marked(
     rows: Sequence[dict[str, Any]], reservation: Reservation | None
 ) -> list[dict[str, object]]:
-    marks = enumerate(zip(rows, ownable(rows, reservation), strict=True))
-    return [row | {"place": place, "ownable": may} for place, (row, may) in marks]
+    marks = enumerate(zip(rows, claimable_on_insert(rows, reservation), strict=True))
+    return [row | {"place": index, "ownable": is_claimable} for index, (row, is_claimable) in marks]
 
 
-def reserved(reservation: Reservation | None) -> dict[str, object]:
+def reservation_parameters(reservation: Reservation | None) -> dict[str, object]:
     """Return the claim token and grace period for rows that are claimed on insert."""
     return {
         "claim_token": None if reservation is None else reservation.claim_token,
@@ -318,7 +318,9 @@ def reserved(reservation: Reservation | None) -> dict[str, object]:
     }
 
 
-def ownable(rows: Sequence[dict[str, Any]], reservation: Reservation | None) -> list[bool]:
+def claimable_on_insert(
+    rows: Sequence[dict[str, Any]], reservation: Reservation | None
+) -> list[bool]:
     """Return for each row whether it may be claimed on insert, judging by the batch alone.
 
     A row without a version may not, because the transaction may hold no lock on its aggregate. To

@@ -87,7 +87,7 @@ class EventPlacesSql:
 
     @_read_back.default
     def _make_read_back(self) -> TableSql:
-        return TableSql.alike(self.table, _READ_BACK, _FRAGMENTS)
+        return TableSql.portable(self.table, _READ_BACK, _FRAGMENTS)
 
     def move(self, connection: sa.Connection, batch: str) -> Sequence[Moved]:
         """Write a JSON batch of positions. Return each aggregate's epoch and previous position."""

@@ -16,17 +16,17 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox_message import Reservation
-from pragmatic_ddd_sqlalchemy.connections.limits import refuse_oversized
+from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
 from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     Inserted,
     Locked,
     LockedRow,
     Statements,
     aggregates_json,
-    named,
+    claimable_on_insert,
     names_of,
-    ownable,
-    prepared,
+    render,
+    render_all,
 )
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
@@ -151,7 +151,7 @@ SET o.attempts = o.attempts + b.counted, o.failures = o.failures + 1, o.last_err
     o.claim_token = NULL, o.status = 'FAILED'
 WHERE o.status IN ('PENDING', 'PROCESSING')
 """,
-    lock_newcomers="""
+    lock_blocked="""
 SELECT o.id, o.aggregate_type, o.aggregate_id
 FROM (
     SELECT d.id, d.aggregate_type, d.aggregate_id FROM {outbox} AS d FORCE INDEX ({due})
@@ -167,7 +167,7 @@ WHERE {waits} AND (
 ) < due.id
 FOR UPDATE {of_o} SKIP LOCKED
 """,
-    lock_heads="""
+    lock_blockers="""
 SELECT o.id, o.aggregate_type, o.aggregate_id
 FROM JSON_TABLE(:batch, '$[*]' COLUMNS (aggregate_type {key} PATH '$.aggregate_type',
     aggregate_id {key} PATH '$.aggregate_id')) AS b
@@ -179,13 +179,13 @@ FOR UPDATE {of_o} SKIP LOCKED
     park="""
 UPDATE {ids} {by_id} SET o.due_at = {parked_until}
 """,
-    lock_strays="""
+    lock_beyond_horizon="""
 SELECT o.id FROM {outbox} AS o FORCE INDEX ({due})
 WHERE o.due_sort > UTC_TIMESTAMP(6) + INTERVAL :horizon SECOND
 ORDER BY o.due_sort, o.id LIMIT :limit
 FOR UPDATE {of_o} SKIP LOCKED
 """,
-    lock_ahead="""
+    lock_future_dated="""
 SELECT w.id
 FROM (
     SELECT o.id FROM (
@@ -199,7 +199,7 @@ STRAIGHT_JOIN {outbox} AS o FORCE INDEX (PRIMARY) ON o.id = w.id
 WHERE o.due_sort > UTC_TIMESTAMP(6) AND {ahead}
 FOR UPDATE {of_o} SKIP LOCKED
 """,
-    bring_back="""
+    reset_due="""
 UPDATE {ids} {by_id}
 SET o.due_at = IF(o.claim_token IS NULL, LEAST(o.created_at, UTC_TIMESTAMP(6)),
         UTC_TIMESTAMP(6) + INTERVAL LEAST(
@@ -227,7 +227,7 @@ WHERE o.hindered = 1 AND o.status = 'FAILED' AND o.id > :after_id
 ORDER BY o.id LIMIT :limit
 """,
     find="SELECT {entry_columns} FROM {outbox} AS o WHERE o.message_id = :message_id",
-    lock_dead="""
+    lock_dead_letters="""
 SELECT o.id, o.aggregate_type, o.aggregate_id
 FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id})
     ON o.message_id = b.value
@@ -251,7 +251,7 @@ SELECT o.id FROM {parked} FOR UPDATE {of_o} SKIP LOCKED
     wake="""
 UPDATE {ids} {by_id} SET o.due_at = LEAST(o.created_at, UTC_TIMESTAMP(6))
 """,
-    lock_ended="""
+    lock_purgeable="""
 SELECT o.id FROM {outbox} AS o FORCE INDEX ({ended})
 WHERE o.sent_at <= UTC_TIMESTAMP(6) - INTERVAL :older_than SECOND
     AND o.status IN ('SENT', 'SKIPPED')
@@ -319,10 +319,10 @@ class MySqlInsert:
         """Build the statements for a table."""
         names = _FRAGMENTS | names_of(table, dialect)
         return cls(
-            clock=named(_CLOCK, names),
-            reserve=named(_RESERVE, names),
-            insert=named(_INSERT, names),
-            inserted=named(_INSERTED, names),
+            clock=render(_CLOCK, names),
+            reserve=render(_RESERVE, names),
+            insert=render(_INSERT, names),
+            inserted=render(_INSERTED, names),
         )
 
     def insert(
@@ -332,14 +332,14 @@ class MySqlInsert:
         reservation: Reservation | None,
     ) -> dict[str, Inserted]:
         """Insert rows in the given order; see ``IOutboxDialect.insert``."""
-        refuse_oversized(connection, rows)
-        births = self._births(connection, rows, reservation)
+        check_packet_size(connection, rows)
+        states = self._initial_states(connection, rows, reservation)
         self._insert.execute_many(
-            connection, [row | born for row, born in zip(rows, births, strict=True)]
+            connection, [row | state for row, state in zip(rows, states, strict=True)]
         )
         owned = {
-            row["message_id"]: born["claim_token"] is not None
-            for row, born in zip(rows, births, strict=True)
+            row["message_id"]: state["claim_token"] is not None
+            for row, state in zip(rows, states, strict=True)
         }
         return {
             row.message_id: Inserted(
@@ -349,25 +349,25 @@ class MySqlInsert:
             for row in self._inserted.execute(connection, {"batch": batch})
         }
 
-    def _births(
+    def _initial_states(
         self,
         connection: sa.Connection,
         rows: Sequence[dict[str, Any]],
         reservation: Reservation | None,
     ) -> list[dict[str, Any]]:
         """Return the initial status, claim and time columns of each row."""
-        may_be_owned = ownable(rows, reservation)
+        claimable = claimable_on_insert(rows, reservation)
         aggregates = {
             (row["aggregate_type"], row["aggregate_id"])
-            for row, may in zip(rows, may_be_owned, strict=True)
-            if may
+            for row, is_claimable in zip(rows, claimable, strict=True)
+            if is_claimable
         }
         if reservation is None or not aggregates:
             clock = self._clock.execute(connection).scalar_one()
-            return [_born(clock)] * len(rows)
-        found = self._ask_for(connection, sorted(aggregates), reservation)
+            return [_unclaimed_state(clock)] * len(rows)
+        found = self._check_predecessors(connection, sorted(aggregates), reservation)
         clock = found[0].clock
-        owned = _born(clock) | {
+        owned = _unclaimed_state(clock) | {
             "claim_token": reservation.claim_token,
             "claimed_at": clock,
             "due_at": found[0].grace_end,
@@ -378,11 +378,13 @@ class MySqlInsert:
             if row.is_free
         }
         return [
-            owned if may and (row["aggregate_type"], row["aggregate_id"]) in free else _born(clock)
-            for row, may in zip(rows, may_be_owned, strict=True)
+            owned
+            if is_claimable and (row["aggregate_type"], row["aggregate_id"]) in free
+            else _unclaimed_state(clock)
+            for row, is_claimable in zip(rows, claimable, strict=True)
         ]
 
-    def _ask_for(
+    def _check_predecessors(
         self,
         connection: sa.Connection,
         aggregates: Sequence[tuple[str, str]],
@@ -397,7 +399,7 @@ class MySqlInsert:
         return self._reserve.execute(connection, parameters).all()
 
 
-def _born(clock: object) -> dict[str, Any]:
+def _unclaimed_state(clock: object) -> dict[str, Any]:
     return {
         "status": "PENDING",
         "attempts": 0,
@@ -434,7 +436,7 @@ SET o.attempts = o.attempts + (o.status = 'PROCESSING' OR o.claim_token IS NOT N
 _READ = "SELECT {claimed_columns} FROM {ids} {by_id}"
 _PAYLOAD = CLAIMED_COLUMNS.index("payload")
 
-_LOCK_TAILS = """
+_LOCK_SUCCESSORS = """
 SELECT o.id
 FROM {ids} STRAIGHT_JOIN {outbox} AS f FORCE INDEX (PRIMARY) ON f.id = b.id
 STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent = 1
@@ -454,27 +456,27 @@ class MySqlDialect:
     isolation_level: str | None = None
     opening: Sql | None = _OPENING
     has_concurrent_writers: bool = True
-    oldest_server: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
+    min_server_version: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
     _insert: MySqlInsert
     _gaps: Sql
     _mark: Sql
     _read: Sql
-    _lock_tails: Sql
+    _lock_successors: Sql
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
         """Build the statements for a table."""
         names = FRAGMENTS | names_of(table, dialect)
         return cls(
-            statements=prepared(STATEMENTS, names),
+            statements=render_all(STATEMENTS, names),
             insert=MySqlInsert.for_table(table, dialect),
-            gaps=named(_GAPS, names),
-            mark=named(_MARK, names),
-            read=named(_READ, names),
-            lock_tails=named(_LOCK_TAILS, names),
+            gaps=render(_GAPS, names),
+            mark=render(_MARK, names),
+            read=render(_READ, names),
+            lock_successors=render(_LOCK_SUCCESSORS, names),
         )
 
-    def serves(self, dialect: sa.Dialect) -> bool:
+    def supports(self, dialect: sa.Dialect) -> bool:
         oldest = (10, 6) if is_mariadb(dialect) else (8, 0, 19)
         return (dialect.server_version_info or ()) >= oldest
 
@@ -506,7 +508,7 @@ class MySqlDialect:
         first_gap = {gap.place: gap.id for gap in gaps if gap.id is not None}
         taken = [
             row
-            for row, place in zip(locked.rows, locked.places, strict=True)
+            for row, place in zip(locked.rows, locked.aggregate_indexes, strict=True)
             if place not in first_gap or row.id < first_gap[place]
         ]
         if taken:
@@ -524,10 +526,12 @@ class MySqlDialect:
             rows += self._read.execute(connection, {"batch": as_json(large)}).all()
         return rows
 
-    def park_tails(self, connection: sa.Connection, ids: Sequence[int]) -> None:
-        tail = self._lock_tails.execute(connection, {"batch": as_json(ids)}).scalars().all()
-        if tail:
-            self.statements.park.execute(connection, {"batch": as_json(sorted(tail))})
+    def park_successors(self, connection: sa.Connection, ids: Sequence[int]) -> None:
+        successors = (
+            self._lock_successors.execute(connection, {"batch": as_json(ids)}).scalars().all()
+        )
+        if successors:
+            self.statements.park.execute(connection, {"batch": as_json(sorted(successors))})
 
 
 def is_mariadb(dialect: sa.Dialect) -> bool:
@@ -537,4 +541,4 @@ def is_mariadb(dialect: sa.Dialect) -> bool:
 
 def _as_marked(row: LockedRow) -> Row:
     row_id, attempts, *rest = row.claimed
-    return [row_id, attempts + row.lapsed, *rest]
+    return [row_id, attempts + row.lease_expired, *rest]

@@ -17,10 +17,10 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     Locked,
     Statements,
     insert_parameters,
-    named,
     names_of,
-    prepared,
-    reserved,
+    render,
+    render_all,
+    reservation_parameters,
 )
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import Row, as_json
@@ -131,7 +131,7 @@ FROM json_to_recordset(CAST(:batch AS json))
 WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
 """,
     # Both CTEs are evaluated once, regardless of the planner's estimate of the table size.
-    lock_newcomers="""
+    lock_blocked="""
 WITH due AS MATERIALIZED (
     SELECT d.id, d.aggregate_type, d.aggregate_id FROM {outbox} AS d
     WHERE d.status IN ('PENDING', 'PROCESSING') AND d.due_at <= (SELECT clock_timestamp())
@@ -151,7 +151,7 @@ SELECT o.id, o.aggregate_type, o.aggregate_id FROM {outbox} AS o
 WHERE o.id = ANY (ARRAY(SELECT stuck.id FROM stuck)) AND {waits}
 FOR UPDATE OF o SKIP LOCKED
 """,
-    lock_heads="""
+    lock_blockers="""
 SELECT f.id, f.aggregate_type, f.aggregate_id
 FROM {aggregates}
 JOIN {outbox} AS f ON f.aggregate_type = b.aggregate_type AND f.aggregate_id = b.aggregate_id
@@ -163,14 +163,14 @@ FOR SHARE OF f SKIP LOCKED
     park="""
 UPDATE {outbox} AS o SET due_at = {parked_until} WHERE o.id = ANY (ARRAY({ids}))
 """,
-    lock_strays="""
+    lock_beyond_horizon="""
 SELECT o.id FROM {outbox} AS o
 WHERE o.status IN ('PENDING', 'PROCESSING')
     AND o.due_at > (SELECT clock_timestamp() + make_interval(secs => CAST(:horizon AS float)))
 ORDER BY o.due_at, o.id LIMIT :limit
 FOR UPDATE OF o SKIP LOCKED
 """,
-    lock_ahead="""
+    lock_future_dated="""
 WITH waiting AS MATERIALIZED (
     SELECT o.id, o.claimed_at, o.created_at, o.claim_token, o.failures FROM {outbox} AS o
     WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at > (SELECT clock_timestamp())
@@ -181,7 +181,7 @@ WHERE o.id = ANY (ARRAY(SELECT o.id FROM waiting AS o WHERE {ahead}))
     AND o.status IN ('PENDING', 'PROCESSING') AND o.due_at > clock_timestamp() AND {ahead}
 FOR UPDATE OF o SKIP LOCKED
 """,
-    bring_back="""
+    reset_due="""
 UPDATE {outbox} AS o
 SET due_at = CASE WHEN o.claim_token IS NULL THEN LEAST(o.created_at, clock_timestamp())
         ELSE clock_timestamp() + LEAST(
@@ -209,7 +209,7 @@ WHERE o.status = 'FAILED' AND o.id > :after_id
 ORDER BY o.id LIMIT :limit
 """,
     find="SELECT {entry_columns} FROM {outbox} AS o WHERE o.message_id = :message_id",
-    lock_dead="""
+    lock_dead_letters="""
 SELECT o.id, o.aggregate_type, o.aggregate_id FROM {outbox} AS o
 WHERE o.message_id = ANY (ARRAY({texts}))
     AND (o.status = 'FAILED' OR (CAST(:also_skipped AS boolean) AND o.status = 'SKIPPED'))
@@ -236,7 +236,7 @@ SELECT o.id FROM {parked} FOR UPDATE OF o SKIP LOCKED
 UPDATE {outbox} AS o SET due_at = LEAST(o.created_at, clock_timestamp())
 WHERE o.id = ANY (ARRAY({ids}))
 """,
-    lock_ended="""
+    lock_purgeable="""
 SELECT o.id FROM {outbox} AS o
 WHERE o.sent_at <= (SELECT clock_timestamp() - make_interval(secs => CAST(:older_than AS float)))
     AND o.status IN ('SENT', 'SKIPPED')
@@ -316,8 +316,8 @@ class PostgreSqlInsert:
         """Build the statements for a table."""
         names = names_of(table, dialect)
         return cls(
-            insert_many=named(_INSERT, {"rows": _MANY_ROWS} | names),
-            insert_one=named(_INSERT, {"rows": _ONE_ROW} | names),
+            insert_many=render(_INSERT, {"rows": _MANY_ROWS} | names),
+            insert_one=render(_INSERT, {"rows": _ONE_ROW} | names),
         )
 
     def insert(
@@ -339,8 +339,8 @@ class PostgreSqlInsert:
         if len(rows) > 1:
             return self._insert_many, insert_parameters(rows, reservation)
         (row,) = rows
-        may_be_owned = row["aggregate_version"] is not None  # see ``claimable_on_insert``
-        parameters = row | reserved(reservation if may_be_owned else None)
+        claimable = row["aggregate_version"] is not None  # see ``claimable_on_insert``
+        parameters = row | reservation_parameters(reservation if claimable else None)
         for name in _NUMBERS:
             value = parameters[name]
             parameters[name] = None if value is None else str(value)
@@ -378,7 +378,7 @@ WHERE o.id = mine.id AND (gaps.id IS NULL OR mine.id < gaps.id)
 RETURNING {claimed_columns}
 """
 
-_PARK_TAILS = """
+_PARK_SUCCESSORS = """
 WITH tail AS MATERIALIZED (
     SELECT o.id FROM {outbox} AS f
     JOIN {outbox} AS o ON o.aggregate_type = f.aggregate_type
@@ -400,23 +400,23 @@ class PostgreSqlDialect:
     isolation_level: str | None = "READ COMMITTED"
     opening: Sql | None = None
     has_concurrent_writers: bool = True
-    oldest_server: str = "PostgreSQL 12 (AS MATERIALIZED)"
+    min_server_version: str = "PostgreSQL 12 (AS MATERIALIZED)"
     _insert: PostgreSqlInsert
     _take: Sql
-    _park_tails: Sql
+    _park_successors: Sql
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
         """Build the statements for a table."""
         names = FRAGMENTS | names_of(table, dialect)
         return cls(
-            statements=prepared(STATEMENTS, names),
+            statements=render_all(STATEMENTS, names),
             insert=PostgreSqlInsert.for_table(table, dialect),
-            take=named(_TAKE, names),
-            park_tails=named(_PARK_TAILS, names),
+            take=render(_TAKE, names),
+            park_successors=render(_PARK_SUCCESSORS, names),
         )
 
-    def serves(self, dialect: sa.Dialect) -> bool:
+    def supports(self, dialect: sa.Dialect) -> bool:
         return (dialect.server_version_info or ()) >= (12,)
 
     def insert(
@@ -444,5 +444,5 @@ class PostgreSqlDialect:
         }
         return self._take.execute(connection, parameters).all()
 
-    def park_tails(self, connection: sa.Connection, ids: Sequence[int]) -> None:
-        self._park_tails.execute(connection, {"batch": as_json(ids)})
+    def park_successors(self, connection: sa.Connection, ids: Sequence[int]) -> None:
+        self._park_successors.execute(connection, {"batch": as_json(ids)})

@@ -14,7 +14,7 @@ import sqlalchemy as sa
 
 TABLE = "{table}"
 
-_NOTHING: Mapping[str, object] = {}
+_NO_PARAMETERS: Mapping[str, object] = {}
 
 
 def schema_of(table: sa.Table, bind: sa.Engine | sa.Connection) -> str | None:
@@ -49,7 +49,7 @@ class _Compiled:
             return cls(template, template, positions)
         return cls(template, _with_table(template, table, table.schema, dialect), positions)
 
-    def given(self, parameters: Mapping[str, object]) -> Any:  # noqa: ANN401  # depends on the driver
+    def bind(self, parameters: Mapping[str, object]) -> Any:  # noqa: ANN401  # depends on the driver
         if self.names is None:
             return parameters
         return tuple(parameters[name] for name in self.names)
@@ -71,12 +71,12 @@ class Sql:
     )
 
     def execute(
-        self, connection: sa.Connection, parameters: Mapping[str, object] = _NOTHING
+        self, connection: sa.Connection, parameters: Mapping[str, object] = _NO_PARAMETERS
     ) -> "sa.CursorResult[*tuple[Any, ...]]":
         """Execute the statement with one set of parameters."""
         compiled = self._for(connection.dialect)
         text = self._translated(compiled, connection)
-        return connection.exec_driver_sql(text, compiled.given(parameters))
+        return connection.exec_driver_sql(text, compiled.bind(parameters))
 
     def execute_many(
         self, connection: sa.Connection, parameters: Sequence[Mapping[str, object]]
@@ -84,7 +84,7 @@ class Sql:
         """Execute the statement once for each set of parameters."""
         compiled = self._for(connection.dialect)
         text = self._translated(compiled, connection)
-        connection.exec_driver_sql(text, [compiled.given(one) for one in parameters])
+        connection.exec_driver_sql(text, [compiled.bind(one) for one in parameters])
 
     def text_for(self, dialect: sa.Dialect) -> str:
         """Return the SQL for a dialect's driver, without schema translation."""

@@ -17,9 +17,9 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     Statements,
     aggregates_json,
     insert_parameters,
-    named,
     names_of,
-    prepared,
+    render,
+    render_all,
 )
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json
@@ -132,7 +132,7 @@ SET status = 'FAILED', claim_token = NULL, attempts = o.attempts + b.counted,
 FROM {failed_tries}
 WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
 """,
-    lock_newcomers="""
+    lock_blocked="""
 SELECT o.id, o.aggregate_type, o.aggregate_id
 FROM (
     SELECT d.id, d.aggregate_type, d.aggregate_id FROM {outbox} AS d
@@ -149,7 +149,7 @@ WHERE {waits} AND (
     LIMIT 1
 ) IS NOT NULL
 """,
-    lock_heads="""
+    lock_blockers="""
 SELECT f.id, f.aggregate_type, f.aggregate_id
 FROM (
     SELECT json_extract(value, '$.aggregate_type') AS aggregate_type,
@@ -163,13 +163,13 @@ WHERE f.status NOT IN ('SENT', 'SKIPPED')
     AND f.status = 'FAILED'
 """,
     park="UPDATE {outbox} AS o SET due_at = {parked_until} WHERE o.id IN ({ids})",
-    lock_strays="""
+    lock_beyond_horizon="""
 SELECT o.id FROM {outbox} AS o
 WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at
     > strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', :horizon)) || '000'
 ORDER BY o.due_at, o.id LIMIT :limit
 """,
-    lock_ahead="""
+    lock_future_dated="""
 SELECT o.id
 FROM (
     SELECT d.id, d.claimed_at, d.created_at, d.claim_token, d.failures FROM {outbox} AS d
@@ -178,7 +178,7 @@ FROM (
 ) AS o
 WHERE {ahead}
 """,
-    bring_back="""
+    reset_due="""
 UPDATE {outbox} AS o
 SET due_at = CASE WHEN o.claim_token IS NULL THEN min(o.created_at, {now})
         ELSE strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', min(:horizon,
@@ -205,7 +205,7 @@ SELECT {entry_columns} FROM {outbox} AS o WHERE o.status = 'FAILED' AND o.id > :
 ORDER BY o.id LIMIT :limit
 """,
     find="SELECT {entry_columns} FROM {outbox} AS o WHERE o.message_id = :message_id",
-    lock_dead="""
+    lock_dead_letters="""
 SELECT o.id, o.aggregate_type, o.aggregate_id FROM {outbox} AS o
 WHERE o.message_id IN ({ids})
     AND (o.status = 'FAILED' OR (:also_skipped AND o.status = 'SKIPPED'))
@@ -226,7 +226,7 @@ WHERE o.id IN ({ids})
     lock_parked="SELECT o.id FROM {parked}",
     find_parked="SELECT o.id FROM {parked} LIMIT 1",
     wake="UPDATE {outbox} AS o SET due_at = min(o.created_at, {now}) WHERE o.id IN ({ids})",
-    lock_ended="""
+    lock_purgeable="""
 SELECT o.id FROM {outbox} AS o
 WHERE o.sent_at IS NOT NULL AND o.status IN ('SENT', 'SKIPPED') AND o.sent_at
     <= strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', -:older_than)) || '000'
@@ -301,7 +301,7 @@ WHERE o.id = mine.id AND (gaps.id IS NULL OR mine.id < gaps.id)
 RETURNING {returned_columns}
 """
 
-_PARK_TAILS = """
+_PARK_SUCCESSORS = """
 UPDATE {outbox} AS o SET due_at = {parked_until}
 WHERE o.id IN (
     SELECT o.id FROM {outbox} AS f
@@ -321,10 +321,10 @@ class SqliteDialect:
     isolation_level: str | None = None
     opening: Sql | None = None
     has_concurrent_writers: bool = False
-    oldest_server: str = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
+    min_server_version: str = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
     _insert: Sql
     _take: Sql
-    _park_tails: Sql
+    _park_successors: Sql
 
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
@@ -333,13 +333,13 @@ class SqliteDialect:
         returned = {"returned_columns": ", ".join(CLAIMED_COLUMNS)}
         names = FRAGMENTS | returned | names_of(table, dialect)
         return cls(
-            statements=prepared(STATEMENTS, names),
-            insert=named(_INSERT, names),
-            take=named(_TAKE, names),
-            park_tails=named(_PARK_TAILS, names),
+            statements=render_all(STATEMENTS, names),
+            insert=render(_INSERT, names),
+            take=render(_TAKE, names),
+            park_successors=render(_PARK_SUCCESSORS, names),
         )
 
-    def serves(self, dialect: sa.Dialect) -> bool:
+    def supports(self, dialect: sa.Dialect) -> bool:
         return (dialect.server_version_info or ()) >= (3, 35)
 
     def insert(
@@ -364,9 +364,9 @@ class SqliteDialect:
         lease_seconds: float,
         confirmed_token: str,
     ) -> Sequence[Row]:
-        placed = zip(locked.rows, locked.places, strict=True)
+        indexed = zip(locked.rows, locked.aggregate_indexes, strict=True)
         parameters = {
-            "batch": as_json([{"id": row.id, "place": place} for row, place in placed]),
+            "batch": as_json([{"id": row.id, "place": index} for row, index in indexed]),
             "aggregates": aggregates_json(locked),
             "claim_token": claim_token,
             "lease": lease_seconds,
@@ -374,5 +374,5 @@ class SqliteDialect:
         }
         return self._take.execute(connection, parameters).all()
 
-    def park_tails(self, connection: sa.Connection, ids: Sequence[int]) -> None:
-        self._park_tails.execute(connection, {"batch": as_json(ids)})
+    def park_successors(self, connection: sa.Connection, ids: Sequence[int]) -> None:
+        self._park_successors.execute(connection, {"batch": as_json(ids)})

@@ -7,7 +7,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 
 from pragmatic_ddd.errors import OutboxSchemaError
-from pragmatic_ddd_sqlalchemy.dialects.dialect import named
+from pragmatic_ddd_sqlalchemy.dialects.dialect import render
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.errors import server_code
 
@@ -37,10 +37,10 @@ class TableSql:
     table: sa.Table
     texts: Mapping[str, str]
     fragments: Mapping[str, str] = attrs.field(factory=dict)
-    _made: dict[str, Sql] = attrs.field(factory=dict, init=False)
+    _cache: dict[str, Sql] = attrs.field(factory=dict, init=False)
 
     @classmethod
-    def alike(
+    def portable(
         cls, table: sa.Table, text: str, fragments: Mapping[str, str] | None = None
     ) -> "TableSql":
         """Create a statement that has the same text on every database."""
@@ -57,9 +57,9 @@ class TableSql:
             OutboxSchemaError: The database is not supported.
         """
         dialect = connection.dialect
-        statement = self._made.get(dialect.name)
+        statement = self._cache.get(dialect.name)
         if statement is None:
-            statement = self._made[dialect.name] = self._for(dialect)
+            statement = self._cache[dialect.name] = self._for(dialect)
         return statement
 
     def _for(self, dialect: sa.Dialect) -> Sql:
@@ -69,7 +69,7 @@ class TableSql:
                 [f"unsupported database {dialect.name!r}: expected one of {', '.join(_KINDS)}"]
             )
         everywhere = {"now": _NOW[kind], "for_update": _FOR_UPDATE[kind]}
-        return named(self.texts[kind], {**self.fragments, **everywhere, "table": self.table})
+        return render(self.texts[kind], {**self.fragments, **everywhere, "table": self.table})
 
 
 def is_duplicate(error: IntegrityError) -> bool:

@@ -41,7 +41,7 @@ WHERE subscriber = :subscriber AND aggregate_type = :aggregate_type
     AND (epoch, aggregate_version, event_index) >= (:epoch, :aggregate_version, :event_index)
 ORDER BY epoch, aggregate_version, event_index LIMIT 1 {for_update}
 """
-_LOOK = "SELECT epoch, aggregate_version, event_index FROM {table} WHERE {it} {for_update}"
+_LOCK = "SELECT epoch, aggregate_version, event_index FROM {table} WHERE {it} {for_update}"
 # This locks the row even if it does not update it.
 _UPSERT = """
 INSERT INTO {table} AS t (subscriber, aggregate_type, aggregate_id, epoch, aggregate_version,
@@ -78,34 +78,34 @@ class WatermarkSql:
     _advance_version: TableSql = attrs.field(init=False)
     _delete: TableSql = attrs.field(init=False)
     _find_skipped: TableSql = attrs.field(init=False)
-    _look: TableSql = attrs.field(init=False)
+    _lock: TableSql = attrs.field(init=False)
     _move: TableSql = attrs.field(init=False)
     _open: TableSql = attrs.field(init=False)
     _raise: TableSql = attrs.field(init=False)
 
     @_advance.default
     def _make_advance(self) -> TableSql:
-        return TableSql.alike(self.table, _ADVANCE, _FRAGMENTS)
+        return TableSql.portable(self.table, _ADVANCE, _FRAGMENTS)
 
     @_advance_version.default
     def _make_advance_version(self) -> TableSql:
-        return TableSql.alike(self.table, _ADVANCE_VERSION, _FRAGMENTS)
+        return TableSql.portable(self.table, _ADVANCE_VERSION, _FRAGMENTS)
 
     @_delete.default
     def _make_delete(self) -> TableSql:
-        return TableSql.alike(self.table, _DELETE, _FRAGMENTS)
+        return TableSql.portable(self.table, _DELETE, _FRAGMENTS)
 
     @_find_skipped.default
     def _make_find_skipped(self) -> TableSql:
-        return TableSql.alike(self.table, _FIND_SKIPPED, _FRAGMENTS)
+        return TableSql.portable(self.table, _FIND_SKIPPED, _FRAGMENTS)
 
-    @_look.default
-    def _make_look(self) -> TableSql:
-        return TableSql.alike(self.table, _LOOK, _FRAGMENTS)
+    @_lock.default
+    def _make_lock(self) -> TableSql:
+        return TableSql.portable(self.table, _LOCK, _FRAGMENTS)
 
     @_move.default
     def _make_move(self) -> TableSql:
-        return TableSql.alike(self.table, _MOVE, _FRAGMENTS)
+        return TableSql.portable(self.table, _MOVE, _FRAGMENTS)
 
     @_open.default
     def _make_open(self) -> TableSql:
@@ -139,9 +139,9 @@ class WatermarkSql:
             self._open.on(connection).execute(connection, row)
         return self._raise.on(connection).execute(connection, row).rowcount == 1
 
-    def look(self, connection: sa.Connection, row: Row) -> EventPlace | None:
+    def lock(self, connection: sa.Connection, row: Row) -> EventPlace | None:
         """Lock a row and return its position, or ``None`` if it does not exist."""
-        found = self._look.on(connection).execute(connection, row).one_or_none()
+        found = self._lock.on(connection).execute(connection, row).one_or_none()
         return None if found is None else _place(*found)
 
     def move(self, connection: sa.Connection, row: Row) -> None:

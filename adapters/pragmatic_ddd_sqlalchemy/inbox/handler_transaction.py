@@ -24,21 +24,21 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.arguments import is_callable, safe_repr
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.connections.engine import commits_each_statement, is_safe
+from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit, is_safe
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
-    refuse_rolling_back,
-    refuse_undone,
+    check_not_aborted,
+    check_not_rolled_back,
     watch_errors,
 )
-from pragmatic_ddd_sqlalchemy.errors import is_conflict, lost_races_told, translated
-from pragmatic_ddd_sqlalchemy.transactions import pause
+from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, is_conflict, translated
+from pragmatic_ddd_sqlalchemy.transactions import back_off
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
 
 WorkT = TypeVar("WorkT", bound=Session | SqlAlchemyUnitOfWork)
-AnswerT = TypeVar("AnswerT")
+ReasonT = TypeVar("ReasonT")
 
 
-def add_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
+def _add_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
     """Like ``event.listen``, but works on connections of an ``execution_options()`` engine."""
     try:
         sa.event.listen(connection, name, listener)
@@ -47,8 +47,8 @@ def add_listener(connection: sa.Connection, name: str, listener: Callable[..., N
             sa.event.listen(connection, name, listener)
 
 
-def remove_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
-    """Undo ``add_listener``."""
+def _remove_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
+    """Undo ``_add_listener``."""
     try:
         sa.event.remove(connection, name, listener)
     except InvalidRequestError:
@@ -84,25 +84,25 @@ _WRITES = re.compile(
 
 
 @contextlib.contextmanager
-def writes_elsewhere_refused(session: Session, connection: sa.Connection) -> Iterator[None]:
+def _other_engines_guarded(session: Session, connection: sa.Connection) -> Iterator[None]:
     """Raise ``UnitOfWorkError`` when the session writes to another engine."""
     others: list[sa.Connection] = []
 
-    def notice(_: object, __: object, begun: sa.Connection) -> None:
+    def on_begin(_: object, __: object, begun: sa.Connection) -> None:
         if begun.engine is not connection.engine and begun not in others:
             others.append(begun)
-            add_listener(begun, "before_cursor_execute", _refuse_write)
+            _add_listener(begun, "before_cursor_execute", _reject_write)
 
-    sa.event.listen(session, "after_begin", notice)
+    sa.event.listen(session, "after_begin", on_begin)
     try:
         yield
     finally:
-        sa.event.remove(session, "after_begin", notice)
+        sa.event.remove(session, "after_begin", on_begin)
         for one in others:
-            remove_listener(one, "before_cursor_execute", _refuse_write)
+            _remove_listener(one, "before_cursor_execute", _reject_write)
 
 
-def _refuse_write(
+def _reject_write(
     connection: sa.Connection,
     _cursor: object,
     statement: str,
@@ -117,8 +117,8 @@ def _refuse_write(
         )
 
 
-_TRIES = 8
-_JOINS_NONE = (
+_MAX_ATTEMPTS = 8
+_CANNOT_JOIN = (
     "the inbox cannot join a transaction, because it must commit before it reports an event as "
     "handled"
 )
@@ -169,9 +169,9 @@ class HandlerTransactions(Generic[WorkT]):
 
     def run(
         self,
-        mark: Callable[[sa.Connection], AnswerT | None],
+        mark: Callable[[sa.Connection], ReasonT | None],
         handler: Callable[[WorkT], object],
-    ) -> AnswerT | None:
+    ) -> ReasonT | None:
         """Mark the event, call the handler and commit, all in one transaction.
 
         Args:
@@ -189,32 +189,32 @@ class HandlerTransactions(Generic[WorkT]):
                 cannot provide an atomic transaction.
             Exception: Any error from the handler.
         """
-        for tries in range(1, _TRIES):
+        for attempt in range(1, _MAX_ATTEMPTS):
             try:
                 return self._once(mark, handler)
-            except _LostRaceError:
-                pause(tries)
+            except _MarkConflictError:
+                back_off(attempt)
         try:
             return self._once(mark, handler)
-        except _LostRaceError as lost:
-            with translated(), lost_races_told():
-                raise lost.error from None
+        except _MarkConflictError as conflict:
+            with translated(), conflicts_translated():
+                raise conflict.error from None
 
     def _once(
         self,
-        mark: Callable[[sa.Connection], AnswerT | None],
+        mark: Callable[[sa.Connection], ReasonT | None],
         handler: Callable[[WorkT], object],
-    ) -> AnswerT | None:
+    ) -> ReasonT | None:
         work = self.begin()
         session = _session_of(work)
         if session.in_transaction():  # do not close a transaction that the caller owns
-            raise UnitOfWorkError(f"the session is already in a transaction: {_JOINS_NONE}")
+            raise UnitOfWorkError(f"the session is already in a transaction: {_CANNOT_JOIN}")
         with work:
             connection = self._connection(session)
-            answer = self._marked(connection, mark)
-            if answer is None:
+            skip_reason = self._marked(connection, mark)
+            if skip_reason is None:
                 self._handle(work, session, connection, handler)
-            return answer
+            return skip_reason
 
     def _connection(self, session: Session) -> sa.Connection:
         if session.twophase:
@@ -232,12 +232,12 @@ class HandlerTransactions(Generic[WorkT]):
             ) from error
         if isinstance(bind, sa.Connection) and bind.in_transaction():
             raise UnitOfWorkError(
-                f"the session's connection is already in a transaction: {_JOINS_NONE}"
+                f"the session's connection is already in a transaction: {_CANNOT_JOIN}"
             )
         with translated():
             connection = session.connection(bind_arguments={"bind": bind})
         watch_errors(connection.dialect)
-        if commits_each_statement(connection):
+        if is_autocommit(connection):
             raise UnitOfWorkError(
                 "the session's connection is in AUTOCOMMIT, so the inbox row and the handler's "
                 "changes would not be stored atomically"
@@ -248,13 +248,13 @@ class HandlerTransactions(Generic[WorkT]):
         return connection
 
     def _marked(
-        self, connection: sa.Connection, mark: Callable[[sa.Connection], AnswerT | None]
-    ) -> AnswerT | None:
+        self, connection: sa.Connection, mark: Callable[[sa.Connection], ReasonT | None]
+    ) -> ReasonT | None:
         try:
             return mark(connection)
         except DBAPIError as error:
             if is_conflict(error):
-                raise _LostRaceError(error) from error
+                raise _MarkConflictError(error) from error
             with translated(connection, self.table):
                 raise
 
@@ -276,17 +276,17 @@ class HandlerTransactions(Generic[WorkT]):
                     "the inbox may commit, roll back or close it"
                 )
             with translated(connection):
-                refuse_undone(connection)
-                refuse_rolling_back(connection)
+                check_not_rolled_back(connection)
+                check_not_aborted(connection)
             guard.is_open = True
             if isinstance(work, SqlAlchemyUnitOfWork):
                 work.commit()
             else:
-                with translated(connection), lost_races_told():
+                with translated(connection), conflicts_translated():
                     session.commit()
 
 
-class _LostRaceError(Exception):
+class _MarkConflictError(Exception):
     """Marking the event failed because of a concurrent transaction."""
 
     def __init__(self, error: DBAPIError) -> None:
@@ -298,12 +298,12 @@ class _LostRaceError(Exception):
 def _commits_guarded(session: Session, connection: sa.Connection) -> Iterator[_CommitGuard]:
     """Install the guards for this block only, since session and connection may be reused."""
     guard = _CommitGuard()
-    add_listener(connection, "commit", guard.check)
+    _add_listener(connection, "commit", guard.check)
     try:
-        with writes_elsewhere_refused(session, connection):
+        with _other_engines_guarded(session, connection):
             yield guard
     finally:
-        remove_listener(connection, "commit", guard.check)
+        _remove_listener(connection, "commit", guard.check)
 
 
 def _session_of(work: object) -> Session:

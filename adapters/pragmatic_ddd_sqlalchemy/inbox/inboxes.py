@@ -62,11 +62,11 @@ class SqlAlchemyInbox(Generic[WorkT]):
             "subscriber": checked_text("subscriber", arrival.subscriber),
             "message_id": checked_text("message_id", arrival.message_id),
         }
-        answer = self._transactions.run(
+        skip_reason = self._transactions.run(
             lambda connection: None if self._sql.insert(connection, key) else Handling.REPEATED,
             handler,
         )
-        return Handling.HANDLED if answer is None else answer
+        return Handling.HANDLED if skip_reason is None else skip_reason
 
     def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
         """Delete old inbox rows in one transaction, and return how many were deleted.
@@ -154,8 +154,8 @@ class SqlAlchemyWatermarkInbox(Generic[WorkT]):
                 return None
             return self._lock_and_mark(connection, arrival, row, past_gap=past_gap)
 
-        answer = cast("Handling | EventGap | None", self._transactions.run(mark, handler))
-        return Handling.HANDLED if answer is None else answer
+        skip_reason = cast("Handling | EventGap | None", self._transactions.run(mark, handler))
+        return Handling.HANDLED if skip_reason is None else skip_reason
 
     def _advance(self, connection: sa.Connection, arrival: Arrival, row: Row) -> bool:
         """Move the watermark without reading it, if the event directly follows it.
@@ -175,7 +175,7 @@ class SqlAlchemyWatermarkInbox(Generic[WorkT]):
         """Mark any other event, or return why its handler must not be called."""
         if past_gap or arrival.previous is None:  # accepted even if there is no row to lock yet
             self._sql.open(connection, row)
-        last = self._sql.look(connection, row)
+        last = self._sql.lock(connection, row)
         verdict = verdict_on(arrival, last, past_gap=past_gap)
         if verdict is Verdict.GAP:
             return EventGap(arrival=arrival, last=last)

@@ -33,7 +33,7 @@ from pragmatic_ddd.application.arguments import check_count, check_type, is_call
 from pragmatic_ddd.errors import ScrollPositionError
 from pragmatic_ddd.ports import PageRequest, PageResult, ScrollPosition, ScrollResult, ScrollValue
 from pragmatic_ddd_sqlalchemy.dialects.mysql import is_mariadb
-from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated
+from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 
 RowT = TypeVar("RowT")
 
@@ -248,7 +248,9 @@ class Keyset:
         first = self.keys[0]
         if len(self.keys) == 1:
             return first.behind(values[0])
-        behind = self._row_behind(values) if self._is_uniform else self._one_behind(values)
+        behind = (
+            self._after_as_tuple(values) if self._is_uniform else self._after_key_by_key(values)
+        )
         if first.nulls_first is not None:
             return behind
         return sa.and_(first.not_before(values[0]), behind)
@@ -258,14 +260,14 @@ class Keyset:
         directions = {key.is_descending for key in self.keys}
         return len(directions) == 1 and all(key.nulls_first is None for key in self.keys)
 
-    def _row_behind(self, values: Sequence[ScrollValue]) -> Condition:
+    def _after_as_tuple(self, values: Sequence[ScrollValue]) -> Condition:
         row = sa.tuple_(*(key.column for key in self.keys))
         found = sa.tuple_(
             *(key.literal(value) for key, value in zip(self.keys, values, strict=True))
         )
         return row < found if self.keys[0].is_descending else row > found
 
-    def _one_behind(self, values: Sequence[ScrollValue]) -> Condition:
+    def _after_key_by_key(self, values: Sequence[ScrollValue]) -> Condition:
         """Compare key by key. The first key that differs decides."""
         *others, last = zip(self.keys, values, strict=True)
         behind = last[0].behind(last[1])
@@ -300,14 +302,16 @@ AnyRow = sa.Row[Any]
 _Keys = tuple[Any, ...]
 
 
-def _all_rows(_: object, attribute: "attrs.Attribute[Any]", value: sa.Select[Any]) -> None:
+def _check_no_limit_or_distinct(
+    _: object, attribute: "attrs.Attribute[Any]", value: sa.Select[Any]
+) -> None:
     """Reject clauses that pagination would override or that the added sort keys would affect."""
-    for what, is_there in (
+    for clause, is_present in (
         ("LIMIT or OFFSET", not value.compare(value.limit(None).offset(None).fetch(None))),
         ("DISTINCT", value.compare(value.distinct())),
     ):
-        if is_there:
-            raise ValueError(f"{attribute.name} has {what}: select from its subquery() instead")
+        if is_present:
+            raise ValueError(f"{attribute.name} has {clause}: select from its subquery() instead")
 
 
 @attrs.frozen(eq=False)
@@ -328,7 +332,9 @@ class OrderedQuery(Generic[RowT]):
         ValueError: The statement has LIMIT, OFFSET or DISTINCT. Select from its subquery instead.
     """
 
-    statement: sa.Select[Any] = attrs.field(validator=[of_type(sa.Select), _all_rows])
+    statement: sa.Select[Any] = attrs.field(
+        validator=[of_type(sa.Select), _check_no_limit_or_distinct]
+    )
     order: Keyset = attrs.field(validator=of_type(Keyset))
     project: Callable[[AnyRow], RowT] = attrs.field(validator=is_callable())
 
@@ -353,7 +359,7 @@ class OrderedQuery(Generic[RowT]):
         """
         check_type("request", request, PageRequest)
         statement = self._where(where)
-        with translated(), lost_races_told():
+        with translated(), conflicts_translated():
             rows, _ = self._rows(session, statement.offset(request.offset), request.size)
             is_last = len(rows) <= request.size
             total: int | None = None
@@ -396,7 +402,7 @@ class OrderedQuery(Generic[RowT]):
         statement = self._where(where)
         if after is not None:
             statement = statement.where(self.order.behind(after))
-        with translated(), lost_races_told():
+        with translated(), conflicts_translated():
             self.order.check_exact(_dialect(session, statement))
             rows, keys = self._rows(session, statement, limit)
         rows = rows[:limit]

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from pragmatic_ddd.application.arguments import check_count, check_type, of_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.connections.engine import READ_ONLY
-from pragmatic_ddd_sqlalchemy.errors import lost_races_told, translated
+from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.repository import Repository
 
 ViewT = TypeVar("ViewT", bound=attrs.AttrsInstance)
@@ -79,17 +79,17 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
         check_count("version", version)
         values = attrs.asdict(view, recurse=False) | {self.version_column: version}
         aggregate_id = values[self._key.key]
-        with translated(), lost_races_told():
+        with translated(), conflicts_translated():
             if self._version_of(aggregate_id) is None and self._insert(values):
                 return True
             return self._update(aggregate_id, values)
 
     def remove(self, aggregate_id: object) -> bool:
-        with translated(), lost_races_told():
+        with translated(), conflicts_translated():
             return self._changes(sa.delete(self.table).where(self._key == aggregate_id))
 
     def version_of(self, aggregate_id: object) -> int | None:
-        with translated(), lost_races_told():
+        with translated(), conflicts_translated():
             return self._version_of(aggregate_id)
 
     @property

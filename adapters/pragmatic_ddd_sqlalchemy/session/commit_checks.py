@@ -35,13 +35,13 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import has_collected, observe_by_default
 from pragmatic_ddd.errors import UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.connections.engine import commits_each_statement, database_of
-from pragmatic_ddd_sqlalchemy.connections.rollbacks import refuse_empty_commit, watch_errors
-from pragmatic_ddd_sqlalchemy.session.savepoints import Debt, FrameStack
+from pragmatic_ddd_sqlalchemy.connections.engine import database_of, is_autocommit
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_committable, watch_errors
+from pragmatic_ddd_sqlalchemy.session.savepoints import EventStatus, FrameStack
 
 _logger = logging.getLogger(__name__)
 
-_MOST_NAMED = 5
+_MAX_NAMES = 5
 _DEFAULT_PORTS = {"postgresql": 5432, "mysql": 3306, "mariadb": 3306}
 _COMMENTS = r"(?>\s|/\*.*?\*/|--[^\n]*\n)*+"
 _COMMIT = re.compile(rf"{_COMMENTS}(?:COMMIT|END)\b", re.IGNORECASE | re.DOTALL)
@@ -64,7 +64,7 @@ def register_outbox(engine: sa.Engine, *, strict: bool) -> None:
     _outboxes[engine.dialect] = _location(engine.url), strict or was_strict
 
 
-def strictness_of(engine: sa.Engine) -> bool | None:
+def _strictness_of(engine: sa.Engine) -> bool | None:
     """Return whether the outbox in the engine's database is strict; ``None`` if it has none."""
     if engine.dialect in _outboxes:
         return _outboxes[engine.dialect][1]
@@ -74,13 +74,13 @@ def strictness_of(engine: sa.Engine) -> bool | None:
     return max((strict for other, strict in known if other == location), default=None)
 
 
-def is_commit_statement(statement: str, dialect: sa.Dialect) -> bool:
+def _is_commit_statement(statement: str, dialect: sa.Dialect) -> bool:
     """Return whether a statement commits the transaction without SQLAlchemy's knowledge."""
     pattern = _MYSQL_COMMIT if dialect.name in {"mysql", "mariadb"} else _COMMIT
     return pattern.match(statement) is not None
 
 
-def report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict: bool) -> None:
+def _report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict: bool) -> None:
     """Log that a commit does not include the events of these aggregates, if there are any.
 
     Raises:
@@ -88,9 +88,9 @@ def report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict:
     """
     if not aggregates:
         return
-    names = ", ".join(_name(one) for one in aggregates[:_MOST_NAMED])
-    if len(aggregates) > _MOST_NAMED:
-        names += f" and {len(aggregates) - _MOST_NAMED} more"
+    names = ", ".join(_name(one) for one in aggregates[:_MAX_NAMES])
+    if len(aggregates) > _MAX_NAMES:
+        names += f" and {len(aggregates) - _MAX_NAMES} more"
     if strict:
         raise UnitOfWorkError(f"the commit would not store the events of {names}: {advice}")
     _logger.warning(
@@ -115,14 +115,16 @@ def _name(aggregate: AggregateRoot) -> str:
     return f"{aggregate.aggregate_name} {identity!r} ({type(aggregate).__name__})"
 
 
-_KEY = "pragmatic_ddd.debts"  # in the info of a pooled connection, which outlives transactions
-_CHECKED = "pragmatic_ddd.checked"  # likewise: a weak reference to a key of _checks
+_PARTICIPANTS_KEY = (
+    "pragmatic_ddd.participants"  # in the info of a pooled connection, which outlives transactions
+)
+_CHECKS_KEY = "pragmatic_ddd.checked"  # likewise: a weak reference to a key of _checks
 
 _checks: "WeakKeyDictionary[sa.RootTransaction, list[Callable[[], None]]]" = WeakKeyDictionary()
 
 
 @attrs.frozen(eq=False)
-class _Debtor:
+class _Participant:
     """A session's part in a connection's transaction.
 
     The references are weak, so that an abandoned session does not keep its connection.
@@ -130,27 +132,27 @@ class _Debtor:
     Attributes:
         root: The connection's transaction.
         stack: The session's transaction.
-        debt: The status of its events, which outlives the session.
+        status: The status of its events, which outlives the session.
     """
 
     root: "ref[sa.RootTransaction]"
     stack: "ref[FrameStack]"
-    debt: Debt
+    status: EventStatus
 
     @property
     def is_over(self) -> bool:
         root = self.root()
-        is_settled = self.debt.is_settled and self.root not in self.debt.left_in
-        return is_settled or root is None or not root.is_active
+        has_ended = self.status.has_ended and self.root not in self.status.left_in
+        return has_ended or root is None or not root.is_active
 
     @property
-    def owes(self) -> bool:
-        if self.debt.is_settled:
+    def has_unstored_events(self) -> bool:
+        if self.status.has_ended:
             return True
         stack = self.stack()
-        return self.debt.is_open if stack is None else stack.is_unstored
+        return self.status.has_unstored if stack is None else stack.is_unstored
 
-    def refuse_empty_commit(self) -> None:
+    def check_committable(self) -> None:
         """Check that the database has not rolled back the session's writes.
 
         Raises:
@@ -158,7 +160,7 @@ class _Debtor:
         """
         root = self.root()
         if root is not None and root.is_active:
-            refuse_empty_commit(root.connection)
+            check_committable(root.connection)
 
 
 @attrs.frozen
@@ -180,20 +182,20 @@ class _GuardedCommit:
 
     def _prepare(self, connection: PoolProxiedConnection) -> None:
         _run_checks(connection)
-        known = connection.info.get(_KEY, ())
-        debtors = [one for one in known if not one.is_over]
-        for debtor in debtors:
-            if debtor.owes:
+        known = connection.info.get(_PARTICIPANTS_KEY, ())
+        participants = [one for one in known if not one.is_over]
+        for participant in participants:
+            if participant.has_unstored_events:
                 raise UnitOfWorkError(
                     "the connection's transaction was rolled back because it contains changes of "
                     "a session whose events are not stored: commit the session, or roll it back, "
                     "before committing the connection"
                 )
-        for debtor in known:  # includes ended sessions, whose writes may be lost too
-            debtor.refuse_empty_commit()
+        for participant in known:  # includes ended sessions, whose writes may be lost too
+            participant.check_committable()
 
 
-def notice_connection(stack: FrameStack, connection: sa.Connection) -> None:
+def track_connection(stack: FrameStack, connection: sa.Connection) -> None:
     """Record that a session's transaction has started to use a connection."""
     root = connection.get_transaction()
     if root is None or root in stack.shares:
@@ -201,28 +203,28 @@ def notice_connection(stack: FrameStack, connection: sa.Connection) -> None:
     # The transaction that a rollback of the session ends: its savepoint, or else the root.
     stack.shares[root] = connection.get_nested_transaction() or root
     _guard(connection.dialect)
-    debtor = _Debtor(ref(root), ref(stack), stack.debt)
-    known = connection.info.get(_KEY, ())
-    connection.info[_KEY] = [debtor, *(one for one in known if not one.is_over)]
+    participant = _Participant(ref(root), ref(stack), stack.status)
+    known = connection.info.get(_PARTICIPANTS_KEY, ())
+    connection.info[_PARTICIPANTS_KEY] = [participant, *(one for one in known if not one.is_over)]
 
 
-def notice_end(stack: FrameStack) -> None:
+def track_end(stack: FrameStack) -> None:
     """Record that a session's transaction has ended, and where it left unstored events."""
     if not stack.is_committed and stack.is_unstored:
         shares = stack.shares.items()
-        stack.debt.left_in = [ref(root) for root, share in shares if share.is_active]
-    stack.debt.is_settled = True
+        stack.status.left_in = [ref(root) for root, share in shares if share.is_active]
+    stack.status.has_ended = True
 
 
-def check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
+def _check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
     """Call ``check`` just before a transaction commits. If it raises, nothing is committed."""
     _guard(root.connection.dialect)
     _checks.setdefault(root, []).append(check)
-    root.connection.info[_CHECKED] = ref(root)
+    root.connection.info[_CHECKS_KEY] = ref(root)
 
 
 def _run_checks(connection: PoolProxiedConnection) -> None:
-    reference = connection.info.get(_CHECKED)
+    reference = connection.info.get(_CHECKS_KEY)
     if reference is not None and (root := reference()) and root.is_active:
         for check in _checks[root]:
             check()
@@ -241,23 +243,23 @@ def _check_statement(
     _cursor: object, statement: str, _parameters: object, context: ExecutionContext | None
 ) -> None:
     """Report a statement that commits flushed aggregates before their events are inserted."""
-    if context is None or not is_commit_statement(statement, context.dialect):
+    if context is None or not _is_commit_statement(statement, context.dialect):
         return
     connection = context.root_connection
     _run_checks(connection.connection)
-    for debtor in connection.info.get(_KEY, ()):
-        stack = debtor.stack()
-        if stack is not None and not debtor.is_over and debtor.owes:
-            report_unstored(
+    for participant in connection.info.get(_PARTICIPANTS_KEY, ()):
+        stack = participant.stack()
+        if stack is not None and not participant.is_over and participant.has_unstored_events:
+            _report_unstored(
                 [pin.aggregate for state, pin in stack.pins_with_events() if stack.write_of(state)],
                 "a SQL statement (COMMIT, or DDL on MySQL) ends the session's transaction. Call "
                 "Session.commit() first",
-                strict=bool(strictness_of(connection.engine)),
+                strict=bool(_strictness_of(connection.engine)),
             )
 
 
 _HANDLES_EVENTS = "pragmatic_ddd.handles_events"
-_ADVICE = (
+_UNATTACHED_ADVICE = (
     "the session has no outbox attached. Create it with a sessionmaker that was passed to "
     "SqlAlchemyOutbox.attach(), or, if the application publishes these events itself, with "
     f"info={{{_HANDLES_EVENTS!r}: True}}"
@@ -280,7 +282,7 @@ class _Collector:
 
 
 @attrs.define(eq=False)
-class _Transaction:
+class _UnattachedTransaction:
     """One outermost transaction of a session. Keeps neither session nor connection alive.
 
     Attributes:
@@ -307,7 +309,7 @@ class _Transaction:
         return [one.aggregate for one in self.flushed.values() if one.aggregate.triggered_events]
 
     def report(self, *, strict: bool = False) -> None:
-        report_unstored(self.unstored(), _ADVICE, strict=strict)
+        _report_unstored(self.unstored(), _UNATTACHED_ADVICE, strict=strict)
         self.flushed.clear()
 
     def note_flush(self, *, only_unmodified: bool = False) -> None:
@@ -324,13 +326,13 @@ class _Transaction:
             if share is None or share.connection.invalidated:
                 continue
             connection = share.connection
-            root, strict = connection.get_transaction(), strictness_of(connection.engine)
+            root, strict = connection.get_transaction(), _strictness_of(connection.engine)
             if root is None or strict is None:
                 continue
             self.watched.append(ref(share))
-            self.is_autocommit |= commits_each_statement(connection)
+            self.is_autocommit |= is_autocommit(connection)
             self.is_report_due |= isinstance(root, sa.TwoPhaseTransaction)  # skips the check
-            check_before_commit(root, functools.partial(self._check, strict=strict))
+            _check_before_commit(root, functools.partial(self._check, strict=strict))
 
     def _check(self, *, strict: bool) -> None:
         self.note_flush(only_unmodified=True)
@@ -340,7 +342,7 @@ class _Transaction:
             self.report(strict=strict)
 
 
-_by_session: "WeakKeyDictionary[Session, _Transaction]" = WeakKeyDictionary()
+_by_session: "WeakKeyDictionary[Session, _UnattachedTransaction]" = WeakKeyDictionary()
 
 
 @functools.cache
@@ -376,7 +378,7 @@ def _track(session: Session, aggregate: AggregateRoot, saved_as: object) -> None
     """Track an aggregate; ``saved_as`` is ``None`` if its row is already written."""
     if _is_attached(session) or session.info.get(_HANDLES_EVENTS):
         return
-    transaction = _by_session.setdefault(session, _Transaction())
+    transaction = _by_session.setdefault(session, _UnattachedTransaction())
     collectors = transaction.flushed if saved_as is None else transaction.unflushed
     collectors.setdefault(id(aggregate), _Collector(aggregate, saved_as, _depth(session)))
     transaction.watch_connections()
@@ -406,7 +408,7 @@ def _after_begin(session: Session, begun: SessionTransaction, connection: sa.Con
     if begun.nested or _is_attached(session):
         return
     if share := connection.get_nested_transaction() or connection.get_transaction():
-        transaction = _by_session.setdefault(session, _Transaction())
+        transaction = _by_session.setdefault(session, _UnattachedTransaction())
         transaction.unwatched.append(ref(share))
         transaction.watch_connections()
 

@@ -23,10 +23,10 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.errors import InsertDisconnectedError
-from pragmatic_ddd_sqlalchemy.session.commit_checks import notice_connection, notice_end
+from pragmatic_ddd_sqlalchemy.session.commit_checks import track_connection, track_end
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
-from pragmatic_ddd_sqlalchemy.session.versioning import notice_writes, restore_version
+from pragmatic_ddd_sqlalchemy.session.versioning import restore_version, track_writes
 from pragmatic_ddd_sqlalchemy.session.writer import OutboxWriter
 
 
@@ -38,7 +38,7 @@ class SessionHook:
 
     def listen_to(self, sessions: type[OutboxSession]) -> None:
         """Register the listeners on a session class."""
-        notice_writes()
+        track_writes()
         for name in ("after_attach", "loaded_as_persistent"):
             event.listen(sessions, name, _watch)
         for name in ("persistent_to_detached", "deleted_to_detached"):
@@ -46,9 +46,9 @@ class SessionHook:
         for name in ("pending_to_transient", "persistent_to_transient"):
             event.listen(sessions, name, _become_new)
         event.listen(sessions, "after_transaction_create", _begin)
-        event.listen(sessions, "after_begin", _take_up)
+        event.listen(sessions, "after_begin", _use_connection)
         event.listen(sessions, "before_flush", self._before_flush)
-        event.listen(sessions, "after_flush", _note_debt)
+        event.listen(sessions, "after_flush", _update_status)
         event.listen(sessions, "before_commit", self._write)
         # Run first, so that a failing listener cannot hide the commit.
         event.listen(sessions, "after_commit", _note_commit, insert=True)
@@ -99,10 +99,10 @@ class SessionHook:
         work = session.outbox_work
         stack = work.end(transaction)
         if stack is None:
-            if work.stack is not None and work.stack.take_up_commit():
+            if work.stack is not None and work.stack.resume_commit():
                 self._store_events(session, work.stack)
             return
-        notice_end(stack)
+        track_end(stack)
         if not stack.is_committed:
             stack.drop_events()
         work.when_ended(lambda: self.writer.finish(stack))
@@ -112,16 +112,16 @@ def _begin(session: OutboxSession, transaction: SessionTransaction) -> None:
     session.outbox_work.begin(transaction)
 
 
-def _take_up(session: OutboxSession, _: SessionTransaction, connection: Connection) -> None:
+def _use_connection(session: OutboxSession, _: SessionTransaction, connection: Connection) -> None:
     stack = session.outbox_work.stack
     if stack is not None:
-        notice_connection(stack, connection)
+        track_connection(stack, connection)
 
 
-def _note_debt(session: OutboxSession, _context: object) -> None:
+def _update_status(session: OutboxSession, _context: object) -> None:
     stack = session.outbox_work.stack
     if stack is not None and not stack.is_touched:  # during a commit, the writer updates it
-        stack.note_debt()
+        stack.update_status()
 
 
 def _watch(session: OutboxSession, instance: object) -> None:

@@ -44,17 +44,17 @@ class Write:
 
 
 @attrs.define(eq=False)
-class Debt:
+class EventStatus:
     """Whether a session's transaction still has events to store. Outlives the session.
 
     Attributes:
-        is_open: Whether it had unstored events as of the last flush or recorded message.
-        is_settled: Whether the session's transaction has ended.
+        has_unstored: Whether it had unstored events as of the last flush or recorded message.
+        has_ended: Whether the session's transaction has ended.
         left_in: Connection transactions that still contain its writes, but not its events.
     """
 
-    is_open: bool = False
-    is_settled: bool = False
+    has_unstored: bool = False
+    has_ended: bool = False
     left_in: "Sequence[ref[RootTransaction]]" = ()
 
 
@@ -162,7 +162,7 @@ class FrameStack:
         is_joined: Whether the session is bound to a connection, whose owner commits.
         shares: For each connection's root transaction, the transaction that a rollback of the
             session ends.
-        debt: The status that commit checks use if the session is garbage collected.
+        status: The status that commit checks use if the session is garbage collected.
     """
 
     frames: list[Frame] = attrs.field(factory=list)
@@ -175,12 +175,12 @@ class FrameStack:
     is_touched: bool = False
     is_inserting: bool = False
     is_sealed: bool = False
-    refusal: DomainError | None = None
+    rule_error: DomainError | None = None
     stored: list[StoredMessage] = attrs.field(factory=list)
     reservation: Reservation | None = None
     is_joined: bool = False
     shares: dict[RootTransaction, Transaction] = attrs.field(factory=dict)
-    debt: Debt = attrs.field(factory=Debt)
+    status: EventStatus = attrs.field(factory=EventStatus)
 
     @property
     def is_unstored(self) -> bool:
@@ -247,9 +247,9 @@ class FrameStack:
         if pin is not None:
             pin.aggregate.triggered_events.cut_back(0 if write is None else write.event_count)
 
-    def note_debt(self) -> None:
+    def update_status(self) -> None:
         """Update the status that outlives the session."""
-        self.debt.is_open = self.is_unstored
+        self.status.has_unstored = self.is_unstored
 
     def note_write(self, state: State, write: Write) -> None:
         """Record a versioned write of an aggregate's row."""
@@ -297,14 +297,14 @@ class FrameStack:
         """Record the start of a commit or release while a savepoint is open."""
         self.commits_begun.append(len(self.frames))
 
-    def take_up_commit(self) -> bool:
+    def resume_commit(self) -> bool:
         """Return true, once, when the outermost commit has released the last savepoint."""
         if len(self.frames) > 1 or not self.commits_begun:
             return False
         self.commits_begun.clear()
         return True
 
-    def refuse_broken(self) -> None:
+    def check_rules(self) -> None:
         """Reject this and every later commit of the transaction if a rule is broken.
 
         Raises:
@@ -313,9 +313,9 @@ class FrameStack:
         """
         noted = [one for pin in self.pins.values() for one in pull_broken_rules(pin.aggregate)]
         if noted:
-            self.refusal = BrokenRuleAggregateError([one.error() for one in noted])
-        if self.refusal is not None:
-            raise self.refusal
+            self.rule_error = BrokenRuleAggregateError([one.error() for one in noted])
+        if self.rule_error is not None:
+            raise self.rule_error
 
     def drop_events(self) -> None:
         """Handle a rollback: loaded aggregates lose their events, and new ones keep them."""
@@ -341,9 +341,9 @@ class FrameStack:
             if not any(state in below.marks for below in self.frames):
                 self.unpin(state)
         for state in frame.writes:
-            self._miss_write(state)
+            self._undo_write(state)
 
-    def _miss_write(self, state: State) -> None:
+    def _undo_write(self, state: State) -> None:
         """After a rolled-back write, require a new one if the aggregate is still in the session."""
         pin = self.pins.get(state)
         if pin is None or self.write_of(state) is not None:

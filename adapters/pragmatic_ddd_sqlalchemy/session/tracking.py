@@ -35,7 +35,7 @@ class SessionWork:
         versions_before: The original versions of inserted aggregates.
         versions_to_update: The previous versions of aggregates that are being updated.
         has_hooks: Whether the session has seen an aggregate with a data-sync hook.
-        held: Callbacks deferred until SQLAlchemy has finished a commit. With ``None``, callbacks
+        deferred: Callbacks held until SQLAlchemy has finished a commit. With ``None``, callbacks
             run immediately.
     """
 
@@ -45,7 +45,7 @@ class SessionWork:
     versions_before: "WeakKeyDictionary[State, object] | None" = None  # created lazily
     versions_to_update: dict[State, object] = attrs.field(factory=dict)
     has_hooks: bool = False
-    held: list[Callable[[], None]] | None = None
+    deferred: list[Callable[[], None]] | None = None
 
     def begin(self, transaction: SessionTransaction) -> None:
         """Open a frame for an outermost transaction or a savepoint."""
@@ -73,29 +73,29 @@ class SessionWork:
         self.versions_to_update.clear()
         return stack
 
-    def hold(self) -> None:
+    def defer_callbacks(self) -> None:
         """Defer the end-of-transaction callbacks.
 
         A sender thread that is woken while this thread still holds the GIL has to wake up twice.
         """
-        self.held = []
+        self.deferred = []
 
-    def let_go(self) -> Sequence[Callable[[], None]]:
+    def run_deferred(self) -> Sequence[Callable[[], None]]:
         """Run the deferred callbacks and return them.
 
         They keep the transaction's objects alive, so the caller decides when those are freed.
         """
-        held, self.held = self.held or (), None
-        for ending in held:
-            ending()
-        return held
+        deferred, self.deferred = self.deferred or (), None
+        for callback in deferred:
+            callback()
+        return deferred
 
-    def when_ended(self, ending: Callable[[], None]) -> None:
+    def when_ended(self, callback: Callable[[], None]) -> None:
         """Run an end-of-transaction callback, or queue it if callbacks are deferred."""
-        if self.held is None:
-            ending()
+        if self.deferred is None:
+            callback()
         else:
-            self.held.append(ending)
+            self.deferred.append(callback)
 
     def observe(self, session: Session, aggregate: AggregateRoot) -> None:
         """Observe an aggregate that has entered the session. It may already have events."""
@@ -182,7 +182,7 @@ class SessionWork:
         records = self.waiting_records if stack is None else stack.top.records
         records.append(message)
         if stack is not None:
-            stack.note_debt()
+            stack.update_status()
 
     def carry(self, session: Session, given: AggregateRoot, merged: AggregateRoot) -> None:
         """Copy the events of an instance passed to ``merge`` to the merged instance.
@@ -292,7 +292,7 @@ class OutboxSession(Session):
                 instance, or it refers to another aggregate with events, which must be merged
                 separately.
         """
-        _refuse_what_merge_would_lose(self, instance)
+        _check_mergeable(self, instance)
         merged = super().merge(instance, load=load, options=options)
         if isinstance(instance, AggregateRoot) and merged is not instance:
             self.outbox_work.carry(self, instance, cast("AggregateRoot", merged))
@@ -324,19 +324,21 @@ class OutboxSession(Session):
         for one in saved:
             if _has_events(one) and object_session(one) is not self:
                 raise UnitOfWorkError(
-                    f"bulk_save_objects() would lose the events of {_named(one)}: use add()"
+                    f"bulk_save_objects() would lose the events of {_describe(one)}: use add()"
                 )
         super().bulk_save_objects(saved, return_defaults, update_changed_only, preserve_order)
 
 
-def _refuse_what_merge_would_lose(session: Session, given: object) -> None:
+def _check_mergeable(session: Session, given: object) -> None:
     if _has_events(given) and _has_deferred_events(given):
-        raise UnitOfWorkError(f"merge() cannot copy deferred events of {_named(given)}: use add()")
+        raise UnitOfWorkError(
+            f"merge() cannot copy deferred events of {_describe(given)}: use add()"
+        )
     mapper = object_mapper(given)
     for referred, *_ in mapper.cascade_iterator("merge", instance_state(given)):
         if _has_events(referred) and object_session(referred) is not session:
             raise UnitOfWorkError(
-                f"merge() would lose the events of {_named(referred)}: merge it separately"
+                f"merge() would lose the events of {_describe(referred)}: merge it separately"
             )
 
 
@@ -349,5 +351,5 @@ def _has_deferred_events(aggregate: AggregateRoot) -> bool:
     return len(events) > len(events.snapshot())
 
 
-def _named(aggregate: AggregateRoot) -> str:
+def _describe(aggregate: AggregateRoot) -> str:
     return f"{aggregate.aggregate_name} {id_of(aggregate)!r}"

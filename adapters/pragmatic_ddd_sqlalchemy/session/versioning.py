@@ -30,7 +30,7 @@ _ABSENT = object()
 
 
 @functools.cache
-def notice_writes() -> None:
+def track_writes() -> None:
     """Register the mapper listeners that report writes and refreshes to outbox sessions."""
     listeners: dict[str, Callable[..., None]] = {
         "before_insert": _before_insert,
@@ -88,7 +88,7 @@ def restore_version(aggregate: AggregateRoot, before: object) -> None:
         attributes.set_committed_value(aggregate, key, before)
 
 
-def is_plainly_changed(state: State) -> bool:
+def has_changed_column(state: State) -> bool:
     """Return whether a column has changed, so that a flush will write the row anyway.
 
     Values are compared as in a flush. A listener can still revert the change afterwards.
@@ -188,7 +188,7 @@ def _after_update(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
     if work is not None:
         before = work.versions_to_update.pop(state, None)
         version = _loaded_version(mapper, state)
-        _refuse_fall(aggregate, before, version)
+        _check_version_not_lower(aggregate, before, version)
         if version != before or (_has_no_counter(mapper) and _has_net_changes(aggregate)):
             work.written(state, _write(connection, version, aggregate))
 
@@ -230,7 +230,7 @@ def _committed_version(mapper: AnyMapper, state: State) -> object:
     return next(iter(history.deleted or history.unchanged or ()), None)
 
 
-def _refuse_fall(aggregate: AggregateRoot, before: object, version: object) -> None:
+def _check_version_not_lower(aggregate: AggregateRoot, before: object, version: object) -> None:
     if isinstance(before, int) and isinstance(version, int) and version < before:
         raise UnitOfWorkError(
             f"{type(aggregate).__name__} {id_of(aggregate)!r} is stored with version {before} and "

@@ -25,13 +25,13 @@ from pragmatic_ddd.domain.entity import UNIQUE, id_of, is_identified_by, is_uniq
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
 from pragmatic_ddd_sqlalchemy.connections.engine import (
-    commits_each_statement,
-    refuse_other_database,
+    check_same_database,
+    is_autocommit,
 )
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, Pin, State
 from pragmatic_ddd_sqlalchemy.session.versioning import (
-    is_plainly_changed,
+    has_changed_column,
     touch,
     version_key,
     version_of,
@@ -41,7 +41,7 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 _logger = logging.getLogger(__name__)
 
 
-def outbox_connection(
+def _outbox_connection(
     session: Session,
     stack: FrameStack,
     states: Iterable[State],
@@ -65,9 +65,9 @@ def outbox_connection(
     """
     bind = _bind(session, store, statement)
     connection = session.connection(bind_arguments={"bind": bind})
-    refuse_other_database(connection.engine, store.engine)
-    _refuse_what_is_not_atomic(session, connection)
-    _refuse_other_connections(session, stack, bind, connection, states)
+    check_same_database(connection.engine, store.engine)
+    _check_atomic(session, connection)
+    _check_same_connection(session, stack, bind, connection, states)
     stack.is_joined = isinstance(bind, sa.Connection)
     stack.connection = connection
     stack.checked.update(states)
@@ -86,20 +86,20 @@ def _bind(
         ) from error
 
 
-def _refuse_what_is_not_atomic(session: Session, connection: sa.Connection) -> None:
+def _check_atomic(session: Session, connection: sa.Connection) -> None:
     if session.twophase:
         raise UnitOfWorkError(
             "the outbox does not support two-phase commits, because prepared rows are neither "
             "visible nor rolled back: use a session without twophase=True"
         )
-    if commits_each_statement(connection):
+    if is_autocommit(connection):
         raise UnitOfWorkError(
             "the session's connection is in AUTOCOMMIT, so aggregates and their events would not "
             "be stored atomically"
         )
 
 
-def _refuse_other_connections(
+def _check_same_connection(
     session: Session,
     stack: FrameStack,
     bind: sa.Engine | sa.Connection,
@@ -139,7 +139,7 @@ class IEagerPath(Protocol):
         """Cancel a reservation whose transaction did not commit. Never raises."""
 
 
-def mapping_problems(mapper: Mapper[Any]) -> Iterator[str]:
+def _mapping_problems(mapper: Mapper[Any]) -> Iterator[str]:
     """Yield each problem of an aggregate's mapping, with its remedy."""
     name = mapper.class_.__qualname__
     if mapper.version_id_col is None:
@@ -194,7 +194,7 @@ def _name_problems(mapper: Mapper[Any], other: Mapper[Any]) -> Iterator[str]:
         )
 
 
-_MOST_ROUNDS = 100
+_MAX_ROUNDS = 100
 
 
 @attrs.frozen(kw_only=True)
@@ -231,7 +231,7 @@ class OutboxWriter:
         if states:
             self._connect(session, stack, states)
         if not stack.is_touched:
-            touch_unwritten(session, stack)
+            _touch_unwritten(session, stack)
 
     def write(self, session: Session, stack: FrameStack) -> None:
         """Store the events of a transaction that is about to commit.
@@ -242,14 +242,14 @@ class OutboxWriter:
             UnitOfWorkError: The events cannot be stored atomically, or building them keeps raising
                 more. Nothing was stored; roll back.
         """
-        stack.debt.is_open |= bool(stack.pins)
-        pins = self._settle(session, stack)
-        stack.refuse_broken()
+        stack.status.has_unstored |= bool(stack.pins)
+        pins = self._flush_until_stable(session, stack)
+        stack.check_rules()
         messages = [*self._messages(stack, pins), *stack.top.records]
         if messages:
             self._store(session, stack, messages, [state for state, _ in pins])
         stack.is_sealed = True
-        stack.debt.is_open = False
+        stack.status.has_unstored = False
 
     def finish(self, stack: FrameStack) -> None:
         """Announce the committed rows to the eager path, or cancel the reservation.
@@ -266,14 +266,14 @@ class OutboxWriter:
         except Exception:  # the transaction has ended, so the caller cannot act on this
             _logger.exception("eager path failed: %d events left to the relay", len(stack.stored))
 
-    def _settle(self, session: Session, stack: FrameStack) -> list[tuple[State, Pin]]:
+    def _flush_until_stable(self, session: Session, stack: FrameStack) -> list[tuple[State, Pin]]:
         """Flush and build deferred events until no new events or changes appear.
 
         Returns:
             The aggregates whose events are to be stored.
         """
-        for rounds in range(_MOST_ROUNDS):
-            touch_unwritten(session, stack)  # a flush does nothing if no object is dirty
+        for rounds in range(_MAX_ROUNDS):
+            _touch_unwritten(session, stack)  # a flush does nothing if no object is dirty
             stack.is_touched = True
             try:
                 session.flush()
@@ -289,32 +289,32 @@ class OutboxWriter:
                 return pins
         raise UnitOfWorkError(
             "deferred events or flush listeners are still raising new events after "
-            f"{_MOST_ROUNDS} rounds: check for a cycle"
+            f"{_MAX_ROUNDS} rounds: check for a cycle"
         )
 
     def _messages(
         self, stack: FrameStack, pins: Iterable[tuple[State, Pin]]
     ) -> list[OutboxMessage]:
         """Encode the events with their sequence position: the written version and an index."""
-        places: dict[tuple[str, str, int], tuple[AggregateRoot, list[DomainEvent]]] = {}
+        changes: dict[tuple[str, str, int], tuple[AggregateRoot, list[DomainEvent]]] = {}
         for state, pin in pins:
             aggregate = pin.aggregate
             version = version_of(aggregate, state, stack.write_of(state))
             self._check_mapping(state)
-            _refuse_other_id(aggregate, state, pin.built)
+            _check_id_unchanged(aggregate, state, pin.built)
             key = message_key(aggregate, pin.built[0].aggregate_id)
-            place = aggregate.aggregate_name, key, version
-            places.setdefault(place, (aggregate, []))[1].extend(pin.built)
+            change = aggregate.aggregate_name, key, version
+            changes.setdefault(change, (aggregate, []))[1].extend(pin.built)
         return [
             message
-            for (*_, version), (aggregate, events) in places.items()
+            for (*_, version), (aggregate, events) in changes.items()
             for message in self.encoding.encode_all(aggregate, events, version=version)
         ]
 
     def _check_mapping(self, state: State) -> None:
         if state.class_ not in self._checked_classes:
             self._checked_classes.add(state.class_)
-            for problem in mapping_problems(state.mapper):
+            for problem in _mapping_problems(state.mapper):
                 _logger.warning("%s", problem)
 
     def _store(
@@ -342,19 +342,19 @@ class OutboxWriter:
     def _connect(
         self, session: Session, stack: FrameStack, states: Iterable[State]
     ) -> sa.Connection:
-        return outbox_connection(
+        return _outbox_connection(
             session, stack, states, store=self.store, statement=self._statement
         )
 
 
-def touch_unwritten(session: Session, stack: FrameStack) -> None:
+def _touch_unwritten(session: Session, stack: FrameStack) -> None:
     """Force a write of every aggregate that has events and has not been written yet.
 
     Aggregates with a changed column are left to the flush. If a listener reverts that change, the
     aggregate stays unwritten and is touched before the next flush.
     """
     pins = stack.unwritten.items()
-    unchanged = [one for one in pins if one[1].event_count and not is_plainly_changed(one[0])]
+    unchanged = [one for one in pins if one[1].event_count and not has_changed_column(one[0])]
     if not unchanged:
         return
     deleted = session.deleted
@@ -365,7 +365,7 @@ def touch_unwritten(session: Session, stack: FrameStack) -> None:
                 touch(pin.aggregate)
 
 
-def _refuse_other_id(aggregate: AggregateRoot, state: State, events: list[DomainEvent]) -> None:
+def _check_id_unchanged(aggregate: AggregateRoot, state: State, events: list[DomainEvent]) -> None:
     """Check that the aggregate's id has not changed since it raised the events."""
     if state.dict.get("id") is None and hasattr(state.class_, "id"):
         return  # expired or computed

@@ -33,14 +33,14 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     aggregates_json,
 )
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
-from pragmatic_ddd_sqlalchemy.rows import NOBODY, as_json, batches, claimed_of, shortened
-from pragmatic_ddd_sqlalchemy.tables import LONGEST_ERROR
-from pragmatic_ddd_sqlalchemy.transactions import OwnTransactions
+from pragmatic_ddd_sqlalchemy.rows import NO_TOKEN, as_json, batches, claimed_of, truncated
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
 
 
-def bury(
+def dead_letter(
     connection: sa.Connection, dialect: IOutboxDialect, failures: Sequence[dict[str, Any]]
 ) -> int:
     """Mark rows FAILED, fenced by claim token, and park the later rows of their aggregates.
@@ -57,20 +57,20 @@ def bury(
         dialect.statements.mark_failed.execute(connection, {"batch": batch}).rowcount
         for batch in batches(failures)
     )
-    dialect.park_tails(connection, [failure["id"] for failure in failures])
+    dialect.park_successors(connection, [failure["id"] for failure in failures])
     return changed
 
 
 # An empty claim is repeated if it rescheduled or dead-lettered a row.
-_ROUNDS = 3
+_MAX_ROUNDS = 3
 
 
 @attrs.define(eq=False)
-class Claiming:
+class Claimer:
     """Claims rows of one outbox table."""
 
     dialect: IOutboxDialect
-    transactions: OwnTransactions
+    transactions: StoreTransactions
     # The number of rows at which the last batch reached its byte limit. The next claim starts with
     # twice as many, because MySQL and SQLite must read a payload to get its size.
     _cutoff: int | None = attrs.field(default=None, init=False)
@@ -84,18 +84,17 @@ class Claiming:
         were attempted before. Rows with ``confirmed_token`` count as SENT, because their results
         are being recorded.
         """
-        confirmed = confirmed_token or NOBODY
+        confirmed = confirmed_token or NO_TOKEN
 
         def claim(connection: sa.Connection) -> tuple[list[ClaimedMessage], int]:
             started = time.monotonic()
             locked = self._lock_due(connection, batch_size, confirmed)
-            taken, buried = self._take(connection, locked, started, lease_seconds, confirmed)
-            moved = buried
+            taken, moved = self._take(connection, locked, started, lease_seconds, confirmed)
             if len(taken) < len(locked.rows):
-                moved += self._put_in_place(connection, locked, batch_size)
+                moved += self._reschedule_stragglers(connection, locked, batch_size)
             return taken, moved
 
-        for _ in range(_ROUNDS):
+        for _ in range(_MAX_ROUNDS):
             taken, moved = self.transactions.write(claim)
             if taken or not moved:
                 return taken
@@ -108,7 +107,7 @@ class Claiming:
         def claim(connection: sa.Connection) -> list[ClaimedMessage]:
             started = time.monotonic()
             rows = _lock(connection, self.dialect.statements.lock_ids, {"batch": batch})
-            taken, _ = self._take(connection, Locked(rows), started, lease_seconds, NOBODY)
+            taken, _ = self._take(connection, Locked(rows), started, lease_seconds, NO_TOKEN)
             return taken
 
         return self.transactions.write(claim) if ids else []
@@ -118,7 +117,7 @@ class Claiming:
         limit = min(batch_size, 2 * (self._cutoff or batch_size))
         while True:
             parameters = {"limit": limit, "confirmed": confirmed}
-            rows = _of_one_kind(_lock(connection, self.dialect.statements.lock_due, parameters))
+            rows = _isolate_expired(_lock(connection, self.dialect.statements.lock_due, parameters))
             cutoff = self._cutoff = batch_cutoff(map(_payload_bytes, rows))
             if cutoff or len(rows) < limit or limit == batch_size:
                 return Locked(rows[:cutoff])
@@ -143,7 +142,7 @@ class Claiming:
             lease_seconds=lease_seconds,
             confirmed_token=confirmed,
         )
-        taken_over = any(map(_lapsed, locked.rows))  # true for all rows or for none
+        taken_over = any(map(_lease_expired, locked.rows))  # true for all rows or for none
         deadline = started + lease_seconds
         taken: list[ClaimedMessage] = []
         unreadable: dict[int, ValueError] = {}
@@ -156,10 +155,10 @@ class Claiming:
                 unreadable[row[0]] = error
         if not unreadable:
             return taken, 0
-        free = self._bury(connection, locked, token, unreadable)
-        return [one for one in taken if one.id not in free], len(unreadable)
+        released = self._dead_letter_unreadable(connection, locked, token, unreadable)
+        return [one for one in taken if one.id not in released], len(unreadable)
 
-    def _bury(
+    def _dead_letter_unreadable(
         self,
         connection: sa.Connection,
         locked: Locked,
@@ -167,28 +166,32 @@ class Claiming:
         unreadable: Mapping[int, ValueError],
     ) -> set[int]:
         """Dead-letter unreadable rows, release the rows they block, and return the released ids."""
-        places = {row.id: place for row, place in zip(locked.rows, locked.places, strict=True)}
-        first_bad = {places[row_id]: row_id for row_id in sorted(unreadable, reverse=True)}
-        free = {
+        aggregate_indexes = {
+            row.id: index for row, index in zip(locked.rows, locked.aggregate_indexes, strict=True)
+        }
+        first_bad = {
+            aggregate_indexes[row_id]: row_id for row_id in sorted(unreadable, reverse=True)
+        }
+        released = {
             row_id
-            for row_id, place in places.items()
-            if row_id > first_bad.get(place, row_id) and row_id not in unreadable
+            for row_id, index in aggregate_indexes.items()
+            if row_id > first_bad.get(index, row_id) and row_id not in unreadable
         }
         statements = self.dialect.statements
-        given_back = [{"id": row_id, "claim_token": token} for row_id in sorted(free)]
-        statements.release.execute(connection, {"batch": as_json(given_back)})
+        fences = [{"id": row_id, "claim_token": token} for row_id in sorted(released)]
+        statements.release.execute(connection, {"batch": as_json(fences)})
         failed = [
             {
                 "id": row_id,
                 "claim_token": token,
-                "error": shortened(f"cannot be read: {error}", LONGEST_ERROR),
+                "error": truncated(f"cannot be read: {error}", MAX_ERROR_LENGTH),
                 "counted": 0,
             }
             for row_id, error in sorted(unreadable.items())
         ]
-        bury(connection, self.dialect, failed)
+        dead_letter(connection, self.dialect, failed)
         for row_id, error in unreadable.items():
-            aggregate = locked.aggregates[places[row_id]]
+            aggregate = locked.aggregates[aggregate_indexes[row_id]]
             _logger.error(
                 "row %d of %s %s cannot be read; it is now FAILED and blocks its aggregate: %s",
                 row_id,
@@ -196,9 +199,11 @@ class Claiming:
                 aggregate.aggregate_id,
                 error,
             )
-        return free
+        return released
 
-    def _put_in_place(self, connection: sa.Connection, locked: Locked, batch_size: int) -> int:
+    def _reschedule_stragglers(
+        self, connection: sa.Connection, locked: Locked, batch_size: int
+    ) -> int:
         """Move the due time of older rows up to that of the newer rows that they block.
 
         Otherwise the newer rows could fill every batch, and the older ones would never be claimed.
@@ -223,24 +228,26 @@ def _lock(
     return [LockedRow._make((*row[:7], row[7:])) for row in rows]
 
 
-def _of_one_kind(rows: Sequence[LockedRow]) -> Sequence[LockedRow]:
+def _isolate_expired(rows: Sequence[LockedRow]) -> Sequence[LockedRow]:
     """Return the first row and the rows that may share its batch.
 
     A message that crashes the process takes its whole batch with it. A first lease expiry can have
     any cause and usually affects many rows, so they are retried together. From the second expiry
     on, each row is a possible poison message and is retried alone.
     """
-    if not any(map(_lapsed, rows)):
+    if not any(map(_lease_expired, rows)):
         return rows
     if _is_suspect(rows[0]):
         return rows[:1]
-    return [row for row in rows if row.lapsed == rows[0].lapsed and not _is_suspect(row)]
+    return [
+        row for row in rows if row.lease_expired == rows[0].lease_expired and not _is_suspect(row)
+    ]
 
 
 def _is_suspect(row: LockedRow) -> bool:
-    return row.lapsed and row.tried
+    return row.lease_expired and row.tried
 
 
 _id = itemgetter(0)
-_lapsed = attrgetter("lapsed")
+_lease_expired = attrgetter("lapsed")
 _payload_bytes = attrgetter("payload_bytes")

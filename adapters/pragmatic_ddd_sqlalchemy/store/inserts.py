@@ -19,11 +19,11 @@ from pragmatic_ddd.ports.outbox_message import (
     Reservation,
     StoredMessage,
 )
-from pragmatic_ddd_sqlalchemy.connections.limits import refuse_narrow
-from pragmatic_ddd_sqlalchemy.connections.rollbacks import refuse_undone
+from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
 from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted, IOutboxDialect
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
-from pragmatic_ddd_sqlalchemy.errors import translation
+from pragmatic_ddd_sqlalchemy.errors import translate_error
 from pragmatic_ddd_sqlalchemy.rows import check_within_horizon, checked_token, row_of
 
 _SCHEMA_ON_POSTGRESQL = sa.text("""
@@ -114,7 +114,7 @@ class TableLocation:
 
 
 @attrs.frozen
-class Storing:
+class Inserter:
     """Inserts messages into one outbox table. A grace period must not exceed the horizon."""
 
     table: sa.Table
@@ -135,14 +135,14 @@ class Storing:
         rows = [row_of(message) for message in messages]
         started = time.monotonic()
         try:  # like ``translated``, but without the cost of a generator on every commit
-            refuse_undone(connection)
-            refuse_narrow(connection)
+            check_not_rolled_back(connection)
+            check_character_set(connection)
             self.location.check_translation(connection)
             inserted = self.dialect.insert(connection, rows, reservation)
             if first := next(iter(inserted.values()), None):
                 self.location.check_default_schema(connection, first.default_schema)
         except SQLAlchemyError as error:
-            raise translation(error, connection, self.table) from error
+            raise translate_error(error, connection, self.table) from error
         try:
             return [
                 _stored(message, inserted[message.message_id], reservation, started)

@@ -16,18 +16,18 @@ from pragmatic_ddd.application.arguments import check_non_blank, checked_ids
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.dialects.dialect import Statements
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
-from pragmatic_ddd_sqlalchemy.rows import Row, as_json, shortened, unique
-from pragmatic_ddd_sqlalchemy.tables import LONGEST_ERROR
-from pragmatic_ddd_sqlalchemy.transactions import OwnTransactions, pause
+from pragmatic_ddd_sqlalchemy.rows import Row, as_json, distinct_keys, truncated
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions, back_off
 
 _logger = logging.getLogger(__name__)
 
 # A claim can skip about this many rows without a noticeable delay.
-_TIDIED_AT_ONCE = 5000
-_LOOKED_AHEAD = 500
+_MAX_RESCHEDULED = 5000
+_LOOKAHEAD_ROWS = 500
 
 # How many times to try again to wake rows that another transaction had locked.
-_WAKING_TRIES = 8
+_MAX_WAKE_ATTEMPTS = 8
 
 
 @attrs.frozen
@@ -35,17 +35,17 @@ class Maintenance:
     """Runs maintenance in short transactions of bounded size."""
 
     statements: Statements[Sql]
-    transactions: OwnTransactions
+    transactions: StoreTransactions
     horizon: dt.timedelta
 
-    def tidy(self) -> int:
+    def reschedule(self) -> int:
         """Park rows that a dead letter blocks, and correct due times after a clock step."""
-        return self.transactions.write(self._park) + self._bring_back()
+        return self.transactions.write(self._park) + self._correct_clock_step()
 
     def purge(self, older_than: dt.timedelta, batch_size: int) -> int:
         """Delete old SENT and SKIPPED rows."""
         return self._change(
-            self.statements.lock_ended,
+            self.statements.lock_purgeable,
             {"older_than": older_than.total_seconds(), "limit": batch_size},
             self.statements.delete,
             {},
@@ -53,17 +53,19 @@ class Maintenance:
 
     def replay(self, message_ids: Sequence[str], *, out_of_order: bool) -> int:
         """Set dead letters to PENDING and wake the rows that they blocked."""
-        return self._revive(message_ids, self.statements.replay, {}, also_skipped=out_of_order)
+        return self._resolve_dead_letters(
+            message_ids, self.statements.replay, {}, also_skipped=out_of_order
+        )
 
     def skip(self, message_ids: Sequence[str], *, by: str, reason: str) -> int:
         """Set dead letters to SKIPPED and wake the rows that they blocked."""
         check_non_blank("by", by)
         check_non_blank("reason", reason)
-        note = shortened(f"skipped by {by}: {reason}", LONGEST_ERROR)
-        return self._revive(
+        note = truncated(f"skipped by {by}: {reason}", MAX_ERROR_LENGTH)
+        return self._resolve_dead_letters(
             message_ids,
             self.statements.skip,
-            {"note": note, "length": LONGEST_ERROR},
+            {"note": note, "length": MAX_ERROR_LENGTH},
             also_skipped=False,
         )
 
@@ -74,39 +76,42 @@ class Maintenance:
         woken. With it, a concurrent replay or skip waits and then sees the parked rows.
         """
         statements = self.statements
-        limit = {"limit": _TIDIED_AT_ONCE}
-        newcomers = statements.lock_newcomers.execute(connection, limit).all()
-        if not newcomers:
+        limit = {"limit": _MAX_RESCHEDULED}
+        blocked = statements.lock_blocked.execute(connection, limit).all()
+        if not blocked:
             return 0
-        batch = {"batch": as_json(_aggregates(newcomers))}
-        heads: dict[tuple[str, str], int] = {}
-        for head, kind, key in statements.lock_heads.execute(connection, batch):
-            heads[kind, key] = min(head, heads.get((kind, key), head))
+        batch = {"batch": as_json(_aggregates(blocked))}
+        blockers: dict[tuple[str, str], int] = {}
+        for blocker, kind, key in statements.lock_blockers.execute(connection, batch):
+            blockers[kind, key] = min(blocker, blockers.get((kind, key), blocker))
         ids = sorted(
-            row_id for row_id, kind, key in newcomers if heads.get((kind, key), row_id) < row_id
+            row_id for row_id, kind, key in blocked if blockers.get((kind, key), row_id) < row_id
         )
         if ids:
             statements.park.execute(connection, {"batch": as_json(ids)})
         return len(ids)
 
-    def _bring_back(self) -> int:
+    def _correct_clock_step(self) -> int:
         statements = self.statements
         horizon = {"horizon": self.horizon.total_seconds()}
-        back = self._change(
-            statements.lock_strays,
-            {"limit": _TIDIED_AT_ONCE, **horizon},
-            statements.bring_back,
+        corrected = self._change(
+            statements.lock_beyond_horizon,
+            {"limit": _MAX_RESCHEDULED, **horizon},
+            statements.reset_due,
             horizon,
         )
         # Usually no row is dated in the future. Small batches keep that case cheap in any backlog.
-        for _ in range(_TIDIED_AT_ONCE // _LOOKED_AHEAD):
+        for _ in range(_MAX_RESCHEDULED // _LOOKAHEAD_ROWS):
             found = self._change(
-                statements.lock_ahead, {"limit": _LOOKED_AHEAD}, statements.bring_back, horizon
+                statements.lock_future_dated,
+                {"limit": _LOOKAHEAD_ROWS},
+                statements.reset_due,
+                horizon,
             )
             if not found:
                 break
-            back += found
-        return back
+            corrected += found
+        return corrected
 
     def _change(
         self,
@@ -123,7 +128,7 @@ class Maintenance:
 
         return self.transactions.write(work)
 
-    def _revive(
+    def _resolve_dead_letters(
         self,
         message_ids: Sequence[str],
         change: Sql,
@@ -134,10 +139,10 @@ class Maintenance:
         ids = checked_ids("message_ids", message_ids)
         if not ids:
             return 0
-        dead = {"batch": as_json(unique(ids)), "also_skipped": also_skipped}
+        dead = {"batch": as_json(distinct_keys(ids)), "also_skipped": also_skipped}
 
         def work(connection: sa.Connection) -> Sequence[Row]:
-            rows = self.statements.lock_dead.execute(connection, dead).all()
+            rows = self.statements.lock_dead_letters.execute(connection, dead).all()
             if rows:
                 batch = as_json(sorted(row_id for row_id, *_ in rows))
                 change.execute(connection, {**parameters, "batch": batch})
@@ -161,11 +166,11 @@ class Maintenance:
         find = self.statements.find_parked
         problem: object = "they are locked"
         try:
-            for tries in range(_WAKING_TRIES):
+            for attempt in range(_MAX_WAKE_ATTEMPTS):
                 if self.transactions.read(lambda it: find.execute(it, batch).first()) is None:
                     return
                 self.transactions.write(lambda it: self._wake(it, aggregates))
-                pause(tries)
+                back_off(attempt)
         except OutboxStoreError as error:  # the replay or skip itself has succeeded
             problem = error
         _logger.warning(

@@ -18,7 +18,7 @@ from pragmatic_ddd.ports.outbox_message import (
     Reservation,
     StoredMessage,
 )
-from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory, refuse_unprepared
+from pragmatic_ddd_sqlalchemy.connections.engine import check_engine, is_in_memory
 from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect, outbox_dialect
@@ -27,21 +27,21 @@ from pragmatic_ddd_sqlalchemy.rows import (
     as_json,
     batches,
     check_within_horizon,
+    distinct_keys,
     entry_of,
     failure_of,
     fence_of,
-    shortened,
-    unique,
+    truncated,
 )
-from pragmatic_ddd_sqlalchemy.store.claims import Claiming, bury
-from pragmatic_ddd_sqlalchemy.store.inserts import Storing, TableLocation
+from pragmatic_ddd_sqlalchemy.store.claims import Claimer, dead_letter
+from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
-from pragmatic_ddd_sqlalchemy.tables import LONGEST_RECEIPT, outbox_message
-from pragmatic_ddd_sqlalchemy.transactions import OwnTransactions, SqlAlchemyTransactionOperations
+from pragmatic_ddd_sqlalchemy.tables import MAX_RECEIPT_LENGTH, outbox_message
+from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations, StoreTransactions
 
-_SMALLEST_WAIT = dt.timedelta(microseconds=1)
+_MIN_WAIT = dt.timedelta(microseconds=1)
 # Under concurrent use, StaticPool would commit half a claim, and AssertionPool would raise.
-_OF_ONE_CONNECTION = (sa.StaticPool, sa.AssertionPool)
+_SINGLE_CONNECTION_POOLS = (sa.StaticPool, sa.AssertionPool)
 
 
 @attrs.define(eq=False)
@@ -71,24 +71,26 @@ class SqlAlchemyOutboxStore:
         default=dt.timedelta(hours=2), validator=of_type(dt.timedelta), kw_only=True
     )
     _dialect: IOutboxDialect = attrs.field(init=False, repr=False)
-    _storing: Storing = attrs.field(init=False, repr=False)
-    _own: OwnTransactions = attrs.field(init=False, repr=False)
-    _claiming: Claiming = attrs.field(init=False, repr=False)
+    _inserter: Inserter = attrs.field(init=False, repr=False)
+    _store_transactions: StoreTransactions = attrs.field(init=False, repr=False)
+    _claimer: Claimer = attrs.field(init=False, repr=False)
     _maintenance: Maintenance = attrs.field(init=False, repr=False)
-    _inherited: sa.Pool | None = attrs.field(default=None, init=False, repr=False)
+    _parent_pool: sa.Pool | None = attrs.field(default=None, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        refuse_unprepared(self.engine)
+        check_engine(self.engine)
         watch_errors(self.engine.dialect)
         self._dialect = outbox_dialect(self.table, self.engine.dialect)
-        self._storing = Storing(
+        self._inserter = Inserter(
             self.table, self.horizon, self._dialect, TableLocation(self.engine, self.table)
         )
-        self._own = OwnTransactions(self.engine, self._dialect, self.table)
-        self._claiming = Claiming(self._dialect, self._own)
-        self._maintenance = Maintenance(self._dialect.statements, self._own, self.horizon)
+        self._store_transactions = StoreTransactions(self.engine, self._dialect, self.table)
+        self._claimer = Claimer(self._dialect, self._store_transactions)
+        self._maintenance = Maintenance(
+            self._dialect.statements, self._store_transactions, self.horizon
+        )
         fork_gate().hold_while_connecting(self.engine)
-        reset_in_child(self._begin_without_connections)
+        reset_in_child(self._reset_pool_after_fork)
 
     def store(
         self, messages: Sequence[OutboxMessage], *, reservation: Reservation | None = None
@@ -107,7 +109,7 @@ class SqlAlchemyOutboxStore:
         """Like ``store``, but in the open transaction of ``connection``."""
         if not messages:
             return []
-        return self._storing.store(connection, messages, reservation)
+        return self._inserter.store(connection, messages, reservation)
 
     def storing_with_commit(
         self,
@@ -125,49 +127,51 @@ class SqlAlchemyOutboxStore:
     @property
     def has_single_connection(self) -> bool:
         """Whether the database is reachable over only one connection, which handlers share."""
-        return isinstance(self.engine.pool, _OF_ONE_CONNECTION) or is_in_memory(self.engine)
+        return isinstance(self.engine.pool, _SINGLE_CONNECTION_POOLS) or is_in_memory(self.engine)
 
     @property
     def settles_beside_claims(self) -> bool:
-        has_many = not isinstance(self.engine.pool, _OF_ONE_CONNECTION)
+        has_many = not isinstance(self.engine.pool, _SINGLE_CONNECTION_POOLS)
         return has_many and self._dialect.has_concurrent_writers
 
     def claim_pending(
         self, *, batch_size: int, lease: dt.timedelta, confirmed_token: str | None = None
     ) -> list[ClaimedMessage]:
         check_within_horizon(lease, self.horizon, "lease")
-        return self._claiming.claim_pending(batch_size, lease.total_seconds(), confirmed_token)
+        return self._claimer.claim_pending(batch_size, lease.total_seconds(), confirmed_token)
 
     def claim(self, ids: Sequence[int], *, lease: dt.timedelta) -> list[ClaimedMessage]:
         check_within_horizon(lease, self.horizon, "lease")
-        return self._claiming.claim(ids, lease.total_seconds())
+        return self._claimer.claim(ids, lease.total_seconds())
 
     def unclaimed(self, ids: Sequence[int]) -> set[int]:
         if not ids:
             return set()
         statement, batch = self._dialect.statements.unclaimed, as_json(sorted(set(ids)))
-        return self._own.read(
+        return self._store_transactions.read(
             lambda connection: set(statement.execute(connection, {"batch": batch}).scalars())
         )
 
     def mark_sent(self, delivered: Sequence[Delivered]) -> int:
-        return self._settle(
+        return self._record_results(
             self._dialect.statements.mark_sent,
             [
                 {
                     "id": one.claimed.id,
                     "claim_token": one.claimed.claim_token,
-                    "receipt": shortened(one.receipt, LONGEST_RECEIPT),
+                    "receipt": truncated(one.receipt, MAX_RECEIPT_LENGTH),
                 }
                 for one in delivered
             ],
         )
 
     def release(self, claimed: Sequence[ClaimedMessage]) -> int:
-        return self._settle(self._dialect.statements.release, [fence_of(one) for one in claimed])
+        return self._record_results(
+            self._dialect.statements.release, [fence_of(one) for one in claimed]
+        )
 
     def retry_later(self, failed: Sequence[FailedTry]) -> int:
-        return self._settle(
+        return self._record_results(
             self._dialect.statements.retry_later,
             [failure_of(one) | {"retry_in": one.retry_in.total_seconds()} for one in failed],
             {"horizon": self.horizon.total_seconds()},
@@ -177,21 +181,25 @@ class SqlAlchemyOutboxStore:
         if not failed:
             return 0
         failures = [failure_of(one) for one in failed]
-        return self._own.write(lambda connection: bury(connection, self._dialect, failures))
+        return self._store_transactions.write(
+            lambda connection: dead_letter(connection, self._dialect, failures)
+        )
 
     def tidy(self) -> int:
-        return self._maintenance.tidy()
+        return self._maintenance.reschedule()
 
     def next_due_in(self) -> dt.timedelta | None:
         statement = self._dialect.statements.next_due
-        seconds = self._own.read(lambda connection: statement.execute(connection).scalar())
+        seconds = self._store_transactions.read(
+            lambda connection: statement.execute(connection).scalar()
+        )
         if seconds is None:
             return None
-        return max(dt.timedelta(seconds=float(seconds)), _SMALLEST_WAIT)
+        return max(dt.timedelta(seconds=float(seconds)), _MIN_WAIT)
 
     def backlog(self) -> Backlog:
         statement = self._dialect.statements.backlog
-        row = self._own.read(lambda connection: statement.execute(connection).one())
+        row = self._store_transactions.read(lambda connection: statement.execute(connection).one())
         return Backlog(
             pending=row.pending,
             processing=row.processing,
@@ -208,7 +216,7 @@ class SqlAlchemyOutboxStore:
 
     def find(self, message_id: str) -> OutboxEntry | None:
         check_type("message_id", message_id, str)
-        if not unique([message_id]):
+        if not distinct_keys([message_id]):
             return None
         entries = self._entries(self._dialect.statements.find, {"message_id": message_id})
         return entries[0] if entries else None
@@ -224,13 +232,13 @@ class SqlAlchemyOutboxStore:
         check_count("batch_size", batch_size)
         return self._maintenance.purge(older_than, batch_size)
 
-    def _begin_without_connections(self) -> None:
+    def _reset_pool_after_fork(self) -> None:
         if not is_in_memory(self.engine):
             # Keep a reference: garbage collection could close the parent's connections.
-            self._inherited = self.engine.pool
+            self._parent_pool = self.engine.pool
             self.engine.dispose(close=False)
 
-    def _settle(
+    def _record_results(
         self,
         statement: Sql,
         batch: Sequence[Mapping[str, object]],
@@ -239,12 +247,12 @@ class SqlAlchemyOutboxStore:
         if not batch:
             return 0
         parts = [{"batch": part, **(parameters or {})} for part in batches(batch)]
-        return self._own.write(
+        return self._store_transactions.write(
             lambda connection: sum(statement.execute(connection, part).rowcount for part in parts)
         )
 
     def _entries(self, statement: Sql, parameters: Mapping[str, object]) -> list[OutboxEntry]:
-        return self._own.read(
+        return self._store_transactions.read(
             lambda connection: [
                 entry_of(row) for row in statement.execute(connection, parameters).all()
             ]

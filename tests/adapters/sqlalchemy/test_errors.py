@@ -11,9 +11,9 @@ from pragmatic_ddd.errors import ConcurrencyError, OutboxStoreError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message
 from pragmatic_ddd_sqlalchemy.errors import (
     RefusedByDatabaseError,
+    conflicts_translated,
     is_conflict,
     is_read_only,
-    lost_races_told,
     translated,
 )
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
@@ -88,7 +88,7 @@ def test_every_error_has_one_translation(
 
 @pytest.mark.parametrize("error", [StaleDataError("0 rows"), SERIALIZATION, MYSQL[1020]])
 def test_a_lost_race_is_a_concurrency_error(error: Exception) -> None:
-    with pytest.raises(ConcurrencyError) as lost, translated(), lost_races_told():
+    with pytest.raises(ConcurrencyError) as lost, translated(), conflicts_translated():
         raise error
 
     assert lost.value.__cause__ is error
@@ -96,7 +96,7 @@ def test_a_lost_race_is_a_concurrency_error(error: Exception) -> None:
 
 @pytest.mark.parametrize("error", [DEADLOCK, UNIQUE, MYSQL[1205]])
 def test_what_is_no_lost_race_stays_a_store_error(error: Exception) -> None:
-    with pytest.raises(OutboxStoreError), translated(), lost_races_told():
+    with pytest.raises(OutboxStoreError), translated(), conflicts_translated():
         raise error
 
 

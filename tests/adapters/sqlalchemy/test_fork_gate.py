@@ -11,15 +11,16 @@ pytestmark = needs_fork
 _SETUP = """
     import os, sys, threading
     import sqlalchemy as sa
-    from pragmatic_ddd_sqlalchemy import create_sqlite_engine, fork_gate
+    from pragmatic_ddd_sqlalchemy import create_sqlite_engine
+    from pragmatic_ddd_sqlalchemy.connections import forking
     from tests.forked import exit_codes, in_child
 
-    fork_gate._PATIENCE_SECONDS = 0.5  # then it warns
+    forking._MAX_WAIT_SECONDS = 0.5  # then it warns
     in_use = create_sqlite_engine(os.environ["FOLDER"] + "/in_use.db")
     connecting = sa.create_engine(
         f"sqlite:///{os.environ['FOLDER']}/connecting.db", pool_size=1, max_overflow=0
     )
-    fork_gate.fork_gate().hold_while_connecting(connecting)
+    forking.fork_gate().hold_while_connecting(connecting)
 
     def in_a_thread(work):
         results = []
@@ -65,7 +66,7 @@ _STORIES = {
     """,
     "a signal handler waits for a thread that connects, at each line of the gate": """
         def handler(frame, *_):
-            if frame.f_code.co_filename == fork_gate.__file__:
+            if frame.f_code.co_filename == forking.__file__:
                 in_a_thread(lambda: in_use.connect().close())
                 return handler
 

@@ -15,7 +15,7 @@ from pragmatic_ddd.ports import Handling
 from pragmatic_ddd.testing.inbox import an_arrival
 from pragmatic_ddd_local import InMemoryInboxCache
 from pragmatic_ddd_sqlalchemy import create_sqlite_engine
-from pragmatic_ddd_sqlalchemy.connections import rollbacks as undone
+from pragmatic_ddd_sqlalchemy.connections import rollbacks
 from tests.adapters.sqlalchemy.databases import EVERY_DATABASE
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
@@ -71,7 +71,7 @@ def test_a_handler_that_swallows_an_error_does_not_count_as_having_handled(
 ) -> None:
     """PostgreSQL rolls back at the COMMIT, and no driver raises an error for it."""
     if not is_told:
-        monkeypatch.setattr(undone, "_transaction_status", lambda _: None)
+        monkeypatch.setattr(rollbacks, "_transaction_status", lambda _: None)
 
     def swallow(session: Session) -> None:
         postgresql.write(session, "before")

@@ -10,7 +10,7 @@ from sqlalchemy import exc
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
-from pragmatic_ddd_sqlalchemy.transactions import OwnTransactions
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 from tests.databases import outbox_database, sqlite_engine
 
 DEADLOCK = exc.OperationalError("…", {}, pymysql.err.OperationalError(1213, "deadlock"))
@@ -42,7 +42,7 @@ def _run(tmp_path: Path, error: Exception, failures: int) -> tuple[Work, int | N
         with engine.begin() as connection:
             connection.exec_driver_sql("CREATE TABLE tries (n)")
         work = Work(database.table, error, failures)
-        own = OwnTransactions(
+        own = StoreTransactions(
             engine, outbox_dialect(database.table, engine.dialect), database.table
         )
         result = None

@@ -71,7 +71,7 @@ def test_a_newcomer_is_not_parked_once_its_head_has_gone(
     gone: list[int] = []
     once_after(
         database.engine,
-        _sql(database).lock_newcomers,
+        _sql(database).lock_blocked,
         lambda: gone.append(others.submit(revive, store).result(_DEADLINE_SECONDS)),
     )
 

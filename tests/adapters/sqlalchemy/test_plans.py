@@ -33,19 +33,19 @@ _HALF = 40_000  # of which the planner takes more than ten thousand to be hinder
 _MOST_MORE = 2_000  # the backlog, several times: which plan is best for that is the planner's
 _A_WEEK = dt.timedelta(days=7)
 
-_CLAIM = {"lock_due": {"due", "hindered"}, "lock_ended": {"ended"}, "mark_sent": {PRIMARY}}
+_CLAIM = {"lock_due": {"due", "hindered"}, "lock_purgeable": {"ended"}, "mark_sent": {PRIMARY}}
 _INTENDED = {
     "postgresql": _CLAIM
-    | {"insert_one": {"unsent"}, "take": {"unsent", PRIMARY}, "lock_newcomers": {"due"}},
+    | {"insert_one": {"unsent"}, "take": {"unsent", PRIMARY}, "lock_blocked": {"due"}},
     "mariadb": _CLAIM
     | {
         "reserve": {"unsent"},
         "gaps": {"unsent"},
         "mark": {PRIMARY},
-        "lock_newcomers": {"due", "hindered"},
+        "lock_blocked": {"due", "hindered"},
     },
     "sqlite": _CLAIM
-    | {"insert": {"unsent"}, "take": {"unsent", PRIMARY}, "lock_newcomers": {"due", "hindered"}},
+    | {"insert": {"unsent"}, "take": {"unsent", PRIMARY}, "lock_blocked": {"due", "hindered"}},
 }
 
 

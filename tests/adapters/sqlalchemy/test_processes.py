@@ -232,9 +232,9 @@ def test_a_fork_waits_for_a_thread_that_is_connecting(processes: Processes, mome
 @needs_fork
 def test_a_fork_waits_for_a_thread_that_needs_a_second_connection(on_sqlite: Processes) -> None:
     done = on_sqlite.run("""
-        from pragmatic_ddd_sqlalchemy import fork_gate
+        from pragmatic_ddd_sqlalchemy.connections import forking
 
-        fork_gate._PATIENCE_SECONDS = 30
+        forking._MAX_WAIT_SECONDS = 30
         is_held, is_forking = threading.Event(), threading.Event()
 
         def hold_two():

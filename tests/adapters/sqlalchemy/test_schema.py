@@ -12,7 +12,7 @@ from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.schema import same_expression, validate_schema
-from pragmatic_ddd_sqlalchemy.tables import DUE, HINDERED
+from pragmatic_ddd_sqlalchemy.tables import BLOCKING, DUE
 from tests import servers
 from tests.databases import (
     OutboxDatabase,
@@ -75,7 +75,7 @@ def test_everything_that_is_wrong_is_named_at_once(postgresql: OutboxDatabase) -
         "column tenant is not the outbox', and takes no NULL and has no default",
         "message_id must be unique: a message is stored once",
         f"there is no index t_due on (due_at, id) WHERE {DUE}",
-        f"there is no index t_hindered on ({_BY_AGGREGATE}) WHERE {HINDERED}",
+        f"there is no index t_hindered on ({_BY_AGGREGATE}) WHERE {BLOCKING}",
         "the sequence of id must have CACHE 1, not 20: ids give the order",
         "the table must be logged and permanent: any other loses its rows in a crash",
     ]
@@ -202,10 +202,10 @@ or (`failures` > 0) or (`claim_token` is not null)))"""
         (_AS_POSTGRESQL_WRITES_IT, True),
         (_AS_POSTGRESQL_WRITES_IT_FOR_VARCHAR, True),
         (_AS_MYSQL_WRITES_IT, True),
-        (HINDERED.replace("failures", "attempts"), False),
-        (HINDERED.replace("'SENT', ", ""), False),
+        (BLOCKING.replace("failures", "attempts"), False),
+        (BLOCKING.replace("'SENT', ", ""), False),
         ("", False),
     ],
 )
 def test_a_condition_is_known_in_each_databases_words(written: str, *, same: bool) -> None:
-    assert same_expression(written, HINDERED) is same
+    assert same_expression(written, BLOCKING) is same

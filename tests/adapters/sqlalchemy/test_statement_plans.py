@@ -70,7 +70,7 @@ def test_on_postgresql_newcomers_are_looked_for_once(postgresql: OutboxDatabase)
         )
     _block_many(postgresql)
     dialect = outbox_dialect(postgresql.table, postgresql.engine.dialect)
-    text = dialect.statements.lock_newcomers.text.replace("{table}", postgresql.quoted_table)
+    text = dialect.statements.lock_blocked.text.replace("{table}", postgresql.quoted_table)
 
     with postgresql.engine.connect() as connection:
         explain = sa.text(f"EXPLAIN (ANALYZE, FORMAT JSON) {text}")
@@ -92,7 +92,7 @@ def test_on_mariadb_newcomers_of_a_hot_aggregate_look_for_its_dead_letter_once(
     store = mariadb.store()
     store.store([a_message(f"a{n}", of="a", version=n) for n in range(_BLOCKED)])
     assert len(store.claim_pending(batch_size=_DUE, lease=_A_MINUTE)) == _DUE
-    statement = outbox_dialect(mariadb.table, mariadb.engine.dialect).statements.lock_newcomers
+    statement = outbox_dialect(mariadb.table, mariadb.engine.dialect).statements.lock_blocked
 
     with mariadb.engine.begin() as connection:
         before = _rows_read(connection)

@@ -394,7 +394,7 @@ def test_a_server_that_is_too_old_is_named() -> None:
         dialect.server_version_info = server
         dialect.is_mariadb = is_mariadb  # type: ignore[attr-defined]  # known when connected
         table = OutboxDatabase(sa.create_engine("mysql+pymysql://"), sa.Table("t", sa.MetaData()))
-        assert MySqlDialect.for_table(table.table, dialect).serves(dialect) is serves
+        assert MySqlDialect.for_table(table.table, dialect).supports(dialect) is serves
 
 
 @pytest.mark.service("mariadb")

@@ -10,9 +10,9 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation, d
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import (
+    BLOCKING,
     DUE,
     FAILED,
-    HINDERED,
     UNSENT,
     ddl,
     metadata,
@@ -48,7 +48,7 @@ def test_postgresql_has_partial_indexes_and_a_sequence_without_blocks() -> None:
             ("due", "due_at, id", DUE),
             ("ended", "sent_at", "sent_at IS NOT NULL"),
             ("failed", "id", FAILED),
-            ("hindered", "aggregate_type, aggregate_id, id", HINDERED),
+            ("hindered", "aggregate_type, aggregate_id, id", BLOCKING),
             ("unsent", "aggregate_type, aggregate_id, id", UNSENT),
         )
     ]

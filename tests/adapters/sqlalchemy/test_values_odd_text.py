@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pragmatic_ddd.ports import OutboxMessage, Reservation
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered, failed
 from pragmatic_ddd.testing.outbox_store.binding import row
-from pragmatic_ddd_sqlalchemy.tables import LONGEST_ERROR, LONGEST_KEY, LONGEST_RECEIPT
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MAX_RECEIPT_LENGTH
 from tests.adapters.sqlalchemy.outboxes import (
     lasting_outbox,  # noqa: F401  # a fixture
     lax_mariadb_engine,
@@ -196,12 +196,12 @@ def _check_errors_and_receipts(database: OutboxDatabase) -> None:
         words = text if text.strip() else f"{text!r} is refused"
         assert store.skip([skipped], by=words[:50], reason=words) == 1
 
-        assert row(store, sent).receipt == _kept(text, LONGEST_RECEIPT)
-        assert row(store, tried).last_error == _kept(text, LONGEST_ERROR)
-        assert row(store, dead).last_error == _kept(text, LONGEST_ERROR)
-        note = f"skipped by {words[:50]}: {words}"[:LONGEST_ERROR]
-        expected = f"{note} | {_kept(text, LONGEST_ERROR)}"
-        assert row(store, skipped).last_error == _kept(expected, LONGEST_ERROR)
+        assert row(store, sent).receipt == _kept(text, MAX_RECEIPT_LENGTH)
+        assert row(store, tried).last_error == _kept(text, MAX_ERROR_LENGTH)
+        assert row(store, dead).last_error == _kept(text, MAX_ERROR_LENGTH)
+        note = f"skipped by {words[:50]}: {words}"[:MAX_ERROR_LENGTH]
+        expected = f"{note} | {_kept(text, MAX_ERROR_LENGTH)}"
+        assert row(store, skipped).last_error == _kept(expected, MAX_ERROR_LENGTH)
 
 
 def test_no_error_or_receipt_stops_a_result_from_being_written(
@@ -218,7 +218,7 @@ def test_a_lax_server_keeps_no_less_of_errors_and_receipts() -> None:
 
 @pytest.mark.service("mariadb")
 def test_an_id_that_is_too_long_does_not_name_the_message_that_it_begins_with() -> None:
-    longest = "x" * LONGEST_KEY
+    longest = "x" * MAX_KEY_LENGTH
     with outbox_database(lax_mariadb_engine()) as database:
         store = database.store()
         store.store([a_message(longest)])
