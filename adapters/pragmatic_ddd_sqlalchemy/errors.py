@@ -69,6 +69,46 @@ _PERMANENT_TYPES = (DataError, IntegrityError, NotSupportedError, ProgrammingErr
 # Reports an outdated prepared statement, under the generic SQLSTATE 0A000.
 _CHANGED_PLAN = "RevalidateCachedQuery"
 
+# Key in ``Table.info``: the name of the function that returns the table's DDL.
+DDL = "pragmatic_ddd.ddl"
+
+
+class RefusedByDatabaseError(OutboxStoreError):
+    """The database rejected the statement and would reject it again. Nothing was changed."""
+
+    retryable: ClassVar[bool] = False
+
+
+class SerializationFailureError(ConcurrencyError, OutboxStoreError):
+    """The database rolled back the transaction in favor of a concurrent one. Safe to retry."""
+
+
+class InsertDisconnectedError(OperationalError, OutboxStoreError):
+    """A session lost its connection while inserting events, before COMMIT. Safe to retry.
+
+    Also SQLAlchemy's error, which callers of ``Session.commit()`` expect for a lost connection.
+    """
+
+
+class ColumnValueError(InfrastructureError, DontWrapMixin):
+    """A value is invalid for its column type.
+
+    If the value was being written or compared, the statement was not sent. If it was being read,
+    the row was not loaded. SQLAlchemy does not wrap this error.
+
+    Attributes:
+        column_type: A description of the values that the column holds.
+        reason: The value and the rule that it violates.
+    """
+
+    def __init__(self, column_type: str, reason: str) -> None:
+        super().__init__(column_type, reason)
+        self.column_type = column_type
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"invalid value for a column of {self.column_type}: {self.reason}"
+
 
 def server_code(error: BaseException | None) -> str | int | None:
     """Return the MySQL error number or PostgreSQL SQLSTATE behind a SQLAlchemy error."""
@@ -120,62 +160,6 @@ def is_commit_outcome_unknown(error: BaseException) -> bool:
         return isinstance(error, CommitOutcomeUnknownError)
     is_unconfirmed = error.connection_invalidated or server_code(error) in _UNKNOWN_OUTCOME
     return is_unconfirmed and error.statement is None
-
-
-def _first_argument(error: DBAPIError) -> object:
-    return next(iter(getattr(error.orig, "args", ())), None)
-
-
-def _routine(error: DBAPIError) -> object:
-    """Return the name of the PostgreSQL function that reported the error."""
-    first = _first_argument(error)
-    if isinstance(first, dict):  # pg8000
-        return first.get("R")
-    if diagnostic := getattr(error.orig, "diag", None):  # psycopg, psycopg2
-        return diagnostic.source_function
-    cause = getattr(error.orig, "__cause__", None)  # asyncpg
-    return getattr(cause, "server_source_function", None)
-
-
-# Key in ``Table.info``: the name of the function that returns the table's DDL.
-DDL = "pragmatic_ddd.ddl"
-
-
-class RefusedByDatabaseError(OutboxStoreError):
-    """The database rejected the statement and would reject it again. Nothing was changed."""
-
-    retryable: ClassVar[bool] = False
-
-
-class SerializationFailureError(ConcurrencyError, OutboxStoreError):
-    """The database rolled back the transaction in favor of a concurrent one. Safe to retry."""
-
-
-class InsertDisconnectedError(OperationalError, OutboxStoreError):
-    """A session lost its connection while inserting events, before COMMIT. Safe to retry.
-
-    Also SQLAlchemy's error, which callers of ``Session.commit()`` expect for a lost connection.
-    """
-
-
-class ColumnValueError(InfrastructureError, DontWrapMixin):
-    """A value is invalid for its column type.
-
-    If the value was being written or compared, the statement was not sent. If it was being read,
-    the row was not loaded. SQLAlchemy does not wrap this error.
-
-    Attributes:
-        column_type: A description of the values that the column holds.
-        reason: The value and the rule that it violates.
-    """
-
-    def __init__(self, column_type: str, reason: str) -> None:
-        super().__init__(column_type, reason)
-        self.column_type = column_type
-        self.reason = reason
-
-    def __str__(self) -> str:
-        return f"invalid value for a column of {self.column_type}: {self.reason}"
 
 
 @contextlib.contextmanager
@@ -262,3 +246,18 @@ def _is_missing(table: sa.Table, error: DBAPIError) -> bool:
     text = str(error.orig)
     is_missing_table = server_code(error) in _MISSING_TABLE or "no such table: " in text
     return is_missing_table and table.name in text
+
+
+def _first_argument(error: DBAPIError) -> object:
+    return next(iter(getattr(error.orig, "args", ())), None)
+
+
+def _routine(error: DBAPIError) -> object:
+    """Return the name of the PostgreSQL function that reported the error."""
+    first = _first_argument(error)
+    if isinstance(first, dict):  # pg8000
+        return first.get("R")
+    if diagnostic := getattr(error.orig, "diag", None):  # psycopg, psycopg2
+        return diagnostic.source_function
+    cause = getattr(error.orig, "__cause__", None)  # asyncpg
+    return getattr(cause, "server_source_function", None)

@@ -62,33 +62,6 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 MessageWriter = Callable[[OutboxMessage], object]
 
 
-def _session_writer(session: OutboxSession) -> MessageWriter:
-    """Return a writer that buffers messages until the session commits."""
-
-    def write(message: OutboxMessage) -> None:
-        session.outbox_work.record(session, _without_position(message))
-
-    return write
-
-
-def _connection_writer(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> MessageWriter:
-    """Return a writer that inserts messages immediately, in the connection's transaction."""
-    watch_errors(connection.dialect)
-
-    def write(message: OutboxMessage) -> None:
-        check_same_database(connection.engine, store.engine)
-        if is_autocommit(connection):
-            raise UnitOfWorkError("the connection is in AUTOCOMMIT: record events in a transaction")
-        store.store_in(connection, [_without_position(message)])
-
-    return write
-
-
-def _without_position(message: OutboxMessage) -> OutboxMessage:
-    # With a version the row could be claimed on insert, which is safe only after a version check.
-    return attrs.evolve(message, aggregate_version=None, event_index=0)
-
-
 class IAsyncSessions(Protocol):
     """The part of ``async_sessionmaker`` used here. Importing that class requires greenlet."""
 
@@ -222,3 +195,30 @@ def _check_same_table(store: SqlAlchemyOutboxStore, eager_store: object) -> None
             "EagerOutboxPublisher for each store"
         )
         raise ConfigurationError([problem])
+
+
+def _session_writer(session: OutboxSession) -> MessageWriter:
+    """Return a writer that buffers messages until the session commits."""
+
+    def write(message: OutboxMessage) -> None:
+        session.outbox_work.record(session, _without_position(message))
+
+    return write
+
+
+def _connection_writer(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> MessageWriter:
+    """Return a writer that inserts messages immediately, in the connection's transaction."""
+    watch_errors(connection.dialect)
+
+    def write(message: OutboxMessage) -> None:
+        check_same_database(connection.engine, store.engine)
+        if is_autocommit(connection):
+            raise UnitOfWorkError("the connection is in AUTOCOMMIT: record events in a transaction")
+        store.store_in(connection, [_without_position(message)])
+
+    return write
+
+
+def _without_position(message: OutboxMessage) -> OutboxMessage:
+    # With a version the row could be claimed on insert, which is safe only after a version check.
+    return attrs.evolve(message, aggregate_version=None, event_index=0)

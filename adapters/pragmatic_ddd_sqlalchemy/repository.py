@@ -30,21 +30,6 @@ from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
-
-def delete(session: Session, aggregate: AggregateRoot) -> None:
-    """Mark an aggregate and its cascaded children for deletion at the next flush.
-
-    Pending children are expunged. SQLAlchemy would otherwise insert them for the deleted aggregate.
-    """
-    session.delete(aggregate)
-    state = attributes.instance_state(aggregate)
-    with session.no_autoflush:
-        children = [child for child, *_ in state.mapper.cascade_iterator("delete", state)]
-    for child in children:
-        if attributes.instance_state(child).key is None and child in session:
-            session.expunge(child)
-
-
 _VERSION = "version"
 
 
@@ -158,6 +143,20 @@ class Repository(Generic[AggregateT]):
 
     def _attribute(self, column: Any) -> Any:  # noqa: ANN401  # as in SQLAlchemy
         return getattr(self.aggregate_type, self._mapper.get_property_by_column(column).key)
+
+
+def delete(session: Session, aggregate: AggregateRoot) -> None:
+    """Mark an aggregate and its cascaded children for deletion at the next flush.
+
+    Pending children are expunged. SQLAlchemy would otherwise insert them for the deleted aggregate.
+    """
+    session.delete(aggregate)
+    state = attributes.instance_state(aggregate)
+    with session.no_autoflush:
+        children = [child for child, *_ in state.mapper.cascade_iterator("delete", state)]
+    for child in children:
+        if attributes.instance_state(child).key is None and child in session:
+            session.expunge(child)
 
 
 @contextlib.contextmanager

@@ -29,153 +29,8 @@ _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 NO_TOKEN = "nobody"  # noqa: S105  # not a secret
 _BITS = {"aggregate_version": 64, "event_index": 32, "event_version": 32}
 
-
 _INT32_LIMIT = 1 << 31
 _LIMITS = {name: 1 << (bits - 1) for name, bits in _BITS.items()}
-
-
-def truncated(text: str, length: int) -> str:
-    """Truncate text to ``length`` and replace characters that cannot be stored."""
-    text = text[:length]
-    if _UNSTORABLE.search(text) is None:
-        return text
-    return _UNSTORABLE.sub("\N{REPLACEMENT CHARACTER}", text)
-
-
-def distinct_keys(values: Iterable[str]) -> list[str]:
-    """Return the distinct values that are valid keys, in their original order."""
-    return [value for value in dict.fromkeys(values) if _is_valid_key(value, MAX_KEY_LENGTH)]
-
-
-def checked_token(claim_token: str) -> str:
-    """Return the claim token if every database stores it unchanged.
-
-    Raises:
-        RefusedByDatabaseError: The token is invalid or reserved.
-    """
-    if claim_token == NO_TOKEN:
-        raise RefusedByDatabaseError(f"claim token {NO_TOKEN!r} is reserved: use a different token")
-    if not _is_valid_key(claim_token, MAX_TOKEN_LENGTH):
-        raise _invalid_key("claim token", claim_token, MAX_TOKEN_LENGTH)
-    return claim_token
-
-
-def check_within_horizon(duration: dt.timedelta, horizon: dt.timedelta, name: str) -> None:
-    """Check that a duration does not make a row due beyond the horizon.
-
-    Raises:
-        ValueError: It does. Maintenance would mistake that for a backward step of the clock.
-    """
-    if duration > horizon:
-        raise ValueError(
-            f"{name} must not exceed the store's horizon of {horizon}, got {duration}: increase "
-            "the horizon"
-        )
-
-
-def checked_text(name: str, value: str) -> str:
-    """Return a key if every database stores and compares it exactly.
-
-    Raises:
-        RefusedByDatabaseError: The key is invalid.
-    """
-    if _is_valid_key(value, MAX_KEY_LENGTH):
-        return value
-    raise _invalid_key(name, value, MAX_KEY_LENGTH)
-
-
-def _is_trivially_valid(message: OutboxMessage) -> bool:
-    """Check the common case quickly. If this returns false, check each field separately."""
-    keys = message.message_id, message.aggregate_type, message.aggregate_id, message.event_type
-    try:
-        text = "".join(keys)
-    except TypeError:  # a key is not a string
-        return False
-    if not (text.isascii() and len(text) <= MAX_KEY_LENGTH and all(keys)):
-        return False
-    version, index = message.aggregate_version, message.event_index
-    return (
-        not (" " in text or "\0" in text)
-        and type(index) is type(message.event_version) is int
-        and 0 <= index < _INT32_LIMIT
-        and 0 <= message.event_version < _INT32_LIMIT
-        and (version is None or (type(version) is int and 0 <= version < _INT32_LIMIT))
-    )
-
-
-def checked_key(message: OutboxMessage, key: str) -> str:
-    """Return a key field of a message if every database stores and compares it exactly."""
-    value: str = getattr(message, key)
-    if not isinstance(value, str):
-        raise RefusedByDatabaseError(
-            f"{key}{_of_message(message)} must be a string, got {reprlib.repr(value)}"
-        )
-    if _is_valid_key(value, MAX_KEY_LENGTH):
-        return value
-    raise _invalid_key(key, value, MAX_KEY_LENGTH, _of_message(message))
-
-
-def checked_number(message: OutboxMessage, name: str) -> int | None:
-    """Return an integer field of a message if it fits its column."""
-    value: object = getattr(message, name)
-    if value is None and name == "aggregate_version":
-        return None
-    # On overflow SQLite stores a float, and non-strict MySQL and MariaDB clamp the value.
-    limit = _LIMITS[name]
-    if isinstance(value, bool) or not isinstance(value, int) or not -limit <= value < limit:
-        raise RefusedByDatabaseError(
-            f"{name}{_of_message(message)} must be a {_BITS[name]}-bit integer, got "
-            f"{reprlib.repr(value)}"
-        )
-    return int(value)  # a subclass of int may override __str__
-
-
-def _headers_text(message: OutboxMessage) -> str:
-    if not message.headers:
-        return "{}"
-    if not isinstance(message.headers, Mapping):
-        raise RefusedByDatabaseError(
-            f"headers{_of_message(message)} must be a mapping of strings to strings, got "
-            f"{reprlib.repr(message.headers)}"
-        )
-    for name, value in message.headers.items():
-        if not (_is_storable(name) and _is_storable(value)):
-            raise RefusedByDatabaseError(
-                f"headers{_of_message(message)} must be strings without NUL or lone surrogates, "
-                f"got {name!a:.60}: {value!a:.60}"
-            )
-    return json.dumps(dict(message.headers))
-
-
-def _payload_text(message: OutboxMessage) -> str:
-    try:
-        return message.payload.decode()
-    except UnicodeDecodeError as error:
-        raise RefusedByDatabaseError(
-            f"payload of message {message.message_id!r} is not UTF-8 text: {error}"
-        ) from error
-
-
-def _is_valid_key(key: str, max_length: int) -> bool:
-    # MySQL and MariaDB ignore trailing spaces when they compare keys.
-    fits = 1 <= len(key) <= max_length and key[-1] != " "
-    return fits and (key.isascii() or _UNSTORABLE.search(key) is None) and "\0" not in key
-
-
-def _invalid_key(name: str, value: str, max_length: int, where: str = "") -> RefusedByDatabaseError:
-    return RefusedByDatabaseError(
-        f"{name}{where} must have 1 to {max_length} characters and no NUL, lone surrogate or "
-        f"trailing space, got {truncated(value, max_length)!r}"
-    )
-
-
-def _is_storable(text: object) -> bool:
-    return isinstance(text, str) and not _UNSTORABLE.search(text)
-
-
-def _of_message(message: OutboxMessage) -> str:
-    return f" of message {truncated(str(message.message_id), MAX_KEY_LENGTH)!r}"
-
 
 # The order matters: rows are unpacked by position, which is three times as fast as by name.
 CLAIMED_COLUMNS = (
@@ -216,27 +71,8 @@ _KEYS = ("message_id", "aggregate_type", "aggregate_id", "event_type")
 # takes at most four bytes of a statement.
 _MAX_BATCH_LENGTH = 250_000
 
-
 # json.dumps() would create an encoder on every call.
 _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
-
-
-def as_json(value: object) -> str:
-    """Encode a batch as a single JSON parameter."""
-    return _encode(value)
-
-
-def batches(values: Sequence[object]) -> Iterator[str]:
-    """Encode values as JSON parameters, split if necessary to fit any server's packet size."""
-    if not values:
-        return
-    text = as_json(values)
-    if len(text) <= _MAX_BATCH_LENGTH or len(values) == 1:
-        yield text
-    else:
-        half = len(values) // 2
-        yield from batches(values[:half])
-        yield from batches(values[half:])
 
 
 def row_of(message: OutboxMessage) -> dict[str, Any]:
@@ -260,19 +96,6 @@ def row_of(message: OutboxMessage) -> dict[str, Any]:
         row |= {key: checked_key(message, key) for key in _KEYS}
         row |= {name: checked_number(message, name) for name in _BITS}
     return row
-
-
-def fence_of(claimed: ClaimedMessage) -> dict[str, object]:
-    """Return the row id and claim token that fence an update."""
-    return {"id": claimed.id, "claim_token": claimed.claim_token}
-
-
-def failure_of(failed: FailedTry) -> dict[str, object]:
-    """Return the parameters that record a failed attempt."""
-    return fence_of(failed.claimed) | {
-        "error": truncated(failed.error, MAX_ERROR_LENGTH),
-        "counted": int(failed.counted),
-    }
 
 
 def message_of(values: Sequence[Any]) -> OutboxMessage:
@@ -346,6 +169,180 @@ def entry_of(row: Row) -> OutboxEntry:
         sent_at=None if sent_at is None else _utc(sent_at),
         receipt=receipt,
     )
+
+
+def fence_of(claimed: ClaimedMessage) -> dict[str, object]:
+    """Return the row id and claim token that fence an update."""
+    return {"id": claimed.id, "claim_token": claimed.claim_token}
+
+
+def failure_of(failed: FailedTry) -> dict[str, object]:
+    """Return the parameters that record a failed attempt."""
+    return fence_of(failed.claimed) | {
+        "error": truncated(failed.error, MAX_ERROR_LENGTH),
+        "counted": int(failed.counted),
+    }
+
+
+def as_json(value: object) -> str:
+    """Encode a batch as a single JSON parameter."""
+    return _encode(value)
+
+
+def batches(values: Sequence[object]) -> Iterator[str]:
+    """Encode values as JSON parameters, split if necessary to fit any server's packet size."""
+    if not values:
+        return
+    text = as_json(values)
+    if len(text) <= _MAX_BATCH_LENGTH or len(values) == 1:
+        yield text
+    else:
+        half = len(values) // 2
+        yield from batches(values[:half])
+        yield from batches(values[half:])
+
+
+def truncated(text: str, length: int) -> str:
+    """Truncate text to ``length`` and replace characters that cannot be stored."""
+    text = text[:length]
+    if _UNSTORABLE.search(text) is None:
+        return text
+    return _UNSTORABLE.sub("\N{REPLACEMENT CHARACTER}", text)
+
+
+def distinct_keys(values: Iterable[str]) -> list[str]:
+    """Return the distinct values that are valid keys, in their original order."""
+    return [value for value in dict.fromkeys(values) if _is_valid_key(value, MAX_KEY_LENGTH)]
+
+
+def checked_token(claim_token: str) -> str:
+    """Return the claim token if every database stores it unchanged.
+
+    Raises:
+        RefusedByDatabaseError: The token is invalid or reserved.
+    """
+    if claim_token == NO_TOKEN:
+        raise RefusedByDatabaseError(f"claim token {NO_TOKEN!r} is reserved: use a different token")
+    if not _is_valid_key(claim_token, MAX_TOKEN_LENGTH):
+        raise _invalid_key("claim token", claim_token, MAX_TOKEN_LENGTH)
+    return claim_token
+
+
+def check_within_horizon(duration: dt.timedelta, horizon: dt.timedelta, name: str) -> None:
+    """Check that a duration does not make a row due beyond the horizon.
+
+    Raises:
+        ValueError: It does. Maintenance would mistake that for a backward step of the clock.
+    """
+    if duration > horizon:
+        raise ValueError(
+            f"{name} must not exceed the store's horizon of {horizon}, got {duration}: increase "
+            "the horizon"
+        )
+
+
+def checked_text(name: str, value: str) -> str:
+    """Return a key if every database stores and compares it exactly.
+
+    Raises:
+        RefusedByDatabaseError: The key is invalid.
+    """
+    if _is_valid_key(value, MAX_KEY_LENGTH):
+        return value
+    raise _invalid_key(name, value, MAX_KEY_LENGTH)
+
+
+def checked_key(message: OutboxMessage, key: str) -> str:
+    """Return a key field of a message if every database stores and compares it exactly."""
+    value: str = getattr(message, key)
+    if not isinstance(value, str):
+        raise RefusedByDatabaseError(
+            f"{key}{_of_message(message)} must be a string, got {reprlib.repr(value)}"
+        )
+    if _is_valid_key(value, MAX_KEY_LENGTH):
+        return value
+    raise _invalid_key(key, value, MAX_KEY_LENGTH, _of_message(message))
+
+
+def checked_number(message: OutboxMessage, name: str) -> int | None:
+    """Return an integer field of a message if it fits its column."""
+    value: object = getattr(message, name)
+    if value is None and name == "aggregate_version":
+        return None
+    # On overflow SQLite stores a float, and non-strict MySQL and MariaDB clamp the value.
+    limit = _LIMITS[name]
+    if isinstance(value, bool) or not isinstance(value, int) or not -limit <= value < limit:
+        raise RefusedByDatabaseError(
+            f"{name}{_of_message(message)} must be a {_BITS[name]}-bit integer, got "
+            f"{reprlib.repr(value)}"
+        )
+    return int(value)  # a subclass of int may override __str__
+
+
+def _is_trivially_valid(message: OutboxMessage) -> bool:
+    """Check the common case quickly. If this returns false, check each field separately."""
+    keys = message.message_id, message.aggregate_type, message.aggregate_id, message.event_type
+    try:
+        text = "".join(keys)
+    except TypeError:  # a key is not a string
+        return False
+    if not (text.isascii() and len(text) <= MAX_KEY_LENGTH and all(keys)):
+        return False
+    version, index = message.aggregate_version, message.event_index
+    return (
+        not (" " in text or "\0" in text)
+        and type(index) is type(message.event_version) is int
+        and 0 <= index < _INT32_LIMIT
+        and 0 <= message.event_version < _INT32_LIMIT
+        and (version is None or (type(version) is int and 0 <= version < _INT32_LIMIT))
+    )
+
+
+def _headers_text(message: OutboxMessage) -> str:
+    if not message.headers:
+        return "{}"
+    if not isinstance(message.headers, Mapping):
+        raise RefusedByDatabaseError(
+            f"headers{_of_message(message)} must be a mapping of strings to strings, got "
+            f"{reprlib.repr(message.headers)}"
+        )
+    for name, value in message.headers.items():
+        if not (_is_storable(name) and _is_storable(value)):
+            raise RefusedByDatabaseError(
+                f"headers{_of_message(message)} must be strings without NUL or lone surrogates, "
+                f"got {name!a:.60}: {value!a:.60}"
+            )
+    return json.dumps(dict(message.headers))
+
+
+def _payload_text(message: OutboxMessage) -> str:
+    try:
+        return message.payload.decode()
+    except UnicodeDecodeError as error:
+        raise RefusedByDatabaseError(
+            f"payload of message {message.message_id!r} is not UTF-8 text: {error}"
+        ) from error
+
+
+def _is_valid_key(key: str, max_length: int) -> bool:
+    # MySQL and MariaDB ignore trailing spaces when they compare keys.
+    fits = 1 <= len(key) <= max_length and key[-1] != " "
+    return fits and (key.isascii() or _UNSTORABLE.search(key) is None) and "\0" not in key
+
+
+def _invalid_key(name: str, value: str, max_length: int, where: str = "") -> RefusedByDatabaseError:
+    return RefusedByDatabaseError(
+        f"{name}{where} must have 1 to {max_length} characters and no NUL, lone surrogate or "
+        f"trailing space, got {truncated(value, max_length)!r}"
+    )
+
+
+def _is_storable(text: object) -> bool:
+    return isinstance(text, str) and not _UNSTORABLE.search(text)
+
+
+def _of_message(message: OutboxMessage) -> str:
+    return f" of message {truncated(str(message.message_id), MAX_KEY_LENGTH)!r}"
 
 
 def _headers_of(text: str) -> dict[str, str]:

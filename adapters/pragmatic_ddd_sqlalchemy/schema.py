@@ -40,19 +40,6 @@ _NORMALIZATIONS = (
     (re.compile(r"""[\s()`"\[\]]"""), ""),
 )
 
-
-def same_expression(one: str, other: str) -> bool:
-    """Compare two SQL conditions, ignoring casts, identifier quotes, parentheses and spaces."""
-    return _normalized(one) == _normalized(other)
-
-
-def _normalized(expression: str) -> str:
-    plain = expression.lower()
-    for written, rewritten in _NORMALIZATIONS:
-        plain = written.sub(rewritten, plain)
-    return plain
-
-
 _CatalogCheck = Callable[[sa.Connection, sa.Table], Iterator[str]]
 
 _SEQUENCE = sa.text("""
@@ -76,115 +63,9 @@ WHERE table_schema = COALESCE(:schema, DATABASE()) AND table_name = :name
 
 _SQLITE_TABLE = sa.text("SELECT sql FROM sqlite_master WHERE type = 'table' AND name = :name")
 
-
-def _catalog_check(dialect_name: str) -> _CatalogCheck:
-    """Return the function that checks the system catalog of this database."""
-    return {
-        "postgresql": _postgresql_problems,
-        "mysql": _mysql_problems,
-        "mariadb": _mysql_problems,
-        "sqlite": _sqlite_problems,
-    }[dialect_name]
-
-
-def _postgresql_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
-    # Not the dialect's quoting, which doubles percent signs for use in a statement's text.
-    parts = [part.replace('"', '""') for part in (table.schema, table.name) if part]
-    quoted = {"table": ".".join(f'"{part}"' for part in parts)}
-    sequence = connection.execute(_SEQUENCE, quoted).one_or_none()
-    if sequence is None:
-        yield "id must be an identity column, or have a sequence that it owns"
-    else:
-        cache, increment, cycles = sequence
-        if cache != 1:
-            yield (
-                f"the sequence of id must have CACHE 1, not {cache}: ids determine the event order"
-            )
-        if increment < 1 or cycles:
-            yield "the sequence of id must be ascending and must not cycle"
-    if connection.execute(_PERSISTENCE, quoted).scalar_one() not in ("p", b"p"):
-        yield "the table must be logged and permanent, or a crash would lose its rows"
-    encoding = connection.execute(_SERVER_ENCODING).scalar_one()
-    if encoding != "UTF8":
-        yield f"the database encoding must be UTF8, not {encoding}"
-    yield from limits_of(connection).problems
-
-
-def _mysql_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
-    where = {"schema": table.schema, "name": table.name}
-    engine = connection.execute(_MYSQL_ENGINE, where).scalar_one()
-    if engine != "InnoDB":
-        yield f"the table must use InnoDB, not {engine}: the outbox requires transactions"
-    columns = {row.name: row for row in connection.execute(_MYSQL_COLUMNS, where)}
-    for name, column in columns.items():
-        if name in table.columns and column.collation is not None:
-            yield from _collation_problems(name, str(column.collation))
-    for name, (kind, value) in GENERATED.items():
-        live = columns.get(name)
-        is_stored = live is not None and "STORED" in str(live.extra).upper()
-        if live is None or not is_stored or not same_expression(str(live.expression), value):
-            yield f"column {name} must be {kind} GENERATED ALWAYS AS ({value}) STORED"
-    yield from limits_of(connection).problems
-
-
-def _collation_problems(name: str, collation: str) -> Iterator[str]:
-    if not (collation.startswith("utf8mb4_") and collation.endswith("_bin")):
-        yield (
-            f"column {name} must use utf8mb4 with a binary collation such as utf8mb4_bin, not "
-            f"{collation}"
-        )
-
-
-def _sqlite_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
-    sql = str(connection.execute(_SQLITE_TABLE, {"name": table.name}).scalar())
-    if "AUTOINCREMENT" not in sql.upper():
-        yield "id must be INTEGER PRIMARY KEY AUTOINCREMENT, so that ids are never reused"
-
-
 AnyType = sa.types.TypeEngine[Any]
 
 _MICROSECONDS = 6
-
-
-def _type_problem(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> str | None:
-    """Describe the problem with a live column's type, or return ``None`` if there is none."""
-    if dialect_name == "sqlite" or _is_sufficient(column, live, dialect_name):
-        return None
-    wanted = column.type.compile(dialect=_dialect(dialect_name))
-    return f"column {column.name} is {live!r}, but must be {wanted}"
-
-
-def _is_sufficient(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> bool:
-    # Only the MySQL variants of the text types specify a length.
-    wanted = column.type.dialect_impl(_dialect("mysql"))
-    if isinstance(wanted, sa.DateTime):
-        if dialect_name == "postgresql":
-            return isinstance(live, sa.DateTime) and live.timezone
-        return isinstance(live, mysql.DATETIME) and live.fsp == _MICROSECONDS
-    if isinstance(wanted, sa.Integer):
-        large = isinstance(wanted, sa.BigInteger)
-        return isinstance(live, sa.BigInteger if large else sa.Integer)
-    if isinstance(wanted, mysql.LONGTEXT):
-        return _is_unbounded_text(live, dialect_name)
-    if not isinstance(live, sa.String) or isinstance(live, sa.CHAR):
-        return False
-    return live.length is None or live.length >= _length(wanted)
-
-
-def _is_unbounded_text(live: AnyType, dialect_name: str) -> bool:
-    if dialect_name == "postgresql":
-        return isinstance(live, sa.String) and live.length is None
-    return isinstance(live, mysql.LONGTEXT)
-
-
-def _length(wanted: AnyType) -> int:
-    return (isinstance(wanted, sa.String) and wanted.length) or 0
-
-
-def _dialect(name: str) -> sa.Dialect:
-    driver = "psycopg" if name == "postgresql" else "pymysql"
-    return sa.make_url(f"{name}+{driver}://").get_dialect()()
-
 
 _BY_AGGREGATE = ("aggregate_type", "aggregate_id", "id")
 _PARTIAL_INDEXES: dict[str, tuple[tuple[str, ...], str]] = {
@@ -308,3 +189,119 @@ def _generated_index_problems(table: sa.Table, indexes: list[Any]) -> Iterator[s
         name = index_name(table, suffix)
         if live.get(name) != columns:
             yield f"missing index {name} on ({', '.join(columns)})"
+
+
+def same_expression(one: str, other: str) -> bool:
+    """Compare two SQL conditions, ignoring casts, identifier quotes, parentheses and spaces."""
+    return _normalized(one) == _normalized(other)
+
+
+def _normalized(expression: str) -> str:
+    plain = expression.lower()
+    for written, rewritten in _NORMALIZATIONS:
+        plain = written.sub(rewritten, plain)
+    return plain
+
+
+def _catalog_check(dialect_name: str) -> _CatalogCheck:
+    """Return the function that checks the system catalog of this database."""
+    return {
+        "postgresql": _postgresql_problems,
+        "mysql": _mysql_problems,
+        "mariadb": _mysql_problems,
+        "sqlite": _sqlite_problems,
+    }[dialect_name]
+
+
+def _postgresql_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    # Not the dialect's quoting, which doubles percent signs for use in a statement's text.
+    parts = [part.replace('"', '""') for part in (table.schema, table.name) if part]
+    quoted = {"table": ".".join(f'"{part}"' for part in parts)}
+    sequence = connection.execute(_SEQUENCE, quoted).one_or_none()
+    if sequence is None:
+        yield "id must be an identity column, or have a sequence that it owns"
+    else:
+        cache, increment, cycles = sequence
+        if cache != 1:
+            yield (
+                f"the sequence of id must have CACHE 1, not {cache}: ids determine the event order"
+            )
+        if increment < 1 or cycles:
+            yield "the sequence of id must be ascending and must not cycle"
+    if connection.execute(_PERSISTENCE, quoted).scalar_one() not in ("p", b"p"):
+        yield "the table must be logged and permanent, or a crash would lose its rows"
+    encoding = connection.execute(_SERVER_ENCODING).scalar_one()
+    if encoding != "UTF8":
+        yield f"the database encoding must be UTF8, not {encoding}"
+    yield from limits_of(connection).problems
+
+
+def _mysql_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    where = {"schema": table.schema, "name": table.name}
+    engine = connection.execute(_MYSQL_ENGINE, where).scalar_one()
+    if engine != "InnoDB":
+        yield f"the table must use InnoDB, not {engine}: the outbox requires transactions"
+    columns = {row.name: row for row in connection.execute(_MYSQL_COLUMNS, where)}
+    for name, column in columns.items():
+        if name in table.columns and column.collation is not None:
+            yield from _collation_problems(name, str(column.collation))
+    for name, (kind, value) in GENERATED.items():
+        live = columns.get(name)
+        is_stored = live is not None and "STORED" in str(live.extra).upper()
+        if live is None or not is_stored or not same_expression(str(live.expression), value):
+            yield f"column {name} must be {kind} GENERATED ALWAYS AS ({value}) STORED"
+    yield from limits_of(connection).problems
+
+
+def _collation_problems(name: str, collation: str) -> Iterator[str]:
+    if not (collation.startswith("utf8mb4_") and collation.endswith("_bin")):
+        yield (
+            f"column {name} must use utf8mb4 with a binary collation such as utf8mb4_bin, not "
+            f"{collation}"
+        )
+
+
+def _sqlite_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    sql = str(connection.execute(_SQLITE_TABLE, {"name": table.name}).scalar())
+    if "AUTOINCREMENT" not in sql.upper():
+        yield "id must be INTEGER PRIMARY KEY AUTOINCREMENT, so that ids are never reused"
+
+
+def _type_problem(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> str | None:
+    """Describe the problem with a live column's type, or return ``None`` if there is none."""
+    if dialect_name == "sqlite" or _is_sufficient(column, live, dialect_name):
+        return None
+    wanted = column.type.compile(dialect=_dialect(dialect_name))
+    return f"column {column.name} is {live!r}, but must be {wanted}"
+
+
+def _is_sufficient(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> bool:
+    # Only the MySQL variants of the text types specify a length.
+    wanted = column.type.dialect_impl(_dialect("mysql"))
+    if isinstance(wanted, sa.DateTime):
+        if dialect_name == "postgresql":
+            return isinstance(live, sa.DateTime) and live.timezone
+        return isinstance(live, mysql.DATETIME) and live.fsp == _MICROSECONDS
+    if isinstance(wanted, sa.Integer):
+        large = isinstance(wanted, sa.BigInteger)
+        return isinstance(live, sa.BigInteger if large else sa.Integer)
+    if isinstance(wanted, mysql.LONGTEXT):
+        return _is_unbounded_text(live, dialect_name)
+    if not isinstance(live, sa.String) or isinstance(live, sa.CHAR):
+        return False
+    return live.length is None or live.length >= _length(wanted)
+
+
+def _is_unbounded_text(live: AnyType, dialect_name: str) -> bool:
+    if dialect_name == "postgresql":
+        return isinstance(live, sa.String) and live.length is None
+    return isinstance(live, mysql.LONGTEXT)
+
+
+def _length(wanted: AnyType) -> int:
+    return (isinstance(wanted, sa.String) and wanted.length) or 0
+
+
+def _dialect(name: str) -> sa.Dialect:
+    driver = "psycopg" if name == "postgresql" else "pymysql"
+    return sa.make_url(f"{name}+{driver}://").get_dialect()()

@@ -22,9 +22,10 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
 from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, refuse_unsafe
+from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
 from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH, id_segment_table
-from pragmatic_ddd_sqlalchemy.transactions import back_off, enable_failover
+from pragmatic_ddd_sqlalchemy.transactions import back_off
 
 T = TypeVar("T")
 

@@ -118,132 +118,6 @@ def ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
     return list(_outbox_statements(chosen, dialect))
 
 
-def dialect_named(name: str) -> sa.Dialect:
-    """Return the SQLAlchemy dialect of a supported database, or raise ``ValueError``."""
-    url = _DIALECT_URLS.get(name)
-    if url is None:
-        raise ValueError(
-            f"unsupported database {name!r}: expected one of {', '.join(_DIALECT_URLS)}"
-        )
-    return sa.make_url(url).get_dialect()()
-
-
-def index_name(table: sa.Table, suffix: str) -> str:
-    """Return the name of the table's index with this suffix, such as ``due``."""
-    return f"{table.name}_{suffix}"
-
-
-def _key_text() -> sa.types.TypeEngine[str]:
-    return exact_text(MAX_KEY_LENGTH)
-
-
-def exact_text(length: int) -> sa.types.TypeEngine[str]:
-    """Return a short text type with exact comparison. Only MySQL and MariaDB limit its length."""
-    return sa.Text().with_variant(
-        mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin"), *_MYSQL
-    )
-
-
-def long_text() -> sa.types.TypeEngine[str]:
-    """Return an unbounded text type with exact comparison."""
-    return sa.Text().with_variant(
-        mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin"), *_MYSQL
-    )
-
-
-def instant() -> sa.types.TypeEngine[dt.datetime]:
-    """Return a timestamp type with microseconds. Only PostgreSQL returns aware values."""
-    # Without fsp=6, MySQL rounds to whole seconds and MariaDB truncates.
-    return sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), *_MYSQL)
-
-
-def _innodb() -> dict[str, Any]:
-    """Return the options that make a table transactional on MySQL and MariaDB."""
-    options = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}
-    return {f"{dialect}_{key}": value for dialect in _MYSQL for key, value in options.items()}
-
-
-def _index_partially(table: sa.Table) -> None:
-    by_aggregate = (table.c.aggregate_type, table.c.aggregate_id, table.c.id)
-    for suffix, columns, rows in (
-        ("due", (table.c.due_at, table.c.id), DUE),
-        ("unsent", by_aggregate, UNSENT),
-        ("hindered", by_aggregate, BLOCKING),
-        ("failed", (table.c.id,), FAILED),
-    ):
-        predicate = sa.text(rows)
-        sa.Index(
-            index_name(table, suffix),
-            *columns,
-            postgresql_where=predicate,
-            sqlite_where=predicate,
-        ).ddl_if(callable_=_has_partial_indexes)
-    ended = table.c.sent_at
-    where = ended.is_not(None)
-    sa.Index(index_name(table, "ended"), ended, postgresql_where=where, sqlite_where=where)
-
-
-def _has_partial_indexes(*_: object, dialect: sa.Dialect, **__: object) -> bool:
-    return dialect.name in _PARTIAL
-
-
-def _has_generated_columns(*_: object, dialect: sa.Dialect, **__: object) -> bool:
-    return dialect.name in _MYSQL
-
-
-def _index_by_generated_columns(table: sa.Table) -> None:
-    alter = _generated_columns(table).execute_if(callable_=_has_generated_columns)
-    sa.event.listen(table, "after_create", alter)
-
-
-def _generated_columns(table: sa.Table) -> sa.schema.ExecutableDDLElement:
-    columns = [
-        f"ADD COLUMN {name} {kind} GENERATED ALWAYS AS ({value}) STORED"
-        for name, (kind, value) in GENERATED.items()
-    ]
-    keys = [
-        f"ADD KEY {_backticked(index_name(table, suffix))} ({', '.join(names)})"
-        for suffix, names in GENERATED_KEYS.items()
-    ]
-    alter: sa.schema.ExecutableDDLElement = sa.DDL(  # type: ignore[no-untyped-call]  # untyped in SQLAlchemy
-        "ALTER TABLE %(fullname)s\n  " + ",\n  ".join((*columns, *keys))
-    )
-    return alter.against(table)
-
-
-def _backticked(name: str) -> str:
-    return "`" + name.replace("`", "``").replace("%", "%%") + "`"
-
-
-def _outbox_statements(table: sa.Table, dialect: sa.Dialect) -> Iterator[str]:
-    yield _compiled(sa.schema.CreateTable(table), dialect)
-    for index in sorted(table.indexes, key=lambda index: str(index.name)):
-        creation = sa.schema.CreateIndex(index)
-        if dialect.name in _PARTIAL or index.name == index_name(table, "ended"):
-            yield _compiled(creation, dialect)
-    if dialect.name in _MYSQL:
-        yield _compiled(_generated_columns(table), dialect)
-
-
-def _compiled(element: sa.schema.ExecutableDDLElement, dialect: sa.Dialect) -> str:
-    return str(element.compile(dialect=dialect)).strip()
-
-
-metadata = sa.MetaData()
-outbox_message = outbox_table(metadata)
-
-
-def _create_statements(table: sa.Table, dialect_name: str) -> list[str]:
-    dialect = dialect_named(dialect_name)
-    check_type("table", table, sa.Table)
-    indexes = sorted(table.indexes, key=lambda index: str(index.name))
-    elements: list[sa.schema.ExecutableDDLElement] = [
-        sa.schema.CreateTable(table),
-        *map(sa.schema.CreateIndex, indexes),
-    ]
-    return [str(element.compile(dialect=dialect)).strip() for element in elements]
-
-
 def event_places_table(
     metadata: sa.MetaData, name: str = "event_places", schema: str | None = None
 ) -> sa.Table:
@@ -337,6 +211,20 @@ def inbox_table(
     )
 
 
+def inbox_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
+    """Return the SQL statements that create the inbox table.
+
+    Args:
+        dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
+        table: A table from ``inbox_table``. If omitted, the default table name is used.
+
+    Raises:
+        TypeError: ``table`` is not a table.
+        ValueError: The database is not supported.
+    """
+    return _create_statements(inbox_table(sa.MetaData()) if table is None else table, dialect_name)
+
+
 def watermark_table(
     metadata: sa.MetaData, name: str = "inbox_watermark", schema: str | None = None
 ) -> sa.Table:
@@ -360,20 +248,6 @@ def watermark_table(
     )
 
 
-def inbox_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
-    """Return the SQL statements that create the inbox table.
-
-    Args:
-        dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
-        table: A table from ``inbox_table``. If omitted, the default table name is used.
-
-    Raises:
-        TypeError: ``table`` is not a table.
-        ValueError: The database is not supported.
-    """
-    return _create_statements(inbox_table(sa.MetaData()) if table is None else table, dialect_name)
-
-
 def watermark_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
     """Return the SQL statements that create the watermark table.
 
@@ -388,3 +262,129 @@ def watermark_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]
     return _create_statements(
         watermark_table(sa.MetaData()) if table is None else table, dialect_name
     )
+
+
+def dialect_named(name: str) -> sa.Dialect:
+    """Return the SQLAlchemy dialect of a supported database, or raise ``ValueError``."""
+    url = _DIALECT_URLS.get(name)
+    if url is None:
+        raise ValueError(
+            f"unsupported database {name!r}: expected one of {', '.join(_DIALECT_URLS)}"
+        )
+    return sa.make_url(url).get_dialect()()
+
+
+def index_name(table: sa.Table, suffix: str) -> str:
+    """Return the name of the table's index with this suffix, such as ``due``."""
+    return f"{table.name}_{suffix}"
+
+
+def exact_text(length: int) -> sa.types.TypeEngine[str]:
+    """Return a short text type with exact comparison. Only MySQL and MariaDB limit its length."""
+    return sa.Text().with_variant(
+        mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin"), *_MYSQL
+    )
+
+
+def long_text() -> sa.types.TypeEngine[str]:
+    """Return an unbounded text type with exact comparison."""
+    return sa.Text().with_variant(
+        mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin"), *_MYSQL
+    )
+
+
+def instant() -> sa.types.TypeEngine[dt.datetime]:
+    """Return a timestamp type with microseconds. Only PostgreSQL returns aware values."""
+    # Without fsp=6, MySQL rounds to whole seconds and MariaDB truncates.
+    return sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), *_MYSQL)
+
+
+def _key_text() -> sa.types.TypeEngine[str]:
+    return exact_text(MAX_KEY_LENGTH)
+
+
+def _innodb() -> dict[str, Any]:
+    """Return the options that make a table transactional on MySQL and MariaDB."""
+    options = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}
+    return {f"{dialect}_{key}": value for dialect in _MYSQL for key, value in options.items()}
+
+
+def _index_partially(table: sa.Table) -> None:
+    by_aggregate = (table.c.aggregate_type, table.c.aggregate_id, table.c.id)
+    for suffix, columns, rows in (
+        ("due", (table.c.due_at, table.c.id), DUE),
+        ("unsent", by_aggregate, UNSENT),
+        ("hindered", by_aggregate, BLOCKING),
+        ("failed", (table.c.id,), FAILED),
+    ):
+        predicate = sa.text(rows)
+        sa.Index(
+            index_name(table, suffix),
+            *columns,
+            postgresql_where=predicate,
+            sqlite_where=predicate,
+        ).ddl_if(callable_=_has_partial_indexes)
+    ended = table.c.sent_at
+    where = ended.is_not(None)
+    sa.Index(index_name(table, "ended"), ended, postgresql_where=where, sqlite_where=where)
+
+
+def _has_partial_indexes(*_: object, dialect: sa.Dialect, **__: object) -> bool:
+    return dialect.name in _PARTIAL
+
+
+def _has_generated_columns(*_: object, dialect: sa.Dialect, **__: object) -> bool:
+    return dialect.name in _MYSQL
+
+
+def _index_by_generated_columns(table: sa.Table) -> None:
+    alter = _generated_columns(table).execute_if(callable_=_has_generated_columns)
+    sa.event.listen(table, "after_create", alter)
+
+
+def _generated_columns(table: sa.Table) -> sa.schema.ExecutableDDLElement:
+    columns = [
+        f"ADD COLUMN {name} {kind} GENERATED ALWAYS AS ({value}) STORED"
+        for name, (kind, value) in GENERATED.items()
+    ]
+    keys = [
+        f"ADD KEY {_backticked(index_name(table, suffix))} ({', '.join(names)})"
+        for suffix, names in GENERATED_KEYS.items()
+    ]
+    alter: sa.schema.ExecutableDDLElement = sa.DDL(  # type: ignore[no-untyped-call]  # untyped in SQLAlchemy
+        "ALTER TABLE %(fullname)s\n  " + ",\n  ".join((*columns, *keys))
+    )
+    return alter.against(table)
+
+
+def _backticked(name: str) -> str:
+    return "`" + name.replace("`", "``").replace("%", "%%") + "`"
+
+
+def _outbox_statements(table: sa.Table, dialect: sa.Dialect) -> Iterator[str]:
+    yield _compiled(sa.schema.CreateTable(table), dialect)
+    for index in sorted(table.indexes, key=lambda index: str(index.name)):
+        creation = sa.schema.CreateIndex(index)
+        if dialect.name in _PARTIAL or index.name == index_name(table, "ended"):
+            yield _compiled(creation, dialect)
+    if dialect.name in _MYSQL:
+        yield _compiled(_generated_columns(table), dialect)
+
+
+def _compiled(element: sa.schema.ExecutableDDLElement, dialect: sa.Dialect) -> str:
+    return str(element.compile(dialect=dialect)).strip()
+
+
+def _create_statements(table: sa.Table, dialect_name: str) -> list[str]:
+    dialect = dialect_named(dialect_name)
+    check_type("table", table, sa.Table)
+    indexes = sorted(table.indexes, key=lambda index: str(index.name))
+    elements: list[sa.schema.ExecutableDDLElement] = [
+        sa.schema.CreateTable(table),
+        *map(sa.schema.CreateIndex, indexes),
+    ]
+    return [str(element.compile(dialect=dialect)).strip() for element in elements]
+
+
+metadata = sa.MetaData()
+outbox_message = outbox_table(metadata)

@@ -37,6 +37,13 @@ from pragmatic_ddd_sqlalchemy.session.tracking import NOT_ATTACHED, OutboxSessio
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
+_OTHER_SESSION = (
+    "the repository uses another session, which this unit of work does not commit: create it "
+    "with work.session, or omit it"
+)
+
+_NOT_SYNC = "units of work require sync sessions: use an AsyncSession directly instead"
+
 
 @attrs.define(eq=False)
 class SqlAlchemyUnitOfWork:
@@ -225,21 +232,6 @@ class SqlAlchemyUnitOfWork:
             )
 
 
-def _check_mapped(name: str, aggregate_type: type) -> None:
-    check_class(name, aggregate_type, AggregateRoot)
-    if sa.inspect(aggregate_type, raiseerr=False) is None:
-        raise TypeError(f"{name}: {safe_repr(aggregate_type)} is not mapped")
-
-
-_OTHER_SESSION = (
-    "the repository uses another session, which this unit of work does not commit: create it "
-    "with work.session, or omit it"
-)
-
-
-_NOT_SYNC = "units of work require sync sessions: use an AsyncSession directly instead"
-
-
 @attrs.frozen
 class SqlAlchemyUnitsOfWork:
     """A factory for units of work.
@@ -271,3 +263,9 @@ class SqlAlchemyUnitsOfWork:
         requires ``eager_defaults=True`` in the mapping.
         """
         return SqlAlchemyUnitOfWork(self.sessions(expire_on_commit=False))
+
+
+def _check_mapped(name: str, aggregate_type: type) -> None:
+    check_class(name, aggregate_type, AggregateRoot)
+    if sa.inspect(aggregate_type, raiseerr=False) is None:
+        raise TypeError(f"{name}: {safe_repr(aggregate_type)} is not mapped")

@@ -32,6 +32,15 @@ _RESCALING_OPERATORS = frozenset(
 )
 _BOOLEAN_OPERATORS = frozenset({operators.and_, operators.or_})
 
+_MULTI_VALUE_OPERATORS = frozenset(
+    {
+        operators.between_op,
+        operators.not_between_op,
+        operators.in_op,
+        operators.not_in_op,
+    }
+)
+
 
 class _Comparator(sa.types.TypeDecorator.Comparator[Decimal], sa.Numeric.Comparator[Decimal]):
     """Rejects operations that mix or change scales, which give wrong results on SQLite."""
@@ -158,6 +167,26 @@ class ExactDecimalType(sa.types.TypeDecorator[Decimal]):
         return ColumnValueError(f"decimals ({self.precision}, {self.scale})", reason)
 
 
+class ExactSqliteCompiler(SQLiteCompiler):
+    """A SQLite compiler that raises ``ColumnValueError`` for expressions with mixed scales."""
+
+    def visit_binary(self, binary: "sa.BinaryExpression[Any]", *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # SQLAlchemy's signature
+        """Check and compile an expression with two operands."""
+        _check_scales(binary.operator, [binary.left, *_right_operands(binary)])
+        sql: str = super().visit_binary(binary, *args, **kwargs)  # type: ignore[no-untyped-call]
+        return sql
+
+    def visit_expression_clauselist(
+        self,
+        clauselist: "ExpressionClauseList[Any]",
+        **kwargs: Any,  # noqa: ANN401  # as above
+    ) -> str:
+        """Check and compile a sum or product with three or more operands."""
+        _check_scales(clauselist.operator, clauselist.clauses)
+        sql: str = super().visit_expression_clauselist(clauselist, **kwargs)  # type: ignore[no-untyped-call]
+        return sql
+
+
 def _check_scales(
     op: operators.OperatorType | None, operands: "Iterable[sa.ColumnElement[Any]]"
 ) -> None:
@@ -203,36 +232,6 @@ def _check_same_scale(op: operators.OperatorType, other: object, scale: int) -> 
             f"{op.__name__} in SQL with {other}, which is {kind!r}: only columns of the same "
             "scale can be compared or added; compute in Python",
         )
-
-
-_MULTI_VALUE_OPERATORS = frozenset(
-    {
-        operators.between_op,
-        operators.not_between_op,
-        operators.in_op,
-        operators.not_in_op,
-    }
-)
-
-
-class ExactSqliteCompiler(SQLiteCompiler):
-    """A SQLite compiler that raises ``ColumnValueError`` for expressions with mixed scales."""
-
-    def visit_binary(self, binary: "sa.BinaryExpression[Any]", *args: Any, **kwargs: Any) -> str:  # noqa: ANN401  # SQLAlchemy's signature
-        """Check and compile an expression with two operands."""
-        _check_scales(binary.operator, [binary.left, *_right_operands(binary)])
-        sql: str = super().visit_binary(binary, *args, **kwargs)  # type: ignore[no-untyped-call]
-        return sql
-
-    def visit_expression_clauselist(
-        self,
-        clauselist: "ExpressionClauseList[Any]",
-        **kwargs: Any,  # noqa: ANN401  # as above
-    ) -> str:
-        """Check and compile a sum or product with three or more operands."""
-        _check_scales(clauselist.operator, clauselist.clauses)
-        sql: str = super().visit_expression_clauselist(clauselist, **kwargs)  # type: ignore[no-untyped-call]
-        return sql
 
 
 def _right_operands(binary: "sa.BinaryExpression[Any]") -> "Sequence[sa.ColumnElement[Any]]":

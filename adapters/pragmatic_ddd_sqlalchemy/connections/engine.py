@@ -35,6 +35,10 @@ READ_ONLY = {_READ_ONLY_OPTION: True}
 _BUSY_TIMEOUT = dt.timedelta(seconds=30)
 _ENGINE_ADVICE = "pass the result of create_engine()"
 
+_FAMILY = {"mariadb": "mysql"}
+
+_WRITERS_OPTION = "pragmatic_ddd_sqlite_writers"
+
 
 @runtime_checkable
 class _AnyEngine(Protocol):
@@ -229,36 +233,6 @@ def refuse_unsafe(engine: sa.Engine) -> None:
         )
 
 
-def _not_an_engine(given: object, advice: str) -> TypeError:
-    return TypeError(f"engine must be a sqlalchemy.Engine, got {safe_repr(given)}: {advice}")
-
-
-def _configuration_error(problem: str) -> ConfigurationError:
-    return ConfigurationError([problem])
-
-
-def _default_isolation_level(engine: sa.Engine) -> object:
-    given: object = engine.get_execution_options().get("isolation_level")
-    return given or getattr(engine.dialect, "_on_connect_isolation_level", None)
-
-
-def _release_locks(connection: DBAPIConnection, *_: object) -> None:
-    """Roll back before a connection is closed after Ctrl-C or ``sys.exit()`` in a statement.
-
-    The traceback still refers to the statement, which would keep the closed connection alive and
-    the file locked.
-    """
-    with contextlib.suppress(sqlite3.Error):
-        connection.rollback()
-
-
-def _begin(connection: sa.Connection) -> None:
-    connection.exec_driver_sql("BEGIN" if reads_only(connection) else "BEGIN IMMEDIATE")
-
-
-_FAMILY = {"mariadb": "mysql"}
-
-
 def check_same_database(engine: sa.Engine, store_engine: sa.Engine) -> None:
     """Check that a writer's engine uses the database that the store reads.
 
@@ -294,18 +268,6 @@ def is_autocommit(connection: sa.Connection) -> bool:
     return level == "AUTOCOMMIT" or _driver_commits(connection)
 
 
-def _driver_commits(connection: sa.Connection) -> bool:
-    """Detect autocommit set on the driver, as by ``connect_args={"autocommit": True}``."""
-    if connection.dialect.name == "sqlite":
-        return False  # make_sqlite_safe sets it deliberately and issues BEGIN itself
-    pooled = connection.connection
-    # In MySQL drivers ``autocommit`` is a setter, and older async adapters hide the getter.
-    get_autocommit = getattr(pooled.driver_connection, "get_autocommit", None)
-    if callable(get_autocommit):
-        return bool(get_autocommit())
-    return getattr(pooled.dbapi_connection, "autocommit", False) is True
-
-
 def database_of(url: sa.URL) -> tuple[str, object]:
     """Return the backend and database of a URL, independently of driver and host."""
     backend = url.get_backend_name()
@@ -314,9 +276,6 @@ def database_of(url: sa.URL) -> tuple[str, object]:
     if not url.database or ":memory:" in url.database:
         return backend, object()  # each engine has a separate in-memory database
     return backend, Path(url.database).resolve()
-
-
-_WRITERS_OPTION = "pragmatic_ddd_sqlite_writers"
 
 
 @attrs.define(eq=False)
@@ -373,3 +332,42 @@ class SqliteWriters:
 
     def _forget(self, connection: DBAPIConnection | None, *_: object) -> None:
         self._threads.pop(id(connection), None)
+
+
+def _not_an_engine(given: object, advice: str) -> TypeError:
+    return TypeError(f"engine must be a sqlalchemy.Engine, got {safe_repr(given)}: {advice}")
+
+
+def _configuration_error(problem: str) -> ConfigurationError:
+    return ConfigurationError([problem])
+
+
+def _default_isolation_level(engine: sa.Engine) -> object:
+    given: object = engine.get_execution_options().get("isolation_level")
+    return given or getattr(engine.dialect, "_on_connect_isolation_level", None)
+
+
+def _release_locks(connection: DBAPIConnection, *_: object) -> None:
+    """Roll back before a connection is closed after Ctrl-C or ``sys.exit()`` in a statement.
+
+    The traceback still refers to the statement, which would keep the closed connection alive and
+    the file locked.
+    """
+    with contextlib.suppress(sqlite3.Error):
+        connection.rollback()
+
+
+def _begin(connection: sa.Connection) -> None:
+    connection.exec_driver_sql("BEGIN" if reads_only(connection) else "BEGIN IMMEDIATE")
+
+
+def _driver_commits(connection: sa.Connection) -> bool:
+    """Detect autocommit set on the driver, as by ``connect_args={"autocommit": True}``."""
+    if connection.dialect.name == "sqlite":
+        return False  # make_sqlite_safe sets it deliberately and issues BEGIN itself
+    pooled = connection.connection
+    # In MySQL drivers ``autocommit`` is a setter, and older async adapters hide the getter.
+    get_autocommit = getattr(pooled.driver_connection, "get_autocommit", None)
+    if callable(get_autocommit):
+        return bool(get_autocommit())
+    return getattr(pooled.dbapi_connection, "autocommit", False) is True

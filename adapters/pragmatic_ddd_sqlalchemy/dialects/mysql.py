@@ -261,7 +261,6 @@ FOR UPDATE {of_o} SKIP LOCKED
     delete="DELETE o FROM {ids} {by_id}",
 )
 
-
 _FRAGMENTS = {
     "texts": "JSON_TABLE(:batch, '$[*]' COLUMNS (value {key} PATH '$')) AS b",
     "key": "VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
@@ -298,6 +297,40 @@ VALUES (:message_id, :aggregate_type, :aggregate_id, :aggregate_version, :event_
 _INSERTED = """
 SELECT o.message_id, o.id, DATABASE() AS default_schema
 FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id}) ON o.message_id = b.value
+"""
+
+_OPENING = Sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+
+_GAPS = """
+SELECT a.place, (
+    SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
+    WHERE p.unsent = 1 AND p.aggregate_type = a.aggregate_type
+        AND p.aggregate_id = a.aggregate_id AND p.id < a.top
+        AND NOT (p.claim_token <=> :confirmed)
+        AND p.id NOT IN (
+            SELECT m.id FROM JSON_TABLE(:batch, '$[*]' COLUMNS (id BIGINT PATH '$')) AS m)
+    {oldest_p}
+) AS id
+FROM {aggregates}
+"""
+
+_MARK = """
+UPDATE {ids} {by_id}
+SET o.attempts = o.attempts + (o.status = 'PROCESSING' OR o.claim_token IS NOT NULL),
+    o.claim_token = :claim_token, o.claimed_at = UTC_TIMESTAMP(6),
+    o.due_at = UTC_TIMESTAMP(6) + INTERVAL :lease SECOND, o.status = 'PROCESSING'
+"""
+
+_READ = "SELECT {claimed_columns} FROM {ids} {by_id}"
+_PAYLOAD = CLAIMED_COLUMNS.index("payload")
+
+_LOCK_SUCCESSORS = """
+SELECT o.id
+FROM {ids} STRAIGHT_JOIN {outbox} AS f FORCE INDEX (PRIMARY) ON f.id = b.id
+STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent = 1
+    AND o.aggregate_type = f.aggregate_type AND o.aggregate_id = f.aggregate_id AND o.id > f.id
+WHERE f.status = 'FAILED' AND {waits}
+FOR UPDATE {of_o} SKIP LOCKED
 """
 
 
@@ -399,53 +432,6 @@ class MySqlInsert:
         return self._reserve.execute(connection, parameters).all()
 
 
-def _unclaimed_state(clock: object) -> dict[str, Any]:
-    return {
-        "status": "PENDING",
-        "attempts": 0,
-        "failures": 0,
-        "claim_token": None,
-        "claimed_at": None,
-        "due_at": clock,
-        "created_at": clock,
-    }
-
-
-_OPENING = Sql("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-
-_GAPS = """
-SELECT a.place, (
-    SELECT p.id FROM {outbox} AS p FORCE INDEX ({unsent})
-    WHERE p.unsent = 1 AND p.aggregate_type = a.aggregate_type
-        AND p.aggregate_id = a.aggregate_id AND p.id < a.top
-        AND NOT (p.claim_token <=> :confirmed)
-        AND p.id NOT IN (
-            SELECT m.id FROM JSON_TABLE(:batch, '$[*]' COLUMNS (id BIGINT PATH '$')) AS m)
-    {oldest_p}
-) AS id
-FROM {aggregates}
-"""
-
-_MARK = """
-UPDATE {ids} {by_id}
-SET o.attempts = o.attempts + (o.status = 'PROCESSING' OR o.claim_token IS NOT NULL),
-    o.claim_token = :claim_token, o.claimed_at = UTC_TIMESTAMP(6),
-    o.due_at = UTC_TIMESTAMP(6) + INTERVAL :lease SECOND, o.status = 'PROCESSING'
-"""
-
-_READ = "SELECT {claimed_columns} FROM {ids} {by_id}"
-_PAYLOAD = CLAIMED_COLUMNS.index("payload")
-
-_LOCK_SUCCESSORS = """
-SELECT o.id
-FROM {ids} STRAIGHT_JOIN {outbox} AS f FORCE INDEX (PRIMARY) ON f.id = b.id
-STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({unsent}) ON o.unsent = 1
-    AND o.aggregate_type = f.aggregate_type AND o.aggregate_id = f.aggregate_id AND o.id > f.id
-WHERE f.status = 'FAILED' AND {waits}
-FOR UPDATE {of_o} SKIP LOCKED
-"""
-
-
 @attrs.frozen(kw_only=True)
 class MySqlDialect:
     """The SQL for one table in MySQL or MariaDB."""
@@ -542,3 +528,15 @@ def is_mariadb(dialect: sa.Dialect) -> bool:
 def _as_marked(row: LockedRow) -> Row:
     row_id, attempts, *rest = row.claimed
     return [row_id, attempts + row.lease_expired, *rest]
+
+
+def _unclaimed_state(clock: object) -> dict[str, Any]:
+    return {
+        "status": "PENDING",
+        "attempts": 0,
+        "failures": 0,
+        "claim_token": None,
+        "claimed_at": None,
+        "due_at": clock,
+        "created_at": clock,
+    }

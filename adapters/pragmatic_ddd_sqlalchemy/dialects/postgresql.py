@@ -246,7 +246,6 @@ FOR UPDATE OF o SKIP LOCKED
     delete="DELETE FROM {outbox} AS o WHERE o.id = ANY (ARRAY({ids}))",
 )
 
-
 # The predecessor check is a scalar subquery, which is probed per row. EXISTS could become a hash of
 # all unsent rows. The check is skipped above READ COMMITTED. At REPEATABLE READ, the snapshot may
 # predate the lock on a recreated aggregate and miss the events of its deletion. At SERIALIZABLE,
@@ -303,50 +302,6 @@ _ONE_ROW = f"""(
         {", ".join(f"CAST(CAST(:{name} AS text) AS {kind}) AS {name}" for name, kind in _TYPED)}
 )"""
 
-
-@attrs.frozen(kw_only=True)
-class PostgreSqlInsert:
-    """Inserts rows, and claims the eligible ones, in a single statement."""
-
-    _insert_many: Sql
-    _insert_one: Sql
-
-    @classmethod
-    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
-        """Build the statements for a table."""
-        names = names_of(table, dialect)
-        return cls(
-            insert_many=render(_INSERT, {"rows": _MANY_ROWS} | names),
-            insert_one=render(_INSERT, {"rows": _ONE_ROW} | names),
-        )
-
-    def insert(
-        self,
-        connection: sa.Connection,
-        rows: Sequence[dict[str, Any]],
-        reservation: Reservation | None,
-    ) -> dict[str, Inserted]:
-        """Insert rows in the given order; see ``IOutboxDialect.insert``."""
-        sql, parameters = self._statement(rows, reservation)
-        return {
-            message_id: Inserted(id=row_id, owned=owned, default_schema=schema)
-            for message_id, row_id, owned, schema in sql.execute(connection, parameters).all()
-        }
-
-    def _statement(
-        self, rows: Sequence[dict[str, Any]], reservation: Reservation | None
-    ) -> tuple[Sql, dict[str, Any]]:
-        if len(rows) > 1:
-            return self._insert_many, insert_parameters(rows, reservation)
-        (row,) = rows
-        claimable = row["aggregate_version"] is not None  # see ``claimable_on_insert``
-        parameters = row | reservation_parameters(reservation if claimable else None)
-        for name in _NUMBERS:
-            value = parameters[name]
-            parameters[name] = None if value is None else str(value)
-        return self._insert_one, parameters
-
-
 _TAKE = """
 WITH mine AS MATERIALIZED (
     SELECT m.id, m.aggregate_type, m.aggregate_id FROM {outbox} AS m
@@ -390,6 +345,49 @@ WITH tail AS MATERIALIZED (
 UPDATE {outbox} AS o SET due_at = {parked_until}
 WHERE o.id = ANY (ARRAY(SELECT tail.id FROM tail))
 """
+
+
+@attrs.frozen(kw_only=True)
+class PostgreSqlInsert:
+    """Inserts rows, and claims the eligible ones, in a single statement."""
+
+    _insert_many: Sql
+    _insert_one: Sql
+
+    @classmethod
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
+        """Build the statements for a table."""
+        names = names_of(table, dialect)
+        return cls(
+            insert_many=render(_INSERT, {"rows": _MANY_ROWS} | names),
+            insert_one=render(_INSERT, {"rows": _ONE_ROW} | names),
+        )
+
+    def insert(
+        self,
+        connection: sa.Connection,
+        rows: Sequence[dict[str, Any]],
+        reservation: Reservation | None,
+    ) -> dict[str, Inserted]:
+        """Insert rows in the given order; see ``IOutboxDialect.insert``."""
+        sql, parameters = self._statement(rows, reservation)
+        return {
+            message_id: Inserted(id=row_id, owned=owned, default_schema=schema)
+            for message_id, row_id, owned, schema in sql.execute(connection, parameters).all()
+        }
+
+    def _statement(
+        self, rows: Sequence[dict[str, Any]], reservation: Reservation | None
+    ) -> tuple[Sql, dict[str, Any]]:
+        if len(rows) > 1:
+            return self._insert_many, insert_parameters(rows, reservation)
+        (row,) = rows
+        claimable = row["aggregate_version"] is not None  # see ``claimable_on_insert``
+        parameters = row | reservation_parameters(reservation if claimable else None)
+        for name in _NUMBERS:
+            value = parameters[name]
+            parameters[name] = None if value is None else str(value)
+        return self._insert_one, parameters
 
 
 @attrs.frozen(kw_only=True)

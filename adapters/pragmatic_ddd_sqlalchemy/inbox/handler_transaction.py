@@ -37,41 +37,6 @@ from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
 WorkT = TypeVar("WorkT", bound=Session | SqlAlchemyUnitOfWork)
 ReasonT = TypeVar("ReasonT")
 
-
-def _add_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
-    """Like ``event.listen``, but works on connections of an ``execution_options()`` engine."""
-    try:
-        sa.event.listen(connection, name, listener)
-    except InvalidRequestError:
-        with _flat_dispatch(connection, name):
-            sa.event.listen(connection, name, listener)
-
-
-def _remove_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
-    """Undo ``_add_listener``."""
-    try:
-        sa.event.remove(connection, name, listener)
-    except InvalidRequestError:
-        with _flat_dispatch(connection, name):
-            sa.event.remove(connection, name, listener)
-
-
-@contextlib.contextmanager
-def _flat_dispatch(connection: sa.Connection, name: str) -> Iterator[None]:
-    """Work around SQLAlchemy 2.0.36, which rejects a target with two levels of parent dispatchers.
-
-    The private names are used only on versions that have this bug.
-    """
-    dispatch: Any = connection.dispatch
-    getattr(dispatch, name)  # binds the event to the real parent, so the engine's listeners run
-    parent = dispatch.parent
-    try:
-        dispatch.parent = parent.local
-        yield
-    finally:
-        dispatch.parent = parent
-
-
 # Matches compiled and hand-written SQL, including after tracing comments. The prefix is possessive,
 # because backtracking over many comments would take exponential time.
 _WRITES = re.compile(
@@ -82,69 +47,11 @@ _WRITES = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 
-
-@contextlib.contextmanager
-def _other_engines_guarded(session: Session, connection: sa.Connection) -> Iterator[None]:
-    """Raise ``UnitOfWorkError`` when the session writes to another engine."""
-    others: list[sa.Connection] = []
-
-    def on_begin(_: object, __: object, begun: sa.Connection) -> None:
-        if begun.engine is not connection.engine and begun not in others:
-            others.append(begun)
-            _add_listener(begun, "before_cursor_execute", _reject_write)
-
-    sa.event.listen(session, "after_begin", on_begin)
-    try:
-        yield
-    finally:
-        sa.event.remove(session, "after_begin", on_begin)
-        for one in others:
-            _remove_listener(one, "before_cursor_execute", _reject_write)
-
-
-def _reject_write(
-    connection: sa.Connection,
-    _cursor: object,
-    statement: str,
-    _parameters: object,
-    _context: object,
-    _executemany: object,
-) -> None:
-    if _WRITES.match(statement):
-        raise UnitOfWorkError(
-            f"the handler writes to {connection.engine.url!r}, which is not committed atomically "
-            "with the inbox: write only to the inbox's database"
-        )
-
-
 _MAX_ATTEMPTS = 8
 _CANNOT_JOIN = (
     "the inbox cannot join a transaction, because it must commit before it reports an event as "
     "handled"
 )
-
-
-@attrs.define(eq=False)
-class _CommitGuard:
-    """Rejects every commit of a connection, direct or by its session, until it is opened."""
-
-    is_open: bool = False
-
-    def check(self, connection: sa.Connection) -> None:
-        """Reject the commit unless the guard is open.
-
-        Raises:
-            UnitOfWorkError: The guard is closed. The transaction has been rolled back.
-        """
-        if self.is_open:
-            return
-        # SQLAlchemy assumes that a failed commit has ended the transaction.
-        with contextlib.suppress(Exception):  # the connection may be lost
-            connection.dialect.do_rollback(connection.connection)
-        raise UnitOfWorkError(
-            "the handler must not commit: the inbox commits the handler's changes when it marks "
-            "the event as handled"
-        )
 
 
 @attrs.frozen(eq=False)
@@ -294,6 +201,40 @@ class _MarkConflictError(Exception):
         self.error = error
 
 
+def _session_of(work: object) -> Session:
+    if isinstance(work, SqlAlchemyUnitOfWork):
+        return work.session
+    if isinstance(work, Session):
+        return work
+    raise TypeError(
+        "begin must be a sessionmaker or a SqlAlchemyUnitsOfWork, but it returned "
+        f"{safe_repr(work)}"
+    )
+
+
+@attrs.define(eq=False)
+class _CommitGuard:
+    """Rejects every commit of a connection, direct or by its session, until it is opened."""
+
+    is_open: bool = False
+
+    def check(self, connection: sa.Connection) -> None:
+        """Reject the commit unless the guard is open.
+
+        Raises:
+            UnitOfWorkError: The guard is closed. The transaction has been rolled back.
+        """
+        if self.is_open:
+            return
+        # SQLAlchemy assumes that a failed commit has ended the transaction.
+        with contextlib.suppress(Exception):  # the connection may be lost
+            connection.dialect.do_rollback(connection.connection)
+        raise UnitOfWorkError(
+            "the handler must not commit: the inbox commits the handler's changes when it marks "
+            "the event as handled"
+        )
+
+
 @contextlib.contextmanager
 def _commits_guarded(session: Session, connection: sa.Connection) -> Iterator[_CommitGuard]:
     """Install the guards for this block only, since session and connection may be reused."""
@@ -306,12 +247,69 @@ def _commits_guarded(session: Session, connection: sa.Connection) -> Iterator[_C
         _remove_listener(connection, "commit", guard.check)
 
 
-def _session_of(work: object) -> Session:
-    if isinstance(work, SqlAlchemyUnitOfWork):
-        return work.session
-    if isinstance(work, Session):
-        return work
-    raise TypeError(
-        "begin must be a sessionmaker or a SqlAlchemyUnitsOfWork, but it returned "
-        f"{safe_repr(work)}"
-    )
+@contextlib.contextmanager
+def _other_engines_guarded(session: Session, connection: sa.Connection) -> Iterator[None]:
+    """Raise ``UnitOfWorkError`` when the session writes to another engine."""
+    others: list[sa.Connection] = []
+
+    def on_begin(_: object, __: object, begun: sa.Connection) -> None:
+        if begun.engine is not connection.engine and begun not in others:
+            others.append(begun)
+            _add_listener(begun, "before_cursor_execute", _reject_write)
+
+    sa.event.listen(session, "after_begin", on_begin)
+    try:
+        yield
+    finally:
+        sa.event.remove(session, "after_begin", on_begin)
+        for one in others:
+            _remove_listener(one, "before_cursor_execute", _reject_write)
+
+
+def _reject_write(
+    connection: sa.Connection,
+    _cursor: object,
+    statement: str,
+    _parameters: object,
+    _context: object,
+    _executemany: object,
+) -> None:
+    if _WRITES.match(statement):
+        raise UnitOfWorkError(
+            f"the handler writes to {connection.engine.url!r}, which is not committed atomically "
+            "with the inbox: write only to the inbox's database"
+        )
+
+
+def _add_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
+    """Like ``event.listen``, but works on connections of an ``execution_options()`` engine."""
+    try:
+        sa.event.listen(connection, name, listener)
+    except InvalidRequestError:
+        with _flat_dispatch(connection, name):
+            sa.event.listen(connection, name, listener)
+
+
+def _remove_listener(connection: sa.Connection, name: str, listener: Callable[..., None]) -> None:
+    """Undo ``_add_listener``."""
+    try:
+        sa.event.remove(connection, name, listener)
+    except InvalidRequestError:
+        with _flat_dispatch(connection, name):
+            sa.event.remove(connection, name, listener)
+
+
+@contextlib.contextmanager
+def _flat_dispatch(connection: sa.Connection, name: str) -> Iterator[None]:
+    """Work around SQLAlchemy 2.0.36, which rejects a target with two levels of parent dispatchers.
+
+    The private names are used only on versions that have this bug.
+    """
+    dispatch: Any = connection.dispatch
+    getattr(dispatch, name)  # binds the event to the real parent, so the engine's listeners run
+    parent = dispatch.parent
+    try:
+        dispatch.parent = parent.local
+        yield
+    finally:
+        dispatch.parent = parent

@@ -26,6 +26,8 @@ from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactio
 from pragmatic_ddd_sqlalchemy.rows import checked_text
 from pragmatic_ddd_sqlalchemy.tables import inbox_table, watermark_table
 
+_KEYS = ("subscriber", "aggregate_type", "aggregate_id")
+
 
 @attrs.define(eq=False)
 class SqlAlchemyInbox(Generic[WorkT]):
@@ -95,12 +97,6 @@ class SqlAlchemyInbox(Generic[WorkT]):
 
         self._transactions.run(delete, _do_nothing)
         return deleted
-
-
-def _do_nothing(_: object) -> None: ...
-
-
-_KEYS = ("subscriber", "aggregate_type", "aggregate_id")
 
 
 @attrs.define(eq=False)
@@ -189,3 +185,6 @@ class SqlAlchemyWatermarkInbox(Generic[WorkT]):
         self._sql.delete_skipped(connection, row, skipped)
         self._sql.add_skipped(connection, row, skipped.without(arrival))
         return None
+
+
+def _do_nothing(_: object) -> None: ...

@@ -47,6 +47,9 @@ _ROUNDED = (
     "integer or an ExactDecimalType"
 )
 
+AnyRow = sa.Row[Any]
+_Keys = tuple[Any, ...]
+
 
 @attrs.frozen(eq=False, kw_only=True)
 class SortKey:
@@ -296,10 +299,6 @@ def _unique_columns(table: Any) -> list[list[sa.Column[Any]]]:  # noqa: ANN401  
     indexes = (index.columns for index in getattr(table, "indexes", ()) if index.unique)
     unique = (list(columns) for columns in (table.primary_key, *constraints, *indexes))
     return [columns for columns in unique if columns]
-
-
-AnyRow = sa.Row[Any]
-_Keys = tuple[Any, ...]
 
 
 def _check_no_limit_or_distinct(

@@ -57,6 +57,22 @@ _MYSQL_COMMIT = re.compile(
 # the copies made by Engine.execution_options() share it.
 _outboxes: "WeakKeyDictionary[sa.Dialect, tuple[object, bool]]" = WeakKeyDictionary()
 
+_PARTICIPANTS_KEY = (
+    "pragmatic_ddd.participants"  # in the info of a pooled connection, which outlives transactions
+)
+_CHECKS_KEY = "pragmatic_ddd.checked"  # likewise: a weak reference to a key of _checks
+
+_checks: "WeakKeyDictionary[sa.RootTransaction, list[Callable[[], None]]]" = WeakKeyDictionary()
+
+_HANDLES_EVENTS = "pragmatic_ddd.handles_events"
+_UNATTACHED_ADVICE = (
+    "the session has no outbox attached. Create it with a sessionmaker that was passed to "
+    "SqlAlchemyOutbox.attach(), or, if the application publishes these events itself, with "
+    f"info={{{_HANDLES_EVENTS!r}: True}}"
+)
+
+_by_session: "WeakKeyDictionary[Session, _UnattachedTransaction]" = WeakKeyDictionary()
+
 
 def register_outbox(engine: sa.Engine, *, strict: bool) -> None:
     """Record that the engine's database has an outbox. One strict outbox makes it strict."""
@@ -64,63 +80,25 @@ def register_outbox(engine: sa.Engine, *, strict: bool) -> None:
     _outboxes[engine.dialect] = _location(engine.url), strict or was_strict
 
 
-def _strictness_of(engine: sa.Engine) -> bool | None:
-    """Return whether the outbox in the engine's database is strict; ``None`` if it has none."""
-    if engine.dialect in _outboxes:
-        return _outboxes[engine.dialect][1]
-    location = _location(engine.url)
-    # keyrefs() is a snapshot: another thread may register an outbox meanwhile.
-    known = [_outboxes[dialect] for key in _outboxes.keyrefs() if (dialect := key())]
-    return max((strict for other, strict in known if other == location), default=None)
-
-
-def _is_commit_statement(statement: str, dialect: sa.Dialect) -> bool:
-    """Return whether a statement commits the transaction without SQLAlchemy's knowledge."""
-    pattern = _MYSQL_COMMIT if dialect.name in {"mysql", "mariadb"} else _COMMIT
-    return pattern.match(statement) is not None
-
-
-def _report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict: bool) -> None:
-    """Log that a commit does not include the events of these aggregates, if there are any.
-
-    Raises:
-        UnitOfWorkError: Instead of logging, if ``strict`` is set.
-    """
-    if not aggregates:
+def track_connection(stack: FrameStack, connection: sa.Connection) -> None:
+    """Record that a session's transaction has started to use a connection."""
+    root = connection.get_transaction()
+    if root is None or root in stack.shares:
         return
-    names = ", ".join(_name(one) for one in aggregates[:_MAX_NAMES])
-    if len(aggregates) > _MAX_NAMES:
-        names += f" and {len(aggregates) - _MAX_NAMES} more"
-    if strict:
-        raise UnitOfWorkError(f"the commit would not store the events of {names}: {advice}")
-    _logger.warning(
-        "the commit does not store the events of %s: %s. With SqlAlchemyOutbox(strict=True) "
-        "this raises an error",
-        names,
-        advice,
-    )
+    # The transaction that a rollback of the session ends: its savepoint, or else the root.
+    stack.shares[root] = connection.get_nested_transaction() or root
+    _guard(connection.dialect)
+    participant = _Participant(ref(root), ref(stack), stack.status)
+    known = connection.info.get(_PARTICIPANTS_KEY, ())
+    connection.info[_PARTICIPANTS_KEY] = [participant, *(one for one in known if not one.is_over)]
 
 
-def _location(url: sa.URL) -> object:
-    host = (url.host or "localhost").lower()
-    port = url.port or _DEFAULT_PORTS.get(url.get_backend_name())
-    return "localhost" if host in {"127.0.0.1", "::1"} else host, port, database_of(url)
-
-
-def _name(aggregate: AggregateRoot) -> str:
-    """Name an aggregate without loading an expired attribute."""
-    state = instance_state(aggregate)
-    key = state.identity or (state.dict.get("id"),)
-    identity = key[0] if len(key) == 1 else key
-    return f"{aggregate.aggregate_name} {identity!r} ({type(aggregate).__name__})"
-
-
-_PARTICIPANTS_KEY = (
-    "pragmatic_ddd.participants"  # in the info of a pooled connection, which outlives transactions
-)
-_CHECKS_KEY = "pragmatic_ddd.checked"  # likewise: a weak reference to a key of _checks
-
-_checks: "WeakKeyDictionary[sa.RootTransaction, list[Callable[[], None]]]" = WeakKeyDictionary()
+def track_end(stack: FrameStack) -> None:
+    """Record that a session's transaction has ended, and where it left unstored events."""
+    if not stack.is_committed and stack.is_unstored:
+        shares = stack.shares.items()
+        stack.status.left_in = [ref(root) for root, share in shares if share.is_active]
+    stack.status.has_ended = True
 
 
 @attrs.frozen(eq=False)
@@ -195,25 +173,10 @@ class _GuardedCommit:
             participant.check_committable()
 
 
-def track_connection(stack: FrameStack, connection: sa.Connection) -> None:
-    """Record that a session's transaction has started to use a connection."""
-    root = connection.get_transaction()
-    if root is None or root in stack.shares:
-        return
-    # The transaction that a rollback of the session ends: its savepoint, or else the root.
-    stack.shares[root] = connection.get_nested_transaction() or root
-    _guard(connection.dialect)
-    participant = _Participant(ref(root), ref(stack), stack.status)
-    known = connection.info.get(_PARTICIPANTS_KEY, ())
-    connection.info[_PARTICIPANTS_KEY] = [participant, *(one for one in known if not one.is_over)]
-
-
-def track_end(stack: FrameStack) -> None:
-    """Record that a session's transaction has ended, and where it left unstored events."""
-    if not stack.is_committed and stack.is_unstored:
-        shares = stack.shares.items()
-        stack.status.left_in = [ref(root) for root, share in shares if share.is_active]
-    stack.status.has_ended = True
+def _is_commit_statement(statement: str, dialect: sa.Dialect) -> bool:
+    """Return whether a statement commits the transaction without SQLAlchemy's knowledge."""
+    pattern = _MYSQL_COMMIT if dialect.name in {"mysql", "mariadb"} else _COMMIT
+    return pattern.match(statement) is not None
 
 
 def _check_before_commit(root: sa.RootTransaction, check: Callable[[], None]) -> None:
@@ -256,14 +219,6 @@ def _check_statement(
                 "Session.commit() first",
                 strict=bool(_strictness_of(connection.engine)),
             )
-
-
-_HANDLES_EVENTS = "pragmatic_ddd.handles_events"
-_UNATTACHED_ADVICE = (
-    "the session has no outbox attached. Create it with a sessionmaker that was passed to "
-    "SqlAlchemyOutbox.attach(), or, if the application publishes these events itself, with "
-    f"info={{{_HANDLES_EVENTS!r}: True}}"
-)
 
 
 @attrs.define(eq=False)
@@ -340,9 +295,6 @@ class _UnattachedTransaction:
             self.is_report_due = True  # an after_commit listener may still drain the events
         else:
             self.report(strict=strict)
-
-
-_by_session: "WeakKeyDictionary[Session, _UnattachedTransaction]" = WeakKeyDictionary()
 
 
 @functools.cache
@@ -490,3 +442,48 @@ def _bulk_save(method: Callable[..., object]) -> Callable[..., object]:
             _track_saved(self, instance, None)
 
     return bulk_save
+
+
+def _strictness_of(engine: sa.Engine) -> bool | None:
+    """Return whether the outbox in the engine's database is strict; ``None`` if it has none."""
+    if engine.dialect in _outboxes:
+        return _outboxes[engine.dialect][1]
+    location = _location(engine.url)
+    # keyrefs() is a snapshot: another thread may register an outbox meanwhile.
+    known = [_outboxes[dialect] for key in _outboxes.keyrefs() if (dialect := key())]
+    return max((strict for other, strict in known if other == location), default=None)
+
+
+def _report_unstored(aggregates: Sequence[AggregateRoot], advice: str, *, strict: bool) -> None:
+    """Log that a commit does not include the events of these aggregates, if there are any.
+
+    Raises:
+        UnitOfWorkError: Instead of logging, if ``strict`` is set.
+    """
+    if not aggregates:
+        return
+    names = ", ".join(_name(one) for one in aggregates[:_MAX_NAMES])
+    if len(aggregates) > _MAX_NAMES:
+        names += f" and {len(aggregates) - _MAX_NAMES} more"
+    if strict:
+        raise UnitOfWorkError(f"the commit would not store the events of {names}: {advice}")
+    _logger.warning(
+        "the commit does not store the events of %s: %s. With SqlAlchemyOutbox(strict=True) "
+        "this raises an error",
+        names,
+        advice,
+    )
+
+
+def _location(url: sa.URL) -> object:
+    host = (url.host or "localhost").lower()
+    port = url.port or _DEFAULT_PORTS.get(url.get_backend_name())
+    return "localhost" if host in {"127.0.0.1", "::1"} else host, port, database_of(url)
+
+
+def _name(aggregate: AggregateRoot) -> str:
+    """Name an aggregate without loading an expired attribute."""
+    state = instance_state(aggregate)
+    key = state.identity or (state.dict.get("id"),)
+    identity = key[0] if len(key) == 1 else key
+    return f"{aggregate.aggregate_name} {identity!r} ({type(aggregate).__name__})"

@@ -22,6 +22,8 @@ from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
 
 T = TypeVar("T")
 
+NOT_ATTACHED = "no outbox is attached to this sessionmaker: call SqlAlchemyOutbox.attach() first"
+
 
 @attrs.define(eq=False)
 class SessionWork:
@@ -213,31 +215,6 @@ class SessionWork:
         return stack
 
 
-def _collecting(aggregate: AggregateRoot) -> None:
-    """Pin an aggregate just before it collects an event."""
-    session = object_session(aggregate)
-    work = getattr(session, "outbox_work", None)
-    if session is not None and isinstance(work, SessionWork):
-        work.pin(session, aggregate, mark=len(aggregate.triggered_events))
-    else:
-        note_collection(aggregate)
-
-
-def _has_hook(aggregate: AggregateRoot) -> bool:
-    hook = type(aggregate).trigger_data_sync_hook
-    return hook is not AggregateRoot.trigger_data_sync_hook
-
-
-def _is_changed(state: State, *, cascade: str) -> bool:
-    """Return whether an aggregate or one of its children has unflushed changes."""
-    if state.modified:
-        return True
-    return any(part.modified for _, _, part, _ in state.mapper.cascade_iterator(cascade, state))
-
-
-NOT_ATTACHED = "no outbox is attached to this sessionmaker: call SqlAlchemyOutbox.attach() first"
-
-
 class OutboxSession(Session):
     """A session with an outbox. ``SqlAlchemyOutbox.attach`` mixes it into the session class.
 
@@ -327,6 +304,28 @@ class OutboxSession(Session):
                     f"bulk_save_objects() would lose the events of {_describe(one)}: use add()"
                 )
         super().bulk_save_objects(saved, return_defaults, update_changed_only, preserve_order)
+
+
+def _collecting(aggregate: AggregateRoot) -> None:
+    """Pin an aggregate just before it collects an event."""
+    session = object_session(aggregate)
+    work = getattr(session, "outbox_work", None)
+    if session is not None and isinstance(work, SessionWork):
+        work.pin(session, aggregate, mark=len(aggregate.triggered_events))
+    else:
+        note_collection(aggregate)
+
+
+def _has_hook(aggregate: AggregateRoot) -> bool:
+    hook = type(aggregate).trigger_data_sync_hook
+    return hook is not AggregateRoot.trigger_data_sync_hook
+
+
+def _is_changed(state: State, *, cascade: str) -> bool:
+    """Return whether an aggregate or one of its children has unflushed changes."""
+    if state.modified:
+        return True
+    return any(part.modified for _, _, part, _ in state.mapper.cascade_iterator(cascade, state))
 
 
 def _check_mergeable(session: Session, given: object) -> None:

@@ -40,87 +40,7 @@ from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 
 _logger = logging.getLogger(__name__)
 
-
-def _outbox_connection(
-    session: Session,
-    stack: FrameStack,
-    states: Iterable[State],
-    *,
-    store: SqlAlchemyOutboxStore,
-    statement: sa.Update,
-) -> sa.Connection:
-    """Return the connection for the outbox rows, after checking that the aggregates use it too.
-
-    The connection and the checked aggregates are cached on the stack.
-
-    Args:
-        session: The session.
-        stack: The state of its transaction.
-        states: The aggregates with events.
-        store: The outbox store.
-        statement: A write to the outbox table, which ``get_bind`` uses to choose the bind.
-
-    Raises:
-        UnitOfWorkError: Aggregates and events cannot be stored in one transaction.
-    """
-    bind = _bind(session, store, statement)
-    connection = session.connection(bind_arguments={"bind": bind})
-    check_same_database(connection.engine, store.engine)
-    _check_atomic(session, connection)
-    _check_same_connection(session, stack, bind, connection, states)
-    stack.is_joined = isinstance(bind, sa.Connection)
-    stack.connection = connection
-    stack.checked.update(states)
-    return connection
-
-
-def _bind(
-    session: Session, store: SqlAlchemyOutboxStore, statement: sa.Update
-) -> sa.Engine | sa.Connection:
-    try:
-        return session.get_bind(clause=statement)
-    except UnboundExecutionError as error:
-        raise UnitOfWorkError(
-            f"the session has no bind for the outbox: bind {store.table.fullname} to the same "
-            "engine as the aggregates"
-        ) from error
-
-
-def _check_atomic(session: Session, connection: sa.Connection) -> None:
-    if session.twophase:
-        raise UnitOfWorkError(
-            "the outbox does not support two-phase commits, because prepared rows are neither "
-            "visible nor rolled back: use a session without twophase=True"
-        )
-    if is_autocommit(connection):
-        raise UnitOfWorkError(
-            "the session's connection is in AUTOCOMMIT, so aggregates and their events would not "
-            "be stored atomically"
-        )
-
-
-def _check_same_connection(
-    session: Session,
-    stack: FrameStack,
-    bind: sa.Engine | sa.Connection,
-    connection: sa.Connection,
-    states: Iterable[State],
-) -> None:
-    for state in states:
-        write = stack.write_of(state)
-        if write is not None:
-            is_other = write.connection is not connection
-        elif session.get_bind(mapper=state.mapper) is bind:  # the same bind is the same connection
-            is_other = False
-        else:
-            arguments = {"mapper": state.mapper, "clause": sa.update(state.mapper)}
-            is_other = session.connection(bind_arguments=arguments) is not connection
-        if is_other:
-            raise UnitOfWorkError(
-                f"{state.class_.__name__} is stored on a different connection from the outbox: "
-                "bind it and the outbox table to the same engine. If the session overrides "
-                "get_bind, return the primary for Insert, Update and Delete statements"
-            )
+_MAX_ROUNDS = 100
 
 
 class IEagerPath(Protocol):
@@ -137,64 +57,6 @@ class IEagerPath(Protocol):
     @abstractmethod
     def cancel(self, reservation: Reservation) -> None:
         """Cancel a reservation whose transaction did not commit. Never raises."""
-
-
-def _mapping_problems(mapper: Mapper[Any]) -> Iterator[str]:
-    """Yield each problem of an aggregate's mapping, with its remedy."""
-    name = mapper.class_.__qualname__
-    if mapper.version_id_col is None:
-        yield (
-            f"{name} is mapped without version_id_col: its events are stored, but may overtake "
-            "each other, and lost updates go unnoticed"
-        )
-    if _has_ambiguous_id(mapper):
-        yield (
-            f"{name}.id is neither part of the primary key nor unique: rows with the same id "
-            "count as one aggregate, and a watermark inbox drops their events. Make the column "
-            f"unique, or declare that it is with info={{{UNIQUE!r}: True}}"
-        )
-    for other in mapper.registry.mappers:
-        yield from _name_problems(mapper, other)
-
-
-def _has_ambiguous_id(mapper: Mapper[Any]) -> bool:
-    if "id" not in mapper.column_attrs:
-        return False
-    columns = [one for one in mapper.column_attrs["id"].columns if isinstance(one, sa.Column)]
-    if not columns or not set(mapper.primary_key).isdisjoint(columns):
-        return False
-    return not any(is_unique(column) or _has_unique_key(column) for column in columns)
-
-
-def _has_unique_key(column: sa.Column[Any]) -> bool:
-    keys: list[sa.UniqueConstraint | sa.Index] = [
-        *(one for one in column.table.constraints if isinstance(one, sa.UniqueConstraint)),
-        *(one for one in column.table.indexes if one.unique),
-    ]
-    return any(key.columns.keys() == [column.key] for key in keys)
-
-
-def _name_problems(mapper: Mapper[Any], other: Mapper[Any]) -> Iterator[str]:
-    name, other_name = mapper.class_.aggregate_name, getattr(other.class_, "aggregate_name", "")
-    if not other_name or not isinstance(other.local_table, sa.Table):
-        return
-    both = f"{mapper.class_.__qualname__} and {other.class_.__qualname__}"
-    share_rows = not set(mapper.primary_key).isdisjoint(other.primary_key)
-    if name == other_name and not share_rows:
-        yield (
-            f"{both} have separate tables but the same aggregate name {name!r}: rows with the "
-            "same id count as one aggregate, and a watermark inbox drops their events. Give each "
-            "class its own name=, unless ids are unique across the tables"
-        )
-    if name != other_name and share_rows and mapper.polymorphic_on is None:
-        yield (
-            f"{both} can load the same row under the aggregate names {name!r} and "
-            f"{other_name!r}, whose events may overtake each other. Give both classes the same "
-            "name=, or map a discriminator with polymorphic_on"
-        )
-
-
-_MAX_ROUNDS = 100
 
 
 @attrs.frozen(kw_only=True)
@@ -382,3 +244,140 @@ def _reserve(eager: IEagerPath, count: int) -> Reservation | None:
     except Exception:  # the relay publishes unreserved rows, so the commit can proceed
         _logger.exception("eager path failed: %d events left to the relay", count)
         return None
+
+
+def _outbox_connection(
+    session: Session,
+    stack: FrameStack,
+    states: Iterable[State],
+    *,
+    store: SqlAlchemyOutboxStore,
+    statement: sa.Update,
+) -> sa.Connection:
+    """Return the connection for the outbox rows, after checking that the aggregates use it too.
+
+    The connection and the checked aggregates are cached on the stack.
+
+    Args:
+        session: The session.
+        stack: The state of its transaction.
+        states: The aggregates with events.
+        store: The outbox store.
+        statement: A write to the outbox table, which ``get_bind`` uses to choose the bind.
+
+    Raises:
+        UnitOfWorkError: Aggregates and events cannot be stored in one transaction.
+    """
+    bind = _bind(session, store, statement)
+    connection = session.connection(bind_arguments={"bind": bind})
+    check_same_database(connection.engine, store.engine)
+    _check_atomic(session, connection)
+    _check_same_connection(session, stack, bind, connection, states)
+    stack.is_joined = isinstance(bind, sa.Connection)
+    stack.connection = connection
+    stack.checked.update(states)
+    return connection
+
+
+def _bind(
+    session: Session, store: SqlAlchemyOutboxStore, statement: sa.Update
+) -> sa.Engine | sa.Connection:
+    try:
+        return session.get_bind(clause=statement)
+    except UnboundExecutionError as error:
+        raise UnitOfWorkError(
+            f"the session has no bind for the outbox: bind {store.table.fullname} to the same "
+            "engine as the aggregates"
+        ) from error
+
+
+def _check_atomic(session: Session, connection: sa.Connection) -> None:
+    if session.twophase:
+        raise UnitOfWorkError(
+            "the outbox does not support two-phase commits, because prepared rows are neither "
+            "visible nor rolled back: use a session without twophase=True"
+        )
+    if is_autocommit(connection):
+        raise UnitOfWorkError(
+            "the session's connection is in AUTOCOMMIT, so aggregates and their events would not "
+            "be stored atomically"
+        )
+
+
+def _check_same_connection(
+    session: Session,
+    stack: FrameStack,
+    bind: sa.Engine | sa.Connection,
+    connection: sa.Connection,
+    states: Iterable[State],
+) -> None:
+    for state in states:
+        write = stack.write_of(state)
+        if write is not None:
+            is_other = write.connection is not connection
+        elif session.get_bind(mapper=state.mapper) is bind:  # the same bind is the same connection
+            is_other = False
+        else:
+            arguments = {"mapper": state.mapper, "clause": sa.update(state.mapper)}
+            is_other = session.connection(bind_arguments=arguments) is not connection
+        if is_other:
+            raise UnitOfWorkError(
+                f"{state.class_.__name__} is stored on a different connection from the outbox: "
+                "bind it and the outbox table to the same engine. If the session overrides "
+                "get_bind, return the primary for Insert, Update and Delete statements"
+            )
+
+
+def _mapping_problems(mapper: Mapper[Any]) -> Iterator[str]:
+    """Yield each problem of an aggregate's mapping, with its remedy."""
+    name = mapper.class_.__qualname__
+    if mapper.version_id_col is None:
+        yield (
+            f"{name} is mapped without version_id_col: its events are stored, but may overtake "
+            "each other, and lost updates go unnoticed"
+        )
+    if _has_ambiguous_id(mapper):
+        yield (
+            f"{name}.id is neither part of the primary key nor unique: rows with the same id "
+            "count as one aggregate, and a watermark inbox drops their events. Make the column "
+            f"unique, or declare that it is with info={{{UNIQUE!r}: True}}"
+        )
+    for other in mapper.registry.mappers:
+        yield from _name_problems(mapper, other)
+
+
+def _has_ambiguous_id(mapper: Mapper[Any]) -> bool:
+    if "id" not in mapper.column_attrs:
+        return False
+    columns = [one for one in mapper.column_attrs["id"].columns if isinstance(one, sa.Column)]
+    if not columns or not set(mapper.primary_key).isdisjoint(columns):
+        return False
+    return not any(is_unique(column) or _has_unique_key(column) for column in columns)
+
+
+def _has_unique_key(column: sa.Column[Any]) -> bool:
+    keys: list[sa.UniqueConstraint | sa.Index] = [
+        *(one for one in column.table.constraints if isinstance(one, sa.UniqueConstraint)),
+        *(one for one in column.table.indexes if one.unique),
+    ]
+    return any(key.columns.keys() == [column.key] for key in keys)
+
+
+def _name_problems(mapper: Mapper[Any], other: Mapper[Any]) -> Iterator[str]:
+    name, other_name = mapper.class_.aggregate_name, getattr(other.class_, "aggregate_name", "")
+    if not other_name or not isinstance(other.local_table, sa.Table):
+        return
+    both = f"{mapper.class_.__qualname__} and {other.class_.__qualname__}"
+    share_rows = not set(mapper.primary_key).isdisjoint(other.primary_key)
+    if name == other_name and not share_rows:
+        yield (
+            f"{both} have separate tables but the same aggregate name {name!r}: rows with the "
+            "same id count as one aggregate, and a watermark inbox drops their events. Give each "
+            "class its own name=, unless ids are unique across the tables"
+        )
+    if name != other_name and share_rows and mapper.polymorphic_on is None:
+        yield (
+            f"{both} can load the same row under the aggregate names {name!r} and "
+            f"{other_name!r}, whose events may overtake each other. Give both classes the same "
+            "name=, or map a discriminator with polymorphic_on"
+        )

@@ -39,30 +39,12 @@ from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
 
-
-def dead_letter(
-    connection: sa.Connection, dialect: IOutboxDialect, failures: Sequence[dict[str, Any]]
-) -> int:
-    """Mark rows FAILED, fenced by claim token, and park the later rows of their aggregates.
-
-    Args:
-        connection: A connection with an open transaction.
-        dialect: The SQL for the table.
-        failures: The ``id``, ``claim_token``, ``error`` and ``counted`` of each row.
-
-    Returns:
-        The number of rows whose claim was still valid.
-    """
-    changed = sum(
-        dialect.statements.mark_failed.execute(connection, {"batch": batch}).rowcount
-        for batch in batches(failures)
-    )
-    dialect.park_successors(connection, [failure["id"] for failure in failures])
-    return changed
-
-
 # An empty claim is repeated if it rescheduled or dead-lettered a row.
 _MAX_ROUNDS = 3
+
+_id = itemgetter(0)
+_lease_expired = attrgetter("lapsed")
+_payload_bytes = attrgetter("payload_bytes")
 
 
 @attrs.define(eq=False)
@@ -219,6 +201,27 @@ class Claimer:
         return len(moves)
 
 
+def dead_letter(
+    connection: sa.Connection, dialect: IOutboxDialect, failures: Sequence[dict[str, Any]]
+) -> int:
+    """Mark rows FAILED, fenced by claim token, and park the later rows of their aggregates.
+
+    Args:
+        connection: A connection with an open transaction.
+        dialect: The SQL for the table.
+        failures: The ``id``, ``claim_token``, ``error`` and ``counted`` of each row.
+
+    Returns:
+        The number of rows whose claim was still valid.
+    """
+    changed = sum(
+        dialect.statements.mark_failed.execute(connection, {"batch": batch}).rowcount
+        for batch in batches(failures)
+    )
+    dialect.park_successors(connection, [failure["id"] for failure in failures])
+    return changed
+
+
 def _lock(
     connection: sa.Connection, statement: Sql, parameters: dict[str, object]
 ) -> list[LockedRow]:
@@ -246,8 +249,3 @@ def _isolate_expired(rows: Sequence[LockedRow]) -> Sequence[LockedRow]:
 
 def _is_suspect(row: LockedRow) -> bool:
     return row.lease_expired and row.tried
-
-
-_id = itemgetter(0)
-_lease_expired = attrgetter("lapsed")
-_payload_bytes = attrgetter("payload_bytes")

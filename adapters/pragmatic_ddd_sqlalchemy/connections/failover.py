@@ -1,0 +1,93 @@
+"""Recovery after a failover: pooled connections to the old primary are replaced.
+
+A demoted primary keeps its connections open and rejects writes, with the same error as a write in
+the application's own READ ONLY transaction. The error alone therefore invalidates nothing. After
+it, each pooled connection is probed once at its next checkout and replaced only if it is read-only.
+"""
+
+import contextlib
+from weakref import WeakSet
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.engine.interfaces import DBAPIConnection
+from sqlalchemy.exc import DisconnectionError
+from sqlalchemy.pool import ConnectionPoolEntry
+
+from pragmatic_ddd_sqlalchemy.errors import (
+    PACKET_TOO_LARGE,
+    is_read_only,
+    server_code,
+)
+
+_CHECKED = "pragmatic_ddd.read_only_errors"
+_MYSQL_PROBE = (
+    "SHOW VARIABLES WHERE Variable_name IN "
+    "('read_only', 'innodb_read_only', 'tx_read_only', 'transaction_read_only')"
+)
+_PROBES = {
+    "postgresql": "SHOW transaction_read_only",
+    "mysql": _MYSQL_PROBE,
+    "mariadb": _MYSQL_PROBE,
+    # SQLite cannot report that a file was opened read-only, so files are always reopened.
+    "sqlite": "PRAGMA database_list",
+}
+_WRITABLE_VALUES = frozenset(
+    {"off", "OFF", ""}
+)  # the last is the file name of an in-memory database
+
+_watched: "WeakSet[sa.Dialect]" = WeakSet()
+
+
+def enable_failover(engine: sa.Engine) -> None:
+    """Make the engine's pool replace connections that can no longer write. Idempotent."""
+    if engine.dialect in _watched:
+        return
+    _watched.add(engine.dialect)
+    check = _ReadOnlyCheck(_PROBES.get(engine.dialect.name), engine.dialect.loaded_dbapi.Error)
+    sa.event.listen(engine, "handle_error", check.on_error)
+    sa.event.listen(engine, "connect", check.on_connect)
+    sa.event.listen(engine, "checkout", check.on_checkout)
+
+
+@attrs.define(eq=False)
+class _ReadOnlyCheck:
+    """Probes the connections that were opened before the engine's latest read-only error."""
+
+    probe: str | None
+    driver_error: type[Exception]
+    errors: int = 0
+
+    def on_error(self, context: ExceptionContext) -> None:
+        error = context.sqlalchemy_exception
+        if is_read_only(error):
+            self.errors += 1
+        elif server_code(error) == PACKET_TOO_LARGE:
+            context.is_disconnect = True
+            context.invalidate_pool_on_disconnect = False
+
+    def on_connect(self, _: DBAPIConnection, entry: ConnectionPoolEntry) -> None:
+        entry.info[_CHECKED] = None  # accepted at its first checkout, even if read-only
+
+    def on_checkout(
+        self, connection: DBAPIConnection, entry: ConnectionPoolEntry, _: object
+    ) -> None:
+        checked, errors = entry.info.get(_CHECKED, 0), self.errors
+        if checked == errors:
+            return
+        if checked is not None and not self._is_writable(connection):
+            raise DisconnectionError("the pooled connection is read-only")
+        entry.info[_CHECKED] = errors
+
+    def _is_writable(self, connection: DBAPIConnection) -> bool:
+        if self.probe is None:
+            return False
+        try:
+            with contextlib.closing(connection.cursor()) as cursor:
+                cursor.execute(self.probe)
+                rows = cursor.fetchall()
+            connection.rollback()
+        except self.driver_error:
+            return False
+        return all(row[-1] in _WRITABLE_VALUES for row in rows)
