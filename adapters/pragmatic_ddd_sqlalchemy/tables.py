@@ -188,7 +188,7 @@ def id_segment_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str
     dialect = dialect_named(dialect_name)
     chosen = id_segment_table(sa.MetaData()) if table is None else table
     check_type("table", chosen, sa.Table)
-    return [str(sa.schema.CreateTable(chosen).compile(dialect=dialect)).strip()]
+    return [_compiled(sa.schema.CreateTable(chosen), dialect)]
 
 
 def inbox_table(
@@ -383,7 +383,7 @@ def _create_statements(table: sa.Table, dialect_name: str) -> list[str]:
         sa.schema.CreateTable(table),
         *map(sa.schema.CreateIndex, indexes),
     ]
-    return [str(element.compile(dialect=dialect)).strip() for element in elements]
+    return [_compiled(element, dialect) for element in elements]
 
 
 metadata = sa.MetaData()

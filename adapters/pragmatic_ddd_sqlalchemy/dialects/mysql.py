@@ -261,11 +261,6 @@ FOR UPDATE {of_o} SKIP LOCKED
     delete="DELETE o FROM {ids} {by_id}",
 )
 
-_FRAGMENTS = {
-    "texts": "JSON_TABLE(:batch, '$[*]' COLUMNS (value {key} PATH '$')) AS b",
-    "key": "VARCHAR(200) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
-}
-
 # Above READ COMMITTED no row is claimed on insert, because a snapshot older than the aggregate's
 # lock could miss a predecessor. Each server executes the comment with its own variable name.
 _RESERVE = """
@@ -335,7 +330,7 @@ FOR UPDATE {of_o} SKIP LOCKED
 
 
 @attrs.frozen(kw_only=True)
-class MySqlInsert:
+class _MySqlInsert:
     """Inserts rows in three statements: check for predecessors, insert, and read the ids.
 
     The check is a separate SELECT because a subquery on the INSERT's own table fails on the
@@ -350,7 +345,7 @@ class MySqlInsert:
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
         """Build the statements for a table."""
-        names = _FRAGMENTS | names_of(table, dialect)
+        names = FRAGMENTS | names_of(table, dialect)
         return cls(
             clock=render(_CLOCK, names),
             reserve=render(_RESERVE, names),
@@ -443,7 +438,7 @@ class MySqlDialect:
     opening: Sql | None = _OPENING
     has_concurrent_writers: bool = True
     min_server_version: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
-    _insert: MySqlInsert
+    _insert: _MySqlInsert
     _gaps: Sql
     _mark: Sql
     _read: Sql
@@ -455,7 +450,7 @@ class MySqlDialect:
         names = FRAGMENTS | names_of(table, dialect)
         return cls(
             statements=render_all(STATEMENTS, names),
-            insert=MySqlInsert.for_table(table, dialect),
+            insert=_MySqlInsert.for_table(table, dialect),
             gaps=render(_GAPS, names),
             mark=render(_MARK, names),
             read=render(_READ, names),

@@ -348,7 +348,7 @@ WHERE o.id = ANY (ARRAY(SELECT tail.id FROM tail))
 
 
 @attrs.frozen(kw_only=True)
-class PostgreSqlInsert:
+class _PostgreSqlInsert:
     """Inserts rows, and claims the eligible ones, in a single statement."""
 
     _insert_many: Sql
@@ -399,7 +399,7 @@ class PostgreSqlDialect:
     opening: Sql | None = None
     has_concurrent_writers: bool = True
     min_server_version: str = "PostgreSQL 12 (AS MATERIALIZED)"
-    _insert: PostgreSqlInsert
+    _insert: _PostgreSqlInsert
     _take: Sql
     _park_successors: Sql
 
@@ -409,7 +409,7 @@ class PostgreSqlDialect:
         names = FRAGMENTS | names_of(table, dialect)
         return cls(
             statements=render_all(STATEMENTS, names),
-            insert=PostgreSqlInsert.for_table(table, dialect),
+            insert=_PostgreSqlInsert.for_table(table, dialect),
             take=render(_TAKE, names),
             park_successors=render(_PARK_SUCCESSORS, names),
         )
