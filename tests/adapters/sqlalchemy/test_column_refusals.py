@@ -68,34 +68,34 @@ def _bound(kind: "sa.types.TypeEngine[Any]", value: object, dialect: str = "sqli
 @pytest.mark.parametrize(
     ("kind", "value", "message"),
     [
-        (EnumValueType(Status), "paid", "a column of Status: 'paid' is no member"),
-        (EnumValueType(Status), Lenient.KNOWN, "KNOWN: 'known'> is no member"),
-        (UtcInstantType(), dt.datetime(2026, 1, 2), "has no time zone: what instant is it"),  # noqa: DTZ001  # the point
-        (UtcInstantType(), dt.date(2026, 1, 2), "is of type date"),
-        (UtcInstantType(), "2026-01-02T03:04:05Z", "is of type str"),
+        (EnumValueType(Status), "paid", "a column of Status: 'paid' is not a member"),
+        (EnumValueType(Status), Lenient.KNOWN, "KNOWN: 'known'> is not a member"),
+        (UtcInstantType(), dt.datetime(2026, 1, 2), "has no time zone: use an aware datetime"),  # noqa: DTZ001  # the point
+        (UtcInstantType(), dt.date(2026, 1, 2), "expected a datetime, got date"),
+        (UtcInstantType(), "2026-01-02T03:04:05Z", "expected a datetime, got str"),
         (
             UtcInstantType(),
             dt.datetime.max.replace(tzinfo=dt.timezone(dt.timedelta(hours=-1))),
-            "is beyond what UTC has",
+            "is out of range in UTC",
         ),
         (
             UtcInstantType(),
             dt.datetime.min.replace(tzinfo=dt.UTC) + dt.timedelta(hours=15, minutes=59),
-            "could not be read in every time zone: from 0001-01-01 16:00:00",
+            "could not be read in every time zone: expected 0001-01-01 16:00:00",
         ),
-        (UtcInstantType(), dt.datetime.max.replace(tzinfo=dt.UTC), "without an end, take NULL"),
-        (_CENTS, 1.5, r"decimals \(5, 2\): 1.5 is of type float, not Decimal"),
-        (_CENTS, True, "True is of type bool"),
-        (_CENTS, "1.50", "'1.50' is of type str"),
-        (_CENTS, Decimal("NaN"), "NaN is no number"),
-        (_CENTS, Decimal("-Infinity"), "-Infinity is no number"),
-        (_CENTS, Decimal("1.005"), "1.005 has more than 2 places: round it before"),
-        (_CENTS, Decimal("1E-999999"), "has more than 2 places"),
+        (UtcInstantType(), dt.datetime.max.replace(tzinfo=dt.UTC), "use NULL for an open-ended"),
+        (_CENTS, 1.5, r"decimals \(5, 2\): expected a Decimal, got float 1.5"),
+        (_CENTS, True, "expected a Decimal, got bool True"),
+        (_CENTS, "1.50", "expected a Decimal, got str '1.50'"),
+        (_CENTS, Decimal("NaN"), "NaN is not a finite number"),
+        (_CENTS, Decimal("-Infinity"), "-Infinity is not a finite number"),
+        (_CENTS, Decimal("1.005"), "1.005 has more than 2 decimal places: round it first"),
+        (_CENTS, Decimal("1E-999999"), "has more than 2 decimal places"),
         (_CENTS, Decimal(-1000), "-1000 has more than 5 digits"),
         (_CENTS, 1000, "1000 has more than 5 digits"),
         (_CENTS, Decimal("1E+999999"), "has more than 5 digits"),
         (_CENTS, Decimal("1" * 5000), "has more than 5 digits"),
-        (ExactDecimalType(20, 0), 10**18, "more than the 18 digits of SQLite"),
+        (ExactDecimalType(20, 0), 10**18, "exceeds SQLite's limit of 18 digits"),
         (_NOTES, "a text", "a column of Note: 'a text' is of type str, not Note"),
         (_NOTES, Note(7), "text: 7 is of type int, not str"),  # type: ignore[arg-type]  # the point
         (_NOTES, Note("\ud800"), "text: .* has half of a surrogate pair"),
@@ -172,9 +172,9 @@ def test_a_literal_is_no_float(dialect: str, large: str, tiny: str) -> None:
 @pytest.mark.parametrize(
     ("text", "weight", "message"),
     [
-        ("a\0b", 0.0, ": a string has a NUL, which JSONB does not hold"),
-        ("", 1e16, "too large or not finite would come back as another number"),
-        ("", -1e300, "would come back as another number"),
+        ("a\0b", 0.0, ": a string contains NUL, which JSONB cannot store"),
+        ("", 1e16, "too large or not finite cannot be read back unchanged"),
+        ("", -1e300, "cannot be read back unchanged"),
     ],
 )
 def test_what_jsonb_would_change_is_refused_on_postgresql(
@@ -190,12 +190,12 @@ def test_what_jsonb_would_change_is_refused_on_postgresql(
 @pytest.mark.parametrize(
     ("written", "message"),
     [
-        ({1: "a"}, "1 is a key that JSON does not have"),
-        ({"a": Decimal(1)}, r"Decimal\('1'\) is nothing that JSON has"),
-        ([b"a"], "b'a' is nothing that JSON has"),
-        ("\udc00", "has half of a surrogate pair"),
-        ({"\udc00": 1}, "has half of a surrogate pair"),
-        ([math.nan], "not finite would come back as another number"),
+        ({1: "a"}, "JSON keys must be strings, got 1"),
+        ({"a": Decimal(1)}, r"Decimal\('1'\) is not a JSON value"),
+        ([b"a"], "b'a' is not a JSON value"),
+        ("\udc00", "a string contains a lone surrogate"),
+        ({"\udc00": 1}, "a string contains a lone surrogate"),
+        ([math.nan], "not finite cannot be read back unchanged"),
     ],
 )
 @pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
@@ -224,9 +224,17 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[sa.Engine
 @pytest.mark.parametrize(
     ("kind", "raw", "message"),
     [
-        (EnumValueType(Status), "'Paid'", "a column of Status: 'Paid' is stored, and no value"),
-        (_NOTES, """'{"text": 7}'""", "a column of Note: what is stored is none: text: 7 is"),
-        (_NOTES, "'[]'", r"what is stored is none: \[\] is of type list, not Note"),
+        (
+            EnumValueType(Status),
+            "'Paid'",
+            "a column of Status: stored value 'Paid' is not in the enum",
+        ),
+        (
+            _NOTES,
+            """'{"text": 7}'""",
+            "a column of Note: the stored value cannot be decoded: text: 7 is",
+        ),
+        (_NOTES, "'[]'", r"the stored value cannot be decoded: \[\] is of type list, not Note"),
     ],
 )
 def test_what_is_stored_and_does_not_belong_there_is_named(
@@ -243,7 +251,9 @@ def test_what_is_no_json_is_named() -> None:
     with column_of(_NOTES, create_memory_engine()) as column:
         column.store("'{'")
 
-        with pytest.raises(ColumnValueError, match="a column of Note: what is stored is none"):
+        with pytest.raises(
+            ColumnValueError, match="a column of Note: the stored value cannot be decoded"
+        ):
             column.select()
 
 
@@ -251,7 +261,7 @@ def test_a_float_that_somebody_has_stored_is_named_instead_of_passed_on() -> Non
     with column_of(_CENTS, create_memory_engine()) as column:
         column.store("1.5")
 
-        with pytest.raises(ColumnValueError, match=r"1\.5 was read, a float"):
+        with pytest.raises(ColumnValueError, match=r"read the float 1\.5"):
             column.select()
 
 
@@ -279,7 +289,7 @@ _FACTORS: dict[str, Callable[[], object]] = {
 
 @pytest.mark.parametrize("name", _FACTORS)
 def test_what_would_have_another_scale_is_not_computed_in_sql(name: str) -> None:
-    with pytest.raises(ColumnValueError, match="only whole numbers multiply"):
+    with pytest.raises(ColumnValueError, match="only multiplication by an integer"):
         _FACTORS[name]()
 
 
@@ -382,10 +392,10 @@ class _Everything(enum.Flag):
     ("make", "message"),
     [
         (lambda: EnumValueType(_A_CLASS), "kind = <class str>: give a class derived from Enum"),
-        (lambda: EnumValueType(_Everything), "a combination of flags is no member"),
-        (lambda: EnumValueType(_AN_ENUM("Empty", {})), "has no members"),
-        (lambda: EnumValueType(_AN_ENUM("Mixed", {"A": 1, "B": "b"})), "all text, or all int"),
-        (lambda: EnumValueType(_AN_ENUM("Bools", {"A": True})), "all text, or all integers"),
+        (lambda: EnumValueType(_Everything), "must not be a Flag"),
+        (lambda: EnumValueType(_AN_ENUM("Empty", {})), "at least one member"),
+        (lambda: EnumValueType(_AN_ENUM("Mixed", {"A": 1, "B": "b"})), "all strings or all int"),
+        (lambda: EnumValueType(_AN_ENUM("Bools", {"A": True})), "all strings or all integers"),
         (lambda: EnumValueType(_AN_ENUM("Long", {"A": "a" * 51})), "fit into length = 50"),
         (lambda: EnumValueType(_AN_ENUM("Large", {"A": 2**31})), "does not fit into 32 bits"),
         (lambda: EnumValueType(_AN_ENUM("Alike", {"A": "a", "B": "a "})), "'a' equals 'a '"),
@@ -397,15 +407,15 @@ class _Everything(enum.Flag):
         (lambda: ExactDecimalType(5, -1), "scale = -1: 0 to 5"),
         (lambda: ExactDecimalType(5.0, 2), "precision = 5.0: give an int"),  # type: ignore[arg-type]  # the point
         (lambda: ValueObjectType(Note), "codec = <class Note>: give a ValueCodec"),  # type: ignore[arg-type]  # the point
-        (lambda: ValueObjectType(_VALUES.codec(_Mutable)), "a _Mutable can be changed in place"),
-        (lambda: ValueObjectType(_VALUES.codec(list[Note])), r"list\[.*\] can be changed in"),
+        (lambda: ValueObjectType(_VALUES.codec(_Mutable)), "_Mutable is mutable"),
+        (lambda: ValueObjectType(_VALUES.codec(list[Note])), r"list\[.*\] is mutable"),
         (
             lambda: ValueObjectType(_VALUES.codec(tuple[_Mutable, ...])),
-            "a _Mutable can be changed in place",
+            "_Mutable is mutable",
         ),
         (
             lambda: ValueObjectType(ValueCodec(kind=_ByIdentity, to_json=str, from_json=_by_id)),
-            "a _ByIdentity is not equal by value",
+            "_ByIdentity does not compare by value",
         ),
         (lambda: _VALUES.codec(_ByIdentity), "_ByIdentity'>: .* is no type that events may hold"),
         (lambda: _VALUES.codec(tuple[_ByIdentity, ...]), r"\]\[\]: .* is no type that events"),
@@ -481,7 +491,10 @@ def test_a_default_of_the_server_is_written_as_it_is_stored(session: orm.Session
 def test_a_refusal_is_no_failure_of_the_database(session: orm.Session) -> None:
     session.add(Order(id=1, status=Status.OPEN, price=Decimal("0.001")))
 
-    with pytest.raises(ColumnValueError, match=r"0\.001 has more than 2 places"), translated():
+    with (
+        pytest.raises(ColumnValueError, match=r"0\.001 has more than 2 decimal places"),
+        translated(),
+    ):
         session.commit()
 
 

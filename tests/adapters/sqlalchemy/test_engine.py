@@ -115,7 +115,7 @@ def test_sessions_of_an_async_engine_may_only_read_too() -> None:
 
 @pytest.mark.parametrize("kind", [SqlAlchemyOutboxStore, SqlAlchemyTransactionOperations])
 def test_an_engine_that_only_reads_carries_no_outbox(kind: type, engine: sa.Engine) -> None:
-    with pytest.raises(ConfigurationError, match=r"give the engine without read_only\(\)"):
+    with pytest.raises(ConfigurationError, match=r"pass the engine without read_only\(\)"):
         kind(read_only(engine))
 
 
@@ -208,7 +208,7 @@ def test_a_database_in_memory_serves_one_thread_and_no_publisher() -> None:
     store.store([a_message("m1")])
 
     assert store.find("m1") is not None
-    with pytest.raises(ConfigurationError, match="in memory"):
+    with pytest.raises(ConfigurationError, match="in-memory database"):
         refuse_unsafe(engine)
     engine.dispose()
 
@@ -241,7 +241,7 @@ def test_a_transaction_that_was_interrupted_leaves_no_lock(
 
 
 def test_a_url_is_not_taken_for_a_path() -> None:
-    with pytest.raises(ConfigurationError, match="give the path"):
+    with pytest.raises(ConfigurationError, match="pass a file path"):
         create_sqlite_engine("sqlite:///shop.db")
 
 
@@ -251,7 +251,7 @@ def test_an_async_engine_is_refused_with_the_way_out(use: Callable[..., object],
     engine = create_async_engine(url)
 
     for given in (engine, engine.sync_engine):
-        with pytest.raises(ConfigurationError, match=r"is async: .* an engine of their own"):
+        with pytest.raises(ConfigurationError, match=r"is async: .* a separate engine"):
             use(given)
 
 
@@ -259,7 +259,9 @@ def test_the_sync_engine_of_an_async_one_is_made_safe() -> None:
     make: Callable[..., object] = make_sqlite_safe
     engine = create_async_engine("sqlite+aiosqlite://")
 
-    with pytest.raises(TypeError, match=r"is no sqlalchemy\.Engine: pass its sync_engine"):
+    with pytest.raises(
+        TypeError, match=r"must be a sqlalchemy\.Engine, got .* pass its sync_engine"
+    ):
         make(engine)
 
     assert make(engine.sync_engine) is engine.sync_engine
@@ -270,5 +272,5 @@ def test_the_sync_engine_of_an_async_one_is_made_safe() -> None:
 )
 @pytest.mark.parametrize("given", [None, "sqlite:///shop.db"])
 def test_what_is_no_engine_is_named(use: Callable[..., object], given: object) -> None:
-    with pytest.raises(TypeError, match=f"{given!r} is no sqlalchemy.Engine"):
+    with pytest.raises(TypeError, match=f"must be a sqlalchemy.Engine, got {given!r}"):
         use(given)

@@ -56,7 +56,7 @@ def test_only_where_the_outbox_table_is_missing_is_told_how_to_create_it(
         raise error
 
     assert str(told.value).startswith(str(untold.value))
-    assert ("create it with the statements of ddl()" in str(told.value)) is is_told
+    assert ("create it with the statements from ddl()" in str(told.value)) is is_told
     assert "ddl()" not in str(untold.value)
 
 

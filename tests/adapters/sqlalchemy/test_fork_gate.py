@@ -104,4 +104,4 @@ def test_a_fork_waits_for_a_connection_on_its_way_back_into_the_pool(tmp_path: P
     done = run_script(_SETUP, story, timeout_seconds=60, variables={"FOLDER": str(tmp_path)})
 
     assert done.returncode == 0
-    assert "SQLite file is in use" in done.stderr
+    assert "SQLite connection is in use" in done.stderr

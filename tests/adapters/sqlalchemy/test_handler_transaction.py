@@ -79,7 +79,7 @@ def test_a_handler_that_swallows_an_error_does_not_count_as_having_handled(
 
     cached = CachedInbox(inbox=postgresql.message_inbox(), cache=InMemoryInboxCache())
     for _ in range(2):
-        with pytest.raises(OutboxStoreError, match="nothing is left of this") as refusal:
+        with pytest.raises(OutboxStoreError, match="has already ended it") as refusal:
             cached.handle(an_arrival(), swallow)
         assert refusal.value.retryable
     assert _nothing_happened(postgresql)
@@ -93,7 +93,7 @@ def test_a_handler_that_swallows_an_error_does_not_count_as_having_handled(
 def test_a_watermark_does_not_move_for_an_error_that_was_swallowed(
     postgresql: InboxDatabase,
 ) -> None:
-    with pytest.raises(OutboxStoreError, match="nothing is left of this"):
+    with pytest.raises(OutboxStoreError, match="has already ended it"):
         postgresql.watermark_inbox().handle(an_arrival(), _fail)
 
     assert postgresql.count(postgresql.watermarks) == 0
@@ -112,7 +112,7 @@ def test_an_error_within_a_savepoint_undoes_no_more_than_that(database: InboxDat
 
 @pytest.mark.service("postgresql")
 def test_a_rollback_in_sql_is_noticed(postgresql: InboxDatabase) -> None:
-    with pytest.raises(OutboxStoreError, match="nothing is left of this"):
+    with pytest.raises(OutboxStoreError, match="has already ended it"):
         postgresql.message_inbox().handle(
             an_arrival(), lambda session: session.execute(sa.text("ROLLBACK"))
         )
@@ -216,7 +216,7 @@ def test_an_inbox_joins_no_transaction_of_a_session(database: InboxDatabase) -> 
     with database.sessions() as session:
         database.write(session, "somebody else's")
 
-        with pytest.raises(UnitOfWorkError, match="in a transaction already"):
+        with pytest.raises(UnitOfWorkError, match="session is already in a transaction"):
             database.message_inbox(lambda: session).handle(an_arrival(), _fail)
 
         assert session.in_transaction()
@@ -229,7 +229,7 @@ def test_an_inbox_joins_no_transaction_of_a_connection(database: InboxDatabase) 
     with database.engine.connect() as connection, connection.begin():
         sessions = sessionmaker(connection)
 
-        with pytest.raises(UnitOfWorkError, match="joins its connection's"):
+        with pytest.raises(UnitOfWorkError, match="connection is already in a transaction"):
             database.message_inbox(sessions).handle(an_arrival(), _fail)
 
 

@@ -286,7 +286,7 @@ def test_a_handler_that_swallows_a_deadlock_does_not_commit_without_its_mark() -
             database.write(session, "after")
 
         thread = threading.Thread(target=lock_the_first)
-        with pytest.raises(OutboxStoreError, match="rolled back all of this transaction"):
+        with pytest.raises(OutboxStoreError, match="rolled back the entire transaction"):
             database.message_inbox().handle(an_arrival(), swallow)
         thread.join()
         other.rollback()
@@ -448,6 +448,6 @@ def test_a_table_that_was_made_by_hand_is_the_same(tmp_path: Path) -> None:
 def test_a_database_that_nobody_knows_is_named(sqlite: InboxDatabase) -> None:
     sqlite.engine.dialect.name = "oracle"
 
-    with pytest.raises(OutboxSchemaError, match="no inbox on 'oracle'"):
+    with pytest.raises(OutboxSchemaError, match="unsupported database 'oracle'"):
         sqlite.message_inbox().handle(an_arrival(), _do_nothing)
     sqlite.engine.dialect.name = "sqlite"

@@ -134,7 +134,7 @@ def test_what_leaves_two_rows_equal_is_refused_unless_one_vouches_for_it(
 
 @pytest.mark.parametrize("nullable", [_o.paid_on, _o.paid_on.desc(), sa.func.abs(_o.id)])
 def test_what_may_be_null_says_where_nulls_stand(nullable: sa.ColumnElement[object]) -> None:
-    with pytest.raises(ValueError, match=r"^keys: .* may be NULL: say \.nulls_first\(\) or"):
+    with pytest.raises(ValueError, match=r"^keys: .* may be NULL: add \.nulls_first\(\) or"):
         Keyset([nullable, _o.id])
 
 
@@ -144,7 +144,7 @@ def test_what_is_no_column_is_refused() -> None:
         make(["id"])
     with pytest.raises(TypeError, match=r"^keys = <Column object>: give an Iterable$"):
         make(_o.id)
-    with pytest.raises(ValueError, match=r"^keys = \[\]: at least one$"):
+    with pytest.raises(ValueError, match=r"^keys must contain at least one column, got none$"):
         make([])
 
 
@@ -160,7 +160,9 @@ def test_a_position_of_another_order_is_refused() -> None:
 
     assert len({other.position([1, 1]).order for other in others}) == len(others)
     for other in others:
-        with pytest.raises(ScrollPositionError, match=r"another order than by orders.shop, or"):
+        with pytest.raises(
+            ScrollPositionError, match=r"different sort order, expected orders.shop, or"
+        ):
             order.behind(other.position([1, 1]))
 
 
@@ -180,11 +182,13 @@ def test_a_position_with_other_values_is_refused() -> None:
 
 
 def test_a_null_that_should_not_be_there_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"^orders.shop is NULL, as in an outer join"):
+    with pytest.raises(
+        ValueError, match=r"^orders.shop is NULL, possibly because of an outer join"
+    ):
         Keyset([_o.shop, _o.id]).position([None, 1])
 
 
 @pytest.mark.parametrize("kind", [sa.Float(), sa.Double(asdecimal=True)])
 def test_floats_are_refused_also_where_they_are_read_as_decimals(kind: sa.Float[Any]) -> None:
-    with pytest.raises(TypeError, match=r"^keys: weight is of floats, which come back rounded"):
+    with pytest.raises(TypeError, match=r"^keys: weight is a float and is rounded when read"):
         Keyset([sa.column("weight", kind).nulls_last(), _o.id])

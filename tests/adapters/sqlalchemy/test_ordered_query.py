@@ -315,7 +315,7 @@ def test_decimals_are_scrolled_through_where_the_database_has_them(parcels: sa.E
     with parcels.connect() as connection, orm.Session(connection) as session:
         if parcels.dialect.name == "sqlite":
             for asked in (connection, session):
-                with pytest.raises(TypeError, match=r"of floats on SQLite, which come back"):
+                with pytest.raises(TypeError, match=r"a float on SQLite and is rounded"):
                     query.scroll(asked, limit=1)
             assert query.page(connection, PageRequest()).rows == (1, 2)
         else:
@@ -335,7 +335,7 @@ def test_a_quotient_is_refused_where_a_row_would_be_missed(
     name = parcels.dialect.name
     with parcels.connect() as connection:
         if name == "sqlite" or (name == "mysql" and is_mysql()):
-            with pytest.raises(TypeError, match="back rounded"):
+            with pytest.raises(TypeError, match="so rows would be skipped or repeated"):
                 query.scroll(connection, limit=1)
         else:
             first = query.scroll(connection, limit=1)

@@ -131,4 +131,4 @@ def test_what_stays_locked_when_its_head_goes_is_told(
         connection.execute(newcomer.with_for_update())
         assert store.replay(["head"]) == 1
 
-    assert "may be sent an hour late: it is locked" in caplog.text
+    assert "may be sent up to an hour late: they are locked" in caplog.text

@@ -181,7 +181,7 @@ class Keyless:
 @pytest.mark.parametrize(
     ("parts", "kind", "complaint"),
     [
-        ({"view_type": str}, TypeError, r"^view_type = <class str>: give an attrs class$"),
+        ({"view_type": str}, TypeError, r"^view_type must be an attrs class, got <class str>$"),
         ({"view_type": Summary("o1")}, TypeError, r"^view_type = <Summary object>: give an"),
         ({"table": "summary"}, TypeError, r"^table = 'summary': give a Table$"),
         ({"session": None}, TypeError, r"^session = None: give a Session$"),
@@ -195,7 +195,7 @@ class Keyless:
         (
             {"table": sa.Table("bare", sa.MetaData(), sa.Column("order_id", sa.Integer))},
             ValueError,
-            r"^table bare: its primary key has not one column$",
+            r"^table bare must have a single-column primary key, got 0 columns$",
         ),
     ],
 )

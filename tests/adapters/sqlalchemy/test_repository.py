@@ -227,7 +227,7 @@ def test_a_database_that_is_gone_is_an_outbox_store_error(shop: Shop) -> None:
     [
         (Order(id="o1", lines=[]), "aggregate_type = <Order object>: give a class derived from"),
         (Line, "aggregate_type = <class Line>: give a class derived from AggregateRoot"),
-        (Note, "aggregate_type: <class Note> is mapped without a version: give its mapper"),
+        (Note, "aggregate_type: <class Note> is mapped without a version: set the mapper's"),
     ],
 )
 def test_a_class_that_cannot_be_kept_is_refused(shop: Shop, wrong: object, complaint: str) -> None:

@@ -66,18 +66,18 @@ def test_everything_that_is_wrong_is_named_at_once(postgresql: OutboxDatabase) -
     )
 
     assert problems == [
-        "column aggregate_id is VARCHAR(length=36), and must be TEXT",
-        "column aggregate_version is INTEGER(), and must be BIGINT",
-        "column payload is JSONB(astext_type=Text()), and must be TEXT",
+        "column aggregate_id is VARCHAR(length=36), but must be TEXT",
+        "column aggregate_version is INTEGER(), but must be BIGINT",
+        "column payload is JSONB(astext_type=Text()), but must be TEXT",
         "column failures is missing",
-        "column due_at is TIMESTAMP(), and must be TIMESTAMP WITH TIME ZONE",
-        "column receipt must take NULL",
-        "column tenant is not the outbox', and takes no NULL and has no default",
-        "message_id must be unique: a message is stored once",
-        f"there is no index t_due on (due_at, id) WHERE {DUE}",
-        f"there is no index t_hindered on ({_BY_AGGREGATE}) WHERE {BLOCKING}",
-        "the sequence of id must have CACHE 1, not 20: ids give the order",
-        "the table must be logged and permanent: any other loses its rows in a crash",
+        "column due_at is TIMESTAMP(), but must be TIMESTAMP WITH TIME ZONE",
+        "column receipt must be nullable",
+        "column tenant is not an outbox column, so it must be nullable or have a default",
+        "message_id must be unique, so that a message is stored only once",
+        f"missing index t_due on (due_at, id) WHERE {DUE}",
+        f"missing index t_hindered on ({_BY_AGGREGATE}) WHERE {BLOCKING}",
+        "the sequence of id must have CACHE 1, not 20: ids determine the event order",
+        "the table must be logged and permanent, or a crash would lose its rows",
     ]
 
 
@@ -105,7 +105,7 @@ def test_a_missing_table_is_named() -> None:
     with outbox_database(postgresql_engine()) as database:
         pass
 
-    with pytest.raises(OutboxSchemaError, match=r"there is no table outbox_.*ddl\(\)"):
+    with pytest.raises(OutboxSchemaError, match=r"table outbox_\w+ does not exist.*ddl\(\)"):
         validate_schema(database.engine, database.table)
     with pytest.raises(OutboxStoreError, match="does not exist"):
         database.store().claim_pending(batch_size=1, lease=A_MINUTE)
@@ -127,13 +127,13 @@ def test_mariadb_with_the_defaults_of_an_old_server_is_refused(mariadb: OutboxDa
         "ALTER TABLE {t} DROP COLUMN unsent",
     )
 
-    assert re.match(r"column payload is TEXT\(.*\), and must be LONGTEXT", problems[1])
-    assert re.match(r"column event_type is VARCHAR\(.*length=100\), and must be VAR", problems[0])
-    assert "column created_at is DATETIME(), and must be DATETIME(6)" in problems
-    assert "index t_due must be there, on (due_sort, id)" in problems
-    assert any(problem.startswith("index t_unsent must be there") for problem in problems)
+    assert re.match(r"column payload is TEXT\(.*\), but must be LONGTEXT", problems[1])
+    assert re.match(r"column event_type is VARCHAR\(.*length=100\), but must be VAR", problems[0])
+    assert "column created_at is DATETIME(), but must be DATETIME(6)" in problems
+    assert "missing index t_due on (due_sort, id)" in problems
+    assert any(problem.startswith("missing index t_unsent") for problem in problems)
     for column in ("aggregate_id", "last_error"):
-        start = f"column {column} must be in utf8mb4 with a binary collation"
+        start = f"column {column} must use utf8mb4 with a binary collation"
         assert any(problem.startswith(start) for problem in problems)
     assert any(
         problem.startswith("column unsent must be TINYINT GENERATED") for problem in problems
@@ -145,7 +145,7 @@ def test_a_table_without_transactions_is_refused(mariadb: OutboxDatabase) -> Non
     too_long = "DROP KEY {t}_unsent, DROP KEY {t}_hindered"
     problems = _problems(mariadb, f"ALTER TABLE {{t}} {too_long}, ENGINE = MyISAM")
 
-    assert "the table must be in InnoDB, not MyISAM: any other has no transactions" in problems
+    assert "the table must use InnoDB, not MyISAM: the outbox requires transactions" in problems
 
 
 @pytest.mark.service("mariadb")
@@ -153,7 +153,7 @@ def test_a_connection_that_cannot_say_everything_is_refused(mariadb: OutboxDatab
     url = sa.make_url(servers.mariadb_url()).update_query_dict({"charset": "latin1"})
     engine = sa.create_engine(url)
 
-    with pytest.raises(OutboxSchemaError, match="put charset=utf8mb4 into the URL"):
+    with pytest.raises(OutboxSchemaError, match="add charset=utf8mb4 to the URL"):
         validate_schema(engine, mariadb.table)
     engine.dispose()
 
@@ -182,7 +182,10 @@ def test_sqlite_without_autoincrement_is_refused(tmp_path: Path) -> None:
         problems = _problems(database)
 
         assert len(problems) == 6
-        assert problems[-1] == "id must be INTEGER PRIMARY KEY AUTOINCREMENT: no id may come twice"
+        assert (
+            problems[-1]
+            == "id must be INTEGER PRIMARY KEY AUTOINCREMENT, so that ids are never reused"
+        )
 
 
 _AS_POSTGRESQL_WRITES_IT = """

@@ -242,9 +242,9 @@ class TestOnSqliteInsideAUnitOfWork:
         sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
     ) -> None:
         with sqlite_allocator.engine.begin():
-            with pytest.raises(IdAllocationError, match="would wait for itself"):
+            with pytest.raises(IdAllocationError, match="would deadlock"):
                 sqlite_allocator.allocate("test", size=1)
-            with pytest.raises(IdAllocationError, match="would wait for itself"):
+            with pytest.raises(IdAllocationError, match="would deadlock"):
                 sqlite_allocator.create("new")
 
     def test_a_writer_that_this_process_does_not_see_ends_the_patience(
@@ -344,7 +344,7 @@ def test_a_row_that_somebody_else_has_raised_meanwhile_is_not_reserved_twice(
         if faster and statement.startswith("UPDATE"):
             connection.exec_driver_sql(faster.pop())
 
-    with pytest.raises(IdAllocationError, match="somebody else was faster") as refusal:
+    with pytest.raises(IdAllocationError, match="updated concurrently") as refusal:
         sqlite_allocator.allocate("test", size=5)
 
     assert refusal.value.retryable

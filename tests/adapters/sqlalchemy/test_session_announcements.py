@@ -228,5 +228,5 @@ def test_a_database_in_memory_gets_no_eager_path(shop: Shop) -> None:
     encoding = shop.outbox.encoding
 
     SqlAlchemyOutbox(store=store, encoding=encoding)
-    with pytest.raises(ConfigurationError, match="in memory"):
+    with pytest.raises(ConfigurationError, match="in-memory database"):
         SqlAlchemyOutbox(store=store, encoding=encoding, eager=RecordingEagerPath())

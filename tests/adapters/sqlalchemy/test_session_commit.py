@@ -234,7 +234,7 @@ def test_events_that_raise_events_without_end_are_refused(shop: Shop) -> None:
             return OrderPaid(aggregate_id="o1")
 
         order.collect_event_later(build)
-        with pytest.raises(UnitOfWorkError, match="still raise events"):
+        with pytest.raises(UnitOfWorkError, match="still raising new events"):
             session.commit()
 
     assert shop.rows() == ["order.placed"]
@@ -357,5 +357,5 @@ def test_a_second_outbox_is_refused(shop: Shop) -> None:
 
 
 def test_an_outbox_is_attached_to_a_sessionmaker_and_to_nothing_else(shop: Shop) -> None:
-    with pytest.raises(TypeError, match="attach the outbox to a sessionmaker"):
+    with pytest.raises(TypeError, match="sessions must be a sessionmaker"):
         shop.outbox.attach(shop.engine)  # type: ignore[arg-type]  # wrong on purpose

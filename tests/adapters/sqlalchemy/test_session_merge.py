@@ -152,7 +152,7 @@ def test_merging_deferred_events_is_refused(shop: Shop) -> None:
 def test_a_merge_that_would_lose_the_events_of_another_aggregate_is_refused(shop: Shop) -> None:
     shipment = Shipment(id="s1", parcels=[Parcel(id="p1")])
     shipment.parcels[0].collect_event(Happened(aggregate_id="p1"))
-    with shop.sessions() as session, pytest.raises(UnitOfWorkError, match="merge it by itself"):
+    with shop.sessions() as session, pytest.raises(UnitOfWorkError, match="merge it separately"):
         session.merge(shipment)
 
 

@@ -63,7 +63,7 @@ def _lock_o2(session: Session) -> None:
 
 def _commit_is_refused(session: Session) -> None:
     session.get_one(Order, "o3").pay()
-    with pytest.raises(OutboxStoreError, match="rolled back all of this transaction"):
+    with pytest.raises(OutboxStoreError, match="rolled back the entire transaction"):
         session.commit()
 
 
@@ -122,7 +122,7 @@ def test_a_swallowed_deadlock_is_told_where_there_are_no_events_either(
             with pytest.raises(OperationalError):
                 _lock_o2(session)
             _write_without_events(session)
-            with pytest.raises(OutboxStoreError, match="rolled back all of this transaction"):
+            with pytest.raises(OutboxStoreError, match="rolled back the entire transaction"):
                 session.commit()
         _it_can_be_repeated(mariadb_shop, session)
 
@@ -135,7 +135,7 @@ def test_a_commit_that_postgresql_would_make_a_rollback_is_told_so() -> None:
             _write_without_events(session)
             with pytest.raises(IntegrityError):
                 session.execute(sa.insert(order_table).values(id="o1", paid=True, version=1))
-            with pytest.raises(OutboxStoreError, match="nothing is left of this transaction"):
+            with pytest.raises(OutboxStoreError, match="has already ended it"):
                 session.commit()
 
             session.rollback()
@@ -183,7 +183,7 @@ def test_what_sqlite_has_rolled_back_leaves_no_event(shop: Shop) -> None:
                 .prefix_with("OR ROLLBACK")
                 .values(id="o1", paid=True, version=1)
             )
-        with pytest.raises(OutboxStoreError, match="rolled back all of this transaction"):
+        with pytest.raises(OutboxStoreError, match="rolled back the entire transaction"):
             session.commit()
 
     assert shop.rows() == ["order.placed"]
@@ -200,7 +200,7 @@ def test_what_sqlite_has_rolled_back_is_told_where_there_are_no_events_either(sh
                 .prefix_with("OR ROLLBACK")
                 .values(id="o1", paid=True, version=1)
             )
-        with pytest.raises(OutboxStoreError, match="rolled back all of this transaction"):
+        with pytest.raises(OutboxStoreError, match="rolled back the entire transaction"):
             session.commit()
 
     assert shop.orders() == {"o1": (False, 1)}
@@ -236,7 +236,7 @@ def test_the_commit_of_a_connection_is_told_after_its_session_has_ended() -> Non
         with pytest.raises(IntegrityError):
             connection.execute(sa.insert(order_table).values(id="o1", paid=True, version=1))
 
-        with pytest.raises(OutboxStoreError, match="nothing is left of this transaction"):
+        with pytest.raises(OutboxStoreError, match="has already ended it"):
             connection.commit()
 
 
@@ -252,7 +252,7 @@ def test_an_async_commit_is_refused_unless_a_savepoint_took_the_error_back(drive
         async with sessions() as session:
             with pytest.raises(IntegrityError):
                 await session.execute(twice)
-            with pytest.raises(OutboxStoreError, match="nothing is left of this transaction"):
+            with pytest.raises(OutboxStoreError, match="has already ended it"):
                 await session.commit()
         async with sessions.begin() as session:
             with pytest.raises(IntegrityError):

@@ -124,7 +124,7 @@ def test_a_lease_beyond_the_horizon_is_refused(database: OutboxDatabase, verb: s
         "store": lambda: store.store([a_message()], reservation=a_reservation(3 * AN_HOUR)),
     }
 
-    with pytest.raises(ValueError, match="raise the horizon"):
+    with pytest.raises(ValueError, match="increase the horizon"):
         calls[verb]()
 
 

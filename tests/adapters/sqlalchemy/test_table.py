@@ -71,7 +71,7 @@ def test_sqlite_gives_no_id_twice() -> None:
 
 
 def test_an_unknown_database_is_named() -> None:
-    with pytest.raises(ValueError, match="no outbox on 'oracle'"):
+    with pytest.raises(ValueError, match="unsupported database 'oracle'"):
         ddl("oracle")
 
 

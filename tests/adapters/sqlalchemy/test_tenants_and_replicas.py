@@ -169,7 +169,7 @@ def test_validate_schema_inspects_the_tenants_table(engine):
     table = db.outbox_table(sa.MetaData(), "only_in_default")
     table.create(engine)
 
-    with pytest.raises(OutboxSchemaError, match=f"no table {A}.only_in_default"):
+    with pytest.raises(OutboxSchemaError, match=f"table {A}.only_in_default does not exist"):
         db.validate_schema(of(engine, A), table)
 
 

@@ -267,7 +267,7 @@ def test_a_repository_of_another_session_is_refused_for_nobody_would_commit_that
     any_shop: Shop,
 ) -> None:
     with any_shop.sessions() as other, work_in(any_shop) as work:
-        with pytest.raises(UnitOfWorkError, match=r"make it with work\.session"):
+        with pytest.raises(UnitOfWorkError, match=r"create it with work\.session"):
             work.register(Order.place("o1"), repository=Repository(Order, other))
         work.register(Order.place("o2"))
         work.commit()

@@ -121,7 +121,7 @@ def test_a_session_that_was_made_narrow_is_refused(statement: str) -> None:
         set_on_connect(engine, statement)
         engine.dispose()
 
-        _check_refused(database.store(), "the connection speaks")
+        _check_refused(database.store(), "the connection uses")
 
 
 @pytest.mark.service("postgresql")

@@ -216,7 +216,7 @@ def test_the_claim_token_of_nobody_is_nobodys(
     lasting_outbox.clear()
     store = lasting_outbox.store()
 
-    with pytest.raises(RefusedByDatabaseError, match="'nobody': it says that a row has no owner"):
+    with pytest.raises(RefusedByDatabaseError, match="'nobody' is reserved"):
         store.store([a_message()], reservation=Reservation(claim_token="nobody", grace=A_MINUTE))
 
     assert store.backlog().pending == 0

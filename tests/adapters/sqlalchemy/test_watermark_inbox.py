@@ -144,9 +144,9 @@ def test_a_migration_is_given_the_table(dialect: str) -> None:
 
 def test_a_forgotten_table_is_told_with_what_creates_it(database: InboxDatabase) -> None:
     database.watermarks.drop(database.engine)
-    with pytest.raises(OutboxStoreError, match=r"create it with the statements of watermark_ddl"):
+    with pytest.raises(OutboxStoreError, match=r"create it with the statements from watermark_ddl"):
         database.watermark_inbox().handle(an_arrival(), _do_nothing)
 
     database.messages.drop(database.engine)
-    with pytest.raises(OutboxStoreError, match=r"create it with the statements of inbox_ddl"):
+    with pytest.raises(OutboxStoreError, match=r"create it with the statements from inbox_ddl"):
         database.message_inbox().handle(an_arrival(), _do_nothing)

@@ -160,6 +160,6 @@ def test_a_forgotten_table_is_told_with_what_creates_it(
 
     with pytest.raises(
         OutboxStoreError,
-        match=r"; there is no table forgotten: create it with the statements of ddl\(\)$",
+        match=r"; table forgotten does not exist: create it with the statements from ddl\(\)$",
     ):
         call(store)
