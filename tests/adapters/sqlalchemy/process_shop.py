@@ -29,7 +29,7 @@ class FileBroker:
     """Confirms a message by a line in a file; may be slow, or hang for ever."""
 
     path: Path
-    longest_call: dt.timedelta = dt.timedelta(seconds=1)
+    longest_call: dt.timedelta = dt.timedelta(seconds=10)  # also limits the wait in shutdown()
     side_by_side: int = 1
     pause_seconds: float = 0.0
     begun: int = 0

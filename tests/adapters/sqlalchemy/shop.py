@@ -1,7 +1,9 @@
 """A shop with an outbox attached to its sessions, on a real database, and an ear at its exit."""
 
+import atexit
 import contextlib
 import datetime as dt
+import functools
 import secrets
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -113,28 +115,55 @@ class Shop:
 
 @contextlib.contextmanager
 def sqlite_shop(folder: Path) -> Iterator[Shop]:
-    with _shop(create_sqlite_engine(folder / "shop.db", busy_timeout=dt.timedelta(seconds=2))) as s:
-        yield s
+    for old in folder.glob("shop.db*"):
+        old.unlink()
+    (folder / "shop.db").write_bytes(_empty_sqlite_file())
+    engine = create_sqlite_engine(folder / "shop.db")
+    try:
+        engine.connect().close()  # switches to WAL, which needs exclusive access
+        yield Shop(engine)
+    finally:
+        engine.dispose()
 
 
 @contextlib.contextmanager
 def shop_on(service: str) -> Iterator[Shop]:
     urls = {"postgresql": servers.postgresql_url, "mariadb": servers.mariadb_url}
-    with _shop(sa.create_engine(urls[service]())) as shop:
-        yield shop
+    with empty_tables(sa.create_engine(urls[service]())) as engine:
+        yield Shop(engine)
 
 
 @contextlib.contextmanager
 def shop_at(url: str, *, isolation_level: str) -> Iterator[Shop]:
-    with _shop(sa.create_engine(url, isolation_level=isolation_level)) as shop:
-        yield shop
+    with empty_tables(sa.create_engine(url, isolation_level=isolation_level)) as engine:
+        yield Shop(engine)
 
 
 @contextlib.contextmanager
-def _shop(engine: sa.Engine) -> Iterator[Shop]:
-    metadata.create_all(engine)
+def empty_tables(engine: sa.Engine) -> Iterator[sa.Engine]:
+    """Provide the shop's tables without rows, and dispose of the engine afterwards.
+
+    DDL is slow, so the tests of a process share the tables. A test that alters them must drop them.
+    """
+    if engine.name != "sqlite":
+        _drop_at_exit(engine.url)
     try:
-        yield Shop(engine)
+        with engine.begin() as connection:
+            metadata.create_all(connection)
+            for table in reversed(metadata.sorted_tables):
+                connection.execute(table.delete())
+        yield engine
     finally:
-        metadata.drop_all(engine)
         engine.dispose()
+
+
+@functools.cache
+def _drop_at_exit(url: sa.URL) -> None:
+    atexit.register(metadata.drop_all, sa.create_engine(url, poolclass=sa.NullPool))
+
+
+@functools.cache
+def _empty_sqlite_file() -> bytes:
+    with sa.create_engine("sqlite://", poolclass=sa.NullPool).begin() as connection:
+        metadata.create_all(connection)
+        return connection.connection.driver_connection.serialize()

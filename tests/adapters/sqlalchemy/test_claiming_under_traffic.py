@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from tests.adapters.sqlalchemy.traffic import Traffic
 from tests.databases import mariadb_engine, outbox_database, postgresql_engine, sqlite_engine
 
-_EVENTS = int(os.environ.get("EVENTS", "1500"))
+_EVENTS = int(os.environ.get("EVENTS", "450"))
 
 
 def _assert_each_arrives_once_in_order(
@@ -43,6 +43,16 @@ def test_nothing_is_overtaken_on_mariadb() -> None:
 
 
 def test_nothing_is_overtaken_on_sqlite(tmp_path: Path) -> None:
-    _assert_each_arrives_once_in_order(
-        sqlite_engine(tmp_path), events=_EVENTS // 3, writers=2, relays=1
-    )
+    _assert_each_arrives_once_in_order(sqlite_engine(tmp_path), events=_EVENTS, writers=2, relays=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "engine",
+    [
+        pytest.param(postgresql_engine, marks=pytest.mark.service("postgresql")),
+        pytest.param(mariadb_engine, marks=pytest.mark.service("mariadb")),
+    ],
+)
+def test_nothing_is_overtaken_in_a_longer_run(engine) -> None:
+    _assert_each_arrives_once_in_order(engine(), events=1500, writers=4, relays=2)

@@ -132,10 +132,9 @@ def test_a_connection_killed_between_claim_and_mark_costs_no_message_and_no_dupl
 
 
 def test_a_database_that_is_away_is_asked_less_and_less_often(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, unreachable_engine: sa.Engine
 ) -> None:
-    engine = sa.create_engine("postgresql+psycopg://nobody@127.0.0.1:1/none?connect_timeout=1")
-    store = SqlAlchemyOutboxStore(engine)
+    store = SqlAlchemyOutboxStore(unreachable_engine)
     metrics = CountingMetrics()
     relay = OutboxRelay(
         store=store, publisher=ScriptedPublisher(longest_call=seconds(1)), metrics=metrics

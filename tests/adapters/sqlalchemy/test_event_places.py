@@ -1,5 +1,6 @@
 """Messages that say which event of their aggregate was before theirs."""
 
+import contextlib
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -27,10 +28,10 @@ from tests.adapters.sqlalchemy.models import (
     Note,
     Order,
     OrderPaid,
-    metadata,
     outbox_message,
 )
 from tests.adapters.sqlalchemy.outboxes import engine_of
+from tests.adapters.sqlalchemy.shop import empty_tables
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
 
@@ -92,19 +93,14 @@ def ground(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Ground]:
         yield ground
 
 
-class _created:  # noqa: N801  # used as a function
-    def __init__(self, engine: sa.Engine) -> None:
-        self.engine = engine
-
-    def __enter__(self) -> Ground:
-        metadata.create_all(self.engine)
-        _places_metadata.create_all(self.engine)
-        return Ground(self.engine)
-
-    def __exit__(self, *_: object) -> None:
-        _places_metadata.drop_all(self.engine)
-        metadata.drop_all(self.engine)
-        self.engine.dispose()
+@contextlib.contextmanager
+def _created(engine: sa.Engine) -> Iterator[Ground]:
+    with empty_tables(engine):
+        _places_metadata.create_all(engine)
+        try:
+            yield Ground(engine)
+        finally:
+            _places_metadata.drop_all(engine)
 
 
 def test_each_event_says_which_one_was_before_it(ground: Ground) -> None:

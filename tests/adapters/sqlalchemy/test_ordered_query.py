@@ -114,7 +114,7 @@ _CHANGES = st.tuples(
     first=st.lists(_VALUES, min_size=3, max_size=14),
     limit=st.integers(1, 3),
     changes=st.lists(_CHANGES, max_size=5),
-    shuffle=st.randoms(use_true_random=False),
+    seed=st.integers(),
 )
 def test_every_row_that_is_there_from_start_to_end_is_met_once(  # noqa: PLR0917  # hypothesis names them
     parcels: sa.Engine,
@@ -122,12 +122,12 @@ def test_every_row_that_is_there_from_start_to_end_is_met_once(  # noqa: PLR0917
     first: list[dict[str, object]],
     limit: int,
     changes: list[tuple[list[dict[str, object]], list[int]]],
-    shuffle: random.Random,
+    seed: int,
 ) -> None:
     query = OrderedQuery(sa.select(_p.id), _ORDERS[number], lambda row: row.id)
     signer = ScrollPositionSigner(b"sixteen bytes...")
     free = list(range(1000))
-    shuffle.shuffle(free)
+    random.Random(seed).shuffle(free)
     ever: list[int] = []
     with parcels.begin() as connection:
         connection.execute(sa.delete(_parcel))

@@ -1,7 +1,6 @@
 """Parking and waking at the same time: nothing stays parked behind a head that is gone."""
 
 import logging
-import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 
@@ -107,16 +106,15 @@ def test_what_somebody_has_locked_when_its_head_goes_is_woken_all_the_same(
 ) -> None:
     store = _with_a_dead_head(database)
     assert store.tidy() == 1
-    passed_over = threading.Event()
-    once_after(database.engine, _sql(database).lock_parked, passed_over.set)
     newcomer = sa.select(database.table.c.id).where(database.table.c.message_id == "newcomer")
 
-    with database.engine.begin() as connection:
+    with database.engine.connect() as connection:
         connection.execute(newcomer.with_for_update())
-        going = others.submit(revive, store)
-        assert passed_over.wait(_DEADLINE_SECONDS)
+        once_after(database.engine, _sql(database).lock_parked, connection.rollback)
 
-    assert going.result(_DEADLINE_SECONDS) == 1
+        assert others.submit(revive, store).result(_DEADLINE_SECONDS) == 1
+        assert not connection.in_transaction()
+
     assert "newcomer" in _sendable(store)
 
 

@@ -17,7 +17,14 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import OutboxStoreError
-from tests.adapters.sqlalchemy.models import Order, OrderPaid, order_table, outbox_message
+from tests.adapters.sqlalchemy.models import (
+    Order,
+    OrderPaid,
+    line_table,
+    metadata,
+    order_table,
+    outbox_message,
+)
 from tests.adapters.sqlalchemy.shop import Shop, shop_on
 
 pytestmark = pytest.mark.service("postgresql")
@@ -36,6 +43,9 @@ def shop(request: pytest.FixtureRequest) -> Iterator[Shop]:
         shop.engine.dispose()
         shop.place("o1")
         yield shop
+        metadata.drop_all(
+            shop.engine, [line_table, order_table, outbox_message]
+        )  # tests alter them
 
 
 def test_a_later_listener_that_fails_leaves_nothing(shop: Shop) -> None:

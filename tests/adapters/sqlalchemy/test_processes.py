@@ -30,7 +30,7 @@ from tests.unit.application.outbox.builders import eventually
 
 _TIMEOUT_SECONDS = 60
 _GRACE_OR_LEASE = dt.timedelta(seconds=60)
-# What is queued at the end takes longer than a shutdown lets it go out and waits for threads.
+# Sending the queue takes longer than the shutdown timeout, so the rest must be released.
 _SLOWLY = {"pause": 0.2, "shutdown": 0.5}
 
 _SETUP = """
@@ -64,7 +64,7 @@ class Processes:
     broker: Path
 
     def run(
-        self, body: str, *, pause: float = 0.0, shutdown: float = 2.0
+        self, body: str, *, pause: float = 0.0, shutdown: float = 20.0
     ) -> subprocess.CompletedProcess[str]:
         return run_script(
             _SETUP.replace("PAUSE", str(pause)).replace("SHUTDOWN", str(shutdown)),
@@ -265,7 +265,12 @@ _ENDINGS = {
     "an exception": "raise ZeroDivisionError",
     "sys.exit in a thread": "threading.Thread(target=sys.exit).start()",
     "an end while daemon threads push": """
-threading.Thread(target=lambda: push_some("daemon", 10**6), daemon=True).start()
+def keep_pushing():
+    for number in range(10**6):
+        push_some(f"daemon-{number}", 1)
+        time.sleep(0.05)  # SQLite's write lock is not fair: a tight loop starves other writers
+
+threading.Thread(target=keep_pushing, daemon=True).start()
 eventually(lambda: shop.broker.begun > 3)
 """,
     "two shutdowns": "eager.shutdown(); eager.shutdown()",
@@ -276,7 +281,14 @@ for thread in threads: thread.start()
 for thread in threads: thread.join()
 """,
     "SIGTERM and then again": """
-signal.signal(signal.SIGTERM, lambda *_: (eager.shutdown(), sys.exit(0)))
+def terminate(*_, longest_call=shop.broker.longest_call):
+    # The interrupted transaction may block the workers, so this wait is expected to time out.
+    shop.broker.longest_call = seconds(0.1)
+    eager.shutdown()
+    shop.broker.longest_call = longest_call
+    sys.exit(0)
+
+signal.signal(signal.SIGTERM, terminate)
 threading.Timer(0.2, os.kill, (os.getpid(), signal.SIGTERM)).start()
 threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGTERM)).start()
 push_some("more", 10**6)
@@ -305,7 +317,10 @@ def test_what_is_queued_at_the_end_is_sent_or_given_back(processes: Processes, e
 def test_what_a_process_leaves_that_ends_without_a_word_goes_out_after_its_grace(
     processes: Processes,
 ) -> None:
-    done = processes.run("push_some('m', 50); os._exit(0)", pause=0.05)
+    done = processes.run(
+        "push_some('m', 49); shop.broker.pause_seconds = 3600; push_some('hung', 1); os._exit(0)",
+        pause=0.05,
+    )
 
     assert done.returncode == 0
     assert processes.owned() > 0

@@ -127,9 +127,8 @@ def test_a_rollback_that_fails_hides_nothing_and_pools_no_broken_connection(
     assert not transactions.is_active
 
 
-def test_a_database_that_is_away_is_a_store_error() -> None:
-    engine = sa.create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nothing")
-    transactions = SqlAlchemyTransactionOperations(engine)
+def test_a_database_that_is_away_is_a_store_error(unreachable_engine) -> None:
+    transactions = SqlAlchemyTransactionOperations(unreachable_engine)
 
     with pytest.raises(OutboxStoreError, match="OperationalError"):
         transactions.execute(lambda: None)
