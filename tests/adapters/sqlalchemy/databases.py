@@ -1,4 +1,4 @@
-"""Fixtures: a shop on SQLite, or on each database in turn. Test modules import them by name."""
+"""Fixtures for a shop on SQLite or on each database. Test modules import them by name."""
 
 from collections.abc import Iterator
 from pathlib import Path

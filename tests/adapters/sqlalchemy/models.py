@@ -1,4 +1,4 @@
-"""Aggregates as users map them: imperatively, declaratively, as dataclasses, with and without."""
+"""Test aggregates in each mapping style, with and without a version column."""
 
 import uuid
 

@@ -1,4 +1,4 @@
-"""Fixtures: an outbox of its own on each database in turn. Test modules import them by name."""
+"""Fixtures for a separate outbox table on each database. Test modules import them by name."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A shop with an outbox attached to its sessions, on a real database, and an ear at its exit."""
+"""A test application with an outbox on a real database, and a recording eager path."""
 
 import atexit
 import contextlib

@@ -1,4 +1,4 @@
-"""Sees what an engine is asked."""
+"""Records the statements that an engine executes."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""SQLAlchemy's errors come out as the framework's, and useless connections are replaced."""
+"""SQLAlchemy errors are translated, and unusable connections are replaced."""
 
 import pymysql
 import pytest

@@ -1,4 +1,4 @@
-"""Messages that say which event of their aggregate was before theirs."""
+"""Messages carry the sequence position of their aggregate's previous event."""
 
 import contextlib
 import json

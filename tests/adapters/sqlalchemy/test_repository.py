@@ -1,4 +1,4 @@
-"""What only the repository on SQLAlchemy does; the rest is in the contract."""
+"""Repository behavior that is specific to SQLAlchemy. The contract tests cover the rest."""
 
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,4 +1,4 @@
-"""A live table that is not what the outbox needs is refused, with all that is wrong."""
+"""Schema validation rejects an unsuitable table and lists all its problems."""
 
 import datetime as dt
 import re

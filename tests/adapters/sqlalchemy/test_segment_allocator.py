@@ -1,4 +1,4 @@
-"""Sequences in a table: created once, reserved apart from whatever the caller has open."""
+"""Id sequences are created once and reserved independently of the caller's transaction."""
 
 import datetime as dt
 import gc

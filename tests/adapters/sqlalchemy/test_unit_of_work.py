@@ -1,4 +1,4 @@
-"""What only the unit of work on SQLAlchemy does; the rest is in the contract."""
+"""Unit of work behavior that is specific to SQLAlchemy. The contract tests cover the rest."""
 
 import gc
 import weakref

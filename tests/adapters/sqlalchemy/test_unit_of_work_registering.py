@@ -1,4 +1,4 @@
-"""Registered work over a session: what a dry run must not leave behind on mapped objects."""
+"""Registered work on a session. A dry run must leave mapped objects unchanged."""
 
 from typing import Any
 

@@ -1,0 +1,266 @@
+"""A transaction that the server has rolled back stores no events, even if the error is ignored."""
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session
+
+from pragmatic_ddd.errors import OutboxStoreError
+from tests.adapters.sqlalchemy.databases import shop
+from tests.adapters.sqlalchemy.models import Order, line_table, order_table
+from tests.adapters.sqlalchemy.shop import Shop, shop_on
+
+__all__ = ["shop"]
+
+_WITHIN_SECONDS = 20.0
+
+on_mariadb = pytest.mark.service("mariadb")
+on_postgresql = pytest.mark.service("postgresql")
+
+
+@pytest.fixture
+def mariadb_shop() -> Iterator[Shop]:
+    with shop_on("mariadb") as shop:
+        shop.place("o1", "o2", "o3")
+        yield shop
+
+
+@contextlib.contextmanager
+def _deadlock(shop: Shop) -> Iterator[Callable[[], None]]:
+    """Lock o2 in a transaction that has much to undo; at a call it goes for o1, and waits."""
+    connection = shop.engine.connect()
+    transaction = connection.begin()
+    # InnoDB rolls back the transaction that has changed the fewest rows: not this one.
+    connection.execute(
+        sa.insert(line_table),
+        [{"id": f"l{n}", "order_id": "o2", "quantity": n} for n in range(100)],
+    )
+    connection.execute(sa.update(order_table).where(order_table.c.id == "o2").values(updates=1))
+
+    def lock_the_other() -> None:
+        connection.execute(sa.update(order_table).where(order_table.c.id == "o1").values(updates=1))
+
+    thread = threading.Thread(target=lock_the_other)
+    try:
+        yield thread.start
+    finally:
+        if thread.ident is not None:
+            thread.join(_WITHIN_SECONDS)
+        transaction.rollback()
+        connection.close()
+
+
+def _lock_o2(session: Session) -> None:
+    session.execute(sa.select(order_table).where(order_table.c.id == "o2").with_for_update())
+
+
+def _commit_is_refused(session: Session) -> None:
+    session.get_one(Order, "o3").pay()
+    with pytest.raises(OutboxStoreError, match="rolled back the entire transaction"):
+        session.commit()
+
+
+def _write_without_events(session: Session) -> None:
+    """Change what no aggregate with events knows of."""
+    session.execute(sa.update(order_table).where(order_table.c.id == "o3").values(paid=True))
+
+
+def _it_can_be_repeated(shop: Shop, session: Session) -> None:
+    session.rollback()
+    assert shop.rows() == ["order.placed"] * 3
+    assert shop.orders() == dict.fromkeys(("o1", "o2", "o3"), (False, 1))
+
+    session.get_one(Order, "o1").pay()
+    session.commit()
+    assert shop.rows() == ["order.placed"] * 3 + ["order.paid"]
+
+
+@on_mariadb
+def test_a_deadlock_in_a_savepoint_undoes_the_whole_transaction(mariadb_shop: Shop) -> None:
+    with mariadb_shop.sessions() as session:
+        with _deadlock(mariadb_shop) as begin:
+            session.get_one(Order, "o1").pay()
+            session.flush()
+            # The savepoint is gone as well, so that its rollback fails.
+            begin()
+            with pytest.raises(OperationalError), session.begin_nested():
+                _lock_o2(session)
+            _commit_is_refused(session)
+        _it_can_be_repeated(mariadb_shop, session)
+
+
+@on_mariadb
+def test_a_deadlock_that_is_swallowed_undoes_the_whole_transaction(mariadb_shop: Shop) -> None:
+    with mariadb_shop.sessions() as session:
+        with _deadlock(mariadb_shop) as begin:
+            session.get_one(Order, "o1").pay()
+            session.flush()
+            begin()
+            with pytest.raises(OperationalError):
+                _lock_o2(session)
+            _commit_is_refused(session)
+        _it_can_be_repeated(mariadb_shop, session)
+
+
+@on_mariadb
+def test_a_swallowed_deadlock_is_told_where_there_are_no_events_either(
+    mariadb_shop: Shop,
+) -> None:
+    with mariadb_shop.sessions() as session:
+        with _deadlock(mariadb_shop) as begin:
+            session.execute(
+                sa.update(order_table).where(order_table.c.id == "o1").values(paid=True)
+            )
+            begin()
+            with pytest.raises(OperationalError):
+                _lock_o2(session)
+            _write_without_events(session)
+            with pytest.raises(OutboxStoreError, match="rolled back the entire transaction"):
+                session.commit()
+        _it_can_be_repeated(mariadb_shop, session)
+
+
+@on_postgresql
+def test_a_commit_that_postgresql_would_make_a_rollback_is_told_so() -> None:
+    with shop_on("postgresql") as shop:
+        shop.place("o1")
+        with shop.sessions() as session:
+            _write_without_events(session)
+            with pytest.raises(IntegrityError):
+                session.execute(sa.insert(order_table).values(id="o1", paid=True, version=1))
+            with pytest.raises(OutboxStoreError, match="has already ended it"):
+                session.commit()
+
+            session.rollback()
+            session.get_one(Order, "o1").pay()
+            session.commit()
+        assert shop.rows() == ["order.placed", "order.paid"]
+
+
+@on_postgresql
+def test_a_savepoint_that_takes_the_error_back_leaves_the_commit_whole() -> None:
+    with shop_on("postgresql") as shop:
+        shop.place("o1")
+        with shop.sessions() as session:
+            session.execute(sa.update(order_table).values(paid=True))
+            with pytest.raises(IntegrityError), session.begin_nested():
+                session.execute(sa.insert(order_table).values(id="o1", paid=True, version=1))
+            session.commit()
+        assert shop.orders() == {"o1": (True, 1)}
+
+
+@on_mariadb
+def test_a_lock_timeout_undoes_one_statement_only(mariadb_shop: Shop) -> None:
+    with mariadb_shop.sessions() as other, mariadb_shop.sessions() as session:
+        _lock_o2(other)
+        session.get_one(Order, "o1").pay()
+        session.flush()
+        with pytest.raises(OperationalError):
+            session.execute(
+                sa.select(order_table).where(order_table.c.id == "o2").with_for_update(nowait=True)
+            )
+        session.commit()
+
+    assert mariadb_shop.rows() == ["order.placed"] * 3 + ["order.paid"]
+    assert mariadb_shop.orders()["o1"] == (True, 2)
+
+
+def test_what_sqlite_has_rolled_back_leaves_no_event(shop: Shop) -> None:
+    shop.place("o1")
+    with shop.sessions() as session:
+        session.get_one(Order, "o1").pay()
+        session.flush()
+        with pytest.raises(IntegrityError):
+            session.execute(
+                sa.insert(order_table)
+                .prefix_with("OR ROLLBACK")
+                .values(id="o1", paid=True, version=1)
+            )
+        with pytest.raises(OutboxStoreError, match="rolled back the entire transaction"):
+            session.commit()
+
+    assert shop.rows() == ["order.placed"]
+    assert shop.orders() == {"o1": (False, 1)}
+
+
+def test_what_sqlite_has_rolled_back_is_told_where_there_are_no_events_either(shop: Shop) -> None:
+    shop.place("o1")
+    with shop.sessions() as session:
+        session.execute(sa.update(order_table).values(paid=True))
+        with pytest.raises(IntegrityError):
+            session.execute(
+                sa.insert(order_table)
+                .prefix_with("OR ROLLBACK")
+                .values(id="o1", paid=True, version=1)
+            )
+        with pytest.raises(OutboxStoreError, match="rolled back the entire transaction"):
+            session.commit()
+
+    assert shop.orders() == {"o1": (False, 1)}
+
+
+@pytest.mark.parametrize("level", ["SERIALIZABLE", "AUTOCOMMIT"])
+def test_an_error_before_another_sqlite_has_begun_undoes_nothing(
+    shop: Shop, tmp_path: Path, level: str
+) -> None:
+    other = sa.create_engine(
+        f"sqlite:///{tmp_path}/other.db", isolation_level=level, poolclass=sa.NullPool
+    )
+    notes = sa.Table("notes", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
+    notes.create(other)
+
+    with shop.sessions(binds={notes: other}) as session:
+        with pytest.raises(OperationalError):
+            session.execute(sa.select(notes).where(sa.text("missing = 1")))
+        session.execute(sa.insert(notes).values(id=1))
+        session.commit()
+
+        assert session.scalars(sa.select(notes)).all() == [1]
+
+
+@on_postgresql
+def test_the_commit_of_a_connection_is_told_after_its_session_has_ended() -> None:
+    with shop_on("postgresql") as shop, shop.engine.connect() as connection:
+        shop.place("o1")
+        connection.begin()
+        with shop.sessions(bind=connection) as session:
+            session.get_one(Order, "o1").pay()
+            session.commit()
+        with pytest.raises(IntegrityError):
+            connection.execute(sa.insert(order_table).values(id="o1", paid=True, version=1))
+
+        with pytest.raises(OutboxStoreError, match="has already ended it"):
+            connection.commit()
+
+
+@on_postgresql
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_an_async_commit_is_refused_unless_a_savepoint_took_the_error_back(driver: str) -> None:
+    twice = sa.insert(order_table).values(id="o1", paid=True, version=1)
+
+    async def story(shop: Shop) -> None:
+        url = shop.engine.url.set(drivername=f"postgresql+{driver}")
+        sessions = async_sessionmaker(create_async_engine(url, poolclass=sa.NullPool))
+        shop.new_outbox().attach(sessions)
+        async with sessions() as session:
+            with pytest.raises(IntegrityError):
+                await session.execute(twice)
+            with pytest.raises(OutboxStoreError, match="has already ended it"):
+                await session.commit()
+        async with sessions.begin() as session:
+            with pytest.raises(IntegrityError):
+                async with session.begin_nested():
+                    await session.execute(twice)
+            (await session.get_one(Order, "o1")).pay()
+
+    with shop_on("postgresql") as shop:
+        shop.place("o1")
+        asyncio.run(story(shop))
+        assert shop.rows() == ["order.placed", "order.paid"]

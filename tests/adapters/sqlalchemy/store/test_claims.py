@@ -1,0 +1,206 @@
+"""Claims: READ COMMITTED on any engine, the byte limit of a batch, and unreadable rows."""
+
+import datetime as dt
+import tracemalloc
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import attrs
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.ports import Delivered, OutboxStatus
+from pragmatic_ddd.testing.faults import ScriptedPublisher
+from pragmatic_ddd.testing.messages import A_MINUTE, a_message, message_ids
+from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from tests import databases
+from tests.adapters.sqlalchemy.statements import once_after
+from tests.databases import (
+    OutboxDatabase,
+    mariadb_engine,
+    outbox_database,
+    postgresql_engine,
+    sqlite_engine,
+)
+
+_ENGINES: dict[str, Callable[[str], sa.Engine]] = {
+    "postgresql": postgresql_engine,
+    "mariadb": mariadb_engine,
+}
+
+
+@pytest.fixture(
+    params=[
+        pytest.param((service, level), marks=pytest.mark.service(service), id=f"{service} {level}")
+        for service in _ENGINES
+        for level in ("REPEATABLE READ", "SERIALIZABLE")
+    ]
+)
+def database(request: pytest.FixtureRequest) -> Iterator[OutboxDatabase]:
+    service, level = request.param
+    with outbox_database(_ENGINES[service](level)) as database:
+        yield database
+
+
+@pytest.fixture
+def writer(database: OutboxDatabase) -> Iterator[sa.Connection]:
+    """A transaction of the application that has not ended when the claim begins."""
+    engine = database.engine.execution_options(isolation_level="READ COMMITTED")
+    with engine.connect() as connection:
+        yield connection
+
+
+def _by_id(store: SqlAlchemyOutboxStore, ids: list[int]) -> list[str]:
+    return message_ids(store.claim(ids, lease=A_MINUTE))
+
+
+def test_what_is_committed_after_the_claim_began_is_not_overtaken(
+    database: OutboxDatabase, writer: sa.Connection
+) -> None:
+    store = database.store()
+    store.store_in(writer, [a_message("older", version=None)])
+    store.store([a_message("younger", version=None)])
+    sql = outbox_dialect(database.table, database.engine.dialect).statements
+    once_after(database.engine, sql.lock_due, writer.commit)
+
+    claimed = store.claim_pending(batch_size=9, lease=A_MINUTE)
+
+    assert message_ids(claimed) in ([], ["older", "younger"])
+    assert "older" in message_ids(claimed + store.claim_pending(batch_size=9, lease=A_MINUTE))
+
+
+def test_what_is_committed_after_a_claim_by_id_began_is_not_overtaken(
+    database: OutboxDatabase, writer: sa.Connection
+) -> None:
+    store = database.store()
+    (older,) = store.store_in(writer, [a_message("older", version=None)])
+    (younger,) = store.store([a_message("younger", version=None)])
+    sql = outbox_dialect(database.table, database.engine.dialect).statements
+    once_after(database.engine, sql.lock_ids, writer.commit)
+
+    assert _by_id(store, [younger.id]) == []
+    assert _by_id(store, [older.id, younger.id]) == ["older", "younger"]
+
+
+@pytest.fixture(params=databases.EVERY_DATABASE)
+def store(request, tmp_path):
+    make = getattr(databases, f"{request.param}_engine")
+    with databases.outbox_database(make(tmp_path) if request.param == "sqlite" else make()) as one:
+        yield one.store()
+
+
+def sized(size):
+    return attrs.evolve(a_message(), payload=f'"{"é" * (size // 2 - 1)}"'.encode())
+
+
+def relay_over(store):
+    config = OutboxRelayConfig(batch_bytes=200_000)
+    return OutboxRelay(store=store, publisher=ScriptedPublisher(), config=config)
+
+
+def test_a_batch_ends_with_the_message_that_reaches_the_limit(store):
+    messages = [sized(size) for size in (100_000, 10, 100_000, 300_000, 10)]
+    store.store(messages)
+    relay = relay_over(store)
+
+    rounds = [relay.run_once() for _ in range(3)]
+
+    assert [(one.sent, one.full) for one in rounds] == [(3, True), (1, True), (1, False)]
+    assert relay.publisher.delivered == messages
+
+
+def test_a_large_message_does_not_shorten_the_next_batch(store):
+    store.store([sized(300_000), *(sized(10) for _ in range(9))])
+    relay = relay_over(store)
+
+    assert [relay.run_once().sent for _ in range(2)] == [1, 9]
+
+
+def test_payloads_beyond_the_limit_are_not_loaded(store):
+    store.store([sized(100_000) for _ in range(80)])
+    relay = relay_over(store)
+
+    tracemalloc.start()
+    try:
+        assert relay.run_once().sent == 2
+        assert tracemalloc.get_traced_memory()[1] < 3_000_000
+    finally:
+        tracemalloc.stop()
+
+
+_A_MINUTE = dt.timedelta(minutes=1)
+
+
+def _spoil(outbox: OutboxDatabase, message_id: str, **columns: object) -> None:
+    table = outbox.table
+    with outbox.engine.begin() as connection:
+        connection.execute(
+            sa.update(table).where(table.c.message_id == message_id).values(**columns)
+        )
+
+
+def _send(store: SqlAlchemyOutboxStore) -> list[str]:
+    claimed = store.claim_pending(batch_size=10, lease=_A_MINUTE)
+    store.mark_sent([Delivered(claimed=one, receipt="") for one in claimed])
+    return [one.message.message_id for one in claimed]
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"headers": "{"},
+        {"headers": "[]"},
+        {"headers": '{"a":1}'},
+        {"headers": "[" * 100_000},
+        {"payload": ""},
+    ],
+    ids=["cut off", "no object", "no text", "too deep", "empty"],
+)
+def test_a_row_that_cannot_be_read_blocks_its_aggregate_and_nothing_else(
+    outbox: OutboxDatabase, columns: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    store = outbox.store()
+    store.store([a_message(f"a{n}", of="a", version=n) for n in range(1, 4)])
+    store.store([a_message("b1", of="b")])
+    _spoil(outbox, "a2", **columns)
+
+    assert _send(store) == ["a1", "b1"]
+    assert _send(store) == []
+
+    (dead,) = store.list_failed()
+    assert dead.message.message_id == "a2"
+    assert "cannot be read" in (dead.last_error or "")
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+    assert store.backlog().processing == 0
+
+    _spoil(outbox, "a2", headers="{}", payload="{}")
+    store.replay(["a2"])
+    assert _send(store) == ["a2", "a3"]
+
+
+def test_a_payload_that_is_no_text_cannot_be_read(tmp_path: Path) -> None:
+    with outbox_database(sqlite_engine(tmp_path)) as outbox:  # others hold only text there
+        store = outbox.store()
+        store.store([a_message("a1", of="a"), a_message("b1", of="b")])
+        _spoil(outbox, "a1", payload=sa.text("x'7b7d'"))
+
+        assert _send(store) == ["b1"]
+
+        (dead,) = store.list_failed()
+        assert dead.message.message_id == "a1"
+
+
+def test_behind_an_unreadable_row_the_claim_looks_again(outbox: OutboxDatabase) -> None:
+    store = outbox.store()
+    store.store([a_message("a1", of="a")])
+    store.store([a_message("b1", of="b")])
+    _spoil(outbox, "a1", headers="{")
+
+    claimed = store.claim_pending(batch_size=1, lease=_A_MINUTE)
+
+    assert [one.message.message_id for one in claimed] == ["b1"]
+    entry = store.find("a1")
+    assert entry is not None
+    assert entry.status is OutboxStatus.FAILED
