@@ -43,7 +43,7 @@ _logger = logging.getLogger(__name__)
 _MAX_ROUNDS = 3
 
 _id = itemgetter(0)
-_lease_expired = attrgetter("lapsed")
+_lease_expired = attrgetter("lease_expired")
 _payload_bytes = attrgetter("payload_bytes")
 
 
