@@ -16,6 +16,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE, a_message, message_ids
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests import databases
+from tests.adapters.sqlalchemy.outboxes import outbox
 from tests.adapters.sqlalchemy.statements import once_after
 from tests.databases import (
     OutboxDatabase,
@@ -24,6 +25,8 @@ from tests.databases import (
     postgresql_engine,
     sqlite_engine,
 )
+
+__all__ = ["outbox"]
 
 _ENGINES: dict[str, Callable[[str], sa.Engine]] = {
     "postgresql": postgresql_engine,
