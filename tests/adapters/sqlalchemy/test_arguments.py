@@ -41,10 +41,10 @@ class Unmapped(AggregateRoot, name="test.unmapped"):
 @pytest.mark.parametrize(
     ("name", "wrong", "problem"),
     [
-        ("store", lambda shop: shop.engine, "<Engine object>: give a SqlAlchemyOutboxStore"),
-        ("encoding", lambda shop: shop.outbox.encoding.serializer, "give an EventEncoding"),
-        ("eager", lambda shop: shop.outbox, "this has no announce, cancel, reserve"),
-        ("eager", lambda _: ScriptedPublisher(), "give an IEagerPath"),
+        ("store", lambda shop: shop.engine, "<Engine object>: expected a SqlAlchemyOutboxStore"),
+        ("encoding", lambda shop: shop.outbox.encoding.serializer, "expected an EventEncoding"),
+        ("eager", lambda shop: shop.outbox, "missing announce, cancel, reserve"),
+        ("eager", lambda _: ScriptedPublisher(), "expected an IEagerPath"),
     ],
 )
 def test_a_wrong_part_of_the_outbox_is_named_when_it_is_made(
@@ -69,9 +69,12 @@ def test_a_wrong_serializer_is_named_before_the_first_commit(shop: Shop) -> None
 @pytest.mark.parametrize(
     ("settings", "problem"),
     [
-        ({"table": "outbox_message"}, "^table = 'outbox_message': give a Table$"),
-        ({"transactions": print}, "^transactions = .*: give a SqlAlchemyTransactionOperations$"),
-        ({"horizon": 7200}, "^horizon = 7200: give a timedelta$"),
+        ({"table": "outbox_message"}, "^table = 'outbox_message': expected a Table$"),
+        (
+            {"transactions": print},
+            "^transactions = .*: expected a SqlAlchemyTransactionOperations$",
+        ),
+        ({"horizon": 7200}, "^horizon = 7200: expected a timedelta$"),
     ],
 )
 def test_a_wrong_part_of_the_store_is_named(
@@ -84,11 +87,11 @@ def test_a_wrong_part_of_the_store_is_named(
 @pytest.mark.parametrize(
     ("call", "problem"),
     [
-        (lambda shop, it: validate_schema(shop.engine, it), "^table = 30: give a Table$"),
-        (lambda _, it: ddl("sqlite", it), "^table = 30: give a Table$"),
+        (lambda shop, it: validate_schema(shop.engine, it), "^table = 30: expected a Table$"),
+        (lambda _, it: ddl("sqlite", it), "^table = 30: expected a Table$"),
         (
             lambda shop, it: make_sqlite_safe(shop.engine, busy_timeout=it),
-            "^busy_timeout = 30: give a timedelta$",
+            "^busy_timeout = 30: expected a timedelta$",
         ),
     ],
 )
@@ -102,7 +105,7 @@ def test_a_wrong_argument_is_named(
 def test_a_file_is_not_opened_with_a_timeout_that_is_none(tmp_path: Path) -> None:
     seconds: Any = 30
 
-    with pytest.raises(TypeError, match="busy_timeout = 30: give a timedelta"):
+    with pytest.raises(TypeError, match="busy_timeout = 30: expected a timedelta"):
         create_sqlite_engine(tmp_path / "shop.db", busy_timeout=seconds)
 
 
@@ -116,14 +119,14 @@ def test_a_file_is_not_opened_with_a_timeout_that_is_none(tmp_path: Path) -> Non
     ],
 )
 def test_units_of_work_are_made_of_a_sessionmaker(shop: Shop, wrong: Callable[[Shop], Any]) -> None:
-    with pytest.raises(TypeError, match=r"^sessions = .*: give a sessionmaker$"):
+    with pytest.raises(TypeError, match=r"^sessions = .*: expected a sessionmaker$"):
         SqlAlchemyUnitsOfWork(wrong(shop))
 
 
 def test_a_unit_of_work_is_made_of_a_session(shop: Shop) -> None:
     engine: Any = shop.engine
 
-    with pytest.raises(TypeError, match=r"^session = <Engine object>: give a Session$"):
+    with pytest.raises(TypeError, match=r"^session = <Engine object>: expected a Session$"):
         SqlAlchemyUnitOfWork(engine)
 
 

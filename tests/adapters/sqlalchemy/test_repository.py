@@ -225,8 +225,8 @@ def test_a_database_that_is_gone_is_an_outbox_store_error(shop: Shop) -> None:
 @pytest.mark.parametrize(
     ("wrong", "complaint"),
     [
-        (Order(id="o1", lines=[]), "aggregate_type = <Order object>: give a class derived from"),
-        (Line, "aggregate_type = <class Line>: give a class derived from AggregateRoot"),
+        (Order(id="o1", lines=[]), "aggregate_type = <Order object>: expected a subclass of"),
+        (Line, "aggregate_type = <class Line>: expected a subclass of AggregateRoot"),
         (Note, "aggregate_type: <class Note> is mapped without a version: set the mapper's"),
     ],
 )
@@ -243,5 +243,5 @@ def test_a_class_that_is_not_mapped_and_no_session_are_refused(shop: Shop) -> No
     sessions: Any = sessionmaker(shop.engine)
     with pytest.raises(TypeError, match=r"^aggregate_type: <class .*Unmapped> is not mapped$"):
         Repository(Unmapped, Session(shop.engine))
-    with pytest.raises(TypeError, match=r"^session = <sessionmaker object>: give a Session$"):
+    with pytest.raises(TypeError, match=r"^session = <sessionmaker object>: expected a Session$"):
         Repository(Order, sessions)

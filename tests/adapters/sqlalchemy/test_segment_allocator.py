@@ -95,11 +95,11 @@ def test_a_forked_child_leaves_the_connections_of_its_parent_alone(
 @pytest.mark.parametrize(
     ("sequence", "first", "message"),
     [
-        ("", 1, "sequence = '': say it"),
+        ("", 1, "sequence = '': must not be blank"),
         ("x" * 201, 1, "at most 200 characters"),
-        ("new", 0, "first = 0: at least 1"),
+        ("new", 0, "first = 0: must be at least 1"),
         ("new", MAX_ID + 1, f"at most {MAX_ID}"),
-        ("new", "1", "first = '1': give an int"),
+        ("new", "1", "first = '1': expected an int"),
     ],
 )
 def test_what_cannot_be_created_is_refused(
@@ -145,7 +145,7 @@ def test_the_table_has_one_row_for_each_sequence() -> None:
     assert " ".join(created.split()) == f"CREATE TABLE id_segment ( {columns} )"
     with pytest.raises(ValueError, match="'oracle'"):
         id_segment_ddl("oracle")
-    with pytest.raises(TypeError, match="table = 'id_segment': give a Table"):
+    with pytest.raises(TypeError, match="table = 'id_segment': expected a Table"):
         id_segment_ddl("sqlite", "id_segment")  # type: ignore[arg-type]  # the point
 
 

@@ -444,5 +444,5 @@ def test_what_is_not_mapped_is_refused(any_shop: Shop) -> None:
     with work_in(any_shop) as work:
         with pytest.raises(TypeError, match="is not mapped"):
             work.register(Unmapped(id="1"))
-        with pytest.raises(TypeError, match="give an AggregateRoot"):
+        with pytest.raises(TypeError, match="expected an AggregateRoot"):
             work.register(wrong)

@@ -391,7 +391,7 @@ class _Everything(enum.Flag):
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: EnumValueType(_A_CLASS), "kind = <class str>: give a class derived from Enum"),
+        (lambda: EnumValueType(_A_CLASS), "kind = <class str>: expected a subclass of Enum"),
         (lambda: EnumValueType(_Everything), "must not be a Flag"),
         (lambda: EnumValueType(_AN_ENUM("Empty", {})), "at least one member"),
         (lambda: EnumValueType(_AN_ENUM("Mixed", {"A": 1, "B": "b"})), "all strings or all int"),
@@ -399,14 +399,14 @@ class _Everything(enum.Flag):
         (lambda: EnumValueType(_AN_ENUM("Long", {"A": "a" * 51})), "fit into length = 50"),
         (lambda: EnumValueType(_AN_ENUM("Large", {"A": 2**31})), "does not fit into 32 bits"),
         (lambda: EnumValueType(_AN_ENUM("Alike", {"A": "a", "B": "a "})), "'a' equals 'a '"),
-        (lambda: EnumValueType(Status, length=0), "length = 0: at least 1"),
-        (lambda: ExactDecimalType(0, 0), "precision = 0: at least 1"),
+        (lambda: EnumValueType(Status, length=0), "length = 0: must be at least 1"),
+        (lambda: ExactDecimalType(0, 0), "precision = 0: must be at least 1"),
         (lambda: ExactDecimalType(66, 0), "precision = 66: at most 65"),
         (lambda: ExactDecimalType(5, 6), "scale = 6: 0 to 5"),
         (lambda: ExactDecimalType(65, 31), "scale = 31: 0 to 30"),
         (lambda: ExactDecimalType(5, -1), "scale = -1: 0 to 5"),
-        (lambda: ExactDecimalType(5.0, 2), "precision = 5.0: give an int"),  # type: ignore[arg-type]  # the point
-        (lambda: ValueObjectType(Note), "codec = <class Note>: give a ValueCodec"),  # type: ignore[arg-type]  # the point
+        (lambda: ExactDecimalType(5.0, 2), "precision = 5.0: expected an int"),  # type: ignore[arg-type]  # the point
+        (lambda: ValueObjectType(Note), "codec = <class Note>: expected a ValueCodec"),  # type: ignore[arg-type]  # the point
         (lambda: ValueObjectType(_VALUES.codec(_Mutable)), "_Mutable is mutable"),
         (lambda: ValueObjectType(_VALUES.codec(list[Note])), r"list\[.*\] is mutable"),
         (

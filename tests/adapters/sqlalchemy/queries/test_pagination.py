@@ -390,9 +390,9 @@ def test_a_database_that_is_gone_is_an_outbox_store_error() -> None:
 @pytest.mark.parametrize(
     ("parts", "complaint"),
     [
-        ({"statement": "SELECT 1"}, r"^statement = 'SELECT 1': give a Select$"),
-        ({"order": [_p.id]}, r"^order = <list object>: give a Keyset$"),
-        ({"project": 3}, r"^project = 3: give a function$"),
+        ({"statement": "SELECT 1"}, r"^statement = 'SELECT 1': expected a Select$"),
+        ({"order": [_p.id]}, r"^order = <list object>: expected a Keyset$"),
+        ({"project": 3}, r"^project = 3: expected a function$"),
     ],
 )
 def test_a_wrong_part_is_named(parts: dict[str, object], complaint: str) -> None:
@@ -421,13 +421,13 @@ def test_a_statement_whose_rows_would_be_others_is_refused(
 def test_a_wrong_request_is_named() -> None:
     unused: Any = None
     number: Any = 3
-    with pytest.raises(TypeError, match=r"^request = 3: give a PageRequest$"):
+    with pytest.raises(TypeError, match=r"^request = 3: expected a PageRequest$"):
         by_id().page(unused, number)
-    with pytest.raises(ValueError, match=r"^limit = 0: at least 1$"):
+    with pytest.raises(ValueError, match=r"^limit = 0: must be at least 1$"):
         by_id().scroll(unused, limit=0)
     for condition in (True, "id = 1"):
         wrong: Any = condition
-        with pytest.raises(TypeError, match=r"^where = .*: give a ColumnElement$"):
+        with pytest.raises(TypeError, match=r"^where = .*: expected a ColumnElement$"):
             by_id().page(unused, PageRequest(), where=wrong)
-        with pytest.raises(TypeError, match=r"^where = .*: give a ColumnElement$"):
+        with pytest.raises(TypeError, match=r"^where = .*: expected a ColumnElement$"):
             by_id().scroll(unused, limit=1, where=wrong)

@@ -140,9 +140,9 @@ def test_what_may_be_null_says_where_nulls_stand(nullable: sa.ColumnElement[obje
 
 def test_what_is_no_column_is_refused() -> None:
     make: Callable[..., object] = Keyset
-    with pytest.raises(TypeError, match=r"^keys = 'id': give a ColumnElement$"):
+    with pytest.raises(TypeError, match=r"^keys = 'id': expected a ColumnElement$"):
         make(["id"])
-    with pytest.raises(TypeError, match=r"^keys = <Column object>: give an Iterable$"):
+    with pytest.raises(TypeError, match=r"^keys = <Column object>: expected an Iterable$"):
         make(_o.id)
     with pytest.raises(ValueError, match=r"^keys must contain at least one column, got none$"):
         make([])
@@ -177,7 +177,7 @@ def test_a_position_with_other_values_is_refused() -> None:
 
     with pytest.raises(ScrollPositionError):
         behind(ScrollPosition(order=position.order, values=(1,)))
-    with pytest.raises(TypeError, match=r"^position = '1,2': give a ScrollPosition$"):
+    with pytest.raises(TypeError, match=r"^position = '1,2': expected a ScrollPosition$"):
         behind("1,2")
 
 

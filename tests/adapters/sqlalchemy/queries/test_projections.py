@@ -169,9 +169,9 @@ def test_a_database_that_is_gone_is_an_outbox_store_error() -> None:
 def test_a_wrong_view_or_version_is_refused() -> None:
     with sa.create_engine("sqlite://", poolclass=sa.NullPool).connect() as connection:
         materialize: Callable[..., object] = summaries(connection).materialize
-        with pytest.raises(TypeError, match=r"^view = 'o1': give a Summary$"):
+        with pytest.raises(TypeError, match=r"^view = 'o1': expected a Summary$"):
             materialize("o1", version=1)
-        with pytest.raises(ValueError, match=r"^version = 0: at least 1$"):
+        with pytest.raises(ValueError, match=r"^version = 0: must be at least 1$"):
             materialize(Summary("o1"), version=0)
 
 
@@ -195,8 +195,8 @@ class Keyless:
             TypeError,
             r"^view_type must be an attrs class, got <Summary",
         ),
-        ({"table": "summary"}, TypeError, r"^table = 'summary': give a Table$"),
-        ({"session": None}, TypeError, r"^session = None: give a Session$"),
+        ({"table": "summary"}, TypeError, r"^table = 'summary': expected a Table$"),
+        ({"session": None}, TypeError, r"^session = None: expected a Session$"),
         ({"version_column": "v"}, ValueError, r"^table .* has no column for v$"),
         (
             {"view_type": Keyless},
@@ -251,5 +251,5 @@ def test_a_wrong_part_of_the_resolver_is_named(shop: Shop) -> None:
     make: Callable[..., object] = SqlAlchemyAggregateVersionResolver
     with pytest.raises(TypeError, match=r"^aggregate_type: <class Note> is mapped without a"):
         make(Note, shop.sessions)
-    with pytest.raises(TypeError, match=r"^sessions = None: give a sessionmaker$"):
+    with pytest.raises(TypeError, match=r"^sessions = None: expected a sessionmaker$"):
         make(Order, None)
