@@ -143,7 +143,7 @@ def test_what_is_attached_or_recorded_in_is_shown_in_short(
     shop: Shop, wrong: Callable[[Shop], Any]
 ) -> None:
     for call in (shop.outbox.attach, shop.outbox.recorder):
-        with pytest.raises(TypeError, match=r"object>: (attach|record)") as refused:
+        with pytest.raises(TypeError, match=r"must be a session.*, got <.* object>$") as refused:
             call(wrong(shop))
         assert len(str(refused.value)) < _LONGEST_MESSAGE
 

@@ -150,7 +150,9 @@ def test_a_key_of_two_columns_is_a_tuple(shop: Shop) -> None:
         assert bookings.current_version(("ritz", 7)) == 1
         assert not bookings.exists_by_id(("ritz", 8))
         for ask in (bookings.exists_by_id, bookings.find_by_id):
-            with pytest.raises(ValueError, match=r"^aggregate_id = 'ritz': .* hotel, number$"):
+            with pytest.raises(
+                ValueError, match=r"^aggregate_id must .* hotel, number, got 'ritz'$"
+            ):
                 ask("ritz")
 
 

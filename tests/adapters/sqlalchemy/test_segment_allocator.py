@@ -117,7 +117,9 @@ def test_a_missing_table_is_named_with_what_creates_it(database: str, tmp_path: 
     engine = engine_of(database, tmp_path)
     allocator = SqlAlchemySegmentAllocator(engine)
 
-    with pytest.raises(IdAllocationError, match=r"is there a table id_segment\? id_segment_ddl"):
+    with pytest.raises(
+        IdAllocationError, match=r"id_segment is missing, create it with id_segment_ddl"
+    ):
         allocator.allocate("test", size=1)
     engine.dispose()
 
@@ -194,7 +196,9 @@ class TestOnSqliteInsideAUnitOfWork:
 
         with sqlite_allocator.engine.begin():
             taken = [ids.next_id() for _ in range(3)]
-            with pytest.raises(IdAllocationError, match="call reserve\\(\\) before it") as refusal:
+            with pytest.raises(
+                IdAllocationError, match="call reserve\\(\\) before the transaction"
+            ) as refusal:
                 ids.next_id()
 
         assert time.monotonic() - begun < _LONG.total_seconds() / 2

@@ -398,13 +398,16 @@ class _Everything(enum.Flag):
         (lambda: EnumValueType(_AN_ENUM("Bools", {"A": True})), "all strings or all integers"),
         (lambda: EnumValueType(_AN_ENUM("Long", {"A": "a" * 51})), "fit into length = 50"),
         (lambda: EnumValueType(_AN_ENUM("Large", {"A": 2**31})), "does not fit into 32 bits"),
-        (lambda: EnumValueType(_AN_ENUM("Alike", {"A": "a", "B": "a "})), "'a' equals 'a '"),
+        (
+            lambda: EnumValueType(_AN_ENUM("Alike", {"A": "a", "B": "a "})),
+            "'a' and 'a ' of .* are equal",
+        ),
         (lambda: EnumValueType(Status, length=0), "length = 0: must be at least 1"),
         (lambda: ExactDecimalType(0, 0), "precision = 0: must be at least 1"),
-        (lambda: ExactDecimalType(66, 0), "precision = 66: at most 65"),
-        (lambda: ExactDecimalType(5, 6), "scale = 6: 0 to 5"),
-        (lambda: ExactDecimalType(65, 31), "scale = 31: 0 to 30"),
-        (lambda: ExactDecimalType(5, -1), "scale = -1: 0 to 5"),
+        (lambda: ExactDecimalType(66, 0), "precision must be at most 65, got 66"),
+        (lambda: ExactDecimalType(5, 6), "scale must be from 0 to 5, got 6"),
+        (lambda: ExactDecimalType(65, 31), "scale must be from 0 to 30, got 31"),
+        (lambda: ExactDecimalType(5, -1), "scale must be from 0 to 5, got -1"),
         (lambda: ExactDecimalType(5.0, 2), "precision = 5.0: expected an int"),  # type: ignore[arg-type]  # the point
         (lambda: ValueObjectType(Note), "codec = <class Note>: expected a ValueCodec"),  # type: ignore[arg-type]  # the point
         (lambda: ValueObjectType(_VALUES.codec(_Mutable)), "_Mutable is mutable"),

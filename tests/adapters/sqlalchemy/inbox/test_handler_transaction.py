@@ -256,7 +256,7 @@ def test_a_write_to_another_database_is_refused(
         session.execute(write(elsewhere.effects))
 
     sessions = sessionmaker(database.engine, binds={elsewhere.effects: elsewhere.engine})
-    with pytest.raises(UnitOfWorkError, match=r"writes to .*elsewhere\.db as well"):
+    with pytest.raises(UnitOfWorkError, match=r"writes to .*elsewhere\.db, which is not committed"):
         database.message_inbox(sessions).handle(an_arrival(), write_to_both)
 
     assert _nothing_happened(database)

@@ -404,5 +404,5 @@ def test_a_server_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) ->
         store.backlog()
         monkeypatch.setattr(database.engine.dialect, "server_version_info", (5, 5, 68))
 
-        with pytest.raises(OutboxSchemaError, match=r"needs .*MariaDB 10.6.*this is 5.5.68"):
+        with pytest.raises(OutboxSchemaError, match=r"requires .*MariaDB 10.6.*got 5.5.68"):
             store.claim_pending(batch_size=1, lease=A_MINUTE)
