@@ -228,7 +228,7 @@ class SqlAlchemyUnitOfWork:
     def _check_open(self) -> None:
         if self._has_ended:
             raise UnitOfWorkError(
-                "this unit of work has ended: create a new one for the next change"
+                "this unit of work has ended: create a new one for each change"
             )
 
 

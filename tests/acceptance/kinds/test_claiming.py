@@ -166,7 +166,7 @@ def test_a_server_that_cannot_run_the_statements_is_known_by_its_version(
 
     chosen = outbox_dialect(outbox_table(sa.MetaData()), dialect)
 
-    assert chosen.serves(dialect) is serves
+    assert chosen.supports(dialect) is serves
 
 
 @pytest.mark.service("mariadb")

@@ -107,7 +107,7 @@ def test_a_purge_finds_what_ended_by_an_index(database: OutboxDatabase) -> None:
     store.store([a_message(of=str(number)) for number in range(2000)])
     store.mark_sent(delivered(*store.claim_pending(batch_size=2000, lease=A_MINUTE)))
     dialect, name = database.engine.dialect, database.table.name
-    text = outbox_dialect(database.table, dialect).statements.lock_ended.text
+    text = outbox_dialect(database.table, dialect).statements.lock_purgeable.text
     text = text.replace("{table}", database.quoted_table)
     explain = {"sqlite": "EXPLAIN QUERY PLAN", "postgresql": "EXPLAIN"}
     prefix = explain.get(dialect.name, "EXPLAIN FORMAT=TRADITIONAL")
