@@ -78,6 +78,19 @@ def non_blank() -> Validator:
     return check
 
 
+def between(minimum: float | dt.timedelta, maximum: float | dt.timedelta) -> Validator:
+    """Return a validator that requires a value of the bounds' type within the inclusive bounds."""
+    return attrs.validators.and_(
+        of_type(type(minimum)), attrs.validators.ge(minimum), attrs.validators.le(maximum)
+    )
+
+
+def optional_secret(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+    """Validate that a value is a string or ``None``, without revealing it in the error."""
+    if value is not None and not isinstance(value, str):
+        raise TypeError(f"{attribute.name} must be a str, got {type(value).__name__}")
+
+
 def check_port(name: str, value: object, port: abc.ABCMeta) -> None:
     """Check that a value has every member of a port. It does not need to inherit from the port.
 

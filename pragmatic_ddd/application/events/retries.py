@@ -1,13 +1,12 @@
-"""When a message that failed is tried again, and when it is given up.
+"""Handling, retrying and dead-lettering of received messages, for every broker.
 
-For consumers whose broker counts no tries, or has no pauses of the wanted length. Tries and
-pauses are counted here, so that they are this process's: where a message moves to another
-process, the counting begins anew.
+::
 
-What is logged of a message that failed: which event, at whom, and of what, in one line.
+    handler ── succeeds ───────────────────────────────────────▶ done
+       ├────── fails ──▶ retry after a backoff
+       └────── retries exhausted ──▶ dead letter is confirmed ──▶ done
 
-A first try that fails is logged with its traceback, and so is the last one. Those between them
-fail in the same way, as a rule, so that their line is enough.
+Attempts are counted in memory, so the count restarts when a message moves to another process.
 """
 
 import datetime as dt
@@ -15,13 +14,18 @@ import logging
 import threading
 import time
 from collections import OrderedDict
+from collections.abc import Callable
+from typing import Generic, TypeVar
 
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.events.consumption import SubscribersFailedError
+from pragmatic_ddd.application.events.consumption import SubscribersFailedError, is_final
+
+MessageT = TypeVar("MessageT")
 
 _MOST_RECORDS = 1000
+_MAX_LOGGED_CHARACTERS = 1000
 
 
 @attrs.define(eq=False)
@@ -112,7 +116,77 @@ class Redeliveries:
         failure.not_before = time.monotonic() + min(doubled, self.longest_pause).total_seconds()
 
 
-_MOST_CHARACTERS = 1000
+@attrs.frozen(kw_only=True)
+class RetryingHandler(Generic[MessageT]):
+    """Calls a handler, counts its failures, and dead-letters a message that keeps failing.
+
+    The broker adapter waits for the backoff and acknowledges the message. Different messages may
+    be attempted concurrently.
+
+    Attributes:
+        handle: Called with a message and whether this is its last attempt. Raises on failure.
+        dead_letter: Writes a dead letter and returns when the broker has confirmed it.
+        redeliveries: The attempt counts and backoff.
+        key: Returns the id under which a message's attempts are counted.
+        describe: Returns the description of a message for the log.
+        logger: The adapter's logger.
+        transport_errors: Errors of ``handle`` that are the broker's fault. They propagate and use
+            no attempt.
+        dead_letter_errors: Errors of ``dead_letter`` that are logged and retried after a backoff.
+            Any others propagate.
+    """
+
+    handle: Callable[[MessageT, bool], None]
+    dead_letter: Callable[[MessageT, Failure], None]
+    redeliveries: Redeliveries
+    key: Callable[[MessageT], str]
+    describe: Callable[[MessageT], str] = str
+    logger: logging.Logger
+    transport_errors: tuple[type[Exception], ...] = ()
+    dead_letter_errors: tuple[type[Exception], ...] = (Exception,)
+
+    def attempt(self, message: MessageT, *, is_last: bool = False) -> Failure | None:
+        """Make one attempt to handle a message or, if its retries are exhausted, to dead-letter it.
+
+        Args:
+            message: The received message.
+            is_last: Dead-letter the message if this attempt fails, even if it has attempts left.
+
+        Returns:
+            ``None`` if the message may be acknowledged. Otherwise its failure, whose
+            ``not_before`` is the time of the next attempt.
+        """
+        key = self.key(message)
+        failure = self.redeliveries.given_up(key) or self._handle(message, key, is_last=is_last)
+        if failure is not None and not (failure.is_final and self._dead_letter(message, failure)):
+            return failure
+        self.redeliveries.settled(key)
+        return None
+
+    def _handle(self, message: MessageT, key: str, *, is_last: bool) -> Failure | None:
+        try:
+            self.handle(message, is_last or self.redeliveries.is_last_try(key))
+        except self.transport_errors:
+            raise
+        except BaseException as error:  # noqa: BLE001  # SystemExit must not stop the consumer
+            failure = self.redeliveries.failed(key, error, is_final=is_last or is_final(error))
+            if not failure.is_final:
+                report_failed_try(self.logger, self.describe(message), failure, self.redeliveries)
+            return failure
+        return None
+
+    def _dead_letter(self, message: MessageT, failure: Failure) -> bool:
+        try:
+            self.dead_letter(message, failure)
+        except self.dead_letter_errors:
+            self.redeliveries.postpone(failure)
+            self.logger.exception(
+                "%s could not be dead-lettered; it blocks later messages until a retry succeeds",
+                self.describe(message),
+            )
+            return False
+        report_dead_letter(self.logger, self.describe(message), failure)
+        return True
 
 
 def report_failed_try(
@@ -127,7 +201,7 @@ def report_failed_try(
         redeliveries: Where its tries are counted.
     """
     logger.warning(
-        "%s failed, try %s of %s; it will be tried again: %s",
+        "%s failed on attempt %s of %s and will be retried: %s",
         where,
         failure.attempts,
         redeliveries.max_attempts,
@@ -145,7 +219,7 @@ def report_dead_letter(logger: logging.Logger, where: object, failure: Failure) 
         failure: What is known of it.
     """
     logger.error(
-        "%s is a dead letter after %s tries: %s",
+        "%s was dead-lettered after %s attempt(s): %s",
         where,
         failure.attempts,
         _line(failure.error),
@@ -162,6 +236,6 @@ def _line(error: BaseException) -> str:
         return f"{name}, whose text cannot be had: {type(failure).__name__}"
     if not isinstance(error, SubscribersFailedError):  # which has the names of its own
         text = f"{name}: {text}" if text else name
-    if len(text) > _MOST_CHARACTERS:
-        return f"{text[:_MOST_CHARACTERS]}…"
+    if len(text) > _MAX_LOGGED_CHARACTERS:
+        return f"{text[:_MAX_LOGGED_CHARACTERS]}…"
     return text
