@@ -180,16 +180,16 @@ class ForeignEventError(DomainError):
         self.event_aggregate_id = event_aggregate_id
 
     def __str__(self) -> str:
-        refusal = (
+        problem = (
             f"{self.aggregate_name} {self.aggregate_id!r} cannot collect {self.event_type} "
-            f"of {self.event_aggregate_id!r}: "
+            f"with aggregate_id {self.event_aggregate_id!r}: "
         )
         if self.aggregate_id is None:
-            return refusal + (
-                "its id is not given yet; raise the event with collect_event_later(), which "
-                "builds it once the database has given the id"
+            return problem + (
+                "the aggregate has no id yet; use collect_event_later(), which builds the event "
+                "after the database has assigned the id"
             )
-        return refusal + "an event belongs to the aggregate that raises it"
+        return problem + "aggregate_id must be the id of the aggregate that raises the event"
 
 
 class OperationError(DomainError):
@@ -215,9 +215,12 @@ class OperationError(DomainError):
         if self.operation_code is None:
             return (
                 f"{self.aggregate_name} cannot collect {self.event_type or 'an event'} without "
-                f"its cause: record_operation() first, or name the operation"
+                f"an operation: call record_operation() first, or pass the operation argument"
             )
-        return f"{self.aggregate_name} has no operation {self.operation_code!r}: register it"
+        return (
+            f"{self.aggregate_name} has no operation {self.operation_code!r}: "
+            f"add it to the OperationRegistry"
+        )
 
 
 class UnitOfWorkError(PragmaticError):
@@ -238,7 +241,7 @@ class AggregateNotFoundError(UnitOfWorkError):
         self.aggregate_id = aggregate_id
 
     def __str__(self) -> str:
-        return f"there is no {self.aggregate_name} with id {self.aggregate_id!r}"
+        return f"{self.aggregate_name} with id {self.aggregate_id!r} was not found"
 
 
 class ConcurrencyError(UnitOfWorkError):
@@ -264,7 +267,7 @@ class ScrollPositionError(PragmaticError):
         self.reason = reason
 
     def __str__(self) -> str:
-        return f"this scroll position cannot be used: {self.reason}"
+        return f"invalid scroll position: {self.reason}"
 
 
 class ReconciliationError(PragmaticError):
@@ -296,8 +299,8 @@ class ReconciliationError(PragmaticError):
 
     def __str__(self) -> str:
         return (
-            f"{self.read_model} of {self.aggregate_id!r} was repaired, and is of version "
-            f"{self.view_version}, not {self.aggregate_version}"
+            f"{self.read_model} view of {self.aggregate_id!r} is still out of sync after repair: "
+            f"expected version {self.aggregate_version}, got {self.view_version}"
         )
 
 
@@ -392,7 +395,7 @@ class EventRejectedError(EventPublishError):
     retryable: ClassVar[bool] = False
 
     def __str__(self) -> str:
-        return f"event {self.event_id} is refused on topic {self.topic!r}: {self.reason}"
+        return f"event {self.event_id} was rejected on topic {self.topic!r}: {self.reason}"
 
 
 class _EventFieldError(InfrastructureError):
@@ -448,8 +451,8 @@ class UnknownEventTypeError(InfrastructureError):
 
     def __str__(self) -> str:
         return (
-            f"event type {self.event_type!r} in version {self.event_version} is not known here: "
-            f"register its class, an alias, or deploy the code that has it"
+            f"event type {self.event_type!r} version {self.event_version} is not registered: "
+            f"register its class or an alias, or deploy the code that defines it"
         )
 
 
@@ -469,7 +472,7 @@ class IdAllocationError(InfrastructureError):
         self.reason = reason
 
     def __str__(self) -> str:
-        return f"no id of {self.sequence!r}: {self.reason}"
+        return f"cannot allocate an id from sequence {self.sequence!r}: {self.reason}"
 
 
 class UnknownIdSequenceError(IdAllocationError):
@@ -550,9 +553,9 @@ class EventGapError(InfrastructureError):
 
     def __str__(self) -> str:
         kind, key = self.aggregate
-        handled = f"up to {self.last}" if self.last else "nothing of it"
+        handled = f"up to {self.last}" if self.last else "no event of this aggregate"
         return (
-            f"event {self.message_id} ({self.place} of {kind} {key!r}) came before "
+            f"event {self.message_id} (position {self.place} of {kind} {key!r}) arrived before "
             f"{self.previous}: {self.subscriber} has handled {handled}"
         )
 
@@ -576,8 +579,7 @@ class UnplacedEventError(InfrastructureError):
 
     def __str__(self) -> str:
         return (
-            f"event {self.message_id} for {self.subscriber} has no place in the history of its "
-            f"aggregate: {self.reason}"
+            f"event {self.message_id} for {self.subscriber} has no sequence position: {self.reason}"
         )
 
 

@@ -109,12 +109,12 @@ def fields_of(annotation: Annotation) -> list[_Field]:
     """
     owner = owner_of(annotation)
     if issubclass(owner, Entity):
-        raise UnfitError(f"{owner.__name__} is an entity: an event holds its id, or a copy")
+        raise UnfitError(f"{owner.__name__} is an entity: use its id or a copy of its values")
     try:
         hints = typing.get_type_hints(owner)
     except NameError as error:
         raise UnfitError(
-            f"{error}: annotations of {owner.__name__} must be names of its module"
+            f"{error}: annotations of {owner.__name__} must refer to module-level names"
         ) from error
     arguments = _type_arguments(annotation)
     made = {raw.name: _field(raw, hints, arguments) for raw in _raw_fields(owner)}
@@ -133,7 +133,7 @@ def _check_constructor(owner: type, fields: list[_Field]) -> None:
         inspect.signature(owner).bind(**{field.alias: None for field in fields})
     except TypeError as error:
         raise UnfitError(
-            f"the constructor of {owner.__name__} does not take its fields: {error}"
+            f"the constructor of {owner.__name__} does not accept its fields: {error}"
         ) from error
 
 
@@ -141,7 +141,7 @@ def _field(raw: _Field, hints: Mapping[str, object], arguments: Mapping[object, 
     if raw.name not in hints and raw.type is None:
         raise UnfitError("has no annotation", f".{raw.name}")
     if not raw.init:
-        raise UnfitError("is no argument of the constructor; make it a property", f".{raw.name}")
+        raise UnfitError("is not a constructor argument; make it a property", f".{raw.name}")
     annotation: Annotation = _with_arguments(hints.get(raw.name, raw.type), arguments)
     missing = (attrs.NOTHING, dataclasses.MISSING)
     defaults = (raw.default, getattr(raw, "default_factory", dataclasses.MISSING))
@@ -175,8 +175,8 @@ def _with_arguments(annotation: Annotation, arguments: Mapping[object, object]) 
 
 def _as_base(owner: type, kind: type) -> UnfitError:
     return UnfitError(
-        f"a {kind.__name__} in a field of its base class {owner.__name__} would come back as the "
-        f"base: annotate the field as {owner.__name__} | {kind.__name__}"
+        f"subclass {kind.__name__} would be deserialized as its base class {owner.__name__}: "
+        f"annotate the field as {owner.__name__} | {kind.__name__}"
     )
 
 
@@ -240,7 +240,9 @@ def _member(annotation: Annotation, converter: Converter) -> tuple[type, Hooks]:
     read = converter.get_structure_hook(annotation)
     if has_fields(kind):
         if any(field.name == TAG for field in fields_of(meant(annotation))):
-            raise UnfitError(f"{kind.__name__}.{TAG} has the name of the union's tag")
+            raise UnfitError(
+                f"{kind.__name__}.{TAG} conflicts with the union's tag: rename the field"
+            )
         return kind, Hooks(lambda value: _with_fields(kind, write(value)), read)
 
     def read_value(raw: dict[str, object], _: object) -> object:

@@ -83,12 +83,12 @@ def _row_hooks(converter: Converter, items: tuple[Annotation, ...]) -> Hooks:
 
     def write(value: tuple[object, ...]) -> object:
         if len(value) != len(parts):
-            return UnfitError(f"{len(value)} items instead of {len(parts)}")
+            return UnfitError(f"expected {len(parts)} items, got {len(value)}")
         return _written_items([part.write(each) for part, each in zip(parts, value, strict=True)])
 
     def read(raw: list[object], _: object) -> object:
         if len(raw) != len(parts):
-            raise UnfitError(f"{len(raw)} items instead of {len(parts)}")
+            raise UnfitError(f"expected {len(parts)} items, got {len(raw)}")
         row: list[object] = []
         try:
             for part, annotation, each in zip(parts, items, raw, strict=True):
@@ -124,7 +124,7 @@ def _sorted(items: list[Any]) -> object:
     except TypeError:
         ordered = sorted(items, key=repr)
     if any(map(eq, ordered, ordered[1:])):
-        return UnfitError("two members are written in the same way, so one would be lost")
+        return UnfitError("two members serialize to the same JSON, so one would be lost")
     return ordered
 
 
@@ -137,7 +137,7 @@ def _entries(value: dict[Any, Any], write_key: Write, write_item: Write) -> obje
             return written.at_key(key)
         entries[name] = written
     if len(entries) < len(value):
-        return UnfitError("two keys are written in the same way, so one would be lost")
+        return UnfitError("two keys serialize to the same JSON, so one would be lost")
     entries.keys_before = list(value)
     return entries
 
@@ -152,7 +152,7 @@ def _write_plain(value: Any) -> object:  # noqa: ANN401  # whatever there is
         return SCALARS[kind].write(value)
     if kind is int and -(2**63) <= value < 2**64:
         return value
-    return unexpected(value, "something that JSON has: annotate the field with its type")
+    return unexpected(value, "a plain JSON value (annotate the field to use other types)")
 
 
 # what JSON itself has, and nothing that looks like it

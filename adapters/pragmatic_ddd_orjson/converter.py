@@ -164,8 +164,11 @@ class ValueCodecs(Converter):
         if has_fields(owner):
             return class_hooks(annotation, self)
         if inspect.isabstract(owner) and issubclass(owner, Iterable):
-            raise UnfitError(f"{annotation!r} may be one of several: annotate {_CONCRETE}")
-        raise UnfitError(f"{annotation!r} is no type that events may hold")
+            raise UnfitError(f"{annotation!r} is abstract: annotate the field as {_CONCRETE}")
+        raise UnfitError(
+            f"{annotation!r} is not a supported type: "
+            f"use an attrs class or a dataclass, or register a TextFormat"
+        )
 
 
 def reportable(error: UnfitError | RecursionError, annotation: Annotation) -> UnfitError:

@@ -61,7 +61,8 @@ class EventTypeRegistry:
                 taken = self._types.get(name) or added.get(name)
                 if taken is not None and taken is not event_type:
                     raise EventTypeError(
-                        f"{event_type.__qualname__}: the name {name!r} is {taken.__qualname__}'s"
+                        f"{event_type.__qualname__}: the name {name!r} is already used by "
+                        f"{taken.__qualname__}"
                     )
                 added[name] = event_type
         self._types |= added
@@ -90,10 +91,11 @@ class EventTypeRegistry:
             raise EventTypeError(f"upcaster of {owner}: register the class first")
         if not 1 <= from_version < event_type.event_version:
             raise EventTypeError(
-                f"upcaster of {owner}: the class is version {event_type.event_version}"
+                f"upcaster of {owner}: from_version must be at least 1 and below the current "
+                f"version, {event_type.event_version}"
             )
         if (event_type, from_version) in self._upcasters:
-            raise EventTypeError(f"upcaster of {owner}: there is one already")
+            raise EventTypeError(f"upcaster of {owner}: already registered")
         self._upcasters[event_type, from_version] = upcaster
 
     def check_upcasters(self) -> None:
@@ -159,9 +161,11 @@ class EventTypeRegistry:
 
     def _check(self, event_type: object) -> None:
         if not isinstance(event_type, type) or not issubclass(event_type, DomainEvent):
-            raise EventTypeError(f"{event_type!r} is no class of events")
+            raise EventTypeError(f"expected a DomainEvent subclass, got {event_type!r}")
         if not event_type.event_type:
-            raise EventTypeError(f"{event_type.__qualname__} has no name, so it is never raised")
+            raise EventTypeError(
+                f'{event_type.__qualname__} has no name: declare it with name="..."'
+            )
         try:
             self.codecs.hooks(event_type)
         except UnfitError as error:

@@ -92,7 +92,7 @@ def unexpected(value: object, expected: str) -> UnfitError:
     """Return the refusal of what is not as its annotation says."""
     received = type(value).__name__
     return UnfitError(
-        f"{_short(value)} is of type {received}, not {expected}",
+        f"expected {expected}, got {received} {_short(value)}",
         redacted=f"expected {expected}, got {received}",
     )
 
@@ -101,7 +101,7 @@ def _short(value: object) -> str:
     try:
         return reprlib.repr(value)
     except ValueError:  # an int with thousands of digits
-        return "the value"
+        return "(too large to display)"
 
 
 def owner_of(annotation: Annotation) -> Annotation:
@@ -144,7 +144,7 @@ def first_failure(error: ClassValidationError) -> Exception:
     if isinstance(failure, KeyError) and of_fields:
         return UnfitError("is missing", segment)
     rejected = UnfitError(
-        f"its class refuses the values: {failure}",
+        f"{error.cl.__name__} rejected the values: {failure}",
         segment,
         redacted=f"{error.cl.__name__} rejected the values with {type(failure).__name__}",
     )
@@ -177,6 +177,6 @@ def _invalid_text(text: str) -> UnfitError | None:
     try:
         text.encode()
     except UnicodeEncodeError:
-        problem = "has half of a surrogate pair"
-        return UnfitError(f"{text[:60]!a:.60} {problem}", redacted=f"the text {problem}")
+        problem = "contains a lone surrogate"
+        return UnfitError(f"{text[:60]!a:.60} {problem}", redacted=f"the string {problem}")
     return None

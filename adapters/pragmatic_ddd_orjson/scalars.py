@@ -63,13 +63,13 @@ def text_hooks(
 
     def read_text(raw: object, _: object) -> object:
         if type(raw) is not str:
-            raise unexpected(raw, f"the text of a {kind.__name__}")
+            raise unexpected(raw, f"a {kind.__name__} string")
         try:
             return read(raw)
         except (ValueError, ArithmeticError, LookupError, TypeError) as error:
             detail = f": {error}" if isinstance(error, ValueError) else ""
             raise UnfitError(
-                f"{raw[:60]!r:.60} is no {kind.__name__}{detail}", redacted=invalid
+                f"{raw[:60]!r:.60} is not a valid {kind.__name__}{detail}", redacted=invalid
             ) from error
 
     return Hooks(write_text, read_text)
@@ -117,7 +117,7 @@ def read_int(raw: object, _: object, expected: str = "int") -> int:
 def _write_float(value: object) -> object:
     if type(value) is not float:  # type checkers let an int in: it stays one
         return _write_int(value) if type(value) is int else unexpected(value, "float")
-    return value if math.isfinite(value) else UnfitError(f"{value} is no number that JSON has")
+    return value if math.isfinite(value) else UnfitError(f"expected a finite float, got {value}")
 
 
 def _read_float(raw: object, kind: object) -> float:
@@ -126,13 +126,13 @@ def _read_float(raw: object, kind: object) -> float:
 
 def _finite(value: Decimal) -> Decimal:
     if not value.is_finite():
-        raise ValueError(f"{value} is no number")
+        raise ValueError(f"expected a finite Decimal, got {value}")
     return value
 
 
 def _aware(value: dt.datetime) -> dt.datetime:
     if value.utcoffset() is None:
-        raise ValueError(f"{value.isoformat()} has no time zone: what instant is it?")
+        raise ValueError(f"{value.isoformat()} has no time zone: use an aware datetime")
     return value
 
 
@@ -144,7 +144,7 @@ def _is_same_moment(one: dt.datetime, other: dt.datetime) -> bool:
 
 def _write_time(value: dt.time) -> str:
     if value.tzinfo is not None and value.utcoffset() is None:
-        raise ValueError(f"{value!r}: its zone has no offset without a date")
+        raise ValueError(f"expected a naive time or a fixed UTC offset, got {value!r}")
     return value.isoformat()
 
 
@@ -157,7 +157,7 @@ def _write_timedelta(value: dt.timedelta) -> str:
 def _read_timedelta(text: str) -> dt.timedelta:
     match = _SECONDS.fullmatch(text)
     if match is None:
-        raise ValueError("not in seconds, such as PT90.5S")
+        raise ValueError("expected a duration in seconds, such as PT90.5S")
     sign, seconds, fraction = match.groups()
     microseconds = int(seconds) * 1_000_000 + int((fraction or "").ljust(6, "0"))
     return dt.timedelta(microseconds=-microseconds if sign else microseconds)
@@ -215,14 +215,14 @@ def _encoded(choice: object) -> object:
     value = choice.value if isinstance(choice, enum.Enum) else choice
     hooks = SCALARS.get(type(value))
     if hooks is None:
-        raise UnfitError(f"the value of {choice!r} is neither text nor a number")
+        raise UnfitError(f"the value of {choice!r} must be a scalar, such as a string or a number")
     return hooks.write(value)
 
 
 def _choice_hooks(encoded: dict[tuple[type, object], object], name: str) -> Hooks:
     choices = {(type(each), each): choice for (_, choice), each in encoded.items()}
     if len(choices) < len(encoded):
-        raise UnfitError(f"two values of {name} look the same in JSON")
+        raise UnfitError(f"two values of {name} serialize to the same JSON")
 
     def write(value: object) -> object:
         try:

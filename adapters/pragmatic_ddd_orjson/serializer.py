@@ -98,7 +98,7 @@ class OrjsonEventSerializer:
         try:
             steps = self.registry.upcasters(cls, version)
         except KeyError as error:
-            raise UnfitError(f"there is no upcaster from version {version}") from error
+            raise UnfitError(f"missing upcaster from version {version}") from error
         for older, step in enumerate(steps, version):
             try:
                 raw = step(raw)
@@ -110,7 +110,9 @@ class OrjsonEventSerializer:
                     f"{failed}: {error!r}", redacted=f"{failed}: {type(error).__name__}"
                 ) from error
             if not isinstance(raw, dict):
-                raise UnfitError(f"upcaster from version {older} returned {type(raw).__name__}")
+                raise UnfitError(
+                    f"upcaster from version {older} must return a dict, got {type(raw).__name__}"
+                )
         return raw
 
 
@@ -124,7 +126,7 @@ def _object(payload: bytes, max_bytes: int | None) -> dict[str, Any]:
     except orjson.JSONDecodeError as error:
         if _OUT_OF_MEMORY.search(error.msg):
             raise MemoryError(f"not enough memory to parse {len(payload)} bytes of JSON") from None
-        raise UnfitError(f"no JSON: {error}") from error
+        raise UnfitError(f"invalid JSON: {error}") from error
     if not isinstance(raw, dict):
-        raise UnfitError(f"no JSON object, but {type(raw).__name__}")
+        raise UnfitError(f"expected a JSON object, got {type(raw).__name__}")
     return raw

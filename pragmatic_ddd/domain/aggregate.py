@@ -329,7 +329,7 @@ class AggregateRoot(Entity):
     def _check(self, event: DomainEvent) -> None:
         self._check_name()
         if not isinstance(event, DomainEvent):
-            raise TypeError(f"{self.aggregate_name} cannot collect {event!r}: no DomainEvent")
+            raise TypeError(f"{self.aggregate_name} can only collect a DomainEvent, got {event!r}")
         if not is_identified_by(self, event.aggregate_id):
             raise ForeignEventError(
                 self.aggregate_name, id_of(self), event.event_type, event.aggregate_id
@@ -339,7 +339,8 @@ class AggregateRoot(Entity):
         if not self.aggregate_name:
             cls = type(self).__name__
             raise TypeError(
-                f'{cls} has no name, so it raises no events: class {cls}(AggregateRoot, name="...")'
+                f"{cls} has no name, so it cannot raise events: "
+                f'declare it as class {cls}(AggregateRoot, name="...")'
             )
 
 

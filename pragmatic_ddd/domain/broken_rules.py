@@ -42,9 +42,9 @@ class MessageCode:
     @parameters.default
     def _names(self) -> frozenset[str]:
         if not isinstance(self.template, str):
-            raise TypeError(f"template {self.template!r} of {self.code}: give text")
+            raise TypeError(f"template of {self.code} must be a string, got {self.template!r}")
         if not self.template.strip():
-            raise ValueError(f"template of {self.code} is blank: say what the rule is")
+            raise ValueError(f"template of {self.code} must not be blank")
         return frozenset(_parameters_of(self.template, self.code))
 
     def text(self, parameters: Mapping[str, object]) -> str:
@@ -56,25 +56,30 @@ class MessageCode:
         """
         if parameters.keys() != self.parameters:
             raise TypeError(
-                f"{self.code} takes the parameters {sorted(self.parameters)}, "
-                f"not {sorted(parameters)}"
+                f"{self.code} expects the parameters {sorted(self.parameters)}, "
+                f"got {sorted(parameters)}"
             )
         try:
             return self.template.format_map(parameters)
         except (TypeError, ValueError) as error:
-            raise ValueError(f"{self.code}, {self.template!r}: {error}") from error
+            raise ValueError(
+                f"cannot format template {self.template!r} of {self.code}: {error}"
+            ) from error
 
 
 def _parameters_of(template: str, code: str) -> list[str]:
     try:
         fields = list(string.Formatter().parse(template))
     except ValueError as error:
-        raise ValueError(f"template {template!r} of {code}: {error}") from error
+        raise ValueError(f"invalid template {template!r} of {code}: {error}") from error
     names = [(name, layout or "") for _, name, layout, _ in fields if name is not None]
     for name, layout in names:
         # No attributes, items or nested fields: a text must not reach into what it is given.
         if not name.isidentifier() or "{" in layout:
-            raise ValueError(f"template {template!r} of {code}: {{{name}}} is no plain name")
+            raise ValueError(
+                f"invalid template {template!r} of {code}: placeholder {{{name}}} must be a "
+                f"plain name, without attributes, indexes or nested fields"
+            )
     return [name for name, _ in names]
 
 
@@ -103,7 +108,7 @@ class BrokenRule:
     @text.default
     def _filled_in(self) -> str:
         if not isinstance(self.message, MessageCode):
-            raise TypeError(f"message = {self.message!r}: give a MessageCode")
+            raise TypeError(f"message must be a MessageCode, got {self.message!r}")
         return self.message.text(self.parameters)
 
     @property

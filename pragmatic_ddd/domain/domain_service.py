@@ -63,9 +63,12 @@ def intents_in(module: ModuleType) -> dict[type, str]:
 
 def _marking(description: object) -> Callable[[ClassT], ClassT]:
     if not isinstance(description, str):
-        raise TypeError(f"description = {description!r}: say in words what the class is for")
+        raise TypeError(
+            f"description must be a string, got {description!r}: "
+            f"call the decorator with a description of the class"
+        )
     if not description.strip():
-        raise ValueError("description is blank: say in words what the class is for")
+        raise ValueError("description must not be blank")
 
     def mark(cls: ClassT) -> ClassT:
         setattr(cls, _INTENT, description)

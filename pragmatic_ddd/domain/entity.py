@@ -203,5 +203,5 @@ class Entity(MutableModel):
 
 def _aware(at: object) -> dt.datetime:
     if not isinstance(at, dt.datetime) or at.utcoffset() is None:
-        raise ValueError(f"at = {at!r}: give a datetime with a time zone")
+        raise ValueError(f"'at' must be a datetime with a time zone, got {at!r}")
     return at

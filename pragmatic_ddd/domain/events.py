@@ -33,31 +33,33 @@ def is_text_id(event: object, attribute: "attrs.Attribute[str]", value: object) 
     where = f"{type(event).__name__}.{attribute.name}"
     if not isinstance(value, str):
         raise TypeError(
-            f"{where} must be text, not {value!r}: pass str(id) of an integer or a UUID, and "
-            f"collect_event_later() where the database has yet to give the id"
+            f"{where} must be a string, got {value!r}: pass str(id) for an integer or a UUID, or "
+            f"use collect_event_later() if the database has not assigned the id yet"
         )
     # Some databases take "x" and "x " for the same key.
     if not value or value != value.strip() or len(value) > LONGEST_ID or not value.isprintable():
         raise ValueError(
-            f"{where} is {value!r}: 1 to {LONGEST_ID} printable characters, no space at its ends"
+            f"{where} must be 1 to {LONGEST_ID} printable characters without leading or trailing "
+            f"spaces, got {value!r}"
         )
 
 
 def _aware(event: object, attribute: "attrs.Attribute[dt.datetime]", value: object) -> None:
     if not isinstance(value, dt.datetime) or value.utcoffset() is None:
         raise ValueError(
-            f"{type(event).__name__}.{attribute.name} is {value!r}: a datetime with a time zone"
+            f"{type(event).__name__}.{attribute.name} must be a datetime with a time zone, "
+            f"got {value!r}"
         )
 
 
 def _check_version(version: object, owner: str) -> None:
     if not isinstance(version, int) or isinstance(version, bool) or version < 1:
-        raise TypeError(f"version {version!r} of {owner}: a whole number, from 1")
+        raise TypeError(f"version of {owner} must be a positive integer, got {version!r}")
 
 
 def _check_aliases(aliases: object, owner: str) -> None:
     if not isinstance(aliases, tuple):
-        raise TypeError(f"aliases {aliases!r} of {owner}: a tuple of names")
+        raise TypeError(f"aliases of {owner} must be a tuple of names, got {aliases!r}")
 
 
 class DomainEvent(FrozenModel):
@@ -103,8 +105,8 @@ class DomainEvent(FrozenModel):
     def __attrs_pre_init__(self, *_: object, **__: object) -> None:
         if not self.event_type:
             raise TypeError(
-                f"{type(self).__qualname__} has no name, so it cannot be raised: "
-                f'class {type(self).__name__}(DomainEvent, name="...")'
+                f"{type(self).__qualname__} has no name, so it cannot be instantiated: "
+                f'declare it as class {type(self).__name__}(DomainEvent, name="...")'
             )
 
     def placed_at(self, version: int, index: int) -> Self:

@@ -26,7 +26,7 @@ class MutableModel:
         if is_declarative and not _is_declarative(_maker(cls)):
             raise TypeError(
                 f"{cls.__name__}: put the declarative base first, as in "
-                f"class {cls.__name__}(Base, AggregateRoot): its constructor takes the columns"
+                f"class {cls.__name__}(Base, AggregateRoot), so that its constructor is used"
             )
         super().__init_subclass__()
         if not is_declarative:

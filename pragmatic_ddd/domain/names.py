@@ -23,8 +23,8 @@ def checked_name(name: object, owner: str) -> str:
     """
     if not isinstance(name, str) or len(name) > LONGEST_NAME or not _NAME.fullmatch(name):
         raise TypeError(
-            f"name {name!r} of {owner}: a letter, then letters, digits, '.', '_' or '-', "
-            f"at most {LONGEST_NAME} characters"
+            f"invalid name {name!r} for {owner}: expected an ASCII letter followed by letters, "
+            f"digits, '.', '_' or '-', at most {LONGEST_NAME} characters in total"
         )
     return name
 
@@ -64,6 +64,6 @@ def coded_attributes(registry: type, kind: type[CodedT]) -> dict[str, CodedT]:
         if not isinstance(value, kind):
             continue
         if value.code in found:
-            raise TypeError(f"{registry.__qualname__}.{name}: the code {value.code!r} is taken")
+            raise TypeError(f"{registry.__qualname__}.{name}: duplicate code {value.code!r}")
         found[value.code] = value
     return found

@@ -115,7 +115,9 @@ def checked_registry(registry: object, owner: str) -> type[OperationRegistry]:
         TypeError: It is none.
     """
     if not isinstance(registry, type) or not issubclass(registry, OperationRegistry):
-        raise TypeError(f"operations = {registry!r} of {owner}: give an OperationRegistry class")
+        raise TypeError(
+            f"operations of {owner} must be an OperationRegistry subclass, got {registry!r}"
+        )
     return registry
 
 

@@ -89,15 +89,15 @@ class RuleItem(Generic[ModelT]):
         for name in ("check", "change", "parameters", "when"):
             given = getattr(self, name)
             if given is not None and not callable(given):
-                raise TypeError(f"{name} = {given!r} of rule {self.code}: give a function")
+                raise TypeError(f"{name} of rule {self.code} must be callable, got {given!r}")
             check_synchronous(
                 f"{name} of rule {self.code}", given, allow_generator=name == "parameters"
             )
         if (self.check is None) is (self.change is None):
-            raise TypeError(f"rule {self.code}: give either check or change")
+            raise TypeError(f"rule {self.code} requires exactly one of 'check' and 'change'")
         if self.message.parameters and self.parameters is None:
             names = ", ".join(sorted(self.message.parameters))
-            raise TypeError(f"rule {self.code}: give parameters, for {names}")
+            raise TypeError(f"rule {self.code} requires a 'parameters' function for {names}")
 
     @property
     def code(self) -> str:
@@ -202,7 +202,7 @@ class EntityRule(Generic[ModelT]):
         _check_items(items)
         for name, given in (("active", active), ("old_of", old_of)):
             if given is not None and not callable(given):
-                raise TypeError(f"{name} = {given!r}: give a function")
+                raise TypeError(f"{name} must be callable, got {given!r}")
             check_synchronous(name, given)
         self.__attrs_init__(items, fail_fast, active, old_of)
 
@@ -254,7 +254,7 @@ class EntityRule(Generic[ModelT]):
             ValueError: There is no rule with the anchor's code, or the new one's is taken.
         """
         if not isinstance(position, RulePosition):
-            raise TypeError(f"position = {position!r}: give a RulePosition")
+            raise TypeError(f"position must be a RulePosition, got {position!r}")
         place = self._place(anchor) + (position is RulePosition.AFTER)
         return self._of(*self.items[:place], item, *self.items[place:])
 
@@ -284,7 +284,7 @@ class EntityRule(Generic[ModelT]):
         code = sought.code if isinstance(sought, MessageCode) else sought
         codes = [item.code for item in self.items]
         if code not in codes:
-            raise ValueError(f"there is no rule {code!r} among {codes}")
+            raise ValueError(f"unknown rule {code!r}: expected one of {codes}")
         return codes.index(code)
 
 
@@ -301,8 +301,8 @@ class _Before(Generic[ModelT]):
         if self.old is None and not self._is_asked:
             if self.old_of is None:
                 raise TypeError(
-                    "a rule over a change needs the old model: give check() one, or the "
-                    "EntityRule an old_of, which returns None for what is new"
+                    "a change rule needs the old model: pass it to check(), or create the "
+                    "EntityRule with an old_of function, which returns None for a new model"
                 )
             self.old = synchronous_result("old_of", self.old_of(self.new))
             self._is_asked = True
@@ -313,7 +313,7 @@ def _check_items(items: Iterable[object]) -> None:
     codes: set[str] = set()
     for item in items:
         if not isinstance(item, RuleItem):
-            raise TypeError(f"items has {item!r}: give a RuleItem")
+            raise TypeError(f"each item must be a RuleItem, got {item!r}")
         if item.code in codes:
-            raise ValueError(f"rule {item.code!r} is there already: each code names one rule")
+            raise ValueError(f"duplicate rule {item.code!r}: each rule needs a unique code")
         codes.add(item.code)

@@ -93,8 +93,8 @@ def state_of_item(item: object) -> object:
         is_equal_to_itself_only = kind.__eq__ is object.__eq__ and hasattr(item, "__dict__")
         if isinstance(item, ITrackable) or not has_hash or is_equal_to_itself_only:
             raise TypeError(
-                f"{kind.__qualname__}: a change in place would not be seen; make it an entity, an "
-                f"attrs class or a dataclass, or a value with __eq__, __hash__ and no id"
+                f"cannot detect in-place changes to {kind.__qualname__}: make it an entity, an "
+                f"attrs class, a dataclass, or a value with __eq__, __hash__ and no id"
             )
     return state_of(item)
 
@@ -199,8 +199,8 @@ class TrackedList(list[ItemT], Generic[ItemT]):
             hash(key)
         except TypeError:
             raise TypeError(
-                f"{type(item).__name__}: an item is known by its id, or by its value if that is "
-                f"hashable; else give the list a key, such as key=lambda item: item.number"
+                f"cannot identify an item of type {type(item).__name__}: expected a hashable id, "
+                f"value or key; pass a key function, such as key=lambda item: item.number"
             ) from None
         return key
 

@@ -19,44 +19,46 @@ from pragmatic_ddd.ports.events import Receipt
 
 def _aware(_: object, attribute: "attrs.Attribute[dt.datetime]", value: object) -> None:
     if not isinstance(value, dt.datetime) or value.utcoffset() is None:
-        raise ValueError(f"{attribute.name} is {value!r}: a datetime with a time zone")
+        raise ValueError(f"{attribute.name} must be a datetime with a time zone, got {value!r}")
 
 
 def _some_text(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
     if not isinstance(value, str) or not value:
-        raise ValueError(f"{attribute.name} is {value!r}: text, not empty")
+        raise ValueError(f"{attribute.name} must be a non-empty string, got {value!r}")
 
 
 def _json(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None:
     if not isinstance(value, bytes):
-        raise TypeError(f"{attribute.name}: JSON as UTF-8 in bytes, no {type(value).__name__}")
+        raise TypeError(f"{attribute.name} must be UTF-8 JSON bytes, got {type(value).__name__}")
     try:
         json.loads(value.decode(), parse_constant=_no_constant)
     except ValueError as error:
-        raise ValueError(f"{attribute.name}: JSON as UTF-8 in bytes; {error}") from error
+        raise ValueError(f"{attribute.name} must be UTF-8 JSON bytes: {error}") from error
 
 
 def _no_constant(text: str) -> None:
-    raise ValueError(f"JSON has no {text}")
+    raise ValueError(f"{text} is not valid JSON")
 
 
 def _copied_texts(headers: Mapping[str, str]) -> Mapping[str, str]:
     if not isinstance(headers, Mapping):
-        raise TypeError("headers: a mapping of text to text")
+        raise TypeError(f"headers must be a mapping of strings, got {type(headers).__name__}")
     for name, value in headers.items():
         if not all(isinstance(text, str) for text in (name, value)):
-            raise TypeError(f"headers: {name!r}: name and value are text")
+            raise TypeError(
+                f"headers must map strings to strings, got {name!r}: {type(value).__name__}"
+            )
     return dict(headers)
 
 
 def _from_zero(_: object, attribute: "attrs.Attribute[int]", value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-        raise ValueError(f"{attribute.name} is {value!r}: a whole number, from 0")
+        raise ValueError(f"{attribute.name} must be a non-negative integer, got {value!r}")
 
 
 def _from_one(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
-        raise ValueError(f"{attribute.name} is {value!r}: a whole number, from 1")
+        raise ValueError(f"{attribute.name} must be a positive integer, got {value!r}")
 
 
 @attrs.frozen(kw_only=True)

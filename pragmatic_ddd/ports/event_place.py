@@ -8,7 +8,6 @@ import attrs
 from attrs import validators
 
 _TEXT = re.compile(r"(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,9})")
-_RULE = "a version and an index, such as 5.0"
 # What every database keeps as it is.
 _LARGEST_VERSION = 2**63 - 1
 _LARGEST_INDEX = 2**31 - 1
@@ -47,7 +46,7 @@ class EventPlace:
         """
         found = _TEXT.fullmatch(text)
         if found is None:
-            raise ValueError(f"{text!r:.60}: {_RULE}")
+            raise ValueError(f"expected a version and an index, such as 5.0, got {text!r:.60}")
         return cls(epoch=epoch, version=int(found[1]), index=int(found[2]))
 
 

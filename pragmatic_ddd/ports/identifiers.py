@@ -48,7 +48,10 @@ class IdSegment:
 
     def __attrs_post_init__(self) -> None:
         if not 1 <= self.first <= self.last <= MAX_ID:
-            raise ValueError(f"segment {self.first} to {self.last}: 1 <= first <= last <= {MAX_ID}")
+            raise ValueError(
+                f"invalid segment {self.first} to {self.last}: "
+                f"expected 1 <= first <= last <= {MAX_ID}"
+            )
 
     @property
     def size(self) -> int:

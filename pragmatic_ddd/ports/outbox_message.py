@@ -34,7 +34,7 @@ class OutboxStatus(enum.StrEnum):
 
 def _whole_payload(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None:
     if not isinstance(value, bytes) or not value or b"\0" in value:
-        raise ValueError(f"{attribute.name}: UTF-8 text in bytes, not empty, without NUL")
+        raise ValueError(f"{attribute.name} must be non-empty UTF-8 bytes without NUL")
 
 
 @attrs.frozen(kw_only=True)

@@ -39,9 +39,9 @@ _LARGEST_COUNT = 2**63 - 1  # of rows, in LIMIT and OFFSET
 
 def _count(_: object, attribute: "attrs.Attribute[int]", value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool):
-        raise TypeError(f"{attribute.name} = {value!r}: give an int")
+        raise TypeError(f"{attribute.name} must be an integer, got {value!r}")
     if value < 1:
-        raise ValueError(f"{attribute.name} = {value!r}: at least 1")
+        raise ValueError(f"{attribute.name} must be at least 1, got {value!r}")
 
 
 @attrs.frozen(kw_only=True)
@@ -65,8 +65,8 @@ class PageRequest:
     def __attrs_post_init__(self) -> None:
         if self.offset + self.size >= _LARGEST_COUNT:
             raise ValueError(
-                f"number = {self.number!r}: with size = {self.size!r} it is behind the row "
-                f"{_LARGEST_COUNT}, further than databases count"
+                f"page number {self.number!r} with size {self.size!r} is out of range: the page "
+                f"must end before row {_LARGEST_COUNT}, the database limit"
             )
 
     @property
@@ -121,11 +121,11 @@ def _values(values: Iterable[ScrollValue]) -> tuple[ScrollValue, ...]:
 def _can_be_found_again(_: object, attribute: "attrs.Attribute[object]", value: object) -> None:
     if isinstance(value, enum.Enum) or not isinstance(value, _KINDS):
         raise TypeError(
-            f"{attribute.name}: {value!r}, {type(value).__qualname__}: sort by text, whole "
-            "numbers, Decimals, dates, instants, UUIDs or bytes, which compare exactly"
+            f"{attribute.name} must be of types that compare exactly (str, int, Decimal, date, "
+            f"datetime, UUID or bytes), got {type(value).__qualname__} {value!r}"
         )
     if isinstance(value, Decimal) and not value.is_finite():
-        raise ValueError(f"{attribute.name}: {value!r}: no number to compare with")
+        raise ValueError(f"{attribute.name} must be finite, got {value!r}")
 
 
 @attrs.frozen(kw_only=True)
