@@ -1,4 +1,4 @@
-"""Events and their subscribers: order, dispatch, topics; the wire format, and brokers' managers."""
+"""Subscribers, dispatch, topics, the wire format, and the code that broker adapters share."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.application.events.broker import BrokerEventManager

@@ -1,18 +1,12 @@
-"""What every event manager over a broker does alike: it publishes, has subscribers, and a life.
+"""The base class of all broker event managers: publishing, subscribers and lifecycle.
 
-    start ──▶ topics of the subscribers ──▶ _connect ──▶ consuming
-    shutdown ──▶ _disconnect
+A subclass implements only what depends on its broker::
 
-A subclass knows one broker: how a message is sent, confirmed and received there. The rest, which
-must not differ between brokers, is here once.
+    start ──▶ _connect             publish ── encode ──┐
+    shutdown ──▶ _disconnect       publish_stored ─────┴──▶ topic ──┐
+                                   publish_to ──────────────────────┴──▶ _send ──▶ Receipt
 
-How every event manager over a broker publishes.
-
-    publish ──encode──┐
-    publish_stored ───┴──▶ topic ──┐
-    publish_to ────────────────────┴──▶ _send ──▶ Receipt
-
-Each is one try, which the caller may repeat.
+Each publish call makes one attempt; the caller decides whether to retry.
 """
 
 import contextlib
@@ -66,14 +60,13 @@ FORKED = (
 
 @attrs.define(eq=False)
 class BrokerPublisher(ABC):
-    """The half of a ``BrokerEventManager`` that publishes.
+    """The publishing half of ``BrokerEventManager``.
 
     Attributes:
-        serializer: Writes and reads events.
-        topics: Which event goes where.
-        metrics: What is counted.
-        source: Who sends: a URI reference, such as ``/shop`` or ``https://shop.example``. Every
-            message carries it.
+        serializer: Serializes and deserializes events.
+        topics: Resolves the topic of each event.
+        metrics: Receives publish and consume counts.
+        source: The CloudEvents ``source`` of every message: a URI reference, such as ``/shop``.
     """
 
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
@@ -87,44 +80,44 @@ class BrokerPublisher(ABC):
     @property
     @abstractmethod
     def longest_call(self) -> dt.timedelta:
-        """See ``IStoredEventPublisher``."""
+        """The maximum duration of one publish call."""
 
     @property
     @abstractmethod
     def side_by_side(self) -> int:
-        """See ``IStoredEventPublisher``."""
+        """The number of publish calls that may run concurrently."""
 
     @property
     @abstractmethod
     def durability(self) -> Durability:
-        """What a confirmed event survives, at the least; chosen in the config."""
+        """The minimum durability of a confirmed event, as set in the config."""
 
     @abstractmethod
     def _checked_topic(self, topic: str) -> str:
-        """Return a topic that the broker allows.
+        """Validate a topic name and return it.
 
         Raises:
-            ValueError: It does not; says the rule.
+            ValueError: The broker does not allow the name.
         """
 
     @abstractmethod
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
-        """Send a message, once; return when the broker has confirmed what ``durability`` says.
+        """Send a message once, and return when the broker has confirmed it.
 
-        Called from any thread, also before the start and after the shutdown, and by handlers
-        while ``_connect`` and ``_disconnect`` are at work; never in a forked child.
+        May be called from any thread, before ``start``, after ``shutdown``, and by handlers while
+        ``_connect`` or ``_disconnect`` is running. It is never called in a forked child.
 
         Args:
-            message: The event as it was stored.
-            topic: Where it goes; allowed by ``_checked_topic``.
-            addressee: Whom it is for.
+            message: The stored event.
+            topic: The destination, already validated by ``_checked_topic``.
+            addressee: The intended recipients.
 
         Raises:
-            BrokerUnavailableError: Not connected, or the broker cannot be reached; such as
-                ``_unavailable`` returns.
-            EventRejectedError: The broker will never take it; it was not sent.
-            EventUnconfirmedError: It may or may not have been delivered.
-            EventPublishError: It failed by its own fault, and may succeed later.
+            BrokerUnavailableError: Not connected (see ``_unavailable``), or the broker is
+                unreachable.
+            EventRejectedError: The broker will never accept the message.
+            EventUnconfirmedError: The message may or may not have been delivered.
+            EventPublishError: This message failed, but a retry may succeed.
         """
 
     def publish(
@@ -143,7 +136,7 @@ class BrokerPublisher(ABC):
         return [self.publish(event) for event in events]
 
     def publish_stored(self, message: OutboxMessage) -> Receipt:
-        """Publish what was stored; see ``IStoredEventPublisher``."""
+        """Publish a stored message; see ``IStoredEventPublisher``."""
         return self._publish(message, self._topic_of(message), EVERYBODY)
 
     def publish_to(self, topic: str, message: OutboxMessage) -> Receipt:
@@ -153,11 +146,11 @@ class BrokerPublisher(ABC):
             return self._publish(message, checked, EVERYBODY)
 
     def _topic_of(self, message: OutboxMessage, addressee: Addressee = EVERYBODY) -> str:
-        """Return where a message goes.
+        """Return the topic of a message.
 
         Raises:
-            EventPublishError: No topic is set, or one that is not allowed: a setting is wrong,
-                not the message, and a deploy may mend it.
+            EventPublishError: The topic is unset or invalid. This is retryable, because a
+                configuration change can fix it.
         """
         try:
             topic = self.topics.resolve(message.event_type, subscriber=addressee.subscriber)
@@ -169,14 +162,14 @@ class BrokerPublisher(ABC):
         return self._process_id not in (0, os.getpid())
 
     def _encoded(self, event: DomainEvent) -> OutboxMessage:
-        if not event.aggregate_id:  # one of another system's that no message has brought
+        if not event.aggregate_id:  # an integration event that was constructed directly
             raise EventSerializationError(
-                event.event_type, "aggregate_id", "it is empty: say what the event is about"
+                event.event_type, "aggregate_id", "must not be empty; set it to the aggregate's id"
             )
         code = event.operation_code
         return OutboxMessage(
             message_id=event.event_id,
-            aggregate_type="",  # known where an aggregate raises it, not here
+            aggregate_type="",  # known only when the event is stored with its aggregate
             aggregate_id=event.aggregate_id,
             aggregate_version=event.aggregate_version or None,
             event_index=event.event_index,
@@ -188,7 +181,7 @@ class BrokerPublisher(ABC):
 
     @contextlib.contextmanager
     def _counting(self, message: OutboxMessage) -> Iterator[None]:
-        """Count what is published without an outbox."""
+        """Record metrics for an event that is published without the outbox."""
         try:
             yield
         except EventPublishError:
@@ -204,16 +197,15 @@ class BrokerPublisher(ABC):
 
 @attrs.define(eq=False)
 class BrokerEventManager(BrokerPublisher):
-    """An event manager whose events go to a broker; see ``IEventManager``.
+    """The base class of ``IEventManager`` implementations that use a message broker.
 
-    A subclass is an attrs class, ``@attrs.define(eq=False)``. It declares ``config``,
-    ``serializer`` and ``topics`` in this order, so that they are its first arguments, gives the
-    members below that are abstract, and ``config_prefix``. It calls ``_consumption`` for what is
-    received, and may raise ``_unavailable`` from ``_send``. One whose client has many messages
-    under way at once has ``publish_many`` as well, and asks ``_topic_of`` for each.
+    Decorate a subclass with ``@attrs.define(eq=False)`` and declare ``config``, ``serializer`` and
+    ``topics`` in that order, so that they are its first arguments. Set ``config_prefix`` and
+    implement the abstract members. Pass received messages to the result of ``_consumption``. If
+    the client can pipeline sends, also implement ``publish_many``, using ``_topic_of``.
 
     Attributes:
-        config_prefix: Prefix of the keys of its config, such as ``kafka``; for errors.
+        config_prefix: The prefix of the adapter's settings, such as ``kafka``. Used in errors.
     """
 
     config_prefix: ClassVar[str]
@@ -232,29 +224,29 @@ class BrokerEventManager(BrokerPublisher):
     @property
     @abstractmethod
     def _consumer_group(self) -> str | None:
-        """The processes that share events among them, from the config; ``None`` if not set."""
+        """The configured consumer group, if any."""
 
     @abstractmethod
     def _connect(self, consumed_topics: Sequence[str]) -> None:
-        """Connect, and begin to consume these topics, or neither; handlers may publish at once.
+        """Connect and start consuming. Handlers may publish immediately.
 
-        Called in ``start``, under a lock. A signal handler may have ``_disconnect`` called at
-        any step of it; what it makes after that is disconnected once it has returned.
+        ``start`` calls this under a lock. A signal handler may call ``_disconnect`` at any point;
+        it is then called again after this method returns. On failure, release all resources.
 
         Args:
-            consumed_topics: Those of all subscribers, each once, allowed by ``_checked_topic``;
-                empty where there is no subscriber. If there are any, there is a group.
+            consumed_topics: The distinct, validated topics of all subscribers. If there are any,
+                a consumer group is configured.
 
         Raises:
-            InfrastructureError: It cannot; it holds nothing and may be called again.
-            ConfigurationError: A setting is wrong; it holds nothing.
+            InfrastructureError: The connection failed. The call may be retried.
+            ConfigurationError: A setting is invalid.
         """
 
     @abstractmethod
     def _disconnect(self) -> None:
-        """Take no more messages, let handlers finish and publish, disconnect; within a bound.
+        """Stop consuming, let handlers finish and publish, and disconnect, in bounded time.
 
-        Called once or more, also where nothing was connected. What it raises is logged.
+        May be called repeatedly, and without a connection. Exceptions are logged.
         """
 
     def register_subscriber(
@@ -284,19 +276,19 @@ class BrokerEventManager(BrokerPublisher):
         return self._registry.subscribers()
 
     def dependencies(self) -> Mapping[str, Sequence[tuple[str, str]]]:
-        """Return who depends on whom; see ``ISubscriberRegistry``."""
+        """Return the dependencies between subscribers; see ``ISubscriberRegistry``."""
         return self._registry.dependencies()
 
     def start(self) -> None:
-        """Connect, and begin to consume where there are subscribers; see ``ILifecycle``.
+        """Connect, and start consuming if there are subscribers; see ``ILifecycle``.
 
         Raises:
-            ConfigurationError: There are subscribers and no consumer group, or a topic of
-                theirs is not set or not allowed, or another setting is wrong.
-            SubscriptionError: A subscriber depends on one that does not exist, or the serializer
-                says that it cannot read its event; more may still be registered.
-            InfrastructureError: It cannot connect now; or it was started before this process
-                was forked, or has been shut down.
+            ConfigurationError: There are subscribers but no consumer group, a subscriber's topic
+                is unset or invalid, or another setting is invalid.
+            SubscriptionError: A subscriber has an unknown dependency, or the serializer does not
+                know its event type. Subscribers can still be registered afterwards.
+            InfrastructureError: The connection failed, or the event manager was started before
+                a fork or has been shut down.
         """
         with self._lock:
             if self._lifecycle.obstacle() is None:
@@ -312,7 +304,7 @@ class BrokerEventManager(BrokerPublisher):
             self._lifecycle.start()
 
     def shutdown(self) -> None:
-        """Finish what is in hand, disconnect; see ``ILifecycle``."""
+        """Wait for running handlers, then disconnect; see ``ILifecycle``."""
         with self._lock:
             self._was_shut_down = True
             self._end()
@@ -330,12 +322,12 @@ class BrokerEventManager(BrokerPublisher):
         self.shutdown()
 
     def _unavailable(self, message: OutboxMessage, topic: str) -> BrokerUnavailableError:
-        """Return the error of a send while there is no connection."""
-        reason = self._lifecycle.obstacle() or "it is being started"
+        """Return the error to raise from ``_send`` while there is no connection."""
+        reason = self._lifecycle.obstacle() or "the event manager is still starting"
         return BrokerUnavailableError(message.message_id, topic, reason)
 
     def _consumption(self, group: str, *, delay: Delay | None = None) -> EventConsumption:
-        """Return what brings received events to the subscribers; see there."""
+        """Return an ``EventConsumption`` for the registered subscribers."""
         return EventConsumption(
             group=group,
             names=self._names,
@@ -353,7 +345,7 @@ class BrokerEventManager(BrokerPublisher):
         topics = self._consumed_topics()
         if topics and self._consumer_group is None:
             raise ConfigurationError(
-                [f"{self.config_prefix}.consumer-group: needed where there are subscribers"]
+                [f"{self.config_prefix}.consumer-group: required when subscribers are registered"]
             )
         self._process_id = os.getpid()  # handlers may publish before it has started
         try:
@@ -373,17 +365,17 @@ class BrokerEventManager(BrokerPublisher):
             self._lifecycle.shut_down()
 
     def _consumed_topics(self) -> list[str]:
-        """Return the topics of all subscribers, each once.
+        """Return the distinct topics of all subscribers.
 
         Raises:
-            ConfigurationError: One is not set or not allowed.
+            ConfigurationError: A topic is unset or invalid.
         """
         resolved: list[str] = []
         for name, event_type in self._names.items():
             try:
                 resolved += self._topics_of(name, event_type)
             except ConfigurationError:
-                if name == event_type:  # a former name may have no topic any more
+                if name == event_type:  # an alias does not need a topic
                     raise
         try:
             return [self._checked_topic(topic) for topic in dict.fromkeys(resolved)]

@@ -1,14 +1,8 @@
-"""What a received event is to this process's subscribers, whatever broker brought it.
+"""Decodes a received message and dispatches it to this process's subscribers, for every broker.
 
-    handle ──▶ no subscriber here ──────────────────▶ passed over
-           ──▶ for another subscriber or group ─────▶ passed over
-           ──▶ cannot be read ──────────────────────▶ EventDeserializationError: no try can help
-           ──▶ subscribers, in order of dependence ─▶ all have succeeded, or SubscribersFailedError:
-                                                      no try can help where no inbox can place it
-
-Whether and when a failed message is tried again is the adapter's decision. A subscriber that
-succeeded is not called again because another one failed, as long as the message is tried again
-in this process.
+A message that has no subscriber here, or is addressed to another subscriber or group, is ignored.
+When a message is retried in the same process, subscribers that succeeded are not called again.
+The ``retries`` module decides whether and when to retry.
 """
 
 import functools
@@ -37,14 +31,19 @@ from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
 
 _logger = logging.getLogger(__name__)
 
+Delay: TypeAlias = Callable[[ReceivedEvent, Subscriber], None]
+
+_MAX_IGNORED_TYPES = 1000
+_MAX_TRACKED_MESSAGES = 1000
+
 
 class SubscribersFailedError(PragmaticError):
-    """Subscribers of an event failed; ``__cause__`` is the error of the first.
+    """One or more subscribers failed. ``__cause__`` is the first error.
 
     Attributes:
-        event_type: Stable name of the event.
-        event_id: The event.
-        failures: Their outcomes.
+        event_type: The event's stable name.
+        event_id: The event's id.
+        failures: The outcomes of the failed subscribers.
     """
 
     retryable: ClassVar[bool] = True
@@ -60,14 +59,14 @@ class SubscribersFailedError(PragmaticError):
             f"{each.subscriber.code}: {type(each.error).__name__}: {each.error}"
             for each in self.failures
         )
-        return f"event {self.event_type} {self.event_id} failed at {'; '.join(lines)}"
+        return f"event {self.event_type} {self.event_id} failed in subscriber {'; '.join(lines)}"
 
 
 def is_final(error: BaseException) -> bool:
-    """Say whether trying again is useless, because all that is wrong is in the message itself.
+    """Return whether an error is caused by the message itself, so that no retry can succeed.
 
-    A message that cannot be read stays so, and an event without a place never gets one. Of
-    subscribers that failed every one must have failed so.
+    That is the case if the message cannot be deserialized, or if all failed subscribers failed
+    because the event has no sequence position.
     """
     if isinstance(error, SubscribersFailedError):
         causes = [each.error for each in error.failures]
@@ -76,31 +75,24 @@ def is_final(error: BaseException) -> bool:
 
 
 def is_unplaced(error: BaseException | None, event_id: str) -> bool:
-    """Say whether an inbox cannot place that very event; of one that it fetched it may yet."""
+    """Return whether this event, not one fetched to fill a gap, lacks a sequence position."""
     return isinstance(error, UnplacedEventError) and error.message_id == event_id
-
-
-Delay: TypeAlias = Callable[[ReceivedEvent, Subscriber], None]
-
-_MOST_UNWANTED_NAMES = 1000
-_MOST_UNFINISHED = 1000
 
 
 @attrs.define(eq=False, kw_only=True)
 class EventConsumption:
-    """Brings received events to subscribers. Safe to call from many threads.
+    """Delivers received events to subscribers. Thread-safe.
 
     Attributes:
         group: The consumer group.
-        names: Stable names and former names of the subscribed events, to their present names.
-        registry: Who wants what.
-        dispatcher: Calls subscribers.
-        serializer: Reads events.
-        metrics: What is counted.
-        delay: Has the broker bring an event later. It is given the event, addressed to that
-            subscriber of this group alone, and the subscriber; once it has returned, the
-            original need not come again for it. ``None``: subscribers with ``DELAYED``
-            delivery are called like all others.
+        names: Maps the names and aliases of subscribed events to their current names.
+        registry: The subscribers.
+        dispatcher: Calls the subscribers.
+        serializer: Deserializes events.
+        metrics: Receives consume counts.
+        delay: Stores a copy of an event on the broker for later delivery to one subscriber of
+            this group. After it returns, that subscriber no longer needs the original. If
+            ``None``, subscribers with ``DELAYED`` delivery are called immediately.
     """
 
     group: str
@@ -110,11 +102,11 @@ class EventConsumption:
     serializer: IEventSerializer
     metrics: IEventMetrics
     delay: Delay | None = None
-    # By message and subscriber: what stands, so that the subscriber is not called again.
+    # Final outcomes by message key and subscriber code. A retry skips these subscribers.
     _done: OrderedDict[str, dict[str, SubscriberOutcome]] = attrs.field(
         factory=OrderedDict, init=False
     )
-    _unwanted: set[str] = attrs.field(factory=set, init=False)
+    _ignored_types: set[str] = attrs.field(factory=set, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     def handle(
@@ -126,76 +118,75 @@ class EventConsumption:
         final: bool,
         where: str,
     ) -> None:
-        """Call the subscribers of an event that have not succeeded yet; none is fine.
+        """Call those subscribers of an event that have not succeeded yet.
 
-        When it returns, the message is done with. When it raises, those subscribers that have
-        succeeded are not called again if the message comes again under the same key.
+        If this returns, the message may be acknowledged.
 
         Args:
-            event_type: The attribute ``type``; empty where the message has none.
-            read: Reads the message; called only if it has subscribers here, or to find the type
-                of a message in structured mode.
-            key: What identifies the message over its tries in this process.
-            final: Whether this is its last try.
-            where: Which message this is, for people: its id, topic and place.
+            event_type: The ``type`` attribute, or an empty string if the message has none.
+            read: Parses the message. Called only if the event has subscribers, or to find the
+                type of a message in structured mode.
+            key: Identifies the message across its attempts in this process.
+            final: Whether this is the last attempt.
+            where: Describes the message for logs and errors: its id, topic and offset.
 
         Raises:
-            SubscribersFailedError: One or more failed.
-            EventDeserializationError: The message cannot be read, ever; see ``is_final``.
-            UnknownEventTypeError: This code does not know the event, or its version, yet.
-            Exception: What ``delay`` raised; the message must come again.
+            SubscribersFailedError: One or more subscribers failed.
+            EventDeserializationError: The message is permanently unreadable; see ``is_final``.
+            UnknownEventTypeError: The event type or version is not registered.
+            Exception: Any error from ``delay``. The message must be retried.
         """
         if not event_type:
             read = functools.cache(read)
             event_type = _type_in_envelope(read)
         name = self.names.get(event_type)
         if name is None:
-            self._note_unwanted(event_type, where)
+            self._log_ignored(event_type, where)
             return
         try:
             received = read()
             if not self._is_addressed(received, name):
                 return
-            event = self._decoded(received)
+            event = self._decode(received)
         except Exception as error:
             for code in self.registry.of(name):
                 self.metrics.consume_failed(name, code, final=final or is_final(error))
             raise
         self._dispatch(received, event, key=key, final=final)
 
-    def _note_unwanted(self, event_type: str, where: str) -> None:
-        """Say once for each kind of event that it is passed over.
+    def _log_ignored(self, event_type: str, where: str) -> None:
+        """Log once per event type that it is ignored.
 
-        On a topic that is shared that is the normal case. But where not even the serializer knows
-        the name, the event may have been renamed, and this group would lose it in silence.
+        This is normal on a shared topic. But if the serializer does not know the name either, the
+        event may have been renamed, and this group would lose it silently.
         """
         with self._lock:
-            if event_type in self._unwanted or len(self._unwanted) >= _MOST_UNWANTED_NAMES:
+            if event_type in self._ignored_types or len(self._ignored_types) >= _MAX_IGNORED_TYPES:
                 return
-            self._unwanted.add(event_type)
+            self._ignored_types.add(event_type)
         if event_type and self._is_known(event_type):
             _logger.info(
-                "%s: group %s has no subscriber for %s: such events are passed over",
+                "%s: group %s has no subscriber for %s; events of this type are ignored",
                 where,
                 self.group,
                 event_type,
             )
         elif event_type:
             _logger.warning(
-                "%s: group %s has no subscriber for %s, nor is that name registered here: such "
-                "events are passed over, and lost to this group; is it a new name of one of its "
-                "events?",
+                "%s: group %s has no subscriber for %s, and that type is not registered; events "
+                "of this type are ignored and not redelivered. If an event was renamed, register "
+                "its new name",
                 where,
                 self.group,
                 event_type,
             )
         else:
             _logger.warning(
-                "%s: it is no event (no attribute type): such messages are passed over", where
+                "%s: not an event (no 'type' attribute); such messages are ignored", where
             )
 
     def _is_known(self, event_type: str) -> bool:
-        """Say whether the serializer knows a name; one that cannot tell is taken to."""
+        """Return whether the serializer knows a name, or ``True`` if it has no catalogue."""
         if isinstance(self.serializer, IEventTypeCatalogue):
             return self.serializer.knows(event_type)
         return True
@@ -209,7 +200,7 @@ class EventConsumption:
             return False
         return addressee.subscriber is None or addressee.subscriber in self.registry.of(name)
 
-    def _decoded(self, received: ReceivedEvent) -> DomainEvent:
+    def _decode(self, received: ReceivedEvent) -> DomainEvent:
         message = received.message
         event = self.serializer.deserialize(
             message.payload, event_type=message.event_type, event_version=message.event_version
@@ -223,26 +214,26 @@ class EventConsumption:
         course = self.dispatcher.begin(
             event, subscriber=addressee.subscriber, only_this=addressee.only_this
         )
-        done = self._done_with(key)
+        done = self._final_outcomes(key)
         while ready := course.ready():
             for each in ready:
                 if self._is_to_be_delayed(each, addressee):
                     self._delay(received, each, done)
-                    continue  # not recorded: its successors wait until it comes back
-                outcome = done.get(each.code) or self._called(each, event, final=final)
-                if outcome.outcome is not Outcome.FAILED or _is_hopeless(outcome, event):
+                    continue  # not recorded: its dependents wait for the delayed copy
+                outcome = done.get(each.code) or self._call(each, event, final=final)
+                if outcome.outcome is not Outcome.FAILED or _is_permanent_failure(outcome, event):
                     done[each.code] = outcome
                 course.record(outcome)
         if failures := course.failures():
             error = SubscribersFailedError(event.event_type, event.event_id, failures)
             if final or is_final(error):
-                for failure in failures:  # if it is replayed it may have been mended
+                for failure in failures:  # call them again if the dead letter is redriven
                     done.pop(failure.subscriber.code, None)
             raise error from failures[0].error
         with self._lock:
             self._done.pop(key, None)
 
-    def _called(
+    def _call(
         self, subscriber: Subscriber, event: DomainEvent, *, final: bool
     ) -> SubscriberOutcome:
         return self.dispatcher.call(
@@ -252,11 +243,11 @@ class EventConsumption:
             is_useless=lambda error: is_unplaced(error, event.event_id),
         )
 
-    def _done_with(self, key: str) -> dict[str, SubscriberOutcome]:
-        """Return the outcomes of those that need not be called again for this message."""
+    def _final_outcomes(self, key: str) -> dict[str, SubscriberOutcome]:
+        """Return the outcomes of subscribers that need not be called again for this message."""
         with self._lock:
             done = self._done.setdefault(key, {})
-            while len(self._done) > _MOST_UNFINISHED:
+            while len(self._done) > _MAX_TRACKED_MESSAGES:
                 self._done.popitem(last=False)
             return done
 
@@ -273,7 +264,7 @@ class EventConsumption:
         subscriber: Subscriber,
         done: dict[str, SubscriberOutcome],
     ) -> None:
-        """Have the broker keep a copy back that is for this subscriber of this group alone."""
+        """Store a delayed copy that is addressed only to this subscriber of this group."""
         if self.delay is None or subscriber.code in done:
             return
         addressee = Addressee(subscriber=subscriber.code, consumer_group=self.group)
@@ -281,7 +272,7 @@ class EventConsumption:
         done[subscriber.code] = SubscriberOutcome(subscriber, Outcome.SUCCEEDED)
 
 
-def _is_hopeless(outcome: SubscriberOutcome, event: DomainEvent) -> bool:
+def _is_permanent_failure(outcome: SubscriberOutcome, event: DomainEvent) -> bool:
     return is_unplaced(outcome.error, event.event_id)
 
 

@@ -1,11 +1,12 @@
-"""Dispatching one event to its subscribers, in the order of their dependencies.
+"""Dispatches one event to its subscribers in dependency order.
 
-    course = dispatcher.begin(event)          # who is to be called, and in which order
-    for subscriber in course.ready():         # roots first
-        course.record(dispatcher.call(subscriber, event))   # may make successors ready
+``Dispatcher.dispatch`` does this in the calling thread. An event manager with its own threads uses
+the individual steps::
 
-``Dispatcher.dispatch`` does all of it in the caller's thread. An event manager with threads of
-its own takes the steps one by one.
+    course = dispatcher.begin(event)
+    while ready := course.ready():
+        for subscriber in ready:
+            course.record(dispatcher.call(subscriber, event))
 """
 
 import enum
@@ -27,13 +28,13 @@ from pragmatic_ddd.ports.subscribers import Subscriber
 
 
 class Outcome(enum.Enum):
-    """What became of one subscriber for one event.
+    """The result of dispatching an event to one subscriber.
 
     Attributes:
-        SUCCEEDED: It was called and returned.
-        NOT_WANTED: Its condition said no: it has nothing to do, and holds nobody back.
-        FAILED: It raised an error.
-        HELD_BACK: One that it depends on failed or was held back, so it was not called.
+        SUCCEEDED: The handler returned.
+        NOT_WANTED: The condition was false. Dependent subscribers still run.
+        FAILED: The handler or the condition raised an error.
+        HELD_BACK: The handler was not called, because a dependency failed or was held back.
     """
 
     SUCCEEDED = "succeeded"
@@ -47,9 +48,9 @@ class SubscriberOutcome:
     """The outcome of one subscriber.
 
     Attributes:
-        subscriber: Who.
-        outcome: What became of it.
-        error: What it raised, where it failed.
+        subscriber: The subscriber.
+        outcome: Its result.
+        error: The exception, if it failed.
     """
 
     subscriber: Subscriber
@@ -59,7 +60,7 @@ class SubscriberOutcome:
 
 @attrs.define
 class Course:
-    """How far one event has come among its subscribers. Safe to use from several threads."""
+    """The progress of one event through its subscribers. Thread-safe."""
 
     _waiting: dict[str, Subscriber]
     _pending: set[str] = attrs.field(init=False)
@@ -70,7 +71,7 @@ class Course:
         self._pending = set(self._waiting)
 
     def ready(self) -> list[Subscriber]:
-        """Take those whose predecessors have all succeeded, in order of registration."""
+        """Remove and return the subscribers whose dependencies are met, in registration order."""
         with self._lock:
             ready = [each for each in self._waiting.values() if self._is_ready(each)]
             for each in ready:
@@ -78,7 +79,7 @@ class Course:
         return ready
 
     def record(self, outcome: SubscriberOutcome) -> None:
-        """Note an outcome; a failure holds back everybody who depends on it."""
+        """Record an outcome. A failure holds back all dependent subscribers."""
         with self._lock:
             self._outcomes.append(outcome)
             if outcome.outcome is Outcome.FAILED:
@@ -87,12 +88,12 @@ class Course:
                 self._pending.discard(outcome.subscriber.code)
 
     def outcomes(self) -> list[SubscriberOutcome]:
-        """Return the outcomes up to now, in the order in which they came."""
+        """Return the outcomes so far, in the order in which they were recorded."""
         with self._lock:
             return list(self._outcomes)
 
     def failures(self) -> list[SubscriberOutcome]:
-        """Return the outcomes of those that failed."""
+        """Return the outcomes of the failed subscribers."""
         return [each for each in self.outcomes() if each.outcome is Outcome.FAILED]
 
     def _is_ready(self, subscriber: Subscriber) -> bool:
@@ -108,10 +109,10 @@ class Course:
 
 @attrs.define
 class Dispatcher:
-    """Calls subscribers. Whether and when a failed one is called again is its user's decision.
+    """Calls subscribers. The caller decides whether and when to retry.
 
     Attributes:
-        registry: Who wants what.
+        registry: The subscribers.
         metrics: Counts each call.
     """
 
@@ -129,13 +130,13 @@ class Dispatcher:
         """Call all subscribers of an event in this thread, each at most once.
 
         Args:
-            event: What happened.
-            subscriber: Code of the one that it is for; all of them, where ``None``.
-            only_this: With ``subscriber``: do not go on to those that depend on it.
-            final: Whether a failed subscriber is not called again for this event.
+            event: The event to dispatch.
+            subscriber: The code of the subscriber to call, or ``None`` for all.
+            only_this: With ``subscriber``, skip the subscribers that depend on it.
+            final: Whether this is the last attempt.
 
         Returns:
-            One outcome for each subscriber; empty where there is none. Never raises for them.
+            One outcome per subscriber. Their exceptions are in the outcomes and are not raised.
 
         Raises:
             SubscriptionError: There is no such subscriber.
@@ -149,7 +150,7 @@ class Dispatcher:
     def begin(
         self, event: DomainEvent, *, subscriber: str | None = None, only_this: bool = False
     ) -> Course:
-        """Return the course of an event: who is to be called, and in which order.
+        """Return a ``Course`` with the subscribers to call for an event.
 
         Raises:
             SubscriptionError: There is no such subscriber.
@@ -170,13 +171,13 @@ class Dispatcher:
         final: bool = True,
         is_useless: Callable[[Exception], bool] | None = None,
     ) -> SubscriberOutcome:
-        """Call one subscriber once; what it raises is in the outcome.
+        """Call one subscriber once, and return its outcome instead of raising its exception.
 
         Args:
-            subscriber: Who.
-            event: What happened.
-            final: Whether it is not called again for this event if it fails.
-            is_useless: Says of its error whether it is not called again, though it is not final.
+            subscriber: The subscriber to call.
+            event: The event to pass to it.
+            final: Whether this is the last attempt.
+            is_useless: Returns whether an error is permanent, which makes this the last attempt.
         """
         try:
             event = snapshot_of(event)  # changes must not reach other subscribers or a retry
@@ -185,7 +186,7 @@ class Dispatcher:
                 return SubscriberOutcome(subscriber, Outcome.NOT_WANTED)
             handler: Callable[[DomainEvent], object] = subscriber.handler
             reject_unfinished(handler(event))
-        except Exception as error:  # noqa: BLE001  # a subscriber's outermost frame: see outcome
+        except Exception as error:  # noqa: BLE001  # returned in the outcome
             is_last = final or (is_useless is not None and is_useless(error))
             self.metrics.consume_failed(event.event_type, subscriber.code, final=is_last)
             return SubscriberOutcome(subscriber, Outcome.FAILED, error)
@@ -194,12 +195,12 @@ class Dispatcher:
 
 
 def summary(outcomes: Iterable[SubscriberOutcome]) -> str:
-    """Return a line such as ``mail: failed, TimeoutError: no answer; stock: succeeded``."""
+    """Return a line such as ``mail: failed, TimeoutError: timed out; stock: succeeded``."""
     return "; ".join(_line(each) for each in outcomes) or "no subscribers"
 
 
 def cause(failures: Collection[SubscriberOutcome]) -> Exception | None:
-    """Return the error of the first failure, or a group where several failed."""
+    """Return the error of a single failure, or an ``ExceptionGroup`` of several."""
     errors = [each.error for each in failures if each.error is not None]
     if len(errors) > 1:
         return ExceptionGroup("subscribers failed", errors)
@@ -214,11 +215,12 @@ def _line(outcome: SubscriberOutcome) -> str:
 
 
 def reject_unfinished(result: object) -> None:
-    """Refuse what stands for work that is not done, or not even begun."""
+    """Raise ``TypeError`` if a handler returned a future, an awaitable or a generator."""
     is_later = isinstance(result, Future) or inspect.isawaitable(result)
     if is_later or inspect.isgenerator(result) or inspect.isasyncgen(result):
         if inspect.iscoroutine(result):
             result.close()
         raise TypeError(
-            f"the handler returned a {type(result).__name__}: it has left its work to later"
+            f"the handler returned a {type(result).__name__}; handlers must finish their work "
+            f"before returning (async and generator handlers are not supported)"
         )

@@ -1,4 +1,4 @@
-"""The life of an event manager: made, started, shut down; once, and in one process."""
+"""The lifecycle of an event manager, which is started once and runs in one process."""
 
 import enum
 import os
@@ -11,35 +11,35 @@ from pragmatic_ddd.errors import InfrastructureError
 
 
 class _Stage(enum.Enum):
-    MADE = "has not been started: call start()"
+    NEW = "has not been started: call start()"
     STARTED = "started"
     SHUT_DOWN = "has been shut down"
 
 
 @attrs.define
 class Lifecycle:
-    """Where an event manager is in its life. Safe to use from several threads.
+    """Tracks whether an event manager is new, started or shut down. Thread-safe.
 
     Attributes:
-        owner: Name of the event manager, for errors.
+        owner: The event manager's name, used in errors.
     """
 
     owner: str
-    _stage: _Stage = attrs.field(default=_Stage.MADE, init=False)
+    _stage: _Stage = attrs.field(default=_Stage.NEW, init=False)
     _process_id: int = attrs.field(default=0, init=False)
-    # Reentrant: a signal handler may end it while the main thread is just starting it.
+    # Reentrant, because a signal handler may call shut_down() during start().
     _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
 
     def start(self) -> bool:
-        """Begin to work; tells whether this call did so, or an earlier one.
+        """Mark the event manager as started. Return ``False`` if it already was.
 
         Raises:
-            InfrastructureError: It has been shut down.
+            InfrastructureError: The event manager has been shut down.
         """
         with self._lock:
             if self._stage is _Stage.SHUT_DOWN:
                 raise InfrastructureError(
-                    f"{self.owner} cannot start: it {self._stage.value}; make a new one"
+                    f"{self.owner} cannot start: it {self._stage.value}; create a new one"
                 )
             if self._stage is _Stage.STARTED:
                 return False
@@ -49,7 +49,7 @@ class Lifecycle:
             return True
 
     def shut_down(self) -> bool:
-        """End; tells whether there is anything to let go of, in this process."""
+        """Mark the event manager as shut down. Return whether it was running in this process."""
         if self._process_id not in (0, os.getpid()):
             return False  # in a forked child, where the lock may have been held by the parent
         with self._lock:
@@ -58,11 +58,12 @@ class Lifecycle:
             return was_started
 
     def obstacle(self) -> str | None:
-        """Return why it does not work, by its name; ``None`` while it does."""
+        """Return the reason why the event manager cannot be used, or ``None`` if it is running."""
         if self._stage is not _Stage.STARTED:
             return f"{self.owner} {self._stage.value}"
         if self._process_id != os.getpid():
             return (
-                f"{self.owner} was started before this process was forked: make and start one here"
+                f"{self.owner} was started before this process was forked: "
+                f"create and start a new one after the fork"
             )
         return None

@@ -24,20 +24,20 @@ from pragmatic_ddd.application.events.consumption import SubscribersFailedError,
 
 MessageT = TypeVar("MessageT")
 
-_MOST_RECORDS = 1000
+_MAX_TRACKED_MESSAGES = 1000
 _MAX_LOGGED_CHARACTERS = 1000
 
 
 @attrs.define(eq=False)
 class Failure:
-    """What is known of a message that failed.
+    """The retry state of a message that failed.
 
     Attributes:
-        error: What went wrong last.
-        attempts: How often it was tried.
-        is_final: Whether it is not to be tried again.
-        not_before: Reading of the monotonic clock before which nothing is tried.
-        pauses: How many pauses it has had.
+        error: The most recent error.
+        attempts: The number of failed attempts.
+        is_final: Whether the message is to be dead-lettered instead of retried.
+        not_before: The earliest time of the next attempt, on the monotonic clock.
+        pauses: The number of backoffs so far.
     """
 
     error: BaseException
@@ -49,12 +49,12 @@ class Failure:
 
 @attrs.define(eq=False, kw_only=True)
 class Redeliveries:
-    """The failures of messages that are not settled yet. Safe to share between threads.
+    """Counts the attempts of unacknowledged messages and computes their backoff. Thread-safe.
 
     Attributes:
-        max_attempts: Tries after which a message is given up.
-        first_pause: Before the second try; doubled before each later one.
-        longest_pause: Where the doubling ends.
+        max_attempts: The number of attempts after which a message is dead-lettered.
+        first_pause: The backoff before the second attempt. It doubles after each failure.
+        longest_pause: The maximum backoff.
     """
 
     max_attempts: int = attrs.field(validator=validators.ge(1))
@@ -64,53 +64,53 @@ class Redeliveries:
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     def is_waiting(self, message_id: str) -> bool:
-        """Say whether a message's pause is not over yet."""
+        """Return whether a message is still in its backoff period."""
         with self._lock:
             failure = self._failures.get(message_id)
         return failure is not None and time.monotonic() < failure.not_before
 
     def is_last_try(self, message_id: str) -> bool:
-        """Say whether a message that fails now is given up."""
+        """Return whether the next attempt is the message's last."""
         with self._lock:
             failure = self._failures.get(message_id)
         return (0 if failure is None else failure.attempts) + 1 >= self.max_attempts
 
     def given_up(self, message_id: str) -> Failure | None:
-        """Return the failure of a message that is not to be tried again."""
+        """Return the message's failure if its retries are exhausted, otherwise ``None``."""
         with self._lock:
             failure = self._failures.get(message_id)
         return failure if failure is not None and failure.is_final else None
 
     def failed(self, message_id: str, error: BaseException, *, is_final: bool) -> Failure:
-        """Count a try that failed, and begin a pause.
+        """Count a failed attempt and start a backoff.
 
         Args:
-            message_id: The message.
-            error: What went wrong.
-            is_final: Whether no further try can help.
+            message_id: Identifies the message.
+            error: The exception.
+            is_final: Whether to stop retrying even if attempts are left.
         """
         with self._lock:
             failure = self._failures.setdefault(message_id, Failure(error))
             failure.error = error
             failure.attempts += 1
             failure.is_final = is_final or failure.attempts >= self.max_attempts
-            self._pause(failure)
+            self._start_backoff(failure)
             self._failures.move_to_end(message_id)
-            while len(self._failures) > _MOST_RECORDS:
+            while len(self._failures) > _MAX_TRACKED_MESSAGES:
                 self._failures.popitem(last=False)
             return failure
 
     def postpone(self, failure: Failure) -> None:
-        """Begin another pause without counting a try."""
+        """Start another backoff without counting an attempt."""
         with self._lock:
-            self._pause(failure)
+            self._start_backoff(failure)
 
     def settled(self, message_id: str) -> None:
-        """Forget a message that will not come again."""
+        """Forget a message that will not be delivered here again."""
         with self._lock:
             self._failures.pop(message_id, None)
 
-    def _pause(self, failure: Failure) -> None:
+    def _start_backoff(self, failure: Failure) -> None:
         doubled = self.first_pause * 2 ** min(failure.pauses, 30)
         failure.pauses += 1
         failure.not_before = time.monotonic() + min(doubled, self.longest_pause).total_seconds()
@@ -192,13 +192,13 @@ class RetryingHandler(Generic[MessageT]):
 def report_failed_try(
     logger: logging.Logger, where: object, failure: Failure, redeliveries: Redeliveries
 ) -> None:
-    """Log a failed try of a message that will be tried again, as a warning.
+    """Log a warning for an attempt that will be retried. Only the first has a traceback.
 
     Args:
-        logger: Where to.
-        where: Which message it is, for people; its ``str`` is logged.
-        failure: What is known of it, this try included.
-        redeliveries: Where its tries are counted.
+        logger: The logger to use.
+        where: Describes the message; its ``str`` is logged.
+        failure: The message's failure, including this attempt.
+        redeliveries: Provides the maximum number of attempts.
     """
     logger.warning(
         "%s failed on attempt %s of %s and will be retried: %s",
@@ -211,12 +211,12 @@ def report_failed_try(
 
 
 def report_dead_letter(logger: logging.Logger, where: object, failure: Failure) -> None:
-    """Log that a message has become a dead letter, as an error.
+    """Log an error, with a traceback, for a message that was dead-lettered.
 
     Args:
-        logger: Where to.
-        where: Which message it is, for people; its ``str`` is logged.
-        failure: What is known of it.
+        logger: The logger to use.
+        where: Describes the message; its ``str`` is logged.
+        failure: The message's last failure.
     """
     logger.error(
         "%s was dead-lettered after %s attempt(s): %s",
@@ -228,13 +228,13 @@ def report_dead_letter(logger: logging.Logger, where: object, failure: Failure) 
 
 
 def _line(error: BaseException) -> str:
-    """Return an error as one line; the text of a handler's error may be long, or fail itself."""
+    """Format an error as one line of limited length."""
     name = type(error).__name__
     try:
         text = " ".join(str(error).split())
-    except Exception as failure:  # noqa: BLE001  # a report must not fail for an error's sake
-        return f"{name}, whose text cannot be had: {type(failure).__name__}"
-    if not isinstance(error, SubscribersFailedError):  # which has the names of its own
+    except Exception as failure:  # noqa: BLE001  # a broken __str__ must not prevent the report
+        return f"{name}, whose __str__ raised {type(failure).__name__}"
+    if not isinstance(error, SubscribersFailedError):  # its text already names each error type
         text = f"{name}: {text}" if text else name
     if len(text) > _MAX_LOGGED_CHARACTERS:
         return f"{text[:_MAX_LOGGED_CHARACTERS]}…"

@@ -1,13 +1,12 @@
-"""Who wants which event: the registry that every event manager has one of."""
+"""The subscribers of an event manager, and the dependencies between them."""
 
+import graphlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
 import attrs
 
-from pragmatic_ddd.domain.callables import (
-    check_synchronous,
-)
+from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
@@ -18,13 +17,12 @@ EventT = TypeVar("EventT", bound=DomainEvent)
 
 @attrs.define
 class SubscriberOrderManager:
-    """A graph without cycles: each subscriber's code, and the codes that it depends on.
+    """The acyclic dependency graph of one event's subscribers.
 
-    A subscriber may depend on one that is registered later; a cycle is refused by whichever
-    registration would close it.
+    A subscriber may depend on one that is registered later.
 
     Attributes:
-        event_type: Stable name of the event, for errors.
+        event_type: The event's stable name, used in errors.
     """
 
     event_type: str
@@ -34,18 +32,19 @@ class SubscriberOrderManager:
         """Add a subscriber.
 
         Raises:
-            SubscriptionError: The code is taken, or it would wait for itself in the end.
+            SubscriptionError: The code is already used, or the dependencies would form a cycle.
                 Nothing was added.
         """
         if code in self._predecessors:
             raise SubscriptionError(f"{self.event_type} already has a subscriber {code!r}")
         predecessors = tuple(dict.fromkeys(depends_on))
-        cycle = self._path(predecessors, code)
-        if cycle:
+        try:
+            graphlib.TopologicalSorter({code: predecessors, **self._predecessors}).prepare()
+        except graphlib.CycleError as error:
             raise SubscriptionError(
-                f"subscribers of {self.event_type} would wait for each other: "
-                f"{' after '.join([code, *cycle])}"
-            )
+                f"subscribers of {self.event_type} have a dependency cycle: "
+                f"{' after '.join(reversed(error.args[1]))}"
+            ) from None
         self._predecessors[code] = predecessors
 
     def predecessors(self, code: str) -> tuple[str, ...]:
@@ -53,7 +52,7 @@ class SubscriberOrderManager:
         return self._predecessors[code]
 
     def roots(self) -> list[str]:
-        """Return the codes that depend on none, in order of registration."""
+        """Return the codes without dependencies, in order of registration."""
         return [code for code, before in self._predecessors.items() if not before]
 
     def successors(self, code: str) -> list[str]:
@@ -79,26 +78,12 @@ class SubscriberOrderManager:
         """Return the edges whose predecessor was never added: their successors cannot run."""
         return [edge for edge in self.edges() if edge[0] not in self._predecessors]
 
-    def _path(self, start: Iterable[str], goal: str) -> list[str]:
-        """Return the way from one of the starts to the goal; empty where there is none."""
-        ways: list[list[str]] = [[code] for code in start]
-        seen: set[str] = set()
-        while ways:
-            way = ways.pop()
-            if way[-1] == goal:
-                return way
-            if way[-1] not in seen:
-                seen.add(way[-1])
-                before = self._predecessors.get(way[-1], ())
-                ways.extend([*way, code] for code in before)
-        return []
-
 
 @attrs.define
 class SubscriberRegistry:
-    """Subscribers by event, in order of registration, each code once per event.
+    """The subscribers of each event type, in registration order. Codes are unique per event type.
 
-    Filled while the application is wired, by one thread; from ``close`` on it is only read.
+    Register subscribers from one thread at startup. After ``close`` the registry is read-only.
     """
 
     _subscribers: dict[str, dict[str, Subscriber]] = attrs.field(factory=dict, init=False)
@@ -140,10 +125,10 @@ class SubscriberRegistry:
         self._subscribers.setdefault(subscriber.event_type, {})[code] = subscriber
 
     def refuse_unreadable(self, serializer: IEventSerializer) -> None:
-        """Refuse subscribers of events that a serializer says it cannot read.
+        """Check that the serializer knows every subscribed event type.
 
         Raises:
-            SubscriptionError: There are some; more may still be registered.
+            SubscriptionError: An event type is unknown. The registry stays open.
         """
         if not isinstance(serializer, IEventTypeCatalogue):
             return
@@ -156,18 +141,18 @@ class SubscriberRegistry:
         if unreadable:
             raise SubscriptionError(
                 f"the serializer cannot read the event of subscriber {'; '.join(unreadable)}: "
-                f"register its class, in the EventTypeRegistry or what is used instead"
+                f"register the event class with the serializer's EventTypeRegistry"
             )
 
     def close(self) -> None:
-        """Take no more subscribers: the event manager starts.
+        """Make the registry read-only. Called when the event manager starts.
 
         Raises:
             SubscriptionError: A subscriber depends on one that does not exist, so it would
                 never be called; the registry stays open.
         """
         missing = [
-            f"{then!r} of {event_type} waits for {first!r}"
+            f"{then!r} of {event_type} depends on {first!r}"
             for event_type, order in self._orders.items()
             for first, then in order.missing()
         ]
@@ -184,7 +169,7 @@ class SubscriberRegistry:
         return {name: tuple(order.edges()) for name, order in self._orders.items()}
 
     def of(self, event_type: str) -> dict[str, Subscriber]:
-        """Return the subscribers of one event by their code; empty where it has none."""
+        """Return the subscribers of one event type by code."""
         return dict(self._subscribers.get(event_type, {}))
 
     def one(self, event_type: str, code: str) -> Subscriber:
@@ -204,19 +189,32 @@ class SubscriberRegistry:
 
     def _check(self, code: object, event_type: object, handler: object, depends_on: object) -> None:
         if self._is_closed:
-            raise SubscriptionError(f"subscriber {code!r}: the event manager has been started")
+            raise SubscriptionError(
+                f"subscriber {code!r}: the event manager has been started; "
+                f"register subscribers before calling start()"
+            )
         if not isinstance(code, str) or not code or not code.isprintable():
-            raise SubscriptionError(f"{code!r} is no code: printable text")
+            raise SubscriptionError(
+                f"subscriber code must be a non-empty printable string, got {code!r}"
+            )
         if not isinstance(event_type, type) or not issubclass(event_type, DomainEvent):
-            raise SubscriptionError(f"subscriber {code!r}: {event_type!r} is no class of events")
+            raise SubscriptionError(
+                f"subscriber {code!r}: expected a DomainEvent subclass, got {event_type!r}"
+            )
         if not event_type.event_type:
             raise SubscriptionError(
-                f"subscriber {code!r}: {event_type.__qualname__} has no name, so it is never raised"
+                f"subscriber {code!r}: {event_type.__qualname__} has no name, so it is never "
+                f"raised; subscribe to an event class that is declared with name=..."
             )
         if isinstance(depends_on, str):
-            raise SubscriptionError(f"subscriber {code!r}: depends_on is a sequence of codes")
+            raise SubscriptionError(
+                f"subscriber {code!r}: depends_on must be a sequence of codes, got a str; "
+                f"use [{depends_on!r}]"
+            )
         if not callable(handler):
-            raise SubscriptionError(f"subscriber {code!r}: {handler!r} cannot be called")
+            raise SubscriptionError(
+                f"subscriber {code!r}: handler must be callable, got {handler!r}"
+            )
 
 
 def _check_functions(code: str, handler: object, condition: object) -> None:

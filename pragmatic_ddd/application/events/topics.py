@@ -1,9 +1,4 @@
-"""Which topic an event goes to, from settings.
-
-event.topic.default              = shop-events
-event.topic.shop.order.paid      = shop-payments     the events of that name
-event.topic.subscriber.invoicing = shop-invoicing    what is meant for that subscriber alone
-"""
+"""Resolves the topic of an event from settings."""
 
 import difflib
 from collections.abc import Callable, Iterable
@@ -18,18 +13,16 @@ from pragmatic_ddd.application.configuration.sources import (
     variable_of,
     variables_of,
 )
-from pragmatic_ddd.domain.callables import (
-    synchronous_result,
-)
+from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 
 _PREFIX = "event.topic"
 _DEFAULT = f"{_PREFIX}.default"
-_RULE = "a topic is printable ASCII text without spaces, at most 249 characters"
-_LONGEST_TOPIC = 249
-_NEAR = 0.94  # a letter or two: keys of other services' events are similar, too
+_RULE = "a topic must be 1 to 249 printable ASCII characters without spaces"
+_MAX_TOPIC_LENGTH = 249
+_TYPO_SIMILARITY = 0.94  # one or two letters, because other services' keys are similar too
 
 
 def _any_topic(_: str) -> None: ...
@@ -37,14 +30,20 @@ def _any_topic(_: str) -> None: ...
 
 @attrs.frozen
 class ConfigurableTopicResolver:
-    """Takes the topic of the subscriber, else that of the event, else the default one.
+    """Resolves topics from settings, using the first of these keys that is set.
 
-    A setting is read once; later changes are not seen, so that the answer stays the same.
+    ::
+
+        event.topic.subscriber.invoicing    events addressed only to that subscriber
+        event.topic.shop.order.paid         events with that name
+        event.topic.default                 all other events
+
+    Each setting is read once and cached, so a topic never changes at run time.
 
     Attributes:
-        source: Where the settings are.
-        broker_rule: Raises a ``ValueError`` for a topic that the broker does not allow; an
-            adapter brings it. Without it only what no broker allows is refused here.
+        source: The settings.
+        broker_rule: Raises ``ValueError`` for a name that the broker does not allow. Each adapter
+            provides one. Without it, only names that no broker allows are rejected.
     """
 
     source: IConfigurationSource = attrs.field(validator=implements(IConfigurationSource))
@@ -57,8 +56,7 @@ class ConfigurableTopicResolver:
         """Return the topic; see ``ITopicResolver``.
 
         Raises:
-            ConfigurationError: No topic is set for it and there is no default, or the setting
-                is no topic.
+            ConfigurationError: Neither a topic nor a default is set, or the name is invalid.
         """
         for key in _keys(event_type, subscriber):
             topic = self._topic(key)
@@ -67,10 +65,10 @@ class ConfigurableTopicResolver:
         raise ConfigurationError([f"no topic for {event_type}: set {_DEFAULT}"])
 
     def check(self, event_types: Iterable[type[DomainEvent]]) -> None:
-        """Check the topics of events: while the application is wired, not at the first event.
+        """Validate the topics of these events at startup, instead of at their first send.
 
         Raises:
-            ConfigurationError: One or more have none, or one that is no topic; names them all.
+            ConfigurationError: Lists every topic that is unset or invalid.
         """
         problems: list[str] = []
         event_types = list(event_types)
@@ -92,7 +90,7 @@ class ConfigurableTopicResolver:
         names = {key: key + origin_of(self.source, key) for key in map(str, keys_of(self.source))}
         names |= {name: start + name for start, name in variables_of(self.source)}
         for name in sorted(names.keys() - known):
-            for near in difflib.get_close_matches(variable_of(name), unset, 1, _NEAR):
+            for near in difflib.get_close_matches(variable_of(name), unset, 1, _TYPO_SIMILARITY):
                 warn_of_unknown_key(names[name], unset[near])
 
     def _topic(self, key: str) -> str | None:
@@ -118,4 +116,4 @@ def _keys(event_type: str, subscriber: str | None) -> list[str]:
 
 def _is_topic(topic: str) -> bool:
     is_plain = topic.isascii() and topic.isprintable() and " " not in topic
-    return is_plain and 0 < len(topic) <= _LONGEST_TOPIC
+    return is_plain and 0 < len(topic) <= _MAX_TOPIC_LENGTH

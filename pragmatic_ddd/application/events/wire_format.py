@@ -1,14 +1,10 @@
-"""Events on the wire: what every broker carries beside the body, in the names of CloudEvents 1.0.
+"""The wire format: converts events to and from CloudEvents 1.0 attributes and a body.
 
-    body          the event's JSON, byte for byte as it was stored
-    attributes    text by name: ``type``, ``id``, ``subject``, ...; see the table of names below
+Events are sent in binary mode: the body is the stored JSON, byte for byte, and the attributes are
+non-empty strings. Each adapter adds and removes the attribute prefix of its broker's binding.
 
-An adapter adds the prefix of its broker's binding to each name and brings the attributes back
-without it. An attribute without a value is left out; none is ever empty.
-
-CloudEvents in structured mode: one JSON object, the envelope, holds attributes and data.
-
-An envelope is recognised by its ``specversion`` member, not by the content type. Redis and RocketMQ
+Structured mode, in which one JSON envelope holds the attributes and the data, is also read. An
+envelope is recognised by its ``specversion`` member, not by the content type: Redis and RocketMQ
 have no content type, and the official SDK's v1 Kafka binding sends that of the data instead.
 """
 
@@ -38,7 +34,7 @@ TIME: Final = "time"
 DATACONTENTTYPE: Final = "datacontenttype"
 DATASCHEMA: Final = "dataschema"
 
-# Extensions. The first two are the documented one for distributed tracing.
+# Extensions. The first two are the standard extension for distributed tracing.
 TRACEPARENT: Final = "traceparent"
 TRACESTATE: Final = "tracestate"
 AGGREGATETYPE: Final = "aggregatetype"
@@ -89,25 +85,166 @@ DEFAULT_SOURCE: Final = "/"
 
 _IS_SOURCE = re.compile(r"[A-Za-z0-9._~:/?#@!$&'()*+,;=%\[\]-]+")
 
-
-def is_source(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
-    """Check who sends, as a validator of an attrs field: a URI reference, not empty.
-
-    Raises:
-        ValueError: It is not.
-    """
-    if not isinstance(value, str) or not _IS_SOURCE.fullmatch(value):
-        raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: a URI reference, such as /shop or "
-            f"https://shop.example/orders"
-        )
-
-
 # The ``field`` of an error after which the event's type is unknown.
 ENVELOPE: Final = "envelope"
 MAX_ENVELOPE_BYTES: Final = 8 * 1024 * 1024
 
 _CONTENT_TYPE: Final = "application/cloudevents+json"
+
+_OCCURRED_AT_KEY: Final = b'"occurred_at"'
+_OCCURRED_AT = re.compile(_OCCURRED_AT_KEY + rb'\s*:\s*"(' + TIMESTAMP.encode() + rb')"')
+_OCCURRED_AT_SEARCH_BYTES: Final = 4096
+_BRACE: Final = ord("{")
+
+_VERSION: Final = "1.0"
+_JSON: Final = "application/json"
+_TRUE: Final = "true"
+_FALSE: Final = "false"
+_MAX_INTEGER: Final = 2**63 - 1
+# Longer headers are scanned first: parsing nested values takes many times their size in memory.
+_MAX_UNSCANNED_HEADERS_LENGTH: Final = 1024 * 1024
+_HAS_ONLY_STRINGS = re.compile(r'\s*+\{(?:"(?:[^"\\]++|\\.)*+"|[\s:,]++)*+\}\s*+')
+_IS_JSON = re.compile(r"(?:application|text)/(?:[\w.+-]+\+)?json\s*(?:;.*)?", re.IGNORECASE)
+_STRUCTURED: Final = "application/cloudevents"
+
+# These headers have their own attributes. All others are sent as JSON in ``headers``.
+_ATTRIBUTE_OF_HEADER: Final = {
+    message_headers.OPERATION_CODE: OPERATIONCODE,
+    message_headers.CORRELATION_ID: CORRELATIONID,
+    message_headers.CAUSATION_ID: CAUSATIONID,
+    message_headers.TRACEPARENT: TRACEPARENT,
+    message_headers.TRACESTATE: TRACESTATE,
+    message_headers.PREVIOUS_PLACE: PREVIOUSPLACE,
+    message_headers.AGGREGATE_EPOCH: AGGREGATEEPOCH,
+    message_headers.OCCURRED_AT: TIME,
+    message_headers.DATA_SCHEMA: DATASCHEMA,
+}
+
+_headers_writer = json.JSONEncoder(ensure_ascii=False)  # json.dumps would make one each time
+
+
+def _optional_name(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+    if value is not None and (not isinstance(value, str) or not value):
+        raise ValueError(f"{attribute.name} = {value!r}: must be a non-empty string or None")
+
+
+@attrs.frozen(kw_only=True)
+class Addressee:
+    """The intended recipients of a message.
+
+    Attributes:
+        subscriber: Deliver only to this subscriber and its dependents. ``None`` means all.
+        only_this: Skip the dependents of ``subscriber``.
+        consumer_group: Deliver only to this consumer group. ``None`` means all.
+    """
+
+    subscriber: str | None = attrs.field(default=None, validator=_optional_name)
+    only_this: bool = False
+    consumer_group: str | None = attrs.field(default=None, validator=_optional_name)
+
+
+EVERYBODY = Addressee()
+
+
+@attrs.frozen(kw_only=True)
+class ReceivedEvent:
+    """An event received from a broker, before its payload is deserialized.
+
+    Attributes:
+        message: The event in its stored form.
+        addressee: The intended recipients.
+        topic: The topic that it came from, or an empty string if unknown.
+    """
+
+    message: OutboxMessage
+    addressee: Addressee = EVERYBODY
+    topic: str = ""
+
+
+class _InvalidAttributeError(ValueError):
+    """An attribute is missing or invalid."""
+
+    def __init__(self, name: str, rule: str) -> None:
+        super().__init__(rule)
+        self.name = name
+
+
+def attributes_of(
+    message: OutboxMessage, addressee: Addressee = EVERYBODY, *, source: str = DEFAULT_SOURCE
+) -> dict[str, str]:
+    """Return the CloudEvents attributes of a message, without a prefix. No value is empty.
+
+    Args:
+        message: The stored event. Its id, type and aggregate id must not be empty.
+        addressee: The intended recipients.
+        source: A URI reference for the sender. Event ids are unique within a source.
+    """
+    attributes = {
+        SPECVERSION: _VERSION,
+        ID: message.message_id,
+        SOURCE: source,
+        TYPE: message.event_type,
+        SUBJECT: message.aggregate_id,
+        DATACONTENTTYPE: _JSON,
+        EVENTINDEX: str(message.event_index),
+        EVENTVERSION: str(message.event_version),
+    }
+    occurred_at = occurred_at_in(message.payload)
+    if occurred_at is not None:
+        attributes[TIME] = occurred_at
+    if message.aggregate_type:
+        attributes[AGGREGATETYPE] = message.aggregate_type
+    if message.aggregate_version is not None:
+        attributes[AGGREGATEVERSION] = str(message.aggregate_version)
+    if message.headers:
+        _add_headers(attributes, message.headers)
+    if addressee is not EVERYBODY:
+        _add_addressee(attributes, addressee)
+    return attributes
+
+
+def received_event(
+    attributes: Mapping[str, str],
+    body: bytes,
+    *,
+    where: str,
+    topic: str = "",
+    redriven: bool = False,
+) -> ReceivedEvent:
+    """Parse a received message. Unknown attributes are ignored.
+
+    Args:
+        attributes: The attributes, without a prefix. An empty value counts as absent.
+        body: The event's JSON, or a CloudEvents envelope in structured mode.
+        where: Describes the message for errors: its id, topic and offset.
+        topic: The topic that the message came from.
+        redriven: Whether the message was a dead letter; implied by a dead-letter topic.
+
+    Raises:
+        EventDeserializationError: An attribute is missing or invalid, or the body is invalid.
+    """
+    redriven = redriven or topic.endswith(DEAD_LETTER_SUFFIX)
+    attributes, body = in_binary_mode(attributes, body, where=where)
+    try:
+        _check_format(attributes)
+        return ReceivedEvent(
+            message=_message(attributes, body, redriven=redriven),
+            addressee=_addressee(attributes),
+            topic=topic,
+        )
+    except ValueError as error:
+        field = f"attributes[{error.name!r}]" if isinstance(error, _InvalidAttributeError) else ""
+        event_type = attributes.get(TYPE, "")
+        raise EventDeserializationError(event_type, field, f"{where}: {error}") from error
+
+
+def is_source(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
+    """Validate that an attrs field is a non-empty URI reference."""
+    if not isinstance(value, str) or not _IS_SOURCE.fullmatch(value):
+        raise ValueError(
+            f"{attribute.name} = {safe_repr(value)}: must be a URI reference, such as /shop or "
+            f"https://shop.example/orders"
+        )
 
 
 def in_binary_mode(
@@ -177,166 +314,17 @@ def _data(members: Mapping[str, object]) -> bytes:
     raise ValueError(f"expected a JSON object in 'data' or 'data_base64', got {found}")
 
 
-_OCCURRED_AT_KEY: Final = b'"occurred_at"'
-_OCCURRED_AT = re.compile(_OCCURRED_AT_KEY + rb'\s*:\s*"(' + TIMESTAMP.encode() + rb')"')
-_FURTHEST_OCCURRED_AT_BYTES: Final = 4096
-_BRACE: Final = ord("{")
-
-
 def occurred_at_in(payload: bytes) -> str | None:
-    """Return when the event occurred, if its JSON says so before any nested member.
+    """Return the payload's ``occurred_at`` if it precedes every nested object.
 
-    Reading all of the JSON would take longer than all the rest. With no brace before it but one
-    at the very beginning, the key can be that of no nested object.
+    This avoids parsing the JSON, which would dominate the cost of building a message. If only the
+    opening brace precedes the key, the key is at the top level.
     """
-    start = payload.find(_OCCURRED_AT_KEY, 0, _FURTHEST_OCCURRED_AT_BYTES)
+    start = payload.find(_OCCURRED_AT_KEY, 0, _OCCURRED_AT_SEARCH_BYTES)
     if start < 0 or payload.find(_BRACE, 1, start) > 0:
         return None
     found = _OCCURRED_AT.match(payload, start)
     return None if found is None else found[1].decode()
-
-
-def _some_text(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
-    if value is not None and (not isinstance(value, str) or not value):
-        raise ValueError(f"{attribute.name} = {value!r}: text, not empty, or None for everybody")
-
-
-@attrs.frozen(kw_only=True)
-class Addressee:
-    """Whom a message is for.
-
-    Attributes:
-        subscriber: Code of the one subscriber, and those that depend on it; all, where ``None``.
-        only_this: Not for those that depend on it.
-        consumer_group: The one group of consumers; all, where ``None``.
-    """
-
-    subscriber: str | None = attrs.field(default=None, validator=_some_text)
-    only_this: bool = False
-    consumer_group: str | None = attrs.field(default=None, validator=_some_text)
-
-
-EVERYBODY = Addressee()
-
-
-@attrs.frozen(kw_only=True)
-class ReceivedEvent:
-    """What a received message says of the event in it.
-
-    Attributes:
-        message: The event as it was stored, not yet decoded.
-        addressee: Whom it is for.
-        topic: Where it came from; empty where the adapter does not say.
-    """
-
-    message: OutboxMessage
-    addressee: Addressee = EVERYBODY
-    topic: str = ""
-
-
-_VERSION: Final = "1.0"
-_JSON: Final = "application/json"
-_TRUE: Final = "true"
-_FALSE: Final = "false"
-_LARGEST_NUMBER: Final = 2**63 - 1
-# Longer headers are scanned first: parsing nested values takes many times their size in memory.
-_MAX_UNSCANNED_HEADERS_LENGTH: Final = 1024 * 1024
-_HAS_ONLY_STRINGS = re.compile(r'\s*+\{(?:"(?:[^"\\]++|\\.)*+"|[\s:,]++)*+\}\s*+')
-_IS_JSON = re.compile(r"(?:application|text)/(?:[\w.+-]+\+)?json\s*(?:;.*)?", re.IGNORECASE)
-_STRUCTURED: Final = "application/cloudevents"
-
-# Headers that are attributes of their own; the other ones travel together in ``headers``.
-_ATTRIBUTE_OF_HEADER: Final = {
-    message_headers.OPERATION_CODE: OPERATIONCODE,
-    message_headers.CORRELATION_ID: CORRELATIONID,
-    message_headers.CAUSATION_ID: CAUSATIONID,
-    message_headers.TRACEPARENT: TRACEPARENT,
-    message_headers.TRACESTATE: TRACESTATE,
-    message_headers.PREVIOUS_PLACE: PREVIOUSPLACE,
-    message_headers.AGGREGATE_EPOCH: AGGREGATEEPOCH,
-    message_headers.OCCURRED_AT: TIME,
-    message_headers.DATA_SCHEMA: DATASCHEMA,
-}
-
-_headers_writer = json.JSONEncoder(ensure_ascii=False)  # json.dumps would make one each time
-
-
-class _UnfitError(ValueError):
-    """An attribute does not say what it should."""
-
-    def __init__(self, name: str, rule: str) -> None:
-        super().__init__(rule)
-        self.name = name
-
-
-def attributes_of(
-    message: OutboxMessage, addressee: Addressee = EVERYBODY, *, source: str = DEFAULT_SOURCE
-) -> dict[str, str]:
-    """Return the attributes of an event's message, names without a prefix, no value empty.
-
-    Args:
-        message: The event as it was stored. Its id, type and aggregate id are not empty.
-        addressee: Whom it is for.
-        source: Who sends it: a URI reference; ids are unique within it.
-    """
-    attributes = {
-        SPECVERSION: _VERSION,
-        ID: message.message_id,
-        SOURCE: source,
-        TYPE: message.event_type,
-        SUBJECT: message.aggregate_id,
-        DATACONTENTTYPE: _JSON,
-        EVENTINDEX: str(message.event_index),
-        EVENTVERSION: str(message.event_version),
-    }
-    occurred_at = occurred_at_in(message.payload)
-    if occurred_at is not None:
-        attributes[TIME] = occurred_at
-    if message.aggregate_type:
-        attributes[AGGREGATETYPE] = message.aggregate_type
-    if message.aggregate_version is not None:
-        attributes[AGGREGATEVERSION] = str(message.aggregate_version)
-    if message.headers:
-        _add_headers(attributes, message.headers)
-    if addressee is not EVERYBODY:
-        _add_addressee(attributes, addressee)
-    return attributes
-
-
-def received_event(
-    attributes: Mapping[str, str],
-    body: bytes,
-    *,
-    where: str,
-    topic: str = "",
-    redriven: bool = False,
-) -> ReceivedEvent:
-    """Return what a received message says of the event in it; unknown attributes are passed over.
-
-    Args:
-        attributes: What came beside the body, names without a prefix. An empty value is none.
-        body: The event's JSON, or a CloudEvents envelope in structured mode.
-        where: Which message this is, for errors: its id, topic and place.
-        topic: Where it came from.
-        redriven: Whether the message was a dead letter; implied by a dead-letter topic.
-
-    Raises:
-        EventDeserializationError: An attribute is missing or does not say what it should, or the
-            body is no event's; names ``where``, the attribute and the rule.
-    """
-    redriven = redriven or topic.endswith(DEAD_LETTER_SUFFIX)
-    attributes, body = in_binary_mode(attributes, body, where=where)
-    try:
-        _check_format(attributes)
-        return ReceivedEvent(
-            message=_message(attributes, body, redriven=redriven),
-            addressee=_addressee(attributes),
-            topic=topic,
-        )
-    except ValueError as error:
-        field = f"attributes[{error.name!r}]" if isinstance(error, _UnfitError) else ""
-        event_type = attributes.get(TYPE, "")
-        raise EventDeserializationError(event_type, field, f"{where}: {error}") from error
 
 
 def _add_headers(attributes: dict[str, str], headers: Mapping[str, str]) -> None:
@@ -360,18 +348,20 @@ def _add_addressee(attributes: dict[str, str], addressee: Addressee) -> None:
 
 
 def _check_format(attributes: Mapping[str, str]) -> None:
-    version = _needed(attributes, SPECVERSION)
+    version = _required(attributes, SPECVERSION)
     if version != _VERSION:
-        raise _UnfitError(SPECVERSION, f"{safe_repr(version)}: {_VERSION} is understood")
-    content_type = attributes.get(DATACONTENTTYPE) or _JSON  # the broker's own may have told
+        raise _InvalidAttributeError(SPECVERSION, f"expected {_VERSION}, got {safe_repr(version)}")
+    content_type = attributes.get(DATACONTENTTYPE) or _JSON
     if content_type.lower().startswith(_STRUCTURED):
-        raise _UnfitError(
+        raise _InvalidAttributeError(
             DATACONTENTTYPE,
             f"expected binary mode or one JSON envelope with a specversion, "
             f"got {safe_repr(content_type)}",
         )
     if not _IS_JSON.fullmatch(content_type):
-        raise _UnfitError(DATACONTENTTYPE, f"{safe_repr(content_type)}: {_JSON} is understood")
+        raise _InvalidAttributeError(
+            DATACONTENTTYPE, f"expected {_JSON}, got {safe_repr(content_type)}"
+        )
 
 
 def _message(attributes: Mapping[str, str], body: bytes, *, redriven: bool) -> OutboxMessage:
@@ -379,25 +369,25 @@ def _message(attributes: Mapping[str, str], body: bytes, *, redriven: bool) -> O
     if redriven:  # as a header, it also reaches a delayed subscriber's copy
         headers[message_headers.REDRIVEN] = _TRUE
     return OutboxMessage(
-        message_id=_needed(attributes, ID),
+        message_id=_required(attributes, ID),
         aggregate_type=attributes.get(AGGREGATETYPE, ""),
         aggregate_id=attributes.get(SUBJECT) or _aggregate_id_in(body),
-        aggregate_version=_whole_number(attributes, AGGREGATEVERSION, at_least=0),
-        event_index=_whole_number(attributes, EVENTINDEX, at_least=0) or 0,
-        event_type=_needed(attributes, TYPE),
-        event_version=_whole_number(attributes, EVENTVERSION, at_least=1) or 1,
+        aggregate_version=_integer(attributes, AGGREGATEVERSION, at_least=0),
+        event_index=_integer(attributes, EVENTINDEX, at_least=0) or 0,
+        event_type=_required(attributes, TYPE),
+        event_version=_integer(attributes, EVENTVERSION, at_least=1) or 1,
         payload=body,
         headers=headers,
     )
 
 
 def _aggregate_id_in(body: bytes) -> str:
-    """Stand in for ``subject``, which is optional in CloudEvents."""
+    """Read the aggregate id from the body, because ``subject`` is optional in CloudEvents."""
     with contextlib.suppress(ValueError):
         aggregate_id = members_of(body).get("aggregate_id")
         if aggregate_id and isinstance(aggregate_id, str):
             return aggregate_id
-    raise _UnfitError(
+    raise _InvalidAttributeError(
         SUBJECT, "missing; set it, or aggregate_id in the body, to the aggregate's id"
     )
 
@@ -405,7 +395,9 @@ def _aggregate_id_in(body: bytes) -> str:
 def _addressee(attributes: Mapping[str, str]) -> Addressee:
     only_this = attributes.get(ONLYTHIS) or _FALSE
     if only_this not in (_TRUE, _FALSE):
-        raise _UnfitError(ONLYTHIS, f"{safe_repr(only_this)}: {_TRUE} or {_FALSE}")
+        raise _InvalidAttributeError(
+            ONLYTHIS, f"expected {_TRUE} or {_FALSE}, got {safe_repr(only_this)}"
+        )
     subscriber = attributes.get(SUBSCRIBER) or None
     group = attributes.get(CONSUMERGROUP) or None
     if subscriber is None and group is None and only_this == _FALSE:
@@ -413,23 +405,23 @@ def _addressee(attributes: Mapping[str, str]) -> Addressee:
     return Addressee(subscriber=subscriber, only_this=only_this == _TRUE, consumer_group=group)
 
 
-def _needed(attributes: Mapping[str, str], name: str) -> str:
+def _required(attributes: Mapping[str, str], name: str) -> str:
     value = attributes.get(name)
     if not value:
-        raise _UnfitError(name, "missing")
+        raise _InvalidAttributeError(name, "missing")
     return value
 
 
-def _whole_number(attributes: Mapping[str, str], name: str, *, at_least: int) -> int | None:
+def _integer(attributes: Mapping[str, str], name: str, *, at_least: int) -> int | None:
     text = attributes.get(name)
     if not text:
         return None
-    if text.isascii() and text.isdigit() and len(text) <= len(str(_LARGEST_NUMBER)):
+    if text.isascii() and text.isdigit() and len(text) <= len(str(_MAX_INTEGER)):
         number = int(text)
-        if at_least <= number <= _LARGEST_NUMBER:
+        if at_least <= number <= _MAX_INTEGER:
             return number
-    raise _UnfitError(
-        name, f"{safe_repr(text)}: a whole number from {at_least} to {_LARGEST_NUMBER}, in digits"
+    raise _InvalidAttributeError(
+        name, f"expected an integer from {at_least} to {_MAX_INTEGER}, got {safe_repr(text)}"
     )
 
 
@@ -446,20 +438,26 @@ def _other_headers(text: str | None) -> dict[str, str]:
     if not text:
         return {}
     if len(text) > _MAX_UNSCANNED_HEADERS_LENGTH and not _HAS_ONLY_STRINGS.fullmatch(text):
-        raise _UnfitError(
+        raise _InvalidAttributeError(
             HEADERS, "expected one JSON object of strings, got other values or invalid JSON"
         )
     try:
         headers: object = json.loads(text)
     except (ValueError, RecursionError) as error:
-        raise _UnfitError(HEADERS, f"no JSON: {error}") from error
+        raise _InvalidAttributeError(HEADERS, f"invalid JSON: {error}") from error
     if not isinstance(headers, dict):
-        raise _UnfitError(HEADERS, "no JSON object")
+        raise _InvalidAttributeError(
+            HEADERS, f"expected a JSON object, got {type(headers).__name__}"
+        )
     for name, value in headers.items():
         if not isinstance(value, str):
-            raise _UnfitError(HEADERS, f"the value of {safe_repr(name)} is no text")
+            raise _InvalidAttributeError(
+                HEADERS, f"{safe_repr(name)} must be a string, got {type(value).__name__}"
+            )
         if not (_is_unicode(name) and _is_unicode(value)):
-            raise _UnfitError(HEADERS, f"{safe_repr(name)}: half a surrogate is no character")
+            raise _InvalidAttributeError(
+                HEADERS, f"{safe_repr(name)} contains an unpaired surrogate"
+            )
     return headers
 
 

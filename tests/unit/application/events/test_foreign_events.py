@@ -128,7 +128,7 @@ def test_json_that_only_mentions_specversion_is_not_an_event():
         (b'"data_base64": "!"', "expected base64"),
         (b'"data": {}, "type": []', "'type' must be a scalar"),
         (b'"data": {}, "correlationid": "\\ud800"', "surrogates"),
-        (b'"data": {}, "eventindex": 1.5', "whole number"),
+        (b'"data": {}, "eventindex": 1.5', "expected an integer"),
         (b'"data": {}, "specversion": "0.3"', "1.0"),
         (b'"data": {', "unbalanced"),
         (b'"data": {},', "invalid JSON"),

@@ -1,9 +1,11 @@
+"""Registration of subscribers, and their dependency graph."""
+
 import functools
 from typing import Any
 
 import pytest
 
-from pragmatic_ddd.application.events import SubscriberRegistry
+from pragmatic_ddd.application.events import SubscriberOrderManager, SubscriberRegistry
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery
@@ -59,9 +61,9 @@ def test_an_event_without_subscribers_has_none() -> None:
         ((5, OrderPaid, ignore), "code"),
         (("a\n", OrderPaid, ignore), "code"),
         (("a", OrderEvent, ignore), "no name"),
-        (("a", str, ignore), "no class of events"),
-        (("a", "shop.order.paid", ignore), "no class of events"),
-        (("a", OrderPaid, None), "cannot be called"),
+        (("a", str, ignore), "expected a DomainEvent subclass"),
+        (("a", "shop.order.paid", ignore), "expected a DomainEvent subclass"),
+        (("a", OrderPaid, None), "must be callable"),
         (("a", OrderPaid, await_it), "await"),
         (("a", OrderPaid, functools.partial(await_it)), "await"),
         (("a", OrderPaid, Asynchronous()), "await"),
@@ -105,8 +107,80 @@ def test_a_missing_predecessor_keeps_the_registry_open() -> None:
     registry = SubscriberRegistry()
     registry.register_subscriber("b", OrderPaid, ignore, depends_on=["a"])
 
-    with pytest.raises(SubscriptionError, match=r"'b' of shop\.order\.paid waits for 'a'"):
+    with pytest.raises(SubscriptionError, match=r"'b' of shop\.order\.paid depends on 'a'"):
         registry.close()
 
     registry.register_subscriber("a", OrderPaid, ignore)
     registry.close()
+
+
+def an_order(**depends_on: list[str]) -> SubscriberOrderManager:
+    order = SubscriberOrderManager("shop.order.paid")
+    for code, predecessors in depends_on.items():
+        order.add(code, predecessors)
+    return order
+
+
+def test_roots_depend_on_none() -> None:
+    assert an_order(c=["a"], b=[], a=[]).roots() == ["b", "a"]
+
+
+def test_successors_and_predecessors_are_direct() -> None:
+    order = an_order(a=[], b=["a"], c=["b", "a"])
+
+    assert order.successors("a") == ["b", "c"]
+    assert order.predecessors("c") == ("b", "a")
+    assert order.edges() == [("a", "b"), ("b", "c"), ("a", "c")]
+
+
+def test_followers_are_all_that_wait() -> None:
+    order = an_order(a=[], b=["a"], c=["b"], d=["c", "a"], e=[])
+
+    assert order.followers("a") == {"b", "c", "d"}
+    assert order.followers("e") == set()
+
+
+def test_a_dependency_may_be_named_twice_and_added_later() -> None:
+    order = an_order(b=["a", "a"])
+    assert order.missing() == [("a", "b")]
+
+    order.add("a", [])
+
+    assert order.missing() == []
+    assert order.edges() == [("a", "b")]
+
+
+@pytest.mark.parametrize(
+    ("registered", "code", "depends_on"),
+    [
+        ({}, "a", ["a"]),
+        ({"a": ["b"]}, "b", ["a"]),
+        ({"a": ["c"], "b": ["a"]}, "c", ["b"]),
+        ({"a": ["b"], "b": ["c"], "c": ["d"], "x": []}, "d", ["x", "a"]),
+    ],
+)
+def test_a_cycle_is_refused_by_whoever_would_close_it(
+    registered: dict[str, list[str]], code: str, depends_on: list[str]
+) -> None:
+    order = an_order(**registered)
+
+    with pytest.raises(SubscriptionError, match="dependency cycle") as refusal:
+        order.add(code, depends_on)
+
+    assert f"{code} after" in str(refusal.value)
+    order.add(code, [])
+
+
+def test_a_diamond_is_no_cycle() -> None:
+    order = an_order(end=["left", "right"], left=["start"], right=["start"], start=[])
+
+    assert order.roots() == ["start"]
+
+
+def test_a_code_is_added_once() -> None:
+    order = an_order(a=[])
+
+    with pytest.raises(SubscriptionError, match="already"):
+        order.add("a", ["b"])
+
+    assert order.predecessors("a") == ()

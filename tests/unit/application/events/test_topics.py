@@ -83,7 +83,7 @@ def test_the_answer_stays_the_same() -> None:
 def test_what_is_no_text_is_no_topic() -> None:
     topics = ConfigurableTopicResolver(MappingConfigurationSource({"event.topic.default": 5}))
 
-    with pytest.raises(ConfigurationError, match=r"^event\.topic\.default = 5: a topic is"):
+    with pytest.raises(ConfigurationError, match=r"^event\.topic\.default = 5: a topic must be"):
         topics.resolve("shop.order.paid")
 
 

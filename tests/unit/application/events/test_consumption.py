@@ -1,4 +1,4 @@
-"""What becomes of a received event, whatever broker brought it."""
+"""Dispatching received messages to subscribers."""
 
 import logging
 from collections.abc import Callable
@@ -18,7 +18,7 @@ from pragmatic_ddd.application.events import (
     SubscribersFailedError,
     is_final,
 )
-from pragmatic_ddd.application.events import consumption as event_consumption
+from pragmatic_ddd.application.events import consumption as consumption_module
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
@@ -147,7 +147,9 @@ def test_what_has_succeeded_is_not_called_again_for_the_same_message(consumer: C
     assert isinstance(caught.value.__cause__, ValueError)
     assert isinstance(caught.value, PragmaticError)
     assert caught.value.retryable
-    assert str(caught.value).startswith(f"event shop.order.paid {caught.value.event_id} failed at ")
+    assert str(caught.value).startswith(
+        f"event shop.order.paid {caught.value.event_id} failed in subscriber "
+    )
     assert not is_final(caught.value)
 
     consumer.fails.clear()
@@ -171,7 +173,7 @@ def test_another_message_is_another_matter(consumer: Consumer) -> None:
 def test_only_so_many_unfinished_messages_are_remembered(
     consumer: Consumer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(event_consumption, "_MOST_UNFINISHED", 2)
+    monkeypatch.setattr(consumption_module, "_MAX_TRACKED_MESSAGES", 2)
     consumer.add("steady")
     consumer.add("fails")
     consumer.fails["fails"] = ValueError("never")
@@ -201,7 +203,7 @@ def test_a_failure_is_counted_as_final_on_the_last_try(consumer: Consumer, *, fi
 def test_what_cannot_be_read_fails_for_every_subscriber_and_for_good(consumer: Consumer) -> None:
     consumer.add("mail")
     consumer.add("stock")
-    error = EventDeserializationError("shop.order.paid", "", "no JSON")
+    error = EventDeserializationError("shop.order.paid", "", "invalid JSON")
 
     with pytest.raises(EventDeserializationError) as caught:
         consumer.consumption.handle(
@@ -343,13 +345,13 @@ def test_what_nobody_wants_is_not_read_and_said_once(
 
     nobody = f"{WHERE}: group shop has no subscriber for"
     renamed = (
-        ", nor is that name registered here: such events are passed over, and lost to this "
-        "group; is it a new name of one of its events?"
+        ", and that type is not registered; events of this type are ignored and not redelivered. "
+        "If an event was renamed, register its new name"
     )
     assert [(record.levelname, record.getMessage()) for record in caplog.records] == [
         (
             "INFO",
-            f"{nobody} shop.order.sent: such events are passed over",
+            f"{nobody} shop.order.sent; events of this type are ignored",
         ),
         (
             "WARNING",
@@ -357,7 +359,7 @@ def test_what_nobody_wants_is_not_read_and_said_once(
         ),
         (
             "WARNING",
-            f"{WHERE}: it is no event (no attribute type): such messages are passed over",
+            f"{WHERE}: not an event (no 'type' attribute); such messages are ignored",
         ),
     ]
 
@@ -376,7 +378,7 @@ def test_where_the_serializer_cannot_tell_nobody_is_alarmed(
 def test_only_so_many_unwanted_names_are_told(
     consumer: Consumer, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(event_consumption, "_MOST_UNWANTED_NAMES", 2)
+    monkeypatch.setattr(consumption_module, "_MAX_IGNORED_TYPES", 2)
 
     with caplog.at_level(logging.INFO):
         for number in range(5):

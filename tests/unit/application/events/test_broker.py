@@ -1,4 +1,4 @@
-"""What every event manager over a broker does alike, with a broker that is a list."""
+"""The base class of the broker event managers."""
 
 import datetime as dt
 import os
@@ -221,7 +221,7 @@ def test_an_event_that_is_about_nothing_is_not_published() -> None:
         pass
 
     with a_manager() as manager:
-        with pytest.raises(EventSerializationError, match=r"aggregate_id.*it is empty"):
+        with pytest.raises(EventSerializationError, match=r"aggregate_id.*must not be empty"):
             manager.publish(OrderPaidElsewhere())
         manager.publish(OrderPaidElsewhere(aggregate_id="order-1"))
 
@@ -319,7 +319,7 @@ def test_before_the_start_and_after_the_shutdown_nothing_is_sent() -> None:
 
     with pytest.raises(BrokerUnavailableError, match="shut down"):
         manager.publish_stored(a_stored_event())
-    with pytest.raises(InfrastructureError, match="make a new one"):
+    with pytest.raises(InfrastructureError, match="create a new one"):
         manager.start()
 
 
@@ -348,7 +348,7 @@ def test_what_is_shut_down_while_it_is_being_started_does_not_stay_connected(ste
     manager = a_manager()
     setattr(manager, step, manager.shutdown)
 
-    with pytest.raises(InfrastructureError, match="make a new one"):
+    with pytest.raises(InfrastructureError, match="create a new one"):
         manager.start()
 
     assert manager.client is not None
@@ -364,7 +364,7 @@ def test_a_shutdown_never_raises(caplog: pytest.LogCaptureFixture) -> None:
 
     assert "ListEventManager failed to shut down" in caplog.text
     assert "the client broke" in caplog.text
-    with pytest.raises(InfrastructureError, match="make a new one"):
+    with pytest.raises(InfrastructureError, match="create a new one"):
         manager.start()
 
 
@@ -394,7 +394,7 @@ def test_without_subscribers_nothing_is_consumed_and_no_group_is_needed() -> Non
 @pytest.mark.parametrize(
     ("settings", "group", "reason"),
     [
-        ({"event.topic.default": "shop-events"}, None, "list.consumer-group: needed"),
+        ({"event.topic.default": "shop-events"}, None, "list.consumer-group: required"),
         ({"event.topic.default": "a!"}, "shop", "without '!'"),
         ({"event.topic.other": "x"}, "shop", "no topic for shop.order.paid"),
     ],

@@ -1,0 +1,245 @@
+"""Backoff, retries and dead-lettering of received messages."""
+
+import datetime as dt
+import logging
+
+import pytest
+
+from pragmatic_ddd.application.events import (
+    Failure,
+    Outcome,
+    Redeliveries,
+    SubscriberOutcome,
+    SubscribersFailedError,
+    report_dead_letter,
+    report_failed_try,
+    retries,
+)
+from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd.ports import Subscriber
+
+WHERE = "record shop-events/0@4"
+REDELIVERIES = Redeliveries(max_attempts=3)
+LOGGER = logging.getLogger("tests.failure_report")
+
+
+class WordlessError(Exception):
+    def __str__(self) -> str:
+        raise ValueError
+
+
+def a_failure(error: BaseException, attempts: int = 1) -> Failure:
+    return Failure(error, attempts=attempts)
+
+
+def failed_at(code: str, error: Exception) -> SubscribersFailedError:
+    subscriber = Subscriber(code=code, event_type="shop.order.paid", handler=print)
+    outcome = SubscriberOutcome(subscriber, Outcome.FAILED, error)
+    return SubscribersFailedError("shop.order.paid", "event-7", [outcome])
+
+
+def test_one_line_names_the_event_the_subscriber_and_the_error(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    error = failed_at("mail", ConnectionError("no\n  answer"))
+
+    report_failed_try(LOGGER, WHERE, a_failure(error), REDELIVERIES)
+    report_dead_letter(LOGGER, WHERE, a_failure(error, attempts=3))
+
+    cause = "event shop.order.paid event-7 failed in subscriber mail: ConnectionError: no answer"
+    assert [(each.levelname, each.getMessage()) for each in caplog.records] == [
+        ("WARNING", f"{WHERE} failed on attempt 1 of 3 and will be retried: {cause}"),
+        ("ERROR", f"{WHERE} was dead-lettered after 3 attempt(s): {cause}"),
+    ]
+
+
+def test_the_traceback_is_with_the_first_and_the_last_try(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    error = ValueError("not yet")
+    for attempts in (1, 2, 3):
+        report_failed_try(LOGGER, WHERE, a_failure(error, attempts), REDELIVERIES)
+    report_dead_letter(LOGGER, WHERE, a_failure(error, attempts=4))
+
+    assert [bool(each.exc_info) for each in caplog.records] == [True, False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("error", "said"),
+    [
+        (ValueError("a"), ": ValueError: a"),
+        (ValueError(), ": ValueError"),
+        (WordlessError(), ": WordlessError, whose __str__ raised ValueError"),
+        (
+            failed_at("mail", WordlessError()),
+            ": SubscribersFailedError, whose __str__ raised ValueError",
+        ),
+        (ValueError("x" * 5000), f": ValueError: {'x' * 988}…"),
+    ],
+)
+def test_whatever_the_error_says_it_is_reported(
+    caplog: pytest.LogCaptureFixture, error: Exception, said: str
+) -> None:
+    report_dead_letter(LOGGER, WHERE, a_failure(error))
+
+    (record,) = caplog.records
+    assert record.getMessage() == f"{WHERE} was dead-lettered after 1 attempt(s){said}"
+
+
+class Clock:
+    now = 1000.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    monkeypatch.setattr(retries, "time", clock)
+    return clock
+
+
+def test_a_message_waits_longer_after_each_failure_up_to_a_cap(clock: Clock) -> None:
+    redeliveries = Redeliveries(max_attempts=10, longest_pause=dt.timedelta(seconds=5))
+    pauses = []
+    for _ in range(5):
+        redeliveries.failed("m1", ValueError(), is_final=False)
+        begun = clock.now
+        while redeliveries.is_waiting("m1"):
+            clock.now += 0.5
+        pauses.append(clock.now - begun)
+
+    assert pauses == [1, 2, 4, 5, 5]
+
+
+def test_a_message_that_has_not_failed_does_not_wait() -> None:
+    assert not Redeliveries(max_attempts=1).is_waiting("m1")
+
+
+def test_a_message_is_given_up_after_its_last_try(clock: Clock) -> None:
+    redeliveries = Redeliveries(max_attempts=2)
+
+    assert not redeliveries.is_last_try("m1")
+    redeliveries.failed("m1", ValueError("first"), is_final=False)
+    assert redeliveries.given_up("m1") is None
+    assert redeliveries.is_last_try("m1")
+    redeliveries.failed("m1", ValueError("second"), is_final=False)
+
+    failure = redeliveries.given_up("m1")
+    assert failure is not None
+    assert failure.attempts == 2
+    assert str(failure.error) == "second"
+
+
+def test_a_final_error_gives_a_message_up_at_once(clock: Clock) -> None:
+    redeliveries = Redeliveries(max_attempts=10)
+
+    assert redeliveries.failed("m1", ValueError(), is_final=True).is_final
+
+
+def test_a_postponed_message_waits_without_another_try(clock: Clock) -> None:
+    redeliveries = Redeliveries(max_attempts=1)
+    failure = redeliveries.failed("m1", ValueError(), is_final=False)
+    clock.now += 1.5
+    assert not redeliveries.is_waiting("m1")
+
+    redeliveries.postpone(failure)
+
+    assert redeliveries.is_waiting("m1")
+    assert failure.attempts == 1
+
+
+def test_a_settled_message_is_forgotten(clock: Clock) -> None:
+    redeliveries = Redeliveries(max_attempts=1)
+    redeliveries.failed("m1", ValueError(), is_final=False)
+
+    redeliveries.settled("m1")
+    redeliveries.settled("never seen")
+
+    assert not redeliveries.is_waiting("m1")
+    assert redeliveries.given_up("m1") is None
+
+
+def test_only_so_many_failures_are_remembered(clock: Clock) -> None:
+    redeliveries = Redeliveries(max_attempts=2)
+    for number in range(1500):
+        redeliveries.failed(f"m{number}", ValueError(), is_final=False)
+
+    assert not redeliveries.is_waiting("m0")
+    assert redeliveries.is_waiting("m1499")
+    assert len(redeliveries._failures) == 1000
+
+
+class Consumer:
+    """Raises the given errors in turn, and records its calls."""
+
+    def __init__(self, *errors, **options):
+        self.errors = list(errors)
+        self.calls = []
+        self.attempt = retries.RetryingHandler(
+            handle=lambda _, is_last: self._call("last" if is_last else "handle"),
+            dead_letter=lambda _, failure: self._call(f"dead letter {failure.attempts}"),
+            redeliveries=Redeliveries(max_attempts=2),
+            key=str,
+            logger=LOGGER,
+            **options,
+        ).attempt
+
+    def _call(self, name):
+        self.calls.append(name)
+        if self.errors:
+            raise self.errors.pop(0)
+
+
+@pytest.mark.parametrize("error", [ValueError(), SystemExit(), KeyboardInterrupt()])
+def test_a_failed_message_is_retried_and_forgotten_once_it_succeeds(error, clock):
+    consumer = Consumer(error)
+
+    assert consumer.attempt("m1").not_before == clock.now + 1
+    assert consumer.attempt("m1") is None
+    assert consumer.attempt("m1") is None
+    assert consumer.calls == ["handle", "last", "handle"]
+
+
+def test_a_message_is_not_done_until_its_dead_letter_is_confirmed(caplog):
+    consumer = Consumer(ValueError(), ValueError(), OSError("broker is down"))
+
+    assert [consumer.attempt("m1") is None for _ in range(3)] == [False, False, True]
+    assert consumer.calls == ["handle", "last", "dead letter 2", "dead letter 2"]
+    assert [record.levelname for record in caplog.records] == ["WARNING", "ERROR", "ERROR"]
+    assert "m1 could not be dead-lettered" in caplog.messages[1]
+
+
+def test_an_unreadable_message_is_dead_lettered_without_a_retry():
+    consumer = Consumer(EventDeserializationError("shop.order.paid", "total", "missing"))
+
+    assert consumer.attempt("m1") is None
+    assert consumer.calls == ["handle", "dead letter 1"]
+
+
+def test_the_caller_can_make_an_attempt_the_last():
+    consumer = Consumer(ValueError())
+
+    assert consumer.attempt("m1", is_last=True) is None
+    assert consumer.calls == ["last", "dead letter 1"]
+
+
+def test_a_transport_error_propagates_and_uses_no_attempt():
+    consumer = Consumer(ConnectionError(), transport_errors=(ConnectionError,))
+
+    with pytest.raises(ConnectionError):
+        consumer.attempt("m1")
+
+    assert consumer.attempt("m1") is None
+    assert consumer.calls == ["handle", "handle"]
+
+
+def test_an_unlisted_dead_letter_error_propagates_and_keeps_the_failure():
+    consumer = Consumer(ValueError(), ConnectionError(), dead_letter_errors=(PermissionError,))
+
+    with pytest.raises(ConnectionError):
+        consumer.attempt("m1", is_last=True)
+
+    assert consumer.attempt("m1") is None
+    assert consumer.calls == ["last", "dead letter 1", "dead letter 1"]
