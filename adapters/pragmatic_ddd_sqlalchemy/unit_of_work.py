@@ -227,9 +227,7 @@ class SqlAlchemyUnitOfWork:
 
     def _check_open(self) -> None:
         if self._has_ended:
-            raise UnitOfWorkError(
-                "this unit of work has ended: create a new one for each change"
-            )
+            raise UnitOfWorkError("this unit of work has ended: create a new one for each change")
 
 
 @attrs.frozen

@@ -57,10 +57,9 @@ _MYSQL_COMMIT = re.compile(
 # the copies made by Engine.execution_options() share it.
 _outboxes: "WeakKeyDictionary[sa.Dialect, tuple[object, bool]]" = WeakKeyDictionary()
 
-_PARTICIPANTS_KEY = (
-    "pragmatic_ddd.participants"  # in the info of a pooled connection, which outlives transactions
-)
-_CHECKS_KEY = "pragmatic_ddd.checked"  # likewise: a weak reference to a key of _checks
+# Keys in the info of a pooled connection, which outlives transactions.
+_PARTICIPANTS_KEY = "pragmatic_ddd.participants"
+_CHECKS_KEY = "pragmatic_ddd.checked"  # a weak reference to a key of _checks
 
 _checks: "WeakKeyDictionary[sa.RootTransaction, list[Callable[[], None]]]" = WeakKeyDictionary()
 
