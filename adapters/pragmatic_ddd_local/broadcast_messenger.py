@@ -45,7 +45,7 @@ class InMemoryBroadcastMessenger:
         """Have a handler called with each message to a topic: another system, played in a test."""
         check_non_blank("topic", topic)
         if not callable(handler):
-            raise TypeError(f"handler = {handler!r}: give a function")
+            raise TypeError(f"handler = {handler!r}: expected a function")
         check_synchronous("handler", handler)
         self._handlers.setdefault(topic, []).append(handler)
 

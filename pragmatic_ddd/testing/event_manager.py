@@ -402,7 +402,7 @@ class EventSubscribingContract(EventManagerBinding):
     def test_a_coroutine_function_is_no_handler(self, manager: IEventManager) -> None:
         async def handle(event: ParcelSent) -> None: ...
 
-        with pytest.raises(SubscriptionError, match="await"):
+        with pytest.raises(SubscriptionError, match=r"async|await"):
             manager.register_subscriber("stock", ParcelSent, handle)  # type: ignore[arg-type]  # the mistake
 
     def test_subscribers_and_their_dependencies_can_be_listed(

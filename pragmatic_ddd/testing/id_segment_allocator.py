@@ -78,7 +78,7 @@ class IdSegmentAllocatorContract:
 
     @pytest.mark.parametrize("size", [0, -1])
     def test_a_size_below_one_is_refused(self, allocator: IIdSegmentAllocator, size: int) -> None:
-        with pytest.raises(ValueError, match=f"size = {size}: at least 1"):
+        with pytest.raises(ValueError, match=rf"size = {size}: (must be )?at least 1"):
             allocator.allocate(SEQUENCE, size=size)
 
         assert allocator.allocate(SEQUENCE, size=1).first == 1

@@ -311,7 +311,7 @@ class RepositoryContract(RepositoryLocking):
         wrong: list[object] = ["w1", _Purse(id="p1")]
         for one in wrong:
             for write in (insert_wallet, save_wallet, update_wallet, remove_wallet):
-                with pytest.raises(TypeError, match=r"aggregate = .*: give a "):
+                with pytest.raises(TypeError, match=r"aggregate = .*: (expected|give) a "):
                     in_transaction(write(one))  # type: ignore[arg-type]  # that is the point
 
 

@@ -314,13 +314,17 @@ class UnitOfWorkRegistering:
         wrong: Any = "a1"
         account = self._new_account("a1")
         with units_of_work() as work:
-            with pytest.raises(TypeError, match="aggregate = 'a1': give an AggregateRoot"):
+            with pytest.raises(
+                TypeError, match=r"aggregate = 'a1': (expected|give) an AggregateRoot"
+            ):
                 work.register(wrong)
-            with pytest.raises(TypeError, match="rule = 'a1': give an IRuleValidator"):
+            with pytest.raises(TypeError, match=r"rule = 'a1': (expected|give) an IRuleValidator"):
                 work.register(account, rule=wrong)
-            with pytest.raises(TypeError, match="repository = 'a1': give an IRepository"):
+            with pytest.raises(
+                TypeError, match=r"repository = 'a1': (expected|give) an IRepository"
+            ):
                 work.register(account, repository=wrong)
-            with pytest.raises(TypeError, match="logic = 'a1': give a function"):
+            with pytest.raises(TypeError, match=r"logic = 'a1': (expected|give) a function"):
                 work.register(account, logic=wrong)
             work.register(account)
             work.commit()
@@ -654,7 +658,9 @@ class UnitOfWorkRemoving(UnitOfWorkEnding):
         with units_of_work() as work:
             with pytest.raises(UnitOfWorkError, match="'a1' is new: there is nothing to remove"):
                 work.remove(account)
-            with pytest.raises(TypeError, match="aggregate = 'a1': give an AggregateRoot"):
+            with pytest.raises(
+                TypeError, match=r"aggregate = 'a1': (expected|give) an AggregateRoot"
+            ):
                 work.remove(wrong)
             work.add(account)
             work.commit()
@@ -768,11 +774,18 @@ class UnitOfWorkContract(UnitOfWorkRemoving):
         swapped: Any = "a1"
         no_aggregates: Any = object
         with units_of_work() as work:
-            with pytest.raises(TypeError, match="aggregate_type = 'a1': give a class"):
+            with pytest.raises(
+                TypeError, match=r"aggregate_type = 'a1': (expected a subclass|give a class)"
+            ):
                 work.get(swapped, self.account_type)
-            with pytest.raises(TypeError, match="aggregate_type = <class object>: give a class"):
+            with pytest.raises(
+                TypeError,
+                match=r"aggregate_type = <class object>: (expected a subclass|give a class)",
+            ):
                 work.get(no_aggregates, "a1")
-            with pytest.raises(TypeError, match="aggregate = 'a1': give an AggregateRoot"):
+            with pytest.raises(
+                TypeError, match=r"aggregate = 'a1': (expected|give) an AggregateRoot"
+            ):
                 work.add(swapped)
             work.get(self.account_type, "a1").deposit(5)
             work.commit()

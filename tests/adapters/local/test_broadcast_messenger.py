@@ -46,7 +46,7 @@ def test_a_handler_that_fails_makes_sending_fail_and_holds_back_no_other() -> No
 def test_a_handler_is_a_function() -> None:
     wrong: Any = "print"
 
-    with pytest.raises(TypeError, match=r"^handler = 'print': give a function$"):
+    with pytest.raises(TypeError, match=r"^handler = 'print': expected a function$"):
         InMemoryBroadcastMessenger().subscribe("a", wrong)
-    with pytest.raises(ValueError, match=r"^topic = '': say it, in words$"):
+    with pytest.raises(ValueError, match=r"^topic = '': must not be blank$"):
         InMemoryBroadcastMessenger().subscribe("", print)

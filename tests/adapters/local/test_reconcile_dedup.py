@@ -33,5 +33,5 @@ def test_a_window_that_is_none_is_refused() -> None:
     make: Callable[..., object] = InMemoryReconcileDedup
     with pytest.raises(ValueError, match=r"^window = datetime.timedelta\(0\): above zero$"):
         make(dt.timedelta())
-    with pytest.raises(TypeError, match=r"^window = 60: give a timedelta$"):
+    with pytest.raises(TypeError, match=r"^window = 60: expected a timedelta$"):
         make(60)

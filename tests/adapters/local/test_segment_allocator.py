@@ -27,10 +27,10 @@ def test_a_forked_child_is_refused_instead_of_repeating_its_parent() -> None:
 @pytest.mark.parametrize(
     ("first_ids", "message"),
     [
-        ({"test": 0}, r"first_ids\['test'\] = 0: at least 1"),
-        ({"": 1}, "sequence = '': say it"),
-        ({"test": "1"}, r"first_ids\['test'\] = '1': give an int"),
-        ([], "first_ids = <list object>: give a Mapping"),
+        ({"test": 0}, r"first_ids\['test'\] = 0: must be at least 1"),
+        ({"": 1}, "sequence = '': must not be blank"),
+        ({"test": "1"}, r"first_ids\['test'\] = '1': expected an int"),
+        ([], "first_ids = <list object>: expected a Mapping"),
     ],
 )
 def test_what_it_is_made_of_is_checked(first_ids: dict[str, int], message: str) -> None:
