@@ -28,8 +28,15 @@ from pragmatic_ddd.testing.broker.publishing import BrokerPublishingContract, Br
 
 __all__ = [
     "BrokerBinding",
+    "BrokerConsumingContract",
     "BrokerContract",
+    "BrokerLifeContract",
     "BrokerMessage",
+    "BrokerOrderContract",
+    "BrokerOutageContract",
+    "BrokerPublishingContract",
+    "BrokerRefusingContract",
+    "BrokerSubscribingContract",
     "ContractOutbox",
     "IBrokerUnderTest",
 ]

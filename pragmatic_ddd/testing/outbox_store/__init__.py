@@ -23,6 +23,18 @@ from pragmatic_ddd.testing.outbox_store.maintenance import (
 )
 from pragmatic_ddd.testing.outbox_store.storing import SettlingContract, StoringContract
 
+__all__ = [
+    "ClaimingContract",
+    "DeadLetterContract",
+    "LapsingContract",
+    "OperatingContract",
+    "OrderingContract",
+    "OutboxStoreContract",
+    "SettlingContract",
+    "StoringContract",
+    "TidyingContract",
+]
+
 
 class OutboxStoreContract(
     StoringContract,
