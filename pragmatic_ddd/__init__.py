@@ -1,4 +1,4 @@
-"""Domain-driven design with a transactional outbox: an aggregate and its events, or neither."""
+"""Domain-driven design with a transactional outbox that stores state and events atomically."""
 
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Entity
 from pragmatic_ddd.errors import DomainError, PragmaticError

@@ -1,51 +1,53 @@
-"""The errors of the framework, all in one tree.
+"""The library's exceptions.
+
+Errors marked ``*`` are retryable::
 
     PragmaticError
-    ├── DomainError                      a rule of the model was broken
-    │   ├── BrokenRuleError              the first broken rule of a model
-    │   ├── BrokenRuleAggregateError     all broken rules of a model
-    │   ├── ForeignEventError            an aggregate collected an event of another aggregate
-    │   └── OperationError               an operation is not registered, or an event has no cause
-    ├── UnitOfWorkError                  a unit of work was used in a way that it does not allow
-    │   ├── AggregateNotFoundError       no aggregate of that type has that id
-    │   └── ConcurrencyError             retryable: somebody else changed the aggregate first
-    ├── ScrollPositionError              a position is not one of this order, or was changed
-    ├── ReconciliationError              retryable: a view differs from its aggregate after a repair
-    ├── ConfigurationError               settings or wiring are wrong; names each problem
-    ├── SubscriptionError                subscribers cannot be registered, or do not exist, as asked
-    ├── EventTypeError                   event classes cannot be registered, or read, as asked
-    └── InfrastructureError              a database, a broker or a library failed
-        ├── EventPublishError            retryable: this event could not be published
-        │   ├── EventUnconfirmedError    retryable: no answer; its fault or the broker's, unknown
-        │   ├── BrokerUnavailableError   retryable: it cannot be reached; no event's fault
-        │   │   └── PartitionUnavailableError  retryable: only some aggregates are affected
-        │   └── EventRejectedError       final: the broker or the adapter refuses this event
-        ├── EventSerializationError      final: a value cannot be written; names event and field
-        ├── EventDeserializationError    final: a payload cannot be read; names event and field
-        ├── UnknownEventTypeError        retryable: this code does not know the name or the version
-        ├── IdAllocationError            retryable: no ids could be reserved, or not in time
-        │   ├── UnknownIdSequenceError   final: no sequence has that name
-        │   └── IdSequenceExhaustedError final: the sequence has come to its end
-        ├── OutboxStoreError             retryable: the database failed
-        │   └── CommitOutcomeUnknownError final: the transaction may have been committed
-        ├── OutboxSchemaError            final: the live table is not what the outbox needs
-        ├── EventGapError                retryable: events before this one were not handled yet
-        ├── UnplacedEventError           final: an inbox goes by places, and the event has none
-        ├── AclError                     another system could not be asked, or not understood
-        │   ├── AclConversionError       final: request or answer cannot be converted
-        │   ├── AclCommunicationError    retryable: no answer, and repeating does no harm
-        │   ├── AclOutcomeUnknownError   final: no answer; what was asked for may have been done
-        │   └── AclRefusedError          final: the other system says no
-        ├── BroadcastError               a message for other systems was not sent
-        │   ├── BroadcastEnvelopeError   final: it cannot be written
-        │   └── BroadcastSendError       retryable: not sent, or not confirmed
-        └── MissingDependencyError       final: a client cannot be loaded; says what to install
+    ├── DomainError
+    │   ├── BrokenRuleError
+    │   ├── BrokenRuleAggregateError
+    │   ├── ForeignEventError
+    │   └── OperationError
+    ├── UnitOfWorkError
+    │   ├── AggregateNotFoundError
+    │   └── ConcurrencyError *
+    ├── ScrollPositionError
+    ├── ReconciliationError *
+    ├── ConfigurationError
+    ├── SubscriptionError
+    ├── EventTypeError
+    └── InfrastructureError
+        ├── EventPublishError *
+        │   ├── EventUnconfirmedError *
+        │   ├── BrokerUnavailableError *
+        │   │   └── PartitionUnavailableError *
+        │   └── EventRejectedError
+        ├── EventSerializationError
+        ├── EventDeserializationError
+        ├── UnknownEventTypeError *
+        ├── IdAllocationError *
+        │   ├── UnknownIdSequenceError
+        │   └── IdSequenceExhaustedError
+        ├── OutboxStoreError *
+        │   └── CommitOutcomeUnknownError
+        ├── OutboxSchemaError
+        ├── EventGapError *
+        ├── UnplacedEventError
+        ├── AclError
+        │   ├── AclConversionError
+        │   ├── AclCommunicationError *
+        │   ├── AclOutcomeUnknownError
+        │   └── AclRefusedError
+        ├── BroadcastError
+        │   ├── BroadcastEnvelopeError
+        │   └── BroadcastSendError *
+        └── MissingDependencyError
 
-Besides, ``pragmatic_ddd.application.events`` has a ``SubscribersFailedError``, and adapters have
-errors of their start.
+``pragmatic_ddd.application.events`` also defines ``SubscribersFailedError``, and adapters define
+their own startup errors.
 
-Adapters translate: no SQLAlchemy, RocketMQ or orjson exception crosses a port.
-``retryable`` is a class attribute because the relay decides from it.
+Adapters translate third-party exceptions, so no SQLAlchemy, RocketMQ or orjson exception crosses a
+port. The relay reads the ``retryable`` class attribute to decide whether to retry.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -98,30 +100,30 @@ __all__ = [
 
 
 class PragmaticError(Exception):
-    """The root of the tree.
+    """Base class of the library's exceptions.
 
     Attributes:
-        retryable: Whether the same call may succeed later without anybody changing anything.
+        retryable: Whether the same call may succeed later without intervention.
     """
 
     retryable: ClassVar[bool] = False
 
 
 class DomainError(PragmaticError):
-    """A rule of the model was broken. Applications derive their own errors from it."""
+    """A business rule was violated. Derive your application's domain errors from this class."""
 
 
 class InfrastructureError(PragmaticError):
-    """A collaborator failed. ``__cause__`` carries what it said."""
+    """A database, broker or library failed. ``__cause__`` holds the original exception."""
 
 
 class BrokenRuleError(DomainError):
-    """A rule of a model does not hold: the first one, where the check stopped there.
+    """A single broken rule. A fail-fast check raises it for the first rule that fails.
 
     Attributes:
         code: The code of the rule's message.
         text: The message, with its parameters filled in.
-        parameters: What the text is about, by name; for a text in another language.
+        parameters: The message parameters by name, for example to translate the message.
     """
 
     def __init__(self, code: str, text: str, parameters: Mapping[str, object]) -> None:
@@ -135,13 +137,13 @@ class BrokenRuleError(DomainError):
 
 
 class BrokenRuleAggregateError(DomainError):
-    """Rules of a model do not hold: all of them, in their order. Iterate over it for each.
+    """All broken rules of a model, in order. Iterating yields each ``BrokenRuleError``.
 
-    It is no ``ExceptionGroup``: ``except*`` and task groups take those apart, and these belong
-    together, on one screen.
+    This is not an ``ExceptionGroup``, because ``except*`` and task groups split those, and broken
+    rules should be reported together.
 
     Attributes:
-        errors: One for each broken rule.
+        errors: One error per broken rule.
     """
 
     def __init__(self, errors: Sequence[BrokenRuleError]) -> None:
@@ -159,15 +161,16 @@ class BrokenRuleAggregateError(DomainError):
 
 
 class ForeignEventError(DomainError):
-    """An aggregate was asked to collect an event that carries another aggregate's id.
+    """An aggregate tried to collect an event that has another aggregate's id.
 
-    Nothing was collected. Or, where its id was changed afterwards, nothing was stored.
+    The event is not collected. If the aggregate's id changed after the event was collected, the
+    error is raised when storing, and nothing is stored.
 
     Attributes:
         aggregate_name: Stable name of the aggregate's class.
-        aggregate_id: Identity of the aggregate that refused.
+        aggregate_id: Id of the aggregate that rejected the event.
         event_type: Stable name of the event's class.
-        event_aggregate_id: The identity that the event carries.
+        event_aggregate_id: The event's ``aggregate_id``.
     """
 
     def __init__(
@@ -193,14 +196,14 @@ class ForeignEventError(DomainError):
 
 
 class OperationError(DomainError):
-    """An operation is not registered, or an event of an aggregate with operations has no cause.
+    """An operation is not registered, or an event that requires an operation has none.
 
     Nothing was recorded or collected.
 
     Attributes:
         aggregate_name: Stable name of the aggregate's class.
-        operation_code: The code that is not registered; ``None`` where no operation was recorded.
-        event_type: Stable name of the event; ``None`` where an operation was to be recorded.
+        operation_code: The unregistered code, or ``None`` if no operation was recorded.
+        event_type: Stable name of the event that has no operation, otherwise ``None``.
     """
 
     def __init__(
@@ -224,15 +227,15 @@ class OperationError(DomainError):
 
 
 class UnitOfWorkError(PragmaticError):
-    """A unit of work was used in a way that it does not allow, such as a second commit."""
+    """A unit of work was used incorrectly, for example committed twice."""
 
 
 class AggregateNotFoundError(UnitOfWorkError):
-    """No aggregate of that type has that id.
+    """No aggregate exists with the requested type and id.
 
     Attributes:
         aggregate_name: Stable name of the aggregate's class.
-        aggregate_id: The identity that was looked for.
+        aggregate_id: The requested id.
     """
 
     def __init__(self, aggregate_name: str, aggregate_id: object) -> None:
@@ -245,21 +248,22 @@ class AggregateNotFoundError(UnitOfWorkError):
 
 
 class ConcurrencyError(UnitOfWorkError):
-    """Somebody else changed the aggregate first; nothing of this transaction was stored.
+    """Another transaction changed the aggregate first, so this transaction stored nothing.
 
-    Load the aggregate again, repeat the change and commit.
+    Reload the aggregate, repeat the change and commit.
     """
 
     retryable: ClassVar[bool] = True
 
 
 class ScrollPositionError(PragmaticError):
-    """A scroll position cannot be used: nothing was read. Start from the beginning.
+    """A scroll position was modified or belongs to another sort order.
 
-    It comes from outside as a rule, so an API answers as to any other bad request.
+    Nothing was read; restart from the beginning. Positions usually come from clients, so an API
+    should treat this error as a bad request.
 
     Attributes:
-        reason: What is wrong with it.
+        reason: Why the position is invalid.
     """
 
     def __init__(self, reason: str) -> None:
@@ -271,15 +275,15 @@ class ScrollPositionError(PragmaticError):
 
 
 class ReconciliationError(PragmaticError):
-    """A read model's view was repaired, and is still not of its aggregate's version.
+    """A view still differs from its aggregate's version after a repair.
 
-    Either a change came in between, or what repairs it does not.
+    Either the aggregate changed concurrently, or the resynchronizer is faulty.
 
     Attributes:
         read_model: Name of the read model.
         aggregate_id: Identity of the aggregate.
-        view_version: Version that the view is of; ``None``: there is no view.
-        aggregate_version: Version of the aggregate; ``None``: there is no aggregate.
+        view_version: Version of the view, or ``None`` if the view does not exist.
+        aggregate_version: Version of the aggregate, or ``None`` if it does not exist.
     """
 
     retryable: ClassVar[bool] = True
@@ -305,10 +309,10 @@ class ReconciliationError(PragmaticError):
 
 
 class ConfigurationError(PragmaticError):
-    """Settings, or parts that were put together, do not fit; nothing was made of them.
+    """Settings are invalid or components are incompatible. Nothing was created.
 
     Attributes:
-        problems: One sentence for each: key, value and rule of a setting, or what does not fit.
+        problems: One message per problem. For a setting, it gives the key, value and constraint.
     """
 
     def __init__(self, problems: Sequence[str]) -> None:
@@ -320,17 +324,17 @@ class ConfigurationError(PragmaticError):
 
 
 class SubscriptionError(PragmaticError):
-    """Subscribers are not as asked for; nothing was registered, started or called.
+    """A subscription is invalid. Nothing was registered, started or called.
 
-    Registered: its code is taken, or it would wait for itself. Started: one depends on another
-    that does not exist. Published: the one that the event is for does not exist.
+    Raised at registration for a duplicate code or a dependency cycle, at startup for a missing
+    dependency, and when publishing to an unknown subscriber.
     """
 
 
 class EventTypeError(PragmaticError):
-    """An event class cannot be registered or read; nothing was registered.
+    """An event class cannot be registered or deserialized. Nothing was registered.
 
-    Its name is missing or taken, a field has a type that does not come back, or a step from an
+    Its name is missing or already in use, a field has an unsupported type, or an upcaster from an
     older version is missing.
     """
 
@@ -340,15 +344,15 @@ class MissingDependencyError(InfrastructureError):
 
 
 class EventPublishError(InfrastructureError):
-    """An event was not published, or not confirmed. It may have been delivered: send it again.
+    """An event was not published or not confirmed. Retry, although it may have been delivered.
 
-    Raised as it is, the event is at fault (a subscriber failed, the broker refused it for now):
-    the try counts.
+    This class itself, unlike its subclasses, means a temporary failure specific to the event: a
+    subscriber failed, or the broker declined it for now. The failure counts as an attempt.
 
     Attributes:
         event_id: The event's id.
-        topic: The topic that it was sent to.
-        reason: What the adapter knows of the cause.
+        topic: The destination topic.
+        reason: The cause, as far as the adapter knows it.
     """
 
     retryable: ClassVar[bool] = True
@@ -366,14 +370,15 @@ class EventPublishError(InfrastructureError):
 
 
 class EventUnconfirmedError(EventPublishError):
-    """No confirmation, and the client cannot tell whether the event or the broker is at fault.
+    """No confirmation arrived, and it is unknown whether the event or the broker is at fault.
 
-    The try counts only if the same broker confirmed another event since the previous one.
+    The failure counts as an attempt only if the same broker has confirmed another event since the
+    previous attempt.
     """
 
 
 class BrokerUnavailableError(EventPublishError):
-    """The broker cannot be reached: no event's fault, so no event's attempts are counted."""
+    """The broker is unreachable. The failure does not count as an attempt for any event."""
 
     def __str__(self) -> str:
         return (
@@ -390,7 +395,7 @@ class PartitionUnavailableError(BrokerUnavailableError):
 
 
 class EventRejectedError(EventPublishError):
-    """The broker, or the adapter on its behalf, will never take this event. It was not sent."""
+    """The broker or its adapter permanently rejected the event. It was not sent."""
 
     retryable: ClassVar[bool] = False
 
@@ -407,12 +412,12 @@ class _EventFieldError(InfrastructureError):
 
 
 class EventSerializationError(_EventFieldError):
-    """An event holds a value that cannot be written without loss. Nothing was stored.
+    """An event has a value that cannot be serialized without loss. Nothing was stored.
 
     Attributes:
         event_type: Stable name of the event's class.
         field: Path of the field, such as ``lines[2].price``; empty for the event as a whole.
-        reason: The value and the rule.
+        reason: Why the value was rejected.
     """
 
     def __str__(self) -> str:
@@ -420,7 +425,7 @@ class EventSerializationError(_EventFieldError):
 
 
 class EventDeserializationError(_EventFieldError):
-    """A payload cannot be read as the event that it claims to be. Retrying cannot help.
+    """A payload is invalid for its declared event type. Not retryable.
 
     Attributes:
         event_type: Stable name that the message carries.
@@ -435,7 +440,7 @@ class EventDeserializationError(_EventFieldError):
 class UnknownEventTypeError(InfrastructureError):
     """This process has no class for an event's name, or only an older version of it.
 
-    Retryable: while a deploy is under way, processes of before meet events of after.
+    Retryable: during a rolling deployment, old processes receive events from new ones.
 
     Attributes:
         event_type: Stable name that the message carries.
@@ -457,11 +462,11 @@ class UnknownEventTypeError(InfrastructureError):
 
 
 class IdAllocationError(InfrastructureError):
-    """No ids were reserved, or not in time; none was handed out.
+    """Reserving ids failed or timed out. No id was issued.
 
     Attributes:
         sequence: Name of the sequence.
-        reason: What is wrong, and what helps.
+        reason: The cause and how to fix it.
     """
 
     retryable: ClassVar[bool] = True
@@ -476,19 +481,19 @@ class IdAllocationError(InfrastructureError):
 
 
 class UnknownIdSequenceError(IdAllocationError):
-    """No sequence has that name: it is misspelt, or was never created."""
+    """The sequence does not exist: its name is misspelled, or it was never created."""
 
     retryable: ClassVar[bool] = False
 
 
 class IdSequenceExhaustedError(IdAllocationError):
-    """A sequence has come to its end: the next id would be larger than ids may be."""
+    """The sequence is exhausted: the next id would exceed the maximum."""
 
     retryable: ClassVar[bool] = False
 
 
 class OutboxStoreError(InfrastructureError):
-    """The outbox could not be read or written; each port method says what is true afterwards."""
+    """A database operation failed. Each port method documents the resulting state."""
 
     retryable: ClassVar[bool] = True
 
@@ -503,10 +508,10 @@ class CommitOutcomeUnknownError(OutboxStoreError):
 
 
 class OutboxSchemaError(InfrastructureError):
-    """The live table, the server, or the character set of a connection does not carry the outbox.
+    """The table, the server or the connection's character set is incompatible with the outbox.
 
     Attributes:
-        problems: One sentence for each thing that is missing or different.
+        problems: One message per incompatibility.
     """
 
     def __init__(self, problems: Sequence[str]) -> None:
@@ -518,17 +523,17 @@ class OutboxSchemaError(InfrastructureError):
 
 
 class EventGapError(InfrastructureError):
-    """Events of an aggregate have not been handled yet, and this one must not go before them.
+    """An event arrived before earlier events of its aggregate were handled.
 
-    Deliver it again, later. It was not handled, and there is no mark.
+    The event was neither handled nor recorded in the inbox. Redeliver it later.
 
     Attributes:
-        subscriber: Whose order it is.
-        message_id: The event that came too soon.
+        subscriber: The subscriber that received the event.
+        message_id: Id of the event that arrived early.
         aggregate: Type and id of its aggregate.
-        place: Its place in the aggregate's history.
-        previous: The place of the last event before it.
-        last: The place of the last event that was handled; empty: none was.
+        place: Sequence position of the event.
+        previous: Sequence position of the preceding event.
+        last: Sequence position of the last handled event, or empty if there is none.
     """
 
     retryable: ClassVar[bool] = True
@@ -561,14 +566,14 @@ class EventGapError(InfrastructureError):
 
 
 class UnplacedEventError(InfrastructureError):
-    """An inbox goes by an event's place in the history of its aggregate, and it has none.
+    """The inbox requires a sequence position, but the event has none.
 
-    It was not handled. Where such events are to be expected, give the inbox another one for them.
+    The event was not handled. If such events are expected, configure a fallback inbox for them.
 
     Attributes:
-        subscriber: Who was to handle it.
-        message_id: The event.
-        reason: Why it has no place.
+        subscriber: The subscriber that received the event.
+        message_id: The event's id.
+        reason: Why the event has no sequence position.
     """
 
     def __init__(self, subscriber: str, message_id: str, reason: str) -> None:
@@ -584,12 +589,12 @@ class UnplacedEventError(InfrastructureError):
 
 
 class AclError(InfrastructureError):
-    """A call of another system failed, at the gateway that speaks its language.
+    """A call to an external system failed in its gateway (anti-corruption layer).
 
     Attributes:
-        system: The other system.
-        operation: What it was asked for.
-        reason: What went wrong; ``__cause__`` is what its client raised.
+        system: Name of the external system.
+        operation: The requested operation.
+        reason: Description of the failure. ``__cause__`` holds the client's exception.
     """
 
     def __init__(self, system: str, operation: str, reason: str) -> None:
@@ -603,37 +608,37 @@ class AclError(InfrastructureError):
 
 
 class AclConversionError(AclError):
-    """Our request cannot be said in the other system's words, or its answer in ours.
+    """A request to an external system, or its response, cannot be converted.
 
-    A request that cannot be converted was not sent. An answer that cannot be converted is one:
-    what was asked for has been done.
+    If converting the request failed, it was not sent. If converting the response failed, the
+    operation has already been performed.
     """
 
 
 class AclCommunicationError(AclError):
-    """The other system did not answer, and the same call may be made again without harm."""
+    """The external system did not respond, and the call is safe to retry."""
 
     retryable: ClassVar[bool] = True
 
 
 class AclOutcomeUnknownError(AclError):
-    """The other system did not answer; what was asked for may have been done, or may yet be.
+    """The external system did not respond, and the operation may have run or may still run.
 
-    Not to be repeated blindly: find out, or have a person find out.
+    Determine the outcome, manually if necessary, before retrying.
     """
 
 
 class AclRefusedError(AclError):
-    """The other system has understood, and says no. Nothing was done."""
+    """The external system understood the request and rejected it. Nothing was changed."""
 
 
 class BroadcastError(InfrastructureError):
-    """A message for other systems was not sent.
+    """A message for external systems could not be sent.
 
     Attributes:
         message_type: Stable name of the message.
-        message_id: Its id; the same call sends the same id again.
-        reason: What went wrong.
+        message_id: The message id, which stays the same when the call is retried.
+        reason: Description of the failure.
     """
 
     def __init__(self, message_type: str, message_id: str, reason: str) -> None:
@@ -647,14 +652,11 @@ class BroadcastError(InfrastructureError):
 
 
 class BroadcastEnvelopeError(BroadcastError):
-    """The message cannot be written, or will never be taken; it was not sent.
-
-    Retrying cannot help.
-    """
+    """The message cannot be serialized or was permanently rejected. It was not sent."""
 
 
 class BroadcastSendError(BroadcastError):
-    """The message was not confirmed. It may have been delivered: send it again."""
+    """The message was not confirmed. Retry, although it may have been delivered."""
 
     retryable: ClassVar[bool] = True
 

@@ -1,13 +1,4 @@
-"""Hooks of attrs classes and dataclasses, generic ones too.
-
-Hooks of unions: ``X | None``, and ``Card | Transfer``, which is tagged.
-
-    None, str, bool, float, int     as they are: JSON tells them apart
-    an attrs class or dataclass     {"_type": "Card", "number": "42"}
-    anything else, large integers   {"_type": "Decimal", "_value": "1.10"}
-
-The tag is the class's bare name, looked up among the classes that the annotation names.
-"""
+"""Hooks for attrs classes and dataclasses, including generic ones, and for unions."""
 
 import contextlib
 import dataclasses
@@ -40,12 +31,12 @@ _Field = Any  # an attribute of attrs, or a field of a dataclass
 
 
 def has_fields(kind: object) -> bool:
-    """Tell whether it is an attrs class or a dataclass."""
+    """Return whether ``kind`` is an attrs class or a dataclass."""
     return isinstance(kind, type) and (attrs.has(kind) or dataclasses.is_dataclass(kind))
 
 
 def class_hooks(annotation: Annotation, converter: Converter) -> Hooks:
-    """Return the hooks of a class: its values become objects, their members its fields."""
+    """Return hooks that convert a class to and from a JSON object with one member per field."""
     owner = owner_of(annotation)
     fields = fields_of(annotation)
     for field in fields:
@@ -102,7 +93,7 @@ def has_hidden_field(annotation: Annotation) -> bool:
 
 
 def fields_of(annotation: Annotation) -> list[_Field]:
-    """Return the fields of a class, those of a generic one such as ``Box[int]`` with its types.
+    """Return the fields of a class, with type arguments such as ``Box[int]`` substituted.
 
     Raises:
         UnfitError: It is an entity, or a field cannot be restored from a payload.
@@ -128,7 +119,7 @@ def _raw_fields(owner: Annotation) -> tuple[_Field, ...]:
 
 
 def _check_constructor(owner: type, fields: list[_Field]) -> None:
-    """Refuse a class that cannot be made of its fields: one with an ``__init__`` of its own."""
+    """Reject a class whose custom ``__init__`` does not accept its fields."""
     try:
         inspect.signature(owner).bind(**{field.alias: None for field in fields})
     except TypeError as error:
@@ -155,7 +146,7 @@ def _field(raw: _Field, hints: Mapping[str, object], arguments: Mapping[object, 
 
 
 def _type_arguments(annotation: Annotation) -> dict[object, object]:
-    """What the type variables of a generic class and its bases stand for."""
+    """Map the type variables of a generic class and its bases to their arguments."""
     owner = owner_of(annotation)
     found: dict[object, object] = {}
     for parent in getattr(owner, "__orig_bases__", ()):
@@ -185,7 +176,16 @@ _TOLD_APART = (str, bool, int, float)
 
 
 def union_hooks(arguments: tuple[Annotation, ...], converter: Converter) -> Hooks:
-    """Return the hooks of a union of these types."""
+    """Return the hooks for a union.
+
+    ``X | None`` needs no tag. Values of a union such as ``Card | Transfer`` are written as::
+
+        None, str, bool, float, int     untagged, because JSON distinguishes them
+        an attrs class or dataclass     {"_type": "Card", "number": "42"}
+        anything else, large integers   {"_type": "Decimal", "_value": "1.10"}
+
+    The tag is the unqualified class name. It is looked up only among the union's members.
+    """
     others = [each for each in arguments if each is not type(None)]
     if len(others) == 1:
         write = converter.get_unstructure_hook(others[0])
@@ -218,7 +218,7 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
                 return by_kind[kind].write(value)
         return unexpected(value, expected)
 
-    def read(raw: Any, _: object) -> object:  # noqa: ANN401  # what orjson has read
+    def read(raw: Any, _: object) -> object:  # noqa: ANN401  # parsed JSON
         if type(raw) in _TOLD_APART and type(raw) in by_kind:
             return by_kind[type(raw)].read({VALUE: raw}, None)
         if type(raw) is dict and TAG not in raw:
@@ -232,7 +232,7 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
 
 
 def _member(annotation: Annotation, converter: Converter) -> tuple[type, Hooks]:
-    """Return the class of a union's type, and hooks that write the tag beside its values."""
+    """Return the class of a union member, and hooks that add its tag."""
     kind = owner_of(meant(annotation))
     if not isinstance(kind, type):
         raise UnfitError(f"{annotation!r} cannot be part of a union")
@@ -253,7 +253,7 @@ def _member(annotation: Annotation, converter: Converter) -> tuple[type, Hooks]:
     return kind, Hooks(lambda value: _with_value(kind, write(value)), read_value)
 
 
-def _with_fields(kind: type, written: Any) -> object:  # noqa: ANN401  # an object or a refusal
+def _with_fields(kind: type, written: Any) -> object:  # noqa: ANN401  # a dict or an error
     return {TAG: kind.__name__, **written} if type(written) is dict else written
 
 

@@ -1,4 +1,4 @@
-"""Hooks of containers: list, tuple, set, frozenset, dict; and of plain JSON."""
+"""Hooks for list, tuple, set, frozenset, dict and untyped JSON values."""
 
 import typing
 from collections.abc import Iterable
@@ -25,13 +25,13 @@ CONTAINERS = (list, tuple, set, frozenset, dict)
 
 @attrs.frozen
 class Key:
-    """What a dict's keys are annotated with. JSON has text only, so their hooks are others."""
+    """The annotation of a dict key. Keys need separate hooks because JSON keys are strings."""
 
     annotation: Annotation
 
 
 def container_hooks(annotation: Annotation, converter: Converter) -> Hooks:
-    """Return the hooks of ``list[int]``, ``tuple[int, str]``, ``dict[str, int]`` or such."""
+    """Return the hooks for a container type such as ``list[int]`` or ``dict[str, int]``."""
     kind, arguments = owner_of(annotation), typing.get_args(annotation)
     if kind is dict:
         return _dict_hooks(converter, *(arguments or (str, Any)))
@@ -41,12 +41,12 @@ def container_hooks(annotation: Annotation, converter: Converter) -> Hooks:
 
 
 def checked_hooks(annotation: Annotation, converter: Converter, segment: str) -> Hooks:
-    """Return the hooks of a part; an error says which part it is."""
+    """Return the hooks for a nested type, adding ``segment`` to the path of any error."""
     try:
         write = converter.get_unstructure_hook(annotation)
         return Hooks(write, converter.get_structure_hook(annotation))
     except UnfitError as error:
-        raise error.at(segment)  # noqa: B904  # the same error, further out
+        raise error.at(segment)  # noqa: B904  # re-raises the same error
 
 
 def _items_hooks(converter: Converter, kind: type[Any], item: Annotation) -> Hooks:
@@ -142,7 +142,7 @@ def _entries(value: dict[Any, Any], write_key: Write, write_item: Write) -> obje
     return entries
 
 
-def _write_plain(value: Any) -> object:  # noqa: ANN401  # whatever there is
+def _write_plain(value: Any) -> object:  # noqa: ANN401  # any value
     kind = type(value)
     if kind is list:
         return _written_items(map(_write_plain, value))
@@ -155,5 +155,5 @@ def _write_plain(value: Any) -> object:  # noqa: ANN401  # whatever there is
     return unexpected(value, "a plain JSON value (annotate the field to use other types)")
 
 
-# what JSON itself has, and nothing that looks like it
+# Untyped fields accept only the exact JSON types, not their subclasses.
 PLAIN: dict[Any, Hooks] = dict.fromkeys((Any, object), Hooks(_write_plain, lambda raw, _: raw))

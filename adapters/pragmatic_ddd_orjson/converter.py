@@ -1,8 +1,8 @@
-"""The converter: which types events may hold, and the hooks of each, made once.
+"""The converter that builds and caches the hooks for each supported type.
 
-cattrs knows how to take classes apart, put them together and say where that failed. It is also
-kind: it makes a list of any text and an int of any float, and finds for ``Colour(str, Enum)`` the
-hook of ``str``. An event must come back as it was, so here a type has its own hook or none.
+cattrs converts classes field by field and reports where that failed, but its defaults are lenient:
+it coerces a string to a list and a float to an int, and uses the ``str`` hook for
+``Colour(str, Enum)``. Events must round-trip exactly, so a type without its own hook is rejected.
 """
 
 import enum
@@ -31,11 +31,11 @@ _CONCRETE = "list[...], tuple[..., ...], dict[..., ...], set[...] or frozenset[.
 
 @attrs.frozen
 class TextFormat:
-    """How values of a class of your own are written: as one exact text.
+    """A lossless string representation for a custom class.
 
     Attributes:
-        write: From a value to its text; a ``ValueError`` refuses the value.
-        read: From that text to an equal value; a ``ValueError`` refuses the text.
+        write: Converts a value to a string. Raises ``ValueError`` to reject the value.
+        read: Converts the string back to an equal value. Raises ``ValueError`` to reject it.
     """
 
     write: Callable[[Any], str]
@@ -47,10 +47,10 @@ class TextFormat:
 
 
 class ValueCodecs(Converter):
-    """A cattrs converter that is strict. Safe to share between threads.
+    """A strict, thread-safe cattrs converter.
 
     Args:
-        text_formats: Classes beyond those that are known, such as a ULID of some library.
+        text_formats: Formats for additional classes, such as a third-party ULID type.
     """
 
     def __init__(self, *, text_formats: Mapping[type, TextFormat] | None = None) -> None:
@@ -66,22 +66,22 @@ class ValueCodecs(Converter):
         self._lock = threading.RLock()
 
     def hooks(self, annotation: Annotation) -> Hooks:
-        """Return both directions for an annotation, of an event class for instance.
+        """Return the write and read hooks for an annotation, such as an event class.
 
         Raises:
-            UnfitError: Some type in it cannot be written so that it comes back.
+            UnfitError: The annotation contains a type that cannot be serialized without loss.
         """
         with self._lock:
             return self._hooks.get(annotation) or self._made(annotation)
 
     def codec(self, kind: type[T]) -> ValueCodec[T]:
-        """Return what writes and reads values of one type, as they are written in events.
+        """Return a codec that converts values of one type in the same format as event fields.
 
         Args:
             kind: A class, or an annotation such as ``tuple[Money, ...]``.
 
         Raises:
-            TypeError: Some type in it cannot be written so that it comes back.
+            TypeError: The annotation contains a type that cannot be serialized without loss.
         """
         try:
             hooks = self.hooks(kind)
@@ -114,7 +114,7 @@ class ValueCodecs(Converter):
         type: Annotation,  # noqa: A002  # its name in cattrs
         cache_result: bool = True,  # noqa: FBT001, FBT002  # as above
     ) -> Callable[[Any], Any]:
-        """Return what writes a type, for the functions that cattrs generates."""
+        """Return a type's write hook, for the functions that cattrs generates."""
         return self.hooks(type).write
 
     def get_structure_hook(
@@ -122,17 +122,17 @@ class ValueCodecs(Converter):
         type: Annotation,  # noqa: A002  # its name in cattrs
         cache_result: bool = True,  # noqa: FBT001, FBT002  # as above
     ) -> Callable[[Any, Any], Any]:
-        """Return what reads a type, for the functions that cattrs generates."""
+        """Return a type's read hook, for the functions that cattrs generates."""
         return self.hooks(type).read
 
     def _made(self, annotation: Annotation) -> Hooks:
         made: list[Hooks] = []
         try:
-            # For a type inside itself, such as a tree's node.
+            # A placeholder for recursive types, such as a tree node.
             self._hooks[annotation] = _later(made)
             made.append(self._make(meant(annotation)))
-        except BaseException:  # an interrupt, too: the next one who asks must not find an empty one
-            self._hooks = dict(self._given)  # the others may need the one that failed
+        except BaseException:  # even an interrupt must not leave the placeholder in the cache
+            self._hooks = dict(self._given)  # other cached hooks may refer to the failed one
             raise
         self._hooks[annotation] = made[0]
         return made[0]

@@ -1,7 +1,7 @@
-"""Event types: which class an event's stable name and version stand for in this process.
+"""The registry that maps stable event names and versions to classes.
 
-Names that come from the database or a broker are looked up here and nowhere else; nothing is
-imported or executed because a message says so.
+Names from the database or a broker are only looked up here. Message content never causes code to be
+imported or executed.
 """
 
 import warnings
@@ -23,16 +23,16 @@ Upcaster = Callable[[dict[str, Any]], dict[str, Any]]
 
 @attrs.define(init=False)
 class EventTypeRegistry:
-    """The event classes that this process can read. Fill it in the composition root.
+    """The event classes that this process can deserialize. Populate it at startup.
 
     Args:
-        event_types: Classes to register at once; more may be registered later.
+        event_types: The initial classes. More can be registered later.
 
     Attributes:
-        codecs: How the values in events are written and read.
+        codecs: The converter for field values.
 
     Raises:
-        EventTypeError: As for ``register``.
+        EventTypeError: See ``register``.
     """
 
     codecs: ValueCodecs
@@ -46,13 +46,13 @@ class EventTypeRegistry:
         self.register(*event_types)
 
     def register(self, *event_types: type[DomainEvent]) -> None:
-        """Make classes known by their names and their aliases: all of them, or none.
+        """Register classes under their names and aliases.
 
         Registering a class again has no effect.
 
         Raises:
-            EventTypeError: A class has no name, its name or an alias is taken, or a field has
-                a type that cannot be written so that it comes back. Nothing was registered.
+            EventTypeError: A class has no name, its name or an alias is already in use, or a field
+                has an unsupported type. None of the classes was registered.
         """
         added: dict[str, type[DomainEvent]] = {}
         for event_type in event_types:
@@ -70,19 +70,19 @@ class EventTypeRegistry:
     def register_upcaster(
         self, event_type: type[DomainEvent], from_version: int, upcaster: Upcaster
     ) -> None:
-        """Register the step from one version of an event's payload to the next.
+        """Register a function that upgrades a payload from one version to the next.
 
-        A class of version 3 needs the steps from 1 and from 2. A step may raise an error
-        for payloads that cannot exist any more.
+        A class at version 3 needs upcasters from versions 1 and 2. An upcaster may raise an error
+        if payloads of its version can no longer occur.
 
         Args:
-            event_type: The class, registered before.
-            from_version: The version that the step takes.
+            event_type: A registered event class.
+            from_version: The version of the upcaster's input.
             upcaster: Takes the payload as plain JSON, and returns the next version's.
 
         Raises:
-            EventTypeError: The class is not registered, has no such older version, or the
-                step is registered already. Nothing was registered.
+            EventTypeError: The class is not registered, ``from_version`` is not an older version,
+                or it already has an upcaster. Nothing was registered.
             TypeError: The upcaster is not synchronous.
         """
         owner = f"{event_type.__qualname__}, from version {from_version}"
@@ -102,7 +102,7 @@ class EventTypeRegistry:
         """Check that every older version of every class can be read.
 
         Raises:
-            EventTypeError: Steps are missing; names them all.
+            EventTypeError: Upcasters are missing. The message lists all of them.
         """
         missing = [
             f"{event_type.__qualname__} from version {version}"
@@ -136,11 +136,11 @@ class EventTypeRegistry:
             warnings.warn(conflict, RuntimeWarning, stacklevel=3)
 
     def knows(self, event_type: str) -> bool:
-        """Say whether a name, or a former name, is registered."""
+        """Return whether a name or alias is registered."""
         return event_type in self._types
 
     def find(self, event_type: str, event_version: int) -> type[DomainEvent]:
-        """Return the class for a name, or a former name, if it knows that version.
+        """Return the class for a name or alias, if it supports the given version.
 
         Raises:
             UnknownEventTypeError: The name is not registered, or the version is newer.
@@ -151,10 +151,10 @@ class EventTypeRegistry:
         return found
 
     def upcasters(self, event_type: type[DomainEvent], from_version: int) -> list[Upcaster]:
-        """Return the steps from a version to the class's own, the oldest first.
+        """Return the upcasters from ``from_version`` to the current version, oldest first.
 
         Raises:
-            KeyError: A step is missing; the key is its class and version.
+            KeyError: An upcaster is missing. The key is its class and version.
         """
         versions = range(from_version, event_type.event_version)
         return [self._upcasters[event_type, version] for version in versions]

@@ -1,4 +1,4 @@
-"""Hooks: how values of one type are written as JSON and read back, both strict.
+"""Hooks, the strict JSON writer and reader of a type, and their error reporting.
 
 A reader raises an ``UnfitError`` and a writer returns one. Each container stops at its first error
 and adds its part of the path, so rejecting a value costs no more than accepting it.
@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Self
 
 from cattrs import ClassValidationError
 
-# A class, or what ``typing`` makes of one: neither has a type of its own.
+# A class or a ``typing`` construct; they have no common static type.
 Annotation = Any
 Write = Callable[[Any], Any]
 Read = Callable[[Any, Any], Any]
@@ -20,11 +20,11 @@ _MAX_REASON_LENGTH = 500
 
 
 class Hooks(NamedTuple):
-    """Both directions for one type.
+    """The writer and reader of one type.
 
     Attributes:
-        write: From a value to what orjson writes as it is, or to an ``UnfitError``.
-        read: From what orjson has read, and the annotation, to a value.
+        write: Converts a value to JSON-compatible data, or returns an ``UnfitError``.
+        read: Converts parsed JSON and its annotation to a value.
     """
 
     write: Write
@@ -32,7 +32,7 @@ class Hooks(NamedTuple):
 
 
 def exact_hooks(kind: type, write: Write, raw_kind: type, read: Read) -> Hooks:
-    """Return hooks that see values of exactly that class, and JSON of exactly that kind."""
+    """Return hooks that accept only values of exactly ``kind`` and JSON of ``raw_kind``."""
 
     def write_exact(value: object) -> object:
         return write(value) if type(value) is kind else unexpected(value, kind.__name__)
@@ -61,13 +61,13 @@ class UnfitError(Exception):
         self._redacted_reason = redacted or reason
 
     def at(self, segment: str) -> Self:
-        """Note that a type was found inside another one: ``.name`` or ``[]``."""
+        """Prepend a segment such as ``.name`` or ``[]`` to the path."""
         self.path = segment + self.path
         self._redacted_path = segment + self._redacted_path
         return self
 
     def at_key(self, key: object) -> Self:
-        """Note that it was found in a dict. The key is data, so it is redacted like a value."""
+        """Prepend a dict key to the path. The key is data, so it is redacted like a value."""
         shown = _short(key) if isinstance(key, int) else f"{key!r:.60}"
         self.path = f"[{shown}]{self.path}"
         self._redacted_path = f"[...]{self._redacted_path}"
@@ -79,17 +79,17 @@ class UnfitError(Exception):
 
 
 class Entries(dict[Any, Any]):
-    """The entries of a dict, as opposed to the fields of a class; ``keys_before`` are its keys."""
+    """A serialized dict, as opposed to a class. Keeps the original keys for error paths."""
 
     keys_before: list[object]
 
 
 class Tagged(dict[str, Any]):
-    """A value beside its tag, which is no part of a path."""
+    """A tagged union value. The wrapper is omitted from error paths."""
 
 
 def unexpected(value: object, expected: str) -> UnfitError:
-    """Return the refusal of what is not as its annotation says."""
+    """Return the error for a value that does not match its annotation."""
     received = type(value).__name__
     return UnfitError(
         f"expected {expected}, got {received} {_short(value)}",
@@ -105,7 +105,7 @@ def _short(value: object) -> str:
 
 
 def owner_of(annotation: Annotation) -> Annotation:
-    """Return ``list`` for ``list[int]``, and whatever takes no arguments as it is."""
+    """Return ``list`` for ``list[int]``, and a non-generic annotation unchanged."""
     origin: Annotation = typing.get_origin(annotation)
     return annotation if origin is None else origin
 

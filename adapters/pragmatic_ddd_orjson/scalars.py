@@ -1,18 +1,20 @@
-"""Hooks of values without parts: text, numbers, times, ids, bytes.
+"""Hooks for scalars, enums and literals.
 
-    str, bool, float    as JSON has them
-    int                 a JSON number up to 53 bits, which every reader keeps exactly; else text
-    Decimal             text with its exponent: "1.10", "-0", "1E+2"
-    datetime            ISO 8601 with its offset: "2026-01-02T03:04:05.000006+09:00"
+Scalars are written as follows::
+
+    str, bool, float    the native JSON type
+    int                 a number up to 53 bits, which every parser preserves; else a string
+    Decimal             a string that preserves the exponent: "1.10", "-0", "1E+2"
+    datetime            ISO 8601 with the offset: "2026-01-02T03:04:05.000006+09:00"
     date, time          ISO 8601
     timedelta           ISO 8601 in seconds: "PT90.5S", "-PT1S"
     UUID                36 characters
     bytes               base64
 
-A subclass of Decimal, UUID, date, datetime, time or timedelta (database drivers and libraries
-that freeze the time have some) is written if its text reads back equal; it comes back as the
-annotated class. An aware datetime comes back with its offset instead of its zone's name: the same
-moment, also in the hour that a zone has twice, or not at all, where Python's ``==`` denies it.
+Database drivers and time-freezing libraries subclass Decimal, UUID and the date and time types.
+Such a value is accepted if it round-trips to an equal value, and is read back as the annotated
+class. An aware datetime is read back with a fixed offset instead of its named zone. It is the same
+instant, although ``==`` is false for times that a DST transition repeats or skips.
 """
 
 import base64
@@ -39,13 +41,13 @@ def text_hooks(
     read: Callable[[str], Any],
     equal: Callable[[Any, Any], bool] = operator.eq,
 ) -> Hooks:
-    """Return the hooks of a class whose values have one exact text.
+    """Return the hooks for a class with a lossless string representation.
 
     Args:
         kind: The class.
-        write: From a value to its text; ``ValueError`` refuses it.
-        read: From that text to an equal value; ``ValueError`` refuses the text.
-        equal: Whether two values, one of them of a subclass, are the same.
+        write: Converts a value to a string, or raises ``ValueError``.
+        read: Converts the string back to an equal value, or raises ``ValueError``.
+        equal: Compares a subclass instance with its round-tripped value.
     """
     invalid = (
         f"expected a valid {kind.__name__}{' with a time zone' if kind is dt.datetime else ''}"
@@ -115,7 +117,7 @@ def read_int(raw: object, _: object, expected: str = "int") -> int:
 
 
 def _write_float(value: object) -> object:
-    if type(value) is not float:  # type checkers let an int in: it stays one
+    if type(value) is not float:  # type checkers accept an int, which stays an int
         return _write_int(value) if type(value) is int else unexpected(value, "float")
     return value if math.isfinite(value) else UnfitError(f"expected a finite float, got {value}")
 
@@ -137,7 +139,7 @@ def _aware(value: dt.datetime) -> dt.datetime:
 
 
 def _is_same_moment(one: dt.datetime, other: dt.datetime) -> bool:
-    """Compare; ``==`` is false for times of two zones in an hour that one of them has twice."""
+    """Compare local time and offset; ``==`` is false across zones in a repeated DST hour."""
     has_same_offset = one.utcoffset() == other.utcoffset()
     return has_same_offset and one.replace(tzinfo=None) == other.replace(tzinfo=None)
 
@@ -206,7 +208,7 @@ def enum_hooks(kind: type[enum.Enum], *, as_keys: bool = False) -> Hooks:
 
 
 def literal_hooks(choices: Iterable[object]) -> Hooks:
-    """Return the hooks of a ``Literal``; 1, True and an enum's member stay apart."""
+    """Return the hooks of a ``Literal``; 1, True and an enum member are distinct."""
     encoded = {(type(choice), choice): _encoded(choice) for choice in choices}
     return _choice_hooks(encoded, f"one of {[choice for _, choice in encoded]}")
 

@@ -1,4 +1,4 @@
-"""Events as JSON, by orjson and cattrs: exact, checked, and driven by annotations."""
+"""A strict, annotation-driven JSON event serializer based on orjson and cattrs."""
 
 import re
 from typing import Any
@@ -22,10 +22,11 @@ _OUT_OF_MEMORY = re.compile(r"\bmemory\b")
 
 @attrs.frozen
 class OrjsonEventSerializer:
-    """Writes what comes back equal and of the same type, and refuses the rest by its field.
+    """Serializes events as JSON, preserving values and types exactly.
 
-    The payload is one JSON object, its members in the order of the event's fields. A reader
-    passes over members that it does not know; fields with a default may be missing.
+    A value that would not round-trip is rejected with an error that names the field. The payload is
+    a JSON object with members in field order. When deserializing, unknown members are ignored and
+    fields with a default may be missing.
 
     Attributes:
         registry: The classes that can be read. Writing needs no registration, but a class cannot

@@ -1,23 +1,7 @@
-"""Aggregate roots: the entities that guard a boundary of consistency and raise events.
+"""Aggregate roots and the events, operations and broken rules that they collect.
 
-    class Order(AggregateRoot, name="shop.order"):
-        total: Money
-        paid: bool = False
-
-        def pay(self) -> None:
-            self.paid = True
-            self.collect_event(OrderPaid(aggregate_id=self.id, total=self.total))
-
-Plain classes, classes that SQLAlchemy maps imperatively, and declarative ones all work; an
-instance that an ORM loaded without calling ``__init__`` collects events like any other.
-
-Business methods collect events, record operations and note broken rules. What is left of that is
-the business of whoever stores the aggregate: see ``pragmatic_ddd.domain.aggregate``.
-
-What an aggregate holds for as long as a unit of work lasts, for those who store it.
-
-Units of work, sessions and repositories use it; business methods and their callers have no need
-to. Events are in ``AggregateRoot.triggered_events``.
+The module-level functions give units of work, sessions and repositories access to this pending
+state. Business code does not need them.
 """
 
 import copy
@@ -48,10 +32,10 @@ EventsMark = tuple[DomainEvent | EventFactory, ...]
 
 @attrs.define(eq=False)
 class TriggeredEvents:
-    """Raised events in the order in which they were raised, ready ones and deferred ones.
+    """An aggregate's pending events, in the order they were raised.
 
-    A deferred event is a factory: it is called once, when the events are drained, because
-    what it needs (an id that the database gives) does not exist before.
+    A deferred event is held as a factory and built once, when the events are drained, because it
+    needs a value that does not exist earlier, such as a database-generated id.
     """
 
     _items: list[DomainEvent | EventFactory] = attrs.field(factory=list, init=False)
@@ -73,43 +57,43 @@ class TriggeredEvents:
         self._items.append(factory)
 
     def snapshot(self) -> tuple[DomainEvent, ...]:
-        """Return the events that are ready, without the deferred ones; nothing is removed."""
+        """Return the pending events, excluding deferred ones, without removing them."""
         return tuple(item for item in self._items if isinstance(item, DomainEvent))
 
     def drain(self) -> list[DomainEvent]:
         """Remove and return all events; deferred ones are built now.
 
         Raises:
-            Exception: Whatever a factory raises; then every event is still here.
+            Exception: Any exception from a factory. No event is removed in that case.
         """
         drained = [item if isinstance(item, DomainEvent) else item() for item in self._items]
         self._items.clear()
         return drained
 
     def remove(self, event_type: type[DomainEvent]) -> int:
-        """Remove the ready events of that class and its subclasses; return how many."""
+        """Remove non-deferred events of a class and its subclasses, and return their number."""
         before = len(self._items)
         self._items = [item for item in self._items if not isinstance(item, event_type)]
         return before - len(self._items)
 
     def mark(self) -> EventsMark:
-        """Return what to ``reset`` to if the transaction that drains the events fails."""
+        """Return a checkpoint to pass to ``reset`` if the storing transaction fails."""
         return tuple(self._items)
 
     def reset(self, mark: EventsMark) -> None:
-        """Go back to a mark: the events of a transaction that did not happen are raised again."""
+        """Restore a checkpoint, so the events of a rolled-back transaction are pending again."""
         self._items = list(mark)
 
     def drop_first(self, count: int) -> None:
-        """Drop the first ``count`` events: they are stored."""
+        """Remove the first ``count`` events after they have been stored."""
         del self._items[:count]
 
     def cut_back(self, count: int) -> None:
-        """Keep the first ``count`` events: what was raised after them never happened."""
+        """Keep the first ``count`` events and discard the rest."""
         del self._items[count:]
 
 
-# Under which names an instance holds what lasts as long as a unit of work.
+# Instance attributes that hold the pending state of a unit of work.
 EVENTS = "_triggered_events"
 OPERATIONS = "_triggered_operations"
 BROKEN_RULES = "_broken_rules"
@@ -117,21 +101,33 @@ OBSERVER = "_collection_observer"
 
 
 class AggregateRoot(Entity):
-    """An entity that other objects hold by id only, and that is stored as one.
+    """The root entity of a consistency boundary, stored as a unit and referenced only by id.
+
+    Business methods change the state and raise events::
+
+        class Order(AggregateRoot, name="shop.order"):
+            total: Money
+            paid: bool = False
+
+            def pay(self) -> None:
+                self.paid = True
+                self.collect_event(OrderPaid(aggregate_id=self.id, total=self.total))
+
+    Subclasses may be plain classes or be mapped by SQLAlchemy, imperatively or declaratively.
+    Instances that an ORM loads without calling ``__init__`` also collect events.
 
     Business methods call ``collect_event``, ``collect_event_later``, ``record_operation`` and
-    ``add_broken_rule``; rules and tests read ``triggered_events``, ``triggered_operations`` and
-    ``broken_rules``. ``mark_new`` is for copies, ``trigger_data_sync_hook`` to be overridden, and
-    ``clear_work_unit_state`` for repositories of your own.
+    ``add_broken_rule``. Rules and tests read ``triggered_events``, ``triggered_operations`` and
+    ``broken_rules``.
 
     Class keywords:
         name: Stable name, such as ``shop.order``; subclasses inherit it.
-        operations: The registry of its operations; subclasses inherit it. With one, an operation
-            that it does not list is refused, and so is an event without a cause.
+        operations: An ``OperationRegistry``; subclasses inherit it. If set, unregistered operations
+            and events without an operation are rejected.
 
     Attributes:
-        version: Number of the last stored change, from 1; 0 while it is new. Repositories and
-            the ORM raise it; your code does not.
+        version: Version of the last stored change, starting at 1, or 0 for a new aggregate.
+            Repositories and the ORM increment it; application code must not.
     """
 
     aggregate_name: ClassVar[str] = ""
@@ -167,41 +163,45 @@ class AggregateRoot(Entity):
 
     @property
     def is_new(self) -> bool:
-        """Whether it has never been stored."""
-        # One that was loaded by an ORM which maps no version has no such attribute.
+        """Whether the aggregate has never been stored."""
+        # The attribute is missing on a loaded instance if the ORM does not map it.
         return not getattr(self, "version", True)
 
     @property
     def old_version(self) -> int:
-        """The version that it was loaded or last stored with; 0 while it is new."""
+        """The version that was loaded or last stored, or 0 for a new aggregate."""
         return getattr(self, "version", None) or 0
 
     @property
     def new_version(self) -> int:
-        """The version that its next change is stored with, and that its events are stamped with.
+        """The version that the next change and its events will be stored with.
 
-        0 for one that was loaded by an ORM which maps no version.
+        This is 0 if the aggregate was loaded by an ORM that does not map ``version``.
         """
         return self.old_version + 1 if hasattr(self, "version") else 0
 
     def mark_new(self) -> None:
-        """Have it stored as a new one: a copy under another id, not what a session has loaded."""
+        """Reset the version, so that the aggregate is inserted as a new one.
+
+        Use this on a copy with a different id, not on an instance that a session has loaded.
+        """
         self.version = 0
 
     @property
     def broken_rules(self) -> tuple[BrokenRule, ...]:
-        """The rules that its business methods have found broken, in order.
+        """The broken rules recorded by business methods, in order.
 
-        Units of work and SQLAlchemy sessions with the outbox attached refuse to commit it.
+        If there are any, units of work and SQLAlchemy sessions with the outbox attached reject the
+        commit.
         """
         found: list[BrokenRule] = self.__dict__.get(BROKEN_RULES, [])
         return tuple(found)
 
     def add_broken_rule(self, message: MessageCode, **parameters: object) -> None:
-        """Note a broken rule and go on, where raising would hide the ones after it.
+        """Record a broken rule without raising, so that later rules are also checked.
 
         Raises:
-            TypeError: It is no message, or has other parameters.
+            TypeError: ``message`` is not a ``MessageCode``, or the parameters do not match it.
         """
         broken = BrokenRule(message, parameters)
         self._before_collecting()
@@ -209,18 +209,18 @@ class AggregateRoot(Entity):
 
     @property
     def triggered_operations(self) -> TriggeredOperations:
-        """The operations recorded since it was last stored, or its events were dropped."""
+        """The operations recorded since the aggregate was stored or its events were discarded."""
         operations: TriggeredOperations | None = self.__dict__.get(OPERATIONS)
         if operations is None:
             operations = self.__dict__[OPERATIONS] = TriggeredOperations()
         return operations
 
     def record_operation(self, operation: EntityOperation | str) -> None:
-        """Note which business operation it goes through: the cause of the events after it.
+        """Record a business operation as the cause of the events collected after it.
 
         Raises:
-            OperationError: It is not in the registry of the class; nothing was recorded.
-            TypeError: It is neither an operation nor the code of one.
+            OperationError: The operation is not in the class's registry. Nothing was recorded.
+            TypeError: The argument is neither an ``EntityOperation`` nor a valid code.
         """
         code = self._checked_operation(operation)
         self._before_collecting()
@@ -228,8 +228,8 @@ class AggregateRoot(Entity):
 
     @property
     def triggered_events(self) -> TriggeredEvents:
-        """The events raised since the last time that they were stored or dropped."""
-        # Made here, not in __init__, which an ORM does not call when it loads an instance.
+        """The events that have been raised but not yet stored or discarded."""
+        # Created here, not in __init__, which an ORM does not call when it loads an instance.
         events: TriggeredEvents | None = self.__dict__.get(EVENTS)
         if events is None:
             events = self.__dict__[EVENTS] = TriggeredEvents()
@@ -238,19 +238,19 @@ class AggregateRoot(Entity):
     def collect_event(
         self, event: DomainEvent, *, operation: EntityOperation | str | None = None
     ) -> None:
-        """Raise an event: it is stored with the aggregate's next change, or with neither.
+        """Raise an event, to be stored atomically with the aggregate's next change.
 
         Args:
             event: A fact about this aggregate. Its mutable values are copied, so changing them
                 afterwards does not change what is stored.
-            operation: The business operation that caused it. Where it is not named, the event's
-                own stands, and where that has none, the one recorded last.
+            operation: The business operation that caused the event. Defaults to the event's
+                ``operation_code``, then to the last recorded operation.
 
         Raises:
-            ForeignEventError: The event carries another id; nothing was collected.
-            OperationError: The class has a registry of operations, and the cause is not in it,
-                or there is none; nothing was collected.
-            TypeError: It is no event, or the aggregate's class has no name.
+            ForeignEventError: The event has another aggregate's id. Nothing was collected.
+            OperationError: The class has an operation registry, and the operation is missing or not
+                registered. Nothing was collected.
+            TypeError: ``event`` is not a ``DomainEvent``, or the aggregate's class has no name.
         """
         self._check(event)
         recorded = self._last_operation
@@ -262,15 +262,16 @@ class AggregateRoot(Entity):
     def collect_event_later(
         self, factory: EventFactory, *, operation: EntityOperation | str | None = None
     ) -> None:
-        """Raise an event that is built when it is stored, once the database has given ids.
+        """Raise an event that is built when it is stored, after the database has assigned ids.
 
         Args:
             factory: Called once, without arguments, in the storing transaction.
-            operation: As for ``collect_event``; what was recorded last is taken now, not then.
+            operation: See ``collect_event``. The last recorded operation is captured now, not when
+                the event is built.
 
         Raises:
-            OperationError: The named operation is not in the registry of the class. A cause that
-                is missing shows when the event is built.
+            OperationError: ``operation`` is not in the class's registry. A missing operation is
+                only detected when the event is built.
             TypeError: The aggregate's class has no name, or the factory is not synchronous.
         """
         recorded = self._last_operation
@@ -288,17 +289,17 @@ class AggregateRoot(Entity):
         self.triggered_events.add_later(build)
 
     def trigger_data_sync_hook(self) -> None:
-        """Bring derived fields up to date; called just before the aggregate is written.
+        """Update derived fields just before the aggregate is written.
 
-        Does nothing: override it for totals, counters and copies that must agree with the rest.
-        Repositories and SQLAlchemy sessions with the outbox attached call it. It may be called
-        more often than the aggregate is written, and when ``version`` is raised already.
+        The default does nothing. Override it to maintain totals, counters and denormalized values.
+        Repositories and SQLAlchemy sessions with the outbox attached call it, possibly more often
+        than the aggregate is written and after ``version`` has been incremented.
         """
 
     def clear_work_unit_state(self) -> None:
-        """Forget events, operations and broken rules: the unit of work is over.
+        """Discard pending events, operations and broken rules at the end of a unit of work.
 
-        What has stored the aggregate calls it. Events that are not stored are gone.
+        Custom persistence code calls this after storing the aggregate. Unstored events are lost.
         """
         self.triggered_events.cut_back(0)
         self.__dict__.pop(OPERATIONS, None)
@@ -351,7 +352,7 @@ CollectionObserver = Callable[[AggregateRoot], None]
 
 
 def has_collected(aggregate: AggregateRoot) -> bool:
-    """Say whether it holds events, operations or broken rules of a change not yet stored."""
+    """Return whether the aggregate has pending events, operations or broken rules."""
     held = vars(aggregate)
     events: TriggeredEvents | None = held.get(EVENTS)
     operations: TriggeredOperations | None = held.get(OPERATIONS)
@@ -359,10 +360,10 @@ def has_collected(aggregate: AggregateRoot) -> bool:
 
 
 def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | None) -> None:
-    """Have ``observer`` called before an event, an operation or a broken rule is noted.
+    """Call ``observer`` before the aggregate records an event, operation or broken rule.
 
-    A session keeps the aggregate alive from then on, and remembers how many events it had, so
-    that a savepoint can take back what was raised inside it. ``None`` ends that.
+    A session uses this to keep the aggregate alive and to note its event count, so that rolling
+    back a savepoint discards the events raised inside it. ``None`` removes the observer.
     """
     vars(aggregate)[OBSERVER] = observer
 
@@ -373,11 +374,11 @@ def observe_by_default(observer: CollectionObserver) -> None:
 
 
 def pull_broken_rules(aggregate: AggregateRoot) -> tuple[BrokenRule, ...]:
-    """Return the broken rules and forget them: who checks the aggregate deals with them."""
+    """Remove and return the broken rules. The caller is responsible for reporting them."""
     found: list[BrokenRule] = vars(aggregate).pop(BROKEN_RULES, [])
     return tuple(found)
 
 
 def forget_operations(aggregate: AggregateRoot) -> None:
-    """Forget the recorded operations: what they were part of is stored, or given up."""
+    """Discard the recorded operations after their change was stored or rolled back."""
     vars(aggregate).pop(OPERATIONS, None)

@@ -1,15 +1,4 @@
-"""Broken rules: which message, with which parameters; and the registries that list messages.
-
-class OrderRules(BrokenRuleRegistry):
-    NO_LINES = MessageCode("shop.order.no-lines", "an order has at least one line")
-    TOO_MANY = MessageCode("shop.order.too-many-lines", "at most {limit} lines, not {count}")
-
-Messages of rules: a stable code, and a text with named parameters.
-
-    MessageCode("shop.order.too-many-lines", "at most {limit} lines, not {count}")
-
-The code is what callers and translations rely on; the text may be reworded.
-"""
+"""Rule messages, their registries, and broken rules."""
 
 import string
 from collections.abc import Mapping
@@ -23,16 +12,20 @@ from pragmatic_ddd.errors import BrokenRuleError
 
 @attrs.frozen
 class MessageCode:
-    """A message that a rule gives when it is broken.
+    """The message that is reported when a rule is broken.
+
+    Callers and translations rely on the code, so the text can be reworded::
+
+        MessageCode("shop.order.too-many-lines", "at most {limit} lines, not {count}")
 
     Attributes:
         code: Stable name, such as ``shop.order.too-many-lines``.
-        template: The text, with parameters in braces as ``str.format`` has them, by name only.
-        parameters: The names of these parameters.
+        template: The text, with named ``str.format`` placeholders.
+        parameters: The placeholder names.
 
     Raises:
-        TypeError: The code is no name, or the template no text.
-        ValueError: The template is blank, or has braces that are no plain name.
+        TypeError: The code is not a valid name, or the template is not a string.
+        ValueError: The template is blank, or a placeholder is not a plain name.
     """
 
     code: str = attrs.field(validator=is_name)
@@ -51,8 +44,8 @@ class MessageCode:
         """Return the text with its parameters filled in.
 
         Raises:
-            TypeError: There are other parameters than the template names.
-            ValueError: One does not fit its place, as a word where digits are asked for.
+            TypeError: The parameters do not match the placeholders.
+            ValueError: A value is incompatible with its format specification.
         """
         if parameters.keys() != self.parameters:
             raise TypeError(
@@ -74,7 +67,7 @@ def _parameters_of(template: str, code: str) -> list[str]:
         raise ValueError(f"invalid template {template!r} of {code}: {error}") from error
     names = [(name, layout or "") for _, name, layout, _ in fields if name is not None]
     for name, layout in names:
-        # No attributes, items or nested fields: a text must not reach into what it is given.
+        # No attributes, items or nested fields: a template must not inspect its arguments.
         if not name.isidentifier() or "{" in layout:
             raise ValueError(
                 f"invalid template {template!r} of {code}: placeholder {{{name}}} must be a "
@@ -89,16 +82,16 @@ def _copied(parameters: Mapping[str, object]) -> dict[str, object]:
 
 @attrs.frozen
 class BrokenRule:
-    """A rule that does not hold.
+    """A violation of a rule.
 
     Attributes:
-        message: What the rule says.
-        parameters: What its text is about here, by name.
+        message: The rule's message.
+        parameters: Values for the message's placeholders, by name.
         text: The text with the parameters filled in.
 
     Raises:
-        TypeError: The message has other parameters.
-        ValueError: A parameter does not fit its place in the text.
+        TypeError: The parameters do not match the placeholders.
+        ValueError: A value is incompatible with its format specification.
     """
 
     message: MessageCode
@@ -117,14 +110,19 @@ class BrokenRule:
         return self.message.code
 
     def error(self) -> BrokenRuleError:
-        """Return the error that says so."""
+        """Return the corresponding ``BrokenRuleError``."""
         return BrokenRuleError(self.code, self.text, self.parameters)
 
 
 class BrokenRuleRegistry:
-    """The messages of a model, as attributes of a subclass.
+    """Base class for listing a model's rule messages.
 
-    A code that is there twice is refused when the class is made, with a ``TypeError``.
+    Declare the messages as class attributes::
+
+        class OrderRules(BrokenRuleRegistry):
+            NO_LINES = MessageCode("shop.order.no-lines", "an order has at least one line")
+
+    A duplicate code raises ``TypeError`` when the class is defined.
     """
 
     _messages: ClassVar[Mapping[str, MessageCode]] = {}
@@ -135,10 +133,10 @@ class BrokenRuleRegistry:
 
     @classmethod
     def messages(cls) -> tuple[MessageCode, ...]:
-        """Return all messages, in order; those of the bases first."""
+        """Return all messages in definition order, inherited ones first."""
         return tuple(cls._messages.values())
 
     @classmethod
     def find(cls, code: str) -> MessageCode | None:
-        """Return the message with that code, or ``None`` where there is none."""
+        """Return the message with the given code, or ``None``."""
         return cls._messages.get(code)

@@ -1,4 +1,6 @@
-"""Markers that say what a class of the domain is for, where readers see it and tools can list it.
+"""Markers that document the purpose of domain classes for readers and tools.
+
+They do not change a class's behaviour::
 
     @external_dependency("exchange rates, from the central bank")
     class IExchangeRates(IDependency, Protocol): ...
@@ -6,8 +8,6 @@
     @domain_service("what an order costs in the customer's currency")
     class OrderPricing(IDomainService):
         def __init__(self, rates: IExchangeRates) -> None: ...
-
-They document, and change nothing about how a class works.
 """
 
 from collections.abc import Callable
@@ -20,37 +20,37 @@ _INTENT = "__pragmatic_intent__"
 
 
 class IDomainService:
-    """Business behaviour that belongs to no single entity. It has no state of its own."""
+    """Marker for stateless business logic that does not belong to a single entity."""
 
 
 class IDependency:
-    """What the domain asks of the world outside, in the domain's own words."""
+    """Marker for an interface to an external system, expressed in domain terms."""
 
 
 def domain_service(description: str) -> Callable[[ClassT], ClassT]:
-    """Return a decorator that marks a domain service with what it does.
+    """Return a class decorator that attaches a description to a domain service.
 
     Raises:
         TypeError: The description is missing: ``@domain_service("...")``.
-        ValueError: It is blank.
+        ValueError: The description is blank.
     """
     return _marking(description)
 
 
 def external_dependency(description: str) -> Callable[[ClassT], ClassT]:
-    """Return a decorator that marks a dependency with what it brings, and from where.
+    """Return a class decorator that describes what a dependency provides, and its source.
 
     Raises:
         TypeError: The description is missing: ``@external_dependency("...")``.
-        ValueError: It is blank.
+        ValueError: The description is blank.
     """
     return _marking(description)
 
 
 def intents_in(module: ModuleType) -> dict[type, str]:
-    """Return what the marked classes of a module are for, in the order of the module.
+    """Return the descriptions of a module's decorated classes, in definition order.
 
-    Those that it defines, not those that it imports. A subclass is marked by itself.
+    Imported classes are excluded, and subclasses do not inherit a description.
     """
     return {
         value: vars(value)[_INTENT]

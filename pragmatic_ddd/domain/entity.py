@@ -1,9 +1,7 @@
-"""Entity: an object with an identity that outlives its values.
-
-The identity of mapped entities whose primary key is not just ``id``.
+"""Entities and their identity, including mapped primary keys other than ``id``.
 
 The core does not import SQLAlchemy. It reads the public ``__mapper__`` attribute of a mapped class,
-so these rules also hold in domain tests that create no outbox.
+so the identity rules also apply in domain tests that create no outbox.
 """
 
 import datetime as dt
@@ -115,32 +113,34 @@ def _canonical(value: object) -> str:
     return str(value)
 
 
-# What an entity has beside its fields.
+# Entity attributes that can be stored but are not attrs fields.
 MARKS = ("is_deleted", "created_at", "created_by", "updated_at", "updated_by")
 
 
 class Entity(MutableModel):
-    """Equal to another of exactly its class with the same id; without an id, to itself only.
+    """An object that is defined by its identity rather than by its values.
 
-    Entities with a composite primary key must also agree in each part that is set in both.
+    Two entities are equal if they have exactly the same class and the same id. An entity without an
+    id is equal only to itself. With a composite primary key, every part that is set on both
+    entities must also match.
 
-    The marks below are no fields: an instance has them once they are set, and until then reads
-    the class. Map columns of their names where they are to be stored, or annotate them as fields
-    of a subclass where its constructor is to take them.
+    The audit and soft-delete attributes are not fields: they have class-level defaults until they
+    are set. To store them, map columns with the same names. To pass them to the constructor,
+    annotate them in a subclass.
 
     Attributes:
-        id: The identity: text, UUID or integer; ``None`` until the database has given it.
-            A subclass may narrow the type by annotating ``id`` again.
-        is_deleted: Whether it counts as deleted, though it is still stored.
-        created_at: When it was made, by the application's clock.
-        created_by: Who made it.
-        updated_at: When it was last changed.
-        updated_by: Who changed it.
+        id: A string, UUID or integer, or ``None`` until the database assigns it. A subclass may
+            narrow the type by annotating ``id`` again.
+        is_deleted: Whether the entity is soft-deleted.
+        created_at: Creation time, from the application's clock.
+        created_by: The user who created the entity.
+        updated_at: Time of the last change.
+        updated_by: The user who made the last change.
     """
 
     id: Any  # any type of identity: a subclass narrows it
 
-    # Without annotations, so that attrs makes no fields of them: no instance pays for them.
+    # Not annotated, so attrs does not make them fields, and they cost nothing until they are set.
     is_deleted = False
     created_at = cast("dt.datetime | None", None)
     created_by = cast("str | None", None)
@@ -148,34 +148,34 @@ class Entity(MutableModel):
     updated_by = cast("str | None", None)
 
     def mark_created(self, at: dt.datetime, *, by: str | None = None) -> None:
-        """Note when it was made, and by whom; and that this is its last change.
+        """Set ``created_at`` and ``created_by``, as well as ``updated_at`` and ``updated_by``.
 
         Args:
-            at: The present instant, from the application's clock.
-            by: Who, as text.
+            at: The current time, from the application's clock.
+            by: The acting user.
 
         Raises:
-            ValueError: It is no instant with a time zone; nothing was noted.
+            ValueError: ``at`` is not a timezone-aware datetime. Nothing was changed.
         """
         self.mark_modified(at, by=by)
         self.created_at = at
         self.created_by = by
 
     def mark_modified(self, at: dt.datetime, *, by: str | None = None) -> None:
-        """Note when it was last changed, and by whom.
+        """Set ``updated_at`` and ``updated_by``.
 
         Args:
-            at: The present instant, from the application's clock.
-            by: Who, as text.
+            at: The current time, from the application's clock.
+            by: The acting user.
 
         Raises:
-            ValueError: It is no instant with a time zone; nothing was noted.
+            ValueError: ``at`` is not a timezone-aware datetime. Nothing was changed.
         """
         self.updated_at = _aware(at)
         self.updated_by = by
 
     def mark_deleted(self) -> None:
-        """Note that it counts as deleted; whoever asks for it has to leave it out."""
+        """Set ``is_deleted``. Your queries must filter out soft-deleted entities."""
         self.is_deleted = True
 
     def __repr__(self) -> str:
@@ -196,7 +196,7 @@ class Entity(MutableModel):
         return all(mine is None or theirs is None or mine == theirs for mine, theirs in parts)
 
     def __hash__(self) -> int:
-        """Hash by class and id; by object while the id is not set: put it into sets later."""
+        """Hash by class and id. The hash changes when the id is set, so add to sets after that."""
         identity = id_of(self)
         return object.__hash__(self) if identity is None else hash((type(self), identity))
 

@@ -1,40 +1,39 @@
-"""Enums that a database and a reader can both use: a stored value, a name to show, a sentence.
-
-    class OrderStatus(IEnumValue):
-        PLACED = "placed", "placed", "the customer has ordered, and nothing is paid"
-        PAID = "paid", "paid", "the money is here"
-
-    OrderStatus("paid") is OrderStatus.PAID
-
-An enum without names to show needs nothing of this: ``enum.StrEnum`` has values, too.
-"""
+"""Enums with a stored value, a display name and a description."""
 
 import enum
 from typing import Any, Self
 
 
 class IEnumValue(enum.Enum):
-    """An enum whose members are a value, a display name and, if need be, a description.
+    """An enum whose members have a value, a display name and an optional description.
 
-    The value is what is stored and what the enum is called with; it outlives a renamed member.
-    Two members with the same value are refused when the class is made, with a ``ValueError``.
+    The value is used for storage and lookup, so members can be renamed::
+
+        class OrderStatus(IEnumValue):
+            PLACED = "placed", "Placed", "ordered but not yet paid"
+            PAID = "paid", "Paid", "payment received"
+
+        OrderStatus("paid") is OrderStatus.PAID
+
+    A duplicate value raises ``ValueError`` when the class is defined. If you do not need display
+    names, use ``enum.StrEnum``.
 
     Attributes:
-        display_name: What a person reads.
-        description: What it means, in a sentence; may be empty.
+        display_name: The human-readable name.
+        description: An explanation of the member; may be empty.
     """
 
     display_name: str
     description: str
 
     def __new__(cls, value: object, display_name: str = "", description: str = "") -> Self:
-        """Make a member; its display name is its value, where none is given."""
+        """Create a member. The display name defaults to the value."""
         member = object.__new__(cls)
         member._value_ = value
         member.display_name = display_name or str(value)
         member.description = description
         return member
 
-    def __init_subclass__(cls, **options: Any) -> None:  # noqa: ANN401  # the enum's own
+    def __init_subclass__(cls, **options: Any) -> None:  # noqa: ANN401  # passed to Enum
         super().__init_subclass__(**options)
         enum.unique(cls)

@@ -1,11 +1,4 @@
-"""Domain events: business facts in the past tense, immutable, with a stable name.
-
-    class OrderPaid(DomainEvent, name="shop.order.paid", version=1):
-        total: Money
-
-The name and the version are what the database and the broker see; the class may be renamed
-and moved. A class without a name is a family: it can be inherited from, but not raised.
-"""
+"""Domain events: immutable business facts with a stable name."""
 
 import datetime as dt
 from typing import ClassVar, Self
@@ -27,8 +20,8 @@ def is_text_id(event: object, attribute: "attrs.Attribute[str]", value: object) 
     """Validate a field that holds an id.
 
     Raises:
-        TypeError: It is no text.
-        ValueError: It is empty or too long, or has what some databases take for something else.
+        TypeError: The value is not a string.
+        ValueError: The value is empty, too long, not printable or padded with spaces.
     """
     where = f"{type(event).__name__}.{attribute.name}"
     if not isinstance(value, str):
@@ -36,7 +29,7 @@ def is_text_id(event: object, attribute: "attrs.Attribute[str]", value: object) 
             f"{where} must be a string, got {value!r}: pass str(id) for an integer or a UUID, or "
             f"use collect_event_later() if the database has not assigned the id yet"
         )
-    # Some databases take "x" and "x " for the same key.
+    # Some databases treat "x" and "x " as the same key.
     if not value or value != value.strip() or len(value) > LONGEST_ID or not value.isprintable():
         raise ValueError(
             f"{where} must be 1 to {LONGEST_ID} printable characters without leading or trailing "
@@ -63,21 +56,29 @@ def _check_aliases(aliases: object, owner: str) -> None:
 
 
 class DomainEvent(FrozenModel):
-    """A business fact. Subclass it with a ``name``; add the facts as annotated fields.
+    """An immutable business fact, named in the past tense.
+
+    Subclass it with a ``name`` and declare the data as annotated fields::
+
+        class OrderPaid(DomainEvent, name="shop.order.paid", version=1):
+            total: Money
+
+    The database and the broker see only the name and version, so the class can be renamed or moved.
+    A class without a name is abstract: it can be subclassed but not instantiated.
 
     Class keywords:
         name: Stable name, such as ``shop.order.paid``.
-        version: Schema version of the fields, from 1; raised when older payloads do not fit.
-        aliases: Names that the event had before, still understood when read.
+        version: Schema version, starting at 1. Increment it when old payloads become incompatible.
+        aliases: Former names that are still accepted when deserializing.
 
     Attributes:
-        aggregate_id: Identity, as text, of the aggregate that raised it.
-        event_id: UUIDv7 text, stable over every resend; what a consumer deduplicates on.
-        occurred_at: When it happened, with a time zone; unless given, by the clock of the process.
-        operation_code: The business operation that caused it, if one was named.
+        aggregate_id: Id of the aggregate that raised the event, as a string.
+        event_id: A UUIDv7 string that stays the same on redelivery. Consumers deduplicate by it.
+        occurred_at: Timezone-aware time of the event. Defaults to the current system time.
+        operation_code: The business operation that caused the event, if any.
         aggregate_version: Version of the aggregate that this event belongs to; 0 until it is
             stored, and for aggregates without a version.
-        event_index: Place among the events of that version, from 0.
+        event_index: Zero-based position among the events of that version.
     """
 
     event_type: ClassVar[str] = ""
@@ -99,7 +100,7 @@ class DomainEvent(FrozenModel):
         _check_version(version, owner)
         _check_aliases(aliases, owner)
         cls.event_type = "" if name is None else checked_name(name, owner)
-        cls.event_version = int(version)  # one of an enum would be sent by its name
+        cls.event_version = int(version)  # an enum member would be sent by name
         cls.event_aliases = tuple(checked_name(alias, owner) for alias in aliases)
 
     def __attrs_pre_init__(self, *_: object, **__: object) -> None:
@@ -110,14 +111,14 @@ class DomainEvent(FrozenModel):
             )
 
     def placed_at(self, version: int, index: int) -> Self:
-        """Return a copy with its place in the aggregate's history; what stores events calls it."""
-        # Not evolve(): it would check anew, for each event, what was checked when it was made.
+        """Return a copy with the given sequence position. Called when the event is stored."""
+        # attrs.evolve() would run the validators again for every event.
         placed = object.__new__(type(self))
         placed.__dict__.update(self.__dict__, aggregate_version=version, event_index=index)
         return placed
 
     def caused_by(self, operation_code: str) -> Self:
-        """Return a copy that names the business operation that caused it."""
+        """Return a copy with the given ``operation_code``."""
         caused = object.__new__(type(self))
         caused.__dict__.update(self.__dict__, operation_code=operation_code)
         return caused

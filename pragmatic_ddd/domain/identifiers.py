@@ -1,4 +1,4 @@
-"""Identifiers that sort by the time at which they were made: UUID version 7."""
+"""Time-ordered identifiers: UUID version 7."""
 
 import os
 import time

@@ -1,10 +1,10 @@
-"""Models without decorators: a base class makes its subclasses attrs classes.
+"""Base classes that turn their subclasses into attrs classes without a decorator.
 
-The flags that an entity needs (no slots, no value equality, keyword-only) are ones that a
-user would get wrong, so the base class sets them. This is the only metaprogramming here.
+The attrs options that an entity needs (no slots, no value equality, keyword-only) are easy to get
+wrong, so the base class sets them.
 
-It is also the one place where the domain knows of SQLAlchemy, by the name of an attribute: a class
-over its declarative base has a constructor already, and is left alone.
+SQLAlchemy declarative classes already have a constructor and are left unchanged. They are detected
+by an attribute name, without importing SQLAlchemy.
 """
 
 from typing import dataclass_transform
@@ -14,7 +14,7 @@ import attrs
 
 @dataclass_transform(kw_only_default=True, eq_default=False, field_specifiers=(attrs.field,))
 class MutableModel:
-    """Makes attrs classes of its subclasses, with keyword arguments only.
+    """Turns subclasses into keyword-only attrs classes.
 
     No slots, because an ORM adds attributes to instances; no generated ``__eq__``, because
     identity decides whether two entities are equal.
@@ -22,7 +22,7 @@ class MutableModel:
 
     def __init_subclass__(cls) -> None:
         is_declarative = _is_declarative(cls)
-        # Asked before SQLAlchemy maps the class, and wraps whatever constructor it finds.
+        # Check this first: SQLAlchemy wraps the constructor when it maps the class.
         if is_declarative and not _is_declarative(_maker(cls)):
             raise TypeError(
                 f"{cls.__name__}: put the declarative base first, as in "
@@ -35,7 +35,7 @@ class MutableModel:
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(attrs.field,))
 class FrozenModel:
-    """Makes immutable attrs classes of its subclasses, with keyword arguments only."""
+    """Turns subclasses into immutable, keyword-only attrs classes."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -43,10 +43,10 @@ class FrozenModel:
 
 
 def _maker(cls: type) -> type:
-    """The class whose constructor makes instances of ``cls``."""
+    """Return the class that defines the constructor of ``cls``."""
     return next(owner for owner in cls.__mro__ if "__init__" in vars(owner))
 
 
 def _is_declarative(cls: type) -> bool:
-    """Whether SQLAlchemy's declarative base makes this class's fields and constructor."""
+    """Return whether a SQLAlchemy declarative base provides the fields and constructor."""
     return hasattr(cls, "_sa_registry")

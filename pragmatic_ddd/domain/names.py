@@ -1,4 +1,4 @@
-"""Stable names of aggregates and events: what the database and the broker see of a class."""
+"""Validation and lookup of the stable names of aggregates, events, rules and operations."""
 
 import re
 from abc import abstractmethod
@@ -11,15 +11,15 @@ LONGEST_NAME = 200
 
 
 def checked_name(name: object, owner: str) -> str:
-    """Return ``name`` if it may be stored and sent for ever.
+    """Validate a stable name and return it.
 
     Args:
         name: A name such as ``shop.order.paid``.
-        owner: The class that bears it, for the error.
+        owner: The class that has the name, for the error message.
 
     Raises:
-        TypeError: It is not text, is longer than 200 characters, or holds anything but ASCII
-            letters, digits, ``.``, ``_`` and ``-`` after a letter.
+        TypeError: The name is not a string of at most 200 ASCII letters, digits, ``.``, ``_`` and
+            ``-`` that starts with a letter.
     """
     if not isinstance(name, str) or len(name) > LONGEST_NAME or not _NAME.fullmatch(name):
         raise TypeError(
@@ -30,16 +30,16 @@ def checked_name(name: object, owner: str) -> str:
 
 
 def is_name(owner: object, attribute: "attrs.Attribute[str]", value: object) -> None:
-    """Validate a field that holds such a name.
+    """Validate an attrs field that holds a stable name.
 
     Raises:
-        TypeError: As ``checked_name``; the owner is class and field.
+        TypeError: See ``checked_name``.
     """
     checked_name(value, f"{type(owner).__name__}.{attribute.name}")
 
 
 class ICoded(Protocol):
-    """Something with a code."""
+    """A registry entry."""
 
     @property
     @abstractmethod
@@ -51,7 +51,7 @@ CodedT = TypeVar("CodedT", bound=ICoded)
 
 
 def coded_attributes(registry: type, kind: type[CodedT]) -> dict[str, CodedT]:
-    """Return the attributes of a kind by their code, in order, those of the bases first.
+    """Return the class attributes of type ``kind`` by code, in order, inherited ones first.
 
     Raises:
         TypeError: Two attributes have the same code.

@@ -1,9 +1,4 @@
-"""Operations: what a business does to an aggregate, named, so that events can tell their cause.
-
-class OrderOperations(OperationRegistry):
-    PAY = EntityOperation("shop.order.pay", "the customer pays")
-    CANCEL = EntityOperation("shop.order.cancel", "the customer withdraws")
-"""
+"""Named business operations, which events record as their cause."""
 
 from collections.abc import Iterator, Mapping
 from typing import ClassVar
@@ -21,10 +16,10 @@ class EntityOperation:
 
     Attributes:
         code: Stable name, such as ``shop.order.pay``; events carry it as their cause.
-        description: What it is, in words of the business.
+        description: A description in business terms.
 
     Raises:
-        TypeError: The code is no name.
+        TypeError: The code is not a valid name.
     """
 
     code: str = attrs.field(validator=is_name)
@@ -32,9 +27,15 @@ class EntityOperation:
 
 
 class OperationRegistry:
-    """The operations of a model, as attributes of a subclass.
+    """Base class for listing a model's operations.
 
-    A code that is there twice is refused when the class is made, with a ``TypeError``.
+    Declare the operations as class attributes::
+
+        class OrderOperations(OperationRegistry):
+            PAY = EntityOperation("shop.order.pay", "the customer pays")
+            CANCEL = EntityOperation("shop.order.cancel", "the customer withdraws")
+
+    A duplicate code raises ``TypeError`` when the class is defined.
     """
 
     _operations: ClassVar[Mapping[str, EntityOperation]] = {}
@@ -45,18 +46,18 @@ class OperationRegistry:
 
     @classmethod
     def operations(cls) -> tuple[EntityOperation, ...]:
-        """Return all operations, in order; those of the bases first."""
+        """Return all operations in definition order, inherited ones first."""
         return tuple(cls._operations.values())
 
     @classmethod
     def find(cls, code: str) -> EntityOperation | None:
-        """Return the operation with that code, or ``None`` where there is none."""
+        """Return the operation with the given code, or ``None``."""
         return cls._operations.get(code)
 
 
 @attrs.define(eq=False)
 class TriggeredOperations:
-    """The codes of the operations that an aggregate has gone through, in order."""
+    """The codes of the operations recorded on an aggregate, in order."""
 
     _codes: list[str] = attrs.field(factory=list, init=False)
 
@@ -73,7 +74,7 @@ class TriggeredOperations:
 
     @property
     def last(self) -> str | None:
-        """The latest one; ``None`` where there is none."""
+        """The code of the most recent operation, or ``None``."""
         return self._codes[-1] if self._codes else None
 
     def add(self, operation: EntityOperation | str) -> None:
@@ -81,27 +82,27 @@ class TriggeredOperations:
         self._codes.append(code_of(operation))
 
     def clear(self) -> None:
-        """Forget all of them."""
+        """Remove all operations."""
         self._codes.clear()
 
     def has_operation(self, operation: EntityOperation | str) -> bool:
-        """Say whether it was recorded."""
+        """Return whether the operation was recorded."""
         return code_of(operation) in self._codes
 
     def has_all_operations(self, *operations: EntityOperation | str) -> bool:
-        """Say whether each was recorded; so it is where none is named."""
+        """Return whether all given operations were recorded; ``True`` without arguments."""
         return all(self.has_operation(one) for one in operations)
 
     def has_any_operation(self, *operations: EntityOperation | str) -> bool:
-        """Say whether at least one was recorded; not so where none is named."""
+        """Return whether any given operation was recorded; ``False`` without arguments."""
         return any(self.has_operation(one) for one in operations)
 
 
 def code_of(operation: EntityOperation | str) -> str:
-    """Return the code of an operation, or a code as it is.
+    """Return an operation's code, or validate and return a code.
 
     Raises:
-        TypeError: It is neither.
+        TypeError: The argument is neither an ``EntityOperation`` nor a valid code.
     """
     if isinstance(operation, EntityOperation):
         return operation.code
@@ -109,10 +110,10 @@ def code_of(operation: EntityOperation | str) -> str:
 
 
 def checked_registry(registry: object, owner: str) -> type[OperationRegistry]:
-    """Return what is a registry of operations.
+    """Validate an operation registry and return it.
 
     Raises:
-        TypeError: It is none.
+        TypeError: The argument is not an ``OperationRegistry`` subclass.
     """
     if not isinstance(registry, type) or not issubclass(registry, OperationRegistry):
         raise TypeError(
@@ -127,11 +128,11 @@ Registry = type[OperationRegistry] | None
 def checked_operation(
     operation: EntityOperation | str, registry: Registry, aggregate_name: str
 ) -> str:
-    """Return the code of an operation that an aggregate may go through.
+    """Check an operation against the aggregate's registry and return its code.
 
     Raises:
         OperationError: There is a registry, and the operation is not in it.
-        TypeError: It is neither an operation nor the code of one.
+        TypeError: ``operation`` is neither an ``EntityOperation`` nor a valid code.
     """
     code = code_of(operation)
     if registry is not None and registry.find(code) is None:
@@ -147,10 +148,10 @@ def caused_event(
     named: EntityOperation | str | None,
     recorded: str | None,
 ) -> DomainEvent:
-    """Return an event with its cause: what was named, else its own, else what was recorded.
+    """Return the event with its operation: ``named``, else its own, else ``recorded``.
 
     Raises:
-        OperationError: There is a registry, and the cause is not in it, or there is none.
+        OperationError: There is a registry, and the operation is missing or not registered.
     """
     if named is not None:
         return event.caused_by(checked_operation(named, registry, aggregate_name))

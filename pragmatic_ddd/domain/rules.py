@@ -1,15 +1,4 @@
-"""Rules over a model: what is asked, what is said when the answer is no, and the outcome.
-
-Entity rules: the list of rules that an entity is checked against before it is stored.
-
-    ORDER_RULES = EntityRule[Order](
-        RuleItem(OrderRules.NO_LINES, lambda order: bool(order.lines)),
-        RuleItem(OrderRules.SHRUNK, change=lambda new, old: new.total >= old.total),
-    )
-    ORDER_RULES.check(order).raise_if_broken()
-
-It never changes: what edits it returns another one. So it may be a constant of a module.
-"""
+"""Business rules, and the rule lists that validate an entity before it is stored."""
 
 import enum
 from abc import abstractmethod
@@ -31,31 +20,31 @@ ModelT_contra = TypeVar("ModelT_contra", contravariant=True)
 
 
 class ICheckRule(Protocol[ModelT_contra]):
-    """A rule over a model as it is now. A function of one argument is one."""
+    """A predicate on a model's current state, usually a one-argument function."""
 
     @abstractmethod
     def __call__(self, new: ModelT_contra, /) -> bool:
-        """Say whether the rule holds; changes nothing."""
+        """Return whether the rule is satisfied. Must have no side effects."""
 
 
 class IChangeRule(Protocol[ModelT_contra]):
-    """A rule over a model as it is now and as it was stored. A function of two is one."""
+    """A predicate on a model's current and stored states, usually a two-argument function."""
 
     @abstractmethod
     def __call__(self, new: ModelT_contra, old: ModelT_contra, /) -> bool:
-        """Say whether the rule holds; changes nothing."""
+        """Return whether the rule is satisfied. Must have no side effects."""
 
 
 class IActiveRuleCondition(Protocol[ModelT_contra]):
-    """Switches rules off, by their code or by the state of the model."""
+    """Enables or disables rules based on their code or the model's state."""
 
     @abstractmethod
     def __call__(self, message: MessageCode, new: ModelT_contra, /) -> bool:
-        """Say whether the rule with that message is to be checked for that model."""
+        """Return whether to check the rule with this message for this model."""
 
 
 class RulePosition(enum.Enum):
-    """Where a rule is inserted, seen from another one."""
+    """Where to insert a rule relative to another rule."""
 
     BEFORE = "before"
     AFTER = "after"
@@ -66,15 +55,15 @@ class RuleItem(Generic[ModelT]):
     """A rule and its message.
 
     Attributes:
-        message: What is said when it is broken; its code is the rule's name.
-        check: The rule, over the model as it is now.
-        change: The rule, over the model as it is now and as it was. Give one of the two.
-        parameters: Gives the parameters of the message, for a model that breaks the rule.
-        when: Whether the rule is asked at all of a model in its state; always, where ``None``.
+        message: The message to report if the rule is broken. Its code identifies the rule.
+        check: A predicate on the current state.
+        change: A predicate on the current and previous states. Pass either this or ``check``.
+        parameters: Returns the message parameters for a model that breaks the rule.
+        when: Returns whether the rule applies to a model. By default it always applies.
 
     Raises:
-        TypeError: Both rules were given, or neither, or something that is no function; or the
-            message has parameters and nothing gives them.
+        TypeError: Both or neither of ``check`` and ``change`` were passed, a function argument is
+            not callable, or the message has placeholders and ``parameters`` is missing.
     """
 
     message: MessageCode = attrs.field(validator=attrs.validators.instance_of(MessageCode))
@@ -105,12 +94,12 @@ class RuleItem(Generic[ModelT]):
         return self.message.code
 
     def broken_by(self, new: ModelT, old: Callable[[], ModelT | None]) -> BrokenRule | None:
-        """Return what the model breaks; ``None`` where the rule holds, or is not asked.
+        """Return the violation, or ``None`` if the rule is satisfied or does not apply.
 
         Args:
             new: The model.
-            old: Gives what it was, or ``None`` where it was not. Called only by a rule over a
-                change, which holds for what is new.
+            old: Returns the previous state, or ``None`` for a new model. Only change rules call it,
+                and a new model always satisfies them.
         """
         if self.when is not None and not is_true(f"when of rule {self.code}", self.when(new)):
             return None
@@ -127,12 +116,11 @@ class RuleItem(Generic[ModelT]):
 
 @attrs.frozen
 class RuleCheckResult:
-    """What came of a check.
+    """The result of checking rules.
 
     Attributes:
-        broken_rules: The rules that do not hold, in their order; only the first, where the check
-            stopped there.
-        fail_fast: Whether it stopped at the first.
+        broken_rules: The broken rules in order; at most one for a fail-fast check.
+        fail_fast: Whether the check stops at the first broken rule.
     """
 
     broken_rules: tuple[BrokenRule, ...] = ()
@@ -144,18 +132,18 @@ class RuleCheckResult:
         return not self.broken_rules
 
     def error(self) -> BrokenRuleError | BrokenRuleAggregateError | None:
-        """Return the error for the first of a check that stops there, else one for all."""
+        """Return the error that ``raise_if_broken`` would raise, or ``None``."""
         if self.is_satisfied:
             return None
         errors = [broken.error() for broken in self.broken_rules]
         return errors[0] if self.fail_fast else BrokenRuleAggregateError(errors)
 
     def raise_if_broken(self) -> None:
-        """Raise where a rule is broken.
+        """Raise an error if any rule is broken.
 
         Raises:
-            BrokenRuleError: The first broken rule, where the check stopped there.
-            BrokenRuleAggregateError: All of them, where it did not.
+            BrokenRuleError: The first broken rule, for a fail-fast check.
+            BrokenRuleAggregateError: All broken rules, for any other check.
         """
         error = self.error()
         if error is not None:
@@ -163,27 +151,35 @@ class RuleCheckResult:
 
 
 class IRuleValidator(Protocol[ModelT_contra]):
-    """Checks the rules of a model. An ``EntityRule`` is one. Safe to call from any thread."""
+    """Checks a model's rules. Thread-safe. ``EntityRule`` implements this protocol."""
 
     @abstractmethod
     def check(self, new: ModelT_contra, old: ModelT_contra | None = None) -> RuleCheckResult:
-        """Check a model; changes nothing, and raises no error for a broken rule."""
+        """Check a model without changing it. Broken rules are returned, not raised."""
 
 
 @attrs.frozen(init=False)
 class EntityRule(Generic[ModelT]):
-    """Rules over a model, in the order in which they are checked. Safe to share.
+    """An immutable, thread-safe list of rules that are checked in order.
+
+    The editing methods return a new list, so an instance can be a module constant::
+
+        ORDER_RULES = EntityRule[Order](
+            RuleItem(OrderRules.NO_LINES, lambda order: bool(order.lines)),
+            RuleItem(OrderRules.SHRUNK, change=lambda new, old: new.total >= old.total),
+        )
+        ORDER_RULES.check(order).raise_if_broken()
 
     Attributes:
-        items: The rules, given one by one; each message code names one.
+        items: The rules, passed as positional arguments. Each needs a unique message code.
         fail_fast: Whether a check stops at the first broken rule.
-        active: Asked for each rule whether it is to be checked; all are, where ``None``.
-        old_of: Gives the model as it was stored, or ``None`` for one that is new. Called at most
-            once in a check, and only when a rule over a change is asked. It must not give the
-            instance that is checked, which is what an ORM's session has under that id.
+        active: Called for each rule to decide whether to check it. By default all are checked.
+        old_of: Returns the stored state of a model, or ``None`` for a new model. Called at most
+            once per check, and only for a change rule. It must not return the instance being
+            checked, as a lookup by id in the same ORM session would.
 
     Raises:
-        TypeError: Something else was given than is asked for.
+        TypeError: An argument has the wrong type.
         ValueError: Two rules have the same code.
     """
 
@@ -213,15 +209,15 @@ class EntityRule(Generic[ModelT]):
         return iter(self.items)
 
     def check(self, new: ModelT, old: ModelT | None = None) -> RuleCheckResult:
-        """Check a model; a broken rule is no error here.
+        """Check a model. Broken rules are returned, not raised.
 
         Args:
             new: The model.
-            old: What it was, where the caller knows; else ``old_of`` is asked.
+            old: The previous state. Defaults to the result of ``old_of``.
 
         Raises:
-            TypeError: A rule over a change is asked, and nothing gives the old model.
-            Exception: Whatever a rule raises.
+            TypeError: A change rule applies, but neither ``old`` nor ``old_of`` was provided.
+            Exception: Any exception from a rule.
         """
         before = _Before(new, old, self.old_of)
         broken: list[BrokenRule] = []
@@ -236,22 +232,22 @@ class EntityRule(Generic[ModelT]):
         return RuleCheckResult(tuple(broken), fail_fast=self.fail_fast)
 
     def add(self, item: RuleItem[ModelT]) -> "EntityRule[ModelT]":
-        """Return these rules with one more at the end.
+        """Return a copy with a rule appended.
 
         Raises:
-            TypeError: It is no rule.
-            ValueError: Its code is taken.
+            TypeError: ``item`` is not a ``RuleItem``.
+            ValueError: The rule's code is already in use.
         """
         return self._of(*self.items, item)
 
     def insert(
         self, position: RulePosition, anchor: MessageCode | str, item: RuleItem[ModelT]
     ) -> "EntityRule[ModelT]":
-        """Return these rules with one more right before or right after another.
+        """Return a copy with a rule inserted directly before or after ``anchor``.
 
         Raises:
-            TypeError: It is no rule, or the position is none.
-            ValueError: There is no rule with the anchor's code, or the new one's is taken.
+            TypeError: ``item`` or ``position`` has the wrong type.
+            ValueError: ``anchor`` is unknown, or the new rule's code is already in use.
         """
         if not isinstance(position, RulePosition):
             raise TypeError(f"position must be a RulePosition, got {position!r}")
@@ -259,17 +255,17 @@ class EntityRule(Generic[ModelT]):
         return self._of(*self.items[:place], item, *self.items[place:])
 
     def replace(self, code: MessageCode | str, item: RuleItem[ModelT]) -> "EntityRule[ModelT]":
-        """Return these rules with another one in the place of that with the code.
+        """Return a copy in which ``item`` replaces the rule with the given code.
 
         Raises:
-            TypeError: It is no rule.
-            ValueError: There is no rule with that code, or the new one's is taken.
+            TypeError: ``item`` is not a ``RuleItem``.
+            ValueError: ``code`` is unknown, or the new rule's code is already in use.
         """
         place = self._place(code)
         return self._of(*self.items[:place], item, *self.items[place + 1 :])
 
     def remove(self, code: MessageCode | str) -> "EntityRule[ModelT]":
-        """Return these rules without that one.
+        """Return a copy without the rule with the given code.
 
         Raises:
             ValueError: There is no rule with that code.
@@ -290,7 +286,7 @@ class EntityRule(Generic[ModelT]):
 
 @attrs.define
 class _Before(Generic[ModelT]):
-    """The old model of one check: asked for once, and only if a rule asks for it."""
+    """Loads the previous state on demand, at most once per check."""
 
     new: ModelT
     old: ModelT | None

@@ -1,8 +1,7 @@
-"""Tracking: what became of a collection since it was loaded.
+"""Collections that report how they have changed since they were loaded.
 
-Nothing is recorded while a collection changes. It remembers what was loaded, and compares when
-it is asked: so every operation of a list or a dict is tracked, and so are items that were
-changed in place.
+Mutations are not intercepted. A collection takes a snapshot when it is loaded and compares on
+demand, which covers every list and dict operation as well as in-place changes to items.
 """
 
 import dataclasses
@@ -27,23 +26,23 @@ _COLLECTIONS = (list, tuple, Mapping, set, frozenset)
 
 @runtime_checkable
 class ITrackable(Protocol):
-    """An item that stays the same one while its values change, known by its id: every entity."""
+    """An item that is identified by its ``id`` rather than its values, such as an entity."""
 
     @property
     def id(self) -> object:
-        """Return the identity; ``None`` until it is given."""
+        """The id, or ``None`` until it is assigned."""
 
 
 @attrs.frozen(kw_only=True)
 class Changes(Generic[KeyT, ItemT]):
-    """What to do to what was loaded, so that it becomes what is there now. False: nothing.
+    """The difference between a collection's loaded and current contents. Falsy if empty.
 
     Attributes:
-        added: New items, by the place that they have now.
-        updated: Items that were loaded with other values, by the place that they have now.
-        removed: Items that are no longer there, by the place that they were loaded at.
-        moved: Where items are now that have another place, updated ones too, by the place that
-            they were loaded at. In a dict nothing moves: what has another key is another item.
+        added: New items, by current index or key.
+        updated: Items whose values changed, by current index or key.
+        removed: Removed items, by original index or key.
+        moved: Maps the original index of each moved item, updated or not, to its current index.
+            Always empty for a dict, where a different key means a different item.
     """
 
     added: Mapping[KeyT, ItemT]
@@ -57,12 +56,12 @@ class Changes(Generic[KeyT, ItemT]):
 
 @attrs.frozen
 class LoadedItem(Generic[ItemT]):
-    """An item, and what it was like when it was loaded.
+    """An item and a snapshot of its state.
 
     Attributes:
         item: The object itself; it may have changed since.
-        key: By what it is known.
-        state: Its values, apart from the object.
+        key: The key that identifies the item.
+        state: The item's values when the snapshot was taken.
     """
 
     item: ItemT
@@ -71,25 +70,25 @@ class LoadedItem(Generic[ItemT]):
 
 
 def state_of(value: object) -> object:
-    """Return the values of an object, apart from it: what changes in place shows in the next one.
+    """Return a comparable snapshot of a value that later in-place changes do not affect.
 
-    Attrs classes, with the marks of entities, dataclasses, lists, tuples, dicts and sets are
-    looked into, to any depth; everything else is taken for immutable, and compared with ``==``.
-    Values of two types are never the same.
+    Attrs classes (including the audit attributes of entities), dataclasses, lists, tuples, dicts
+    and sets are traversed recursively. Other values are assumed to be immutable and are compared
+    with ``==``. Values of different types always differ.
     """
     return _state_of(value, frozenset())
 
 
 def state_of_item(item: object) -> object:
-    """Return the values of an item, as ``state_of``, if its changes in place can be seen there.
+    """Return ``state_of(item)`` after checking that in-place changes would be detected.
 
     Raises:
-        TypeError: It can change, and cannot be looked into: it has an ``id``, no hash, or
-            attributes and no ``==`` of its own.
+        TypeError: The item cannot be traversed and appears mutable: it has an ``id``, is
+            unhashable, or has attributes but no ``__eq__``.
     """
     kind = type(item)
     if not _is_looked_into(item) and not isinstance(item, (enum.Enum, type)):
-        has_hash = getattr(kind, "__hash__", None) is not None  # object's type says it always has
+        has_hash = getattr(kind, "__hash__", None) is not None  # None for unhashable types
         is_equal_to_itself_only = kind.__eq__ is object.__eq__ and hasattr(item, "__dict__")
         if isinstance(item, ITrackable) or not has_hash or is_equal_to_itself_only:
             raise TypeError(
@@ -114,12 +113,12 @@ def _field_names(kind: type) -> list[str] | None:
 
 def _state_of(value: object, outer: frozenset[int]) -> object:
     kind = type(value)
-    if id(value) in outer:  # a child that knows its parent
+    if id(value) in outer:  # a reference cycle
         return kind, None
     within = outer | {id(value)}
     names = _field_names(kind)
     if names is not None:
-        if isinstance(value, Entity):  # its marks are no fields, and stored all the same
+        if isinstance(value, Entity):  # these are stored although they are not fields
             names += MARKS
         return kind, [_state_of(getattr(value, name, None), within) for name in names]
     if isinstance(value, (list, tuple)):
@@ -132,21 +131,21 @@ def _state_of(value: object, outer: frozenset[int]) -> object:
 
 
 class TrackedList(list[ItemT], Generic[ItemT]):
-    """A list for repositories that write differences. Change it in place: it is a real list.
+    """A ``list`` that reports its changes, so a repository can write only the differences.
 
-    An item is known by its class and id, if it is ``ITrackable`` and the id is given; else by its
-    value. A replaced entity with the same id, or one that was changed in place, is an update; a
-    replaced value is one removed and one added. Equal items are told apart by their order.
+    An ``ITrackable`` item with an id is identified by its class and id, and any other item by its
+    value. An entity counts as updated if it is modified in place or replaced by one with the same
+    id. Replacing a value counts as a removal and an addition. Equal items are matched in order.
 
-    Not safe to change from several threads, like any list.
+    Modify the list in place. It is not thread-safe.
 
     Args:
-        loaded: What is stored. Of a new aggregate nothing is: start empty, then append.
-        key: By what an item is known instead, such as ``lambda line: line.sku``; hashable.
+        loaded: The stored items. For a new aggregate, start empty and append.
+        key: Returns a hashable key that identifies an item, such as ``lambda line: line.sku``.
 
     Raises:
-        TypeError: An item is neither ``ITrackable`` nor hashable, and there is no ``key``; or it
-            could be changed in place without being seen: it is of a plain class.
+        TypeError: An item is neither ``ITrackable`` nor hashable and there is no ``key``, or it is
+            an instance of a plain class whose in-place changes cannot be detected.
     """
 
     def __init__(
@@ -158,14 +157,14 @@ class TrackedList(list[ItemT], Generic[ItemT]):
 
     @property
     def loaded(self) -> tuple[ItemT, ...]:
-        """The items that were loaded: the objects themselves, as they are now."""
+        """The originally loaded objects, including any in-place changes made since."""
         return tuple(each.item for each in self._loaded)
 
     def changes(self) -> Changes[int, ItemT]:
-        """Return what became of it since it was loaded, by position; takes time for every item.
+        """Return the changes since loading, by index. Every item is compared.
 
         Raises:
-            TypeError: As when it was made.
+            TypeError: An item cannot be tracked, as in the constructor.
         """
         now = self._snapshot()
         origins = _origins(self._loaded, now)
@@ -184,7 +183,7 @@ class TrackedList(list[ItemT], Generic[ItemT]):
         )
 
     def accept_changes(self) -> None:
-        """Take what is there now for loaded: the changes have been written.
+        """Make the current contents the new baseline after the changes have been written.
 
         If the transaction that wrote them is rolled back, load the aggregate again.
         """
@@ -214,9 +213,9 @@ def _known_by(item: object) -> object:
 def _origins(
     loaded: tuple[LoadedItem[ItemT], ...], now: tuple[LoadedItem[ItemT], ...]
 ) -> dict[int, int]:
-    """Return for each item that was loaded its place then, by its place now.
+    """Map the current index of each remaining item to its original index.
 
-    What has stayed at its place is found first, so that of equal items as few move as can be.
+    Items at an unchanged index are matched first, to minimize moves among equal items.
     """
     origins = {
         place: place
@@ -234,18 +233,18 @@ def _origins(
 
 
 class TrackedDict(dict[KeyT, ItemT], Generic[KeyT, ItemT]):
-    """A dict for repositories that write differences. Change it in place: it is a real dict.
+    """A ``dict`` that reports its changes, so a repository can write only the differences.
 
-    An item is known by its key. One that was replaced or changed in place is an update, unless
-    it has the same type and values as before.
+    Items are identified by key. An item that is replaced or modified in place counts as updated,
+    unless its type and values are unchanged.
 
-    Not safe to change from several threads, like any dict.
+    Modify the dict in place. It is not thread-safe.
 
     Args:
-        loaded: What is stored. Of a new aggregate nothing is: start empty, then set items.
+        loaded: The stored items. For a new aggregate, start empty and add items.
 
     Raises:
-        TypeError: An item could be changed in place without being seen: it is of a plain class.
+        TypeError: An item is an instance of a plain class whose changes cannot be detected.
     """
 
     def __init__(self, loaded: Mapping[KeyT, ItemT] = MappingProxyType({})) -> None:
@@ -254,14 +253,14 @@ class TrackedDict(dict[KeyT, ItemT], Generic[KeyT, ItemT]):
 
     @property
     def loaded(self) -> Mapping[KeyT, ItemT]:
-        """The items that were loaded: the objects themselves, as they are now."""
+        """The originally loaded objects, including any in-place changes made since."""
         return {key: each.item for key, each in self._loaded.items()}
 
     def changes(self) -> Changes[KeyT, ItemT]:
-        """Return what became of it since it was loaded, by key; takes time for every item.
+        """Return the changes since loading, by key. Every item is compared.
 
         Raises:
-            TypeError: An item could be changed in place without being seen.
+            TypeError: An item cannot be tracked, as in the constructor.
         """
         now = self._snapshot()
         return Changes(
@@ -275,7 +274,7 @@ class TrackedDict(dict[KeyT, ItemT], Generic[KeyT, ItemT]):
         )
 
     def accept_changes(self) -> None:
-        """Take what is there now for loaded: the changes have been written.
+        """Make the current contents the new baseline after the changes have been written.
 
         If the transaction that wrote them is rolled back, load the aggregate again.
         """

@@ -1,4 +1,4 @@
-"""The ports: what the framework asks of databases, brokers and the application."""
+"""Ports: the interfaces that database adapters, broker adapters and applications implement."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.ports.broadcast import AggregateMessageEnvelope, IBroadcastMessenger

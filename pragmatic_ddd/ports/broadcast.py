@@ -1,7 +1,7 @@
-"""Port: messages for other systems, apart from the domain events of this one.
+"""Port for broadcasting messages to external systems.
 
-A domain event is ours to change. What others read is a contract with them: it has a name, a
-version and a payload of its own, and goes to a topic that was agreed upon.
+Domain events are internal and free to change. A broadcast message is a public contract, with its
+own name, version and payload, and an agreed topic.
 """
 
 import datetime as dt
@@ -63,20 +63,21 @@ def _from_one(_: object, attribute: "attrs.Attribute[Any]", value: object) -> No
 
 @attrs.frozen(kw_only=True)
 class AggregateMessageEnvelope:
-    """A message about an aggregate, with what a receiver must know before it reads the payload.
+    """A message about an aggregate, with the metadata that a receiver needs to process it.
 
     Attributes:
-        message_id: The same each time that it is sent; what a receiver deduplicates on.
-        message_type: Stable name of what it says, such as ``shop.order-paid``.
+        message_id: Stays the same on redelivery. Receivers deduplicate by it.
+        message_type: Stable name of the message, such as ``shop.order-paid``.
         message_version: Version of the payload's schema, from 1.
         aggregate_type: Stable name of the aggregate's class.
-        aggregate_id: Identity of the aggregate, as text; messages of one keep their order.
-        aggregate_version: Version of the aggregate that it tells of: one who has seen a later one
-            may drop it. ``None`` where the aggregate has none.
-        event_index: Place among the events of that version, from 0.
-        occurred_at: When it happened, with a time zone.
-        payload: UTF-8 JSON in the words of the contract; exactly these bytes are sent.
-        headers: Names and values in text: the operation, correlation, trace context. Copied.
+        aggregate_id: The aggregate's id, as a string. Messages are ordered per aggregate.
+        aggregate_version: The aggregate's version, or ``None`` if it is unversioned. A receiver
+            that has seen a later version may discard the message.
+        event_index: Zero-based position among the events of that version.
+        occurred_at: Timezone-aware time of the event.
+        payload: UTF-8 JSON in the agreed schema, sent unchanged.
+        headers: String headers, such as the operation, correlation id and trace context. The
+            mapping is copied.
     """
 
     message_id: str = attrs.field(validator=_some_text)
@@ -94,24 +95,24 @@ class AggregateMessageEnvelope:
 
 
 class IBroadcastMessenger(Protocol):
-    """Sends messages to other systems. Safe to call from any thread.
+    """Sends messages to other systems. Thread-safe.
 
     Implementations must pass ``BroadcastMessengerContract``.
     """
 
     @abstractmethod
     def send(self, topic: str, envelope: AggregateMessageEnvelope) -> Receipt:
-        """Send a message; return when it is confirmed. One try: repeating is the caller's.
+        """Send a message and wait for the confirmation. Does not retry.
 
-        Messages of one aggregate arrive in the order in which they were sent, if the next one
-        is sent after the one before was confirmed.
+        Messages of one aggregate arrive in order if each is sent after the previous one was
+        confirmed.
 
         Args:
-            topic: Where the receivers expect it; no ``ITopicResolver`` is asked.
+            topic: The destination topic. No ``ITopicResolver`` is used.
             envelope: The message.
 
         Raises:
-            ValueError: The topic is blank, or one that the broker cannot have; nothing was sent.
+            ValueError: The topic is blank or invalid for the broker. Nothing was sent.
             BroadcastSendError: No confirmation; it may or may not have been delivered.
-            BroadcastEnvelopeError: It cannot be sent, ever; it was not.
+            BroadcastEnvelopeError: The message was permanently rejected and was not sent.
         """

@@ -1,8 +1,4 @@
-"""Port: the time, so that tests can set it.
-
-The adapters in memory read it, and code of yours may. Events are stamped by the system's clock,
-unless ``occurred_at`` is given. An outbox on a database goes by the database's clock.
-"""
+"""Port for the current time."""
 
 import datetime as dt
 from abc import abstractmethod
@@ -10,8 +6,12 @@ from typing import Protocol
 
 
 class IClock(Protocol):
-    """Tells the time. Safe to call from any thread."""
+    """A thread-safe source of the current time that tests can replace.
+
+    The in-memory adapters use it, and application code may too. An event's ``occurred_at`` defaults
+    to the system clock, and a database outbox uses the database clock.
+    """
 
     @abstractmethod
     def now(self) -> dt.datetime:
-        """Return the present instant, aware, in UTC."""
+        """Return the current time as a timezone-aware datetime in UTC."""

@@ -1,7 +1,9 @@
-"""Port: commands, from what somebody wants done to an aggregate that has done it.
+"""Ports for executing commands on aggregates.
 
-command ──factory──▶ a new aggregate   ──┐
-command ──updater──▶ a changed one     ──┴──▶ executor: logic ──▶ rules ──▶ stored, announced
+A command either creates or updates an aggregate::
+
+    command ──factory──▶ new aggregate ──────┐
+    command ──updater──▶ changed aggregate ──┴──▶ executor: logic ──▶ rules ──▶ store, publish
 """
 
 from abc import abstractmethod
@@ -21,33 +23,33 @@ ValueT_co = TypeVar("ValueT_co", covariant=True)
 
 
 class EntityFactory(Protocol[CommandT_contra, AggregateT_co]):
-    """Makes a new aggregate of a command. A function, or a class method, is one."""
+    """Creates an aggregate from a command. Usually a function or a class method."""
 
     @abstractmethod
     def __call__(self, command: CommandT_contra, /) -> AggregateT_co:
         """Return a new aggregate.
 
         Raises:
-            DomainError: The model forbids it.
+            DomainError: The command violates a business rule.
         """
 
 
 class EntityUpdater(Protocol[AggregateT_contra, CommandT_contra]):
-    """Changes an aggregate as a command says. A function, or a method of the aggregate, is one."""
+    """Applies a command to an aggregate. Usually a function or a method of the aggregate."""
 
     @abstractmethod
     def __call__(self, aggregate: AggregateT_contra, command: CommandT_contra, /) -> None:
         """Change the aggregate.
 
         Raises:
-            DomainError: The model forbids it.
+            DomainError: The command violates a business rule.
         """
 
 
 class IEntityPropertyResolver(Protocol[CommandT_contra, ValueT_co]):
     """Calculates one property of an aggregate from a command; factories and updaters share it.
 
-    A function is one; ``functools.singledispatch`` makes one over several types of commands.
+    Usually a function. Use ``functools.singledispatch`` to support several command types.
     """
 
     @abstractmethod
@@ -56,10 +58,7 @@ class IEntityPropertyResolver(Protocol[CommandT_contra, ValueT_co]):
 
 
 class ICommandExecutor(Protocol):
-    """Carries out one command on one aggregate, in a unit of work of its own.
-
-    Safe to call from any thread.
-    """
+    """Executes one command on one aggregate in a separate unit of work. Thread-safe."""
 
     @abstractmethod
     def execute(
@@ -70,20 +69,20 @@ class ICommandExecutor(Protocol):
         rule: IRuleValidator[AggregateT] | None = None,
         repository: IRepository[AggregateT] | None = None,
     ) -> AggregateT:
-        """Run the logic, check the rules, store the aggregate and announce its events.
+        """Run the logic, check the rules, store the aggregate and publish its events.
 
         Args:
-            aggregate: A new one; or a function that finds, or makes, it in the unit of work.
-            logic: Changes the aggregate that it is given.
-            rule: Its rules.
-            repository: What saves it; as for ``IUnitOfWork.register``.
+            aggregate: A new aggregate, or a function that loads or creates one in the unit of work.
+            logic: A function that modifies the aggregate.
+            rule: The rules to check.
+            repository: The repository that saves the aggregate. See ``IUnitOfWork.register``.
 
         Returns:
             The aggregate as it was stored.
 
         Raises:
-            AggregateNotFoundError: There is none; nothing was stored.
-            Exception: As ``IUnitOfWork.commit``.
+            AggregateNotFoundError: The aggregate does not exist. Nothing was stored.
+            Exception: See ``IUnitOfWork.commit``.
         """
 
     @abstractmethod
@@ -95,12 +94,12 @@ class ICommandExecutor(Protocol):
         rule: IRuleValidator[AggregateT] | None = None,
         repository: IRepository[AggregateT] | None = None,
     ) -> DryRunResult:
-        """Say what ``execute`` would refuse; nothing is stored or sent.
+        """Perform a dry run of ``execute``, without storing or sending anything.
 
-        What the function has found is as ``IUnitOfWork.try_commit`` leaves it, and its unit of
-        work is closed: load it again instead of reading it.
+        A loaded aggregate is left as described in ``IUnitOfWork.try_commit``, and its unit of work
+        is closed. Reload it before reading it.
 
         Raises:
-            AggregateNotFoundError: There is none.
-            Exception: As ``IUnitOfWork.try_commit``.
+            AggregateNotFoundError: The aggregate does not exist.
+            Exception: See ``IUnitOfWork.try_commit``.
         """

@@ -1,14 +1,14 @@
-"""Port: where settings come from."""
+"""Port for reading settings."""
 
 from abc import abstractmethod
 from typing import Protocol
 
 
 class IConfigurationSource(Protocol):
-    """Answers for keys such as ``outbox.poll-interval``. Safe to call from any thread.
+    """Provides settings by key, such as ``outbox.poll-interval``. Thread-safe.
 
-    Two more methods are used where a source has them. ``keys()`` returns every key, so that a
-    misspelt one can be named. ``origin(key)`` says in a message where a setting stands, such as
+    A source may define two optional methods. ``keys()`` returns all keys, so that misspelled ones
+    can be reported. ``origin(key)`` describes a setting's location for error messages, such as
     ``in shop.toml`` or ``from OUTBOX_POLL_INTERVAL``.
 
     Implementations must pass ``ConfigurationSourceContract``.
@@ -16,11 +16,11 @@ class IConfigurationSource(Protocol):
 
     @abstractmethod
     def get(self, key: str) -> object:
-        """Return a setting: text, or a value of its own type where the source has types.
+        """Return a setting as a string, or as a typed value if the source supports types.
 
         Args:
             key: Dotted prefix and name in kebab-case.
 
         Returns:
-            ``None`` where it is not set.
+            The value, or ``None`` if it is not set.
         """

@@ -1,4 +1,4 @@
-"""An event's place in the history of its aggregate: what order and gaps are told by."""
+"""Sequence positions, which are used to order an aggregate's events and to detect gaps."""
 
 import re
 from collections.abc import Callable
@@ -8,7 +8,7 @@ import attrs
 from attrs import validators
 
 _TEXT = re.compile(r"(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,9})")
-# What every database keeps as it is.
+# The largest values that every supported database can store.
 _LARGEST_VERSION = 2**63 - 1
 _LARGEST_INDEX = 2**31 - 1
 
@@ -19,15 +19,18 @@ def _at_most(largest: int) -> Callable[..., None]:
 
 @attrs.frozen(kw_only=True, order=True)
 class EventPlace:
-    """Compared by epoch, then version, then index. As text: ``version.index``.
+    """The sequence position of an event in its aggregate's history.
+
+    Positions are ordered by epoch, version and index. The string form is ``version.index``.
 
     Attributes:
-        epoch: How often the aggregate's id had been deleted and created anew.
-        version: Version of the aggregate in whose change the event was stored, from 1.
-        index: Place among the events of that version, from 0.
+        epoch: How many times an aggregate with this id was deleted and recreated.
+        version: The aggregate version that the event was stored with, starting at 1.
+        index: Zero-based position among the events of that version.
 
     Raises:
-        ValueError: One is below 0, or the version above 63 bits, another one above 31.
+        ValueError: A value is negative, the version exceeds 63 bits, or the epoch or index exceeds
+            31 bits.
     """
 
     epoch: int = attrs.field(default=0, validator=_at_most(_LARGEST_INDEX))
@@ -39,10 +42,10 @@ class EventPlace:
 
     @classmethod
     def parse(cls, text: str, *, epoch: int = 0) -> Self:
-        """Return the place that ``str`` has written.
+        """Parse the string form ``version.index``.
 
         Raises:
-            ValueError: It is none.
+            ValueError: The string is not a valid position.
         """
         found = _TEXT.fullmatch(text)
         if found is None:
@@ -50,5 +53,5 @@ class EventPlace:
         return cls(epoch=epoch, version=int(found[1]), index=int(found[2]))
 
 
-# Before every event: the previous place of an aggregate's first one.
+# Sorts before every event. Used as the previous position of an aggregate's first event.
 BEFORE_ALL: Final = EventPlace(version=0)

@@ -1,9 +1,9 @@
-"""Port: the event manager, which publishes events and brings them to their subscribers.
+"""Ports for publishing events and delivering them to subscribers.
 
-Three roles in one: publisher, registry of subscribers, and something with a life. Code asks
-for the role that it uses; every event manager fits.
+An event manager combines three roles: publisher, subscriber registry and lifecycle. Code should
+depend only on the role that it uses.
 
-One event is one message, whether or not this process has subscribers for it. Each consuming
+Each event is published as one message, whether or not this process subscribes to it. Each consuming
 service dispatches the message to its own subscribers.
 """
 
@@ -23,7 +23,7 @@ from pragmatic_ddd.ports.subscribers import ISubscriberRegistry
 
 @attrs.frozen
 class Receipt:
-    """What a broker answered when it confirmed an event. Kept with the row.
+    """A broker's confirmation of an event, which is stored in the outbox row.
 
     Attributes:
         text: Message id and position, as the broker's own tools show them; at most 500
@@ -34,104 +34,101 @@ class Receipt:
 
 
 class IStoredEventPublisher(Protocol):
-    """Publishes messages of the outbox as they were stored. Safe to call from any thread."""
+    """Publishes outbox messages exactly as they were stored. Thread-safe."""
 
     @property
     @abstractmethod
     def longest_call(self) -> dt.timedelta:
-        """Upper bound of one ``publish_stored``, whatever the broker does; it never changes."""
+        """A constant upper bound on the duration of ``publish_stored``, even in an outage."""
 
     @property
     @abstractmethod
     def side_by_side(self) -> int:
-        """How many calls are worth making at once, at least 1; never two of one aggregate."""
+        """The useful number of concurrent calls, each for a different aggregate; at least 1."""
 
     @abstractmethod
     def publish_stored(self, message: OutboxMessage) -> Receipt:
-        """Publish the stored bytes and headers; return when the broker has confirmed them.
+        """Publish the stored payload and headers, and wait for the broker's confirmation.
 
-        In process: return when the root subscribers have succeeded. One try: repeating is the
-        caller's decision. Two calls for the same aggregate must not overlap.
+        An in-process publisher returns when the subscribers without dependencies have succeeded.
+        This method does not retry. Calls for the same aggregate must not overlap.
 
         Raises:
-            BrokerUnavailableError: The broker cannot be reached; not this message's fault.
-            EventRejectedError: It will never be taken; it was not sent.
-            EventUnconfirmedError: No confirmation, for a cause that the client cannot tell; it
-                may or may not have been delivered.
-            EventPublishError: It failed by its own fault, and may succeed later.
-            UnknownEventTypeError: In process: this code does not know the event (yet).
-            EventDeserializationError: In process: the payload cannot be read, ever.
+            BrokerUnavailableError: The broker is unreachable, regardless of the message.
+            EventRejectedError: The message was permanently rejected and was not sent.
+            EventUnconfirmedError: No confirmation arrived, for an unknown reason. The message may
+                have been delivered.
+            EventPublishError: The failure is specific to this message, and a retry may succeed.
+            UnknownEventTypeError: The event type is not registered (in-process only).
+            EventDeserializationError: The payload is invalid (in-process only).
         """
 
 
 class IPipelinedEventPublisher(IStoredEventPublisher, Protocol):
-    """One whose client has many messages under way at once; the relay then calls it with many.
+    """A publisher that can have many messages in flight. The relay sends it pipelined batches.
 
-    ``longest_call`` bounds ``publish_many`` as well. The eager publisher, whose messages come one
-    by one, goes on to call ``publish_stored``: what a subclass does around one belongs around both.
+    ``longest_call`` also bounds ``publish_many``. The eager publisher still calls
+    ``publish_stored`` for each message, so a subclass that wraps one method must wrap both.
     """
 
     @abstractmethod
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
-        """Publish messages of different aggregates; return when each is confirmed or has failed.
+        """Publish messages of different aggregates, and wait until each is confirmed or fails.
 
-        One try each, as with ``publish_stored``. One that fails does not keep the others.
+        This method does not retry. A failed message does not block the others.
 
         Args:
-            messages: At least one, and no two of the same aggregate.
+            messages: One or more messages, at most one per aggregate.
 
         Returns:
-            In their order, for each its receipt, or the error that ``publish_stored`` would raise.
+            For each message in order, its receipt or the error that ``publish_stored`` would raise.
 
         Raises:
-            BrokerUnavailableError: Of none of them is anything known. So it is after any other
-                error, too: each may have been delivered, and none is to blame.
+            BrokerUnavailableError: The outcome of every message is unknown. After this or any other
+                exception, each may have been delivered, and none is considered the cause.
         """
 
 
 class ITopicPublisher(Protocol):
-    """Publishes messages to topics that its caller names; every event manager over a broker does.
-
-    Safe to call from any thread.
-    """
+    """Publishes to an explicit topic. Thread-safe. Every broker event manager implements it."""
 
     @abstractmethod
     def publish_to(self, topic: str, message: OutboxMessage) -> Receipt:
-        """Publish a message as it is; return when the broker has confirmed it.
+        """Publish a message unchanged and wait for the broker's confirmation.
 
-        One try: repeating is the caller's decision. Two calls for the same aggregate must not
-        overlap.
+        This method does not retry. Calls for the same aggregate must not overlap.
 
         Args:
-            topic: Where it goes; no ``ITopicResolver`` is asked.
-            message: Its bytes and headers. Its id, type and aggregate id are not empty.
+            topic: The destination topic. No ``ITopicResolver`` is used.
+            message: The message. Its id, type and aggregate id must not be empty.
 
         Raises:
-            ValueError: The broker can have no such topic; nothing was sent.
-            EventPublishError: As ``IStoredEventPublisher.publish_stored``.
+            ValueError: The topic is invalid for the broker. Nothing was sent.
+            EventPublishError: See ``IStoredEventPublisher.publish_stored``.
         """
 
 
 class IEventPublisher(Protocol):
-    """Publishes events directly, without an outbox: what is not confirmed may be lost."""
+    """Publishes events directly, without an outbox. An unconfirmed event may be lost."""
 
     @abstractmethod
     def publish(
         self, event: DomainEvent, *, subscriber: str | None = None, only_this: bool = False
     ) -> Receipt:
-        """Publish one event; return when it is confirmed.
+        """Publish one event and wait for the confirmation.
 
-        In process that may mean that it was handed to threads, which repeat what fails.
+        An in-process publisher may return once the event is queued for its worker threads, which
+        retry failures.
 
         Args:
             event: A named event.
-            subscriber: Code of the one subscriber that it is for; all of them, where ``None``.
-            only_this: With ``subscriber``: do not go on to those that depend on it.
+            subscriber: Code of a single subscriber to deliver to. Defaults to all subscribers.
+            only_this: Whether to skip the subscribers that depend on ``subscriber``.
 
         Raises:
-            EventPublishError: As ``publish_stored``.
-            EventSerializationError: A value cannot be written; nothing was sent.
-            SubscriptionError: In process: there is no such subscriber.
+            EventPublishError: See ``publish_stored``.
+            EventSerializationError: A value cannot be serialized. Nothing was sent.
+            SubscriptionError: The subscriber does not exist (in-process only).
         """
 
     @abstractmethod
@@ -139,40 +136,40 @@ class IEventPublisher(Protocol):
         """Publish events in the given order, stopping at the first that fails.
 
         Raises:
-            EventPublishError: As ``publish``; the events before it were confirmed.
+            EventPublishError: See ``publish``; the events before it were confirmed.
         """
 
 
 class ILifecycle(Protocol):
-    """Something that is started once and shut down once."""
+    """A component that is started once and shut down once."""
 
     @abstractmethod
     def start(self) -> None:
-        """Begin to work. A second call does nothing; a start after ``shutdown`` is an error.
+        """Start the component. Idempotent, but starting after ``shutdown`` is an error.
 
         Raises:
-            InfrastructureError: It cannot begin; it holds no resources and may be started again.
+            InfrastructureError: Startup failed. No resources are held, and the call can be retried.
         """
 
     @abstractmethod
     def shutdown(self) -> None:
-        """Finish what is in hand within a bound, let go of all resources. Never raises.
+        """Finish in-flight work within a time limit and release all resources.
 
-        A second call does nothing; nothing is published afterwards.
+        This method is idempotent and never raises. Nothing is published afterwards.
         """
 
 
 class IEventManager(
     IEventPublisher, IStoredEventPublisher, ISubscriberRegistry, ILifecycle, Protocol
 ):
-    """Publisher, registry and lifecycle, and a context manager for its life.
+    """Combines publisher, subscriber registry and lifecycle. Usable as a context manager.
 
     Implementations must pass ``EventManagerContract``.
     """
 
     @abstractmethod
     def __enter__(self) -> Self:
-        """Start, and return itself."""
+        """Start the manager and return it."""
 
     @abstractmethod
     def __exit__(
@@ -185,34 +182,34 @@ class IEventManager(
 
 
 class ITopicResolver(Protocol):
-    """Names the topic of an event. Safe to call from any thread; the same answer each time."""
+    """Maps events to topics. Must be deterministic and thread-safe."""
 
     @abstractmethod
     def resolve(self, event_type: str, *, subscriber: str | None = None) -> str:
-        """Return the topic: the subscriber's, else the event's, else the default one.
+        """Return the subscriber's topic, falling back to the event's and then to the default.
 
         Args:
             event_type: Stable name of the event.
-            subscriber: Code of the one subscriber that is meant, if one is.
+            subscriber: Code of the target subscriber, if any.
 
         Raises:
-            ConfigurationError: No topic is set for it, and there is no default.
+            ConfigurationError: No topic is configured for the event, and there is no default.
         """
 
 
 @attrs.frozen(kw_only=True)
 class Durability:
-    """A durability profile: what a confirmed message survives, at the least.
+    """A durability profile: the failures that a confirmed message is guaranteed to survive.
 
-    A broker whose own settings ask for more keeps more. What they may not ask for is not
-    promised here: an event manager sees its own settings, not those of every broker.
+    Stricter broker settings may provide more. The profile does not rely on them, because an event
+    manager knows only its own settings.
 
     Attributes:
-        name: Short name, by which a config chooses it.
-        sent_means: One sentence: what has happened when an event is confirmed.
-        survives_process_crash: Whether it outlives the crash of the broker's process.
-        survives_power_loss: Whether it outlives that the broker's machine loses power.
-        survives_node_loss: Whether it outlives the loss of the broker's machine and its disk.
+        name: The name that selects the profile in the configuration.
+        sent_means: One sentence that describes what a confirmation guarantees.
+        survives_process_crash: Whether the message survives a crash of the broker process.
+        survives_power_loss: Whether it survives a power failure of the broker host.
+        survives_node_loss: Whether it survives the loss of the broker host and its disk.
     """
 
     name: str = attrs.field(validator=validators.min_len(1))

@@ -1,4 +1,4 @@
-"""Port: which features are switched on, and for whom."""
+"""Port for feature toggles."""
 
 import enum
 from abc import abstractmethod
@@ -6,12 +6,12 @@ from typing import Protocol
 
 
 class ToggleState(enum.Enum):
-    """How far a feature is.
+    """The rollout state of a feature.
 
     Attributes:
-        OFF: For nobody.
-        ROLLOUT: For those whom the rollout includes.
-        ON: For everybody.
+        OFF: Disabled for all subjects.
+        ROLLOUT: Enabled for the subjects in the rollout.
+        ON: Enabled for all subjects.
     """
 
     OFF = "off"
@@ -20,28 +20,28 @@ class ToggleState(enum.Enum):
 
 
 class IFeatureToggle(Protocol):
-    """Answers whether a feature is on. Safe to call from any thread.
+    """Decides whether a feature is enabled. Thread-safe.
 
     Implementations must pass ``FeatureToggleContract``.
     """
 
     @abstractmethod
     def is_enabled(self, feature: str, *, subject_id: str | None = None) -> bool:
-        """Say whether a feature is on for a subject; for one subject the same answer each time.
+        """Return whether a feature is enabled. The result is stable for a given subject.
 
         Args:
-            feature: Its name, such as ``new-pricing``.
-            subject_id: Whom it is for: the id of a user, a tenant, an order. Without one, a
-                feature that is being rolled out is off.
+            feature: The feature name, such as ``new-pricing``.
+            subject_id: The id of a user, tenant, order or similar. Without it, a feature in
+                ``ROLLOUT`` is disabled.
 
         Raises:
             ValueError: There is no such feature.
-            TypeError: The id is no text.
+            TypeError: ``subject_id`` is not a string.
         """
 
     @abstractmethod
     def state_of(self, feature: str) -> ToggleState:
-        """Return how far a feature is.
+        """Return the rollout state of a feature.
 
         Raises:
             ValueError: There is no such feature.

@@ -1,9 +1,9 @@
-"""Port: identifiers, and the ranges of them that are reserved in advance.
+"""Ports for generating ids and reserving id ranges.
+
+A process reserves a segment in one short transaction, then issues its ids from memory::
 
     sequence "shop.order"   1 ────── 1000 │ 1001 ────── 2000 │ 2001 …
                             process A       process B          still free
-
-A process reserves a whole segment in one short transaction and hands its ids out by itself.
 """
 
 from abc import abstractmethod
@@ -13,33 +13,33 @@ import attrs
 
 T_co = TypeVar("T_co", covariant=True)
 
-# What a signed integer of 64 bits holds, and with it a BIGINT.
+# The maximum of a signed 64-bit integer (BIGINT).
 MAX_ID = 2**63 - 1
 
 
 class IIdGenerator(Protocol[T_co]):
-    """Makes identifiers, none of them twice. Safe to call from any thread."""
+    """Generates unique ids. Thread-safe."""
 
     @abstractmethod
     def next_id(self) -> T_co:
-        """Return an identifier that nobody has got before.
+        """Return an id that has never been issued before.
 
         Raises:
-            IdAllocationError: There is none now; nothing was handed out.
+            IdAllocationError: No id is currently available.
         """
 
 
 @attrs.frozen
 class IdSegment:
-    """A range of ids that belongs to whoever has reserved it.
+    """A range of ids reserved for one caller.
 
     Attributes:
-        sequence: Name of the sequence that it is a part of.
+        sequence: Name of the sequence.
         first: Its smallest id, at least 1.
         last: Its largest id, at most ``MAX_ID``.
 
     Raises:
-        ValueError: It is empty, or has ids that cannot be.
+        ValueError: The range is empty or out of bounds.
     """
 
     sequence: str
@@ -55,44 +55,44 @@ class IdSegment:
 
     @property
     def size(self) -> int:
-        """How many ids it has."""
+        """The number of ids in the segment."""
         return self.last - self.first + 1
 
 
 class IIdSegmentAllocator(Protocol):
     """Reserves ranges of ids. Implementations must pass ``IdSegmentAllocatorContract``.
 
-    Safe to call from any thread, and in any number of processes at once.
+    Any number of threads and processes may call it concurrently.
     """
 
     @abstractmethod
     def allocate(self, sequence: str, *, size: int) -> IdSegment:
-        """Reserve the next ids of a sequence: right after those that were reserved before.
+        """Reserve the ids that directly follow the sequence's last reserved segment.
 
-        In a transaction of its own, committed on return, never in one that the caller has open:
-        if that were rolled back, others would get the same ids.
+        The reservation is committed in a separate transaction. It never joins the caller's, because
+        a rollback would let other callers reserve the same ids.
 
         Args:
-            sequence: Its name, which must be known.
-            size: How many ids, at least 1.
+            sequence: Name of an existing sequence.
+            size: The number of ids, at least 1.
 
         Returns:
-            The segment, of exactly that size. What its owner does not hand out is lost.
+            A segment of exactly ``size`` ids. Unused ids are never reissued.
 
         Raises:
             UnknownIdSequenceError: There is no sequence of that name.
-            IdSequenceExhaustedError: It has fewer ids left; nothing was reserved.
-            IdAllocationError: The database failed, or the calling thread has a transaction open
-                that this would wait for. If the connection was lost during the commit, a
-                segment may be reserved that nobody has.
-            TypeError: The name is no text, or the size no whole number.
+            IdSequenceExhaustedError: Fewer than ``size`` ids remain. Nothing was reserved.
+            IdAllocationError: The database failed, or the call would block on the calling thread's
+                open transaction. A connection loss during the commit may leave a segment reserved
+                but unused.
+            TypeError: ``sequence`` is not a string, or ``size`` is not an integer.
             ValueError: The size is below 1.
         """
 
     @abstractmethod
     def would_wait_for_caller(self) -> bool:
-        """Say whether ``allocate`` waits for a transaction that the calling thread has open.
+        """Return whether ``allocate`` would block on the calling thread's open transaction.
 
-        In whichever thread it is called: then that thread must not wait for it. So it is on
-        SQLite inside a unit of work, which holds the one write lock of the file.
+        If so, this thread must not wait for an allocation, even one in another thread. This happens
+        on SQLite, where a unit of work holds the database's only write lock.
         """

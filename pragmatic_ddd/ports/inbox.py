@@ -1,10 +1,12 @@
-"""Port: the inbox, which remembers what a subscriber has handled, so that it is handled once.
+"""Ports for the inbox, which deduplicates events for each subscriber.
 
-    begin ── mark ──▶ handler(event, work) ──▶ commit: the mark and what the handler has written
-               │            └── raises ──▶ rollback: neither
-               └── there already ──▶ nothing: it was handled
+The inbox record and the handler's writes share one transaction::
 
-An inbox is for one database: what a handler does elsewhere, no mark can make undone.
+    begin ── record ──▶ handler(event, work) ──▶ commit both
+               │            └── raises ──▶ roll back both
+               └── already recorded ──▶ skip the handler
+
+The guarantee covers one database. Side effects elsewhere cannot be rolled back.
 """
 
 import enum
@@ -22,17 +24,17 @@ WorkT_co = TypeVar("WorkT_co", covariant=True)
 
 @attrs.frozen(kw_only=True)
 class Arrival:
-    """An event that has come to a subscriber, as an inbox knows it.
+    """The metadata of an event that was delivered to a subscriber.
 
     Attributes:
-        subscriber: Whose memory it is about: unique in the inbox's database.
-        message_id: The event's id, the same over every resend.
-        aggregate_type: Stable name of the aggregate's class; empty where nobody says.
+        subscriber: The subscriber's name, unique within the inbox's database.
+        message_id: The event's id, which stays the same on redelivery.
+        aggregate_type: Stable name of the aggregate's class, or empty if unknown.
         aggregate_id: Identity of the aggregate.
-        place: Its place in the aggregate's history; ``None`` where it has none.
-        previous: The place of the aggregate's event before it, ``BEFORE_ALL`` where there is none;
-            ``None`` where nobody says.
-        unplaced_because: Why it has no place, for people.
+        place: The event's sequence position, or ``None`` if it has none.
+        previous: Position of the aggregate's preceding event: ``BEFORE_ALL`` for the first event,
+            or ``None`` if unknown.
+        unplaced_because: A human-readable reason why ``place`` is ``None``.
         redriven: Whether it is a dead letter that is being delivered again.
     """
 
@@ -47,11 +49,12 @@ class Arrival:
 
 
 class Handling(enum.Enum):
-    """What an inbox has done with an event.
+    """The outcome of passing an event to an inbox.
 
     Attributes:
-        HANDLED: The handler was called; its writes and the mark are committed.
-        REPEATED: It, or a later one of its aggregate, was handled before; nobody was called.
+        HANDLED: The handler ran, and its writes were committed with the inbox record.
+        REPEATED: The handler was skipped, because this event or a later one of its aggregate was
+            already handled.
     """
 
     HANDLED = "handled"
@@ -60,11 +63,11 @@ class Handling(enum.Enum):
 
 @attrs.frozen(kw_only=True)
 class EventGap:
-    """Events of an aggregate have not come before one that follows them. Nobody was called.
+    """An event arrived before earlier events of its aggregate. The handler was not called.
 
     Attributes:
-        arrival: The one that has come; its ``previous`` is the last one that is missing.
-        last: Place of the last one that was handled; ``None``: this subscriber has handled none.
+        arrival: The event that arrived. Its ``previous`` is the last missing position.
+        last: Position of the last event that the subscriber handled, or ``None``.
     """
 
     arrival: Arrival
@@ -72,7 +75,7 @@ class EventGap:
 
 
 class IInbox(Protocol[WorkT_co]):
-    """Has each event handled once by each subscriber. Safe to call from any thread or process.
+    """Ensures that each subscriber handles each event once, across threads and processes.
 
     Implementations must pass ``InboxContract``.
     """
@@ -81,38 +84,37 @@ class IInbox(Protocol[WorkT_co]):
     def handle(
         self, arrival: Arrival, handler: Callable[[WorkT_co], object], *, past_gap: bool = False
     ) -> Handling | EventGap:
-        """Call a handler in a transaction in which the event is marked, unless it is already.
+        """Record the event and call the handler in one transaction, unless it is a duplicate.
 
-        Of calls at the same time for one event, one calls its handler, and the others wait for
-        its end. When this returns, the transaction has ended; when it raises, nothing is written
-        and there is no mark, unless the connection was lost during the commit: then the next
-        delivery finds out.
+        If calls for the same event overlap, one runs its handler and the others wait for it. The
+        transaction has ended when this method returns. If it raises, nothing was written, unless
+        the connection was lost during the commit; the next delivery then detects the outcome.
 
         Args:
-            arrival: Which event, to which subscriber.
-            handler: Given the transaction, which is neither its to commit nor to roll back.
-            past_gap: Call it also where events before this one are missing; they will count as
-                handled, unless they are redriven. Only where the inbox can tell.
+            arrival: The event and the subscriber.
+            handler: Receives the transaction, and must not commit it or roll it back.
+            past_gap: Call the handler even if earlier events are missing. They then count as
+                handled, unless they are redriven. Applies only to inboxes that detect gaps.
 
         Returns:
-            What was done; or, from an inbox that can tell, what is missing.
+            The outcome, or an ``EventGap`` if the inbox detects missing events.
 
         Raises:
-            ConcurrencyError: Somebody else was faster; have the event delivered again.
+            ConcurrencyError: A concurrent transaction conflicted. Redeliver the event.
             OutboxStoreError: The database failed.
             UnitOfWorkError: The handler has ended the transaction; it was rolled back.
-            UnplacedEventError: The inbox goes by places, and the event has none.
-            Exception: Whatever the handler raises.
+            UnplacedEventError: The inbox requires a sequence position, but the event has none.
+            Exception: Any exception from the handler.
         """
 
 
 @attrs.frozen(kw_only=True)
 class GapDecision:
-    """What to do about a gap.
+    """A gap policy's decision.
 
     Attributes:
         missing: Events to handle first, of the same aggregate, in order.
-        go_on: Whether to handle the event although some are missing after that.
+        go_on: Whether to handle the event even if a gap remains afterwards.
     """
 
     missing: Sequence[DomainEvent] = ()
@@ -120,36 +122,36 @@ class GapDecision:
 
 
 class IGapPolicy(Protocol):
-    """Decides what becomes of an event before which others are missing."""
+    """Decides how to proceed when an event's predecessors are missing."""
 
     @abstractmethod
     def decide(self, gap: EventGap) -> GapDecision:
-        """Decide; called outside of any transaction, and again with each new delivery.
+        """Return a decision. Called outside any transaction, on each delivery.
 
         Raises:
-            Exception: It cannot decide now; the event is delivered again.
+            Exception: No decision is possible now. The event is redelivered.
         """
 
 
 class IInboxCache(Protocol):
-    """Knows, quickly, of many events that were handled; may forget any of them at any time.
+    """A fast cache of handled events that may evict any entry at any time.
 
-    It is told after the commit, so that what it knows is true as long as nobody takes a commit
-    back. Implementations must pass ``InboxCacheContract``.
+    Entries are added after the commit, so they are correct unless the database loses committed
+    transactions. Implementations must pass ``InboxCacheContract``.
     """
 
     @abstractmethod
     def is_known(self, subscriber: str, message_id: str) -> bool:
-        """Say whether that event was noted as handled by that subscriber.
+        """Return whether the event is cached as handled by the subscriber.
 
         Raises:
-            InfrastructureError: It cannot be asked.
+            InfrastructureError: The cache cannot be read.
         """
 
     @abstractmethod
     def note(self, subscriber: str, message_id: str) -> None:
-        """Remember it, for as long as the cache remembers anything.
+        """Cache the event as handled by the subscriber.
 
         Raises:
-            InfrastructureError: It cannot be told.
+            InfrastructureError: The cache cannot be written.
         """

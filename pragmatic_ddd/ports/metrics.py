@@ -1,9 +1,4 @@
-"""Port: what is counted.
-
-A closed vocabulary with bounded labels: event types, paths, subscriber codes, never ids. A
-message that is stored is later counted by one ``published`` or ``dead_lettered``, and by another
-one after a replay. A process that is killed between writing and counting has not counted.
-"""
+"""Port for event metrics."""
 
 import enum
 from abc import abstractmethod
@@ -13,7 +8,7 @@ from pragmatic_ddd.ports.outbox_message import Backlog
 
 
 class PublishPath(enum.StrEnum):
-    """Who published: the storing process at once, the relay, or ``publish`` without an outbox."""
+    """How an event was published: by the eager publisher, by the relay, or without an outbox."""
 
     EAGER = "eager"
     RELAY = "relay"
@@ -21,42 +16,46 @@ class PublishPath(enum.StrEnum):
 
 
 class IEventMetrics(Protocol):
-    """Counts. Safe to call from any thread; returns at once; never raises."""
+    """Receives metrics. Methods must be thread-safe and must never block or raise.
+
+    Labels have bounded cardinality: event types, paths and subscriber codes, but never ids. Each
+    stored message is eventually counted by ``published`` or ``dead_lettered``, and again after a
+    replay. The count is lost if the process is killed just after recording the result.
+    """
 
     @abstractmethod
     def published(self, event_type: str, path: PublishPath) -> None:
-        """A message was confirmed by the broker and, behind an outbox, recorded as SENT.
+        """Count a message that the broker confirmed and the outbox, if any, marked SENT.
 
-        A confirmation whose mark came too late is not counted here: whoever owns the row by then
-        counts it, when it is sent again.
+        If the claim was lost first, the row's new owner counts the message when it resends it.
         """
 
     @abstractmethod
     def publish_failed(self, event_type: str, path: PublishPath, *, counted: bool) -> None:
-        """A send failed; ``counted`` says whether it burned an attempt."""
+        """Count a failed send. ``counted`` is whether it counts toward the attempt limit."""
 
     @abstractmethod
     def dead_lettered(self, event_type: str) -> None:
-        """A message ended FAILED: a person must look at it.
+        """Count a message that became FAILED and needs an operator's attention.
 
-        Rather twice than not at all: it is counted, too, where the row was lost meanwhile.
+        It is counted even if the claim was lost, because a duplicate count is safer than none.
         """
 
     @abstractmethod
     def left_to_relay(self, count: int) -> None:
-        """The eager path did not push messages that it had been told of."""
+        """Count messages that the eager publisher received but left for the relay to send."""
 
     @abstractmethod
     def lease_lost(self, path: PublishPath, count: int) -> None:
-        """Results were refused, because another one owns the rows by now."""
+        """Count results rejected by fencing because the rows have a new owner."""
 
     @abstractmethod
     def consumed(self, event_type: str, subscriber: str) -> None:
-        """A subscriber has handled an event."""
+        """Count an event that a subscriber handled."""
 
     @abstractmethod
     def consume_failed(self, event_type: str, subscriber: str, *, final: bool) -> None:
-        """A subscriber failed; ``final`` says that it will not be called again for this event."""
+        """Count a subscriber failure. ``final`` means that it will not be retried."""
 
     @abstractmethod
     def relay_failed(self) -> None:
@@ -64,4 +63,4 @@ class IEventMetrics(Protocol):
 
     @abstractmethod
     def backlog(self, backlog: Backlog) -> None:
-        """What is not yet sent, measured now and then; its age is the first thing to alert on."""
+        """Record a periodic backlog measurement. Its age is the primary metric to alert on."""

@@ -1,30 +1,4 @@
-"""Port: where events wait until the broker has them.
-
-The store keeps the rows and decides about their states; it knows no broker.
-
-    PENDING ──claim──▶ PROCESSING ──mark_sent────▶ SENT
-       ▲                   │
-       ├───────release─────┤
-       ├────retry_later────┤
-       │                   └──────mark_failed────▶ FAILED ──skip──▶ SKIPPED
-       └───────────────────────────replay──────────┘
-
-A row may be *born owned*: stored PENDING with the claim token of the process that stored it,
-which may then push it without a claim, and mark it SENT, until its grace is over.
-
-All times are the store's: a database's clock, in UTC. A *lease* is the time in which a row is
-its holder's; ``deadline`` is the same on the monotonic clock of the holder's process.
-
-Port: what people, command lines and alerts ask of the outbox, beside all sending.
-
-FAILED ──replay──▶ PENDING        SENT, SKIPPED ──purge──▶ gone
-  └─────skip─────▶ SKIPPED
-
-The limits that the relay and the eager publisher put on one call of the outbox store.
-
-They travel in a context variable, so they also reach a store that is wrapped or subclassed. A
-store may ignore them: an overdue call is then logged and counted, but not interrupted.
-"""
+"""Ports for the outbox store, which holds events until the broker has confirmed them."""
 
 import datetime as dt
 from abc import abstractmethod
@@ -47,14 +21,14 @@ from pragmatic_ddd.ports.outbox_message import (
 
 
 class IOutboxOperations(Protocol):
-    """Looks into the outbox, and decides about dead letters: every ``IOutboxStore`` does.
+    """Monitoring and dead-letter administration. Every ``IOutboxStore`` provides these methods.
 
-    Safe to call from any thread. Each call is a short transaction of its own.
+    Thread-safe. Each call runs in its own short transaction.
     """
 
     @abstractmethod
     def backlog(self) -> Backlog:
-        """Count what is not yet sent, for metrics and people.
+        """Return statistics about unsent messages.
 
         Raises:
             OutboxStoreError: Nothing was changed.
@@ -62,108 +36,127 @@ class IOutboxOperations(Protocol):
 
     @abstractmethod
     def list_failed(self, *, limit: int = 100, after_id: int = 0) -> list[OutboxEntry]:
-        """Return dead letters by id, at most ``limit``, from the one after ``after_id``.
+        """Return up to ``limit`` dead letters with a row id above ``after_id``, in id order.
 
         Raises:
             OutboxStoreError: Nothing was changed.
-            TypeError: ``limit`` or ``after_id`` is no whole number.
-            ValueError: ``limit`` is below 1: an empty list would say that nothing is dead.
+            TypeError: ``limit`` or ``after_id`` is not an integer.
+            ValueError: ``limit`` is below 1, which would wrongly suggest there are no dead letters.
         """
 
     @abstractmethod
     def find(self, message_id: str) -> OutboxEntry | None:
-        """Return the row of a message in whatever state; ``None`` where there is none.
+        """Return a message's row in any status, or ``None`` if it does not exist.
 
         Raises:
             OutboxStoreError: Nothing was changed.
-            TypeError: The id is no text.
+            TypeError: The id is not a string.
         """
 
     @abstractmethod
     def replay(self, message_ids: Sequence[str], *, out_of_order: bool = False) -> int:
-        """Make dead letters PENDING and due at once, with no attempts; wake what they blocked.
+        """Reset dead letters to PENDING with zero attempts.
+
+        They become due immediately, as do the messages that they blocked.
 
         Args:
-            message_ids: Rows in FAILED; others are passed over.
-            out_of_order: Take rows in SKIPPED, too, though their successors may have been sent.
+            message_ids: Ids of FAILED messages. Other ids are ignored.
+            out_of_order: Also replay SKIPPED rows, although their successors may have been sent.
 
         Returns:
-            How many rows changed.
+            The number of rows changed.
 
         Raises:
             OutboxStoreError: Nothing was changed.
-            TypeError: One text was given instead of many, or an id is no text.
+            TypeError: ``message_ids`` is a single string or contains a non-string.
         """
 
     @abstractmethod
     def skip(self, message_ids: Sequence[str], *, by: str, reason: str) -> int:
-        """Make dead letters SKIPPED: they no longer block, and what they blocked is woken.
+        """Mark dead letters SKIPPED and make the messages that they blocked due.
 
         Args:
-            message_ids: Rows in FAILED; others are passed over.
-            by: Who decided it.
-            reason: Why; kept with the row, as ``by`` is.
+            message_ids: Ids of FAILED messages. Other ids are ignored.
+            by: The operator who made the decision. Stored in the row.
+            reason: The reason for skipping. Stored in the row.
 
         Returns:
-            How many rows changed.
+            The number of rows changed.
 
         Raises:
             OutboxStoreError: Nothing was changed.
-            TypeError: One text was given instead of many, or an id is no text.
+            TypeError: ``message_ids`` is a single string or contains a non-string.
             ValueError: ``by`` or ``reason`` is blank.
         """
 
     @abstractmethod
     def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
-        """Delete one batch of SENT and SKIPPED rows that ended at least ``older_than`` ago.
+        """Delete one batch of rows that became SENT or SKIPPED at least ``older_than`` ago.
 
-        Call it again while it returns ``batch_size``: no call deletes more than one batch, and
-        each runs in a transaction of its own, so it may run under load and on many hosts.
+        Repeat the call while it returns ``batch_size``. Each batch is a separate transaction, so
+        purging is safe under load and from several hosts.
 
         Returns:
-            How many rows were deleted.
+            The number of rows deleted.
 
         Raises:
             OutboxStoreError: Nothing was deleted.
-            TypeError: ``older_than`` is no duration, or ``batch_size`` no whole number.
+            TypeError: ``older_than`` is not a ``timedelta``, or ``batch_size`` is not an integer.
             ValueError: ``batch_size`` is below 1.
         """
 
 
 class IOutboxStore(IOutboxOperations, Protocol):
-    """Persists outbox messages. Safe to call from any thread.
+    """Persists outbox messages and manages their status, independently of any broker.
 
-    Implementations must pass ``OutboxStoreContract``. Only ``store`` takes part in the caller's
-    transaction; every other method runs in a short one of its own, and holds nothing when it
-    returns. Results are fenced: a row changes only for the claim token that owns it.
+    A row moves through these states::
 
-    The relay and the eager publisher pass a timeout and a byte limit in ``current_store_call``.
-    If a store has a true attribute ``has_single_connection``, the relay waits for a slow batch
-    instead of calling the store from another thread.
+        PENDING ──claim──▶ PROCESSING ──mark_sent────▶ SENT
+           ▲                   │
+           ├───────release─────┤
+           ├────retry_later────┤
+           │                   └──────mark_failed────▶ FAILED ──skip──▶ SKIPPED
+           └───────────────────────────replay──────────┘
+
+    A row can be *claimed on insert*: it is stored as PENDING with the storing process's claim
+    token. Until the grace period ends, that process can send it and mark it SENT without a separate
+    claim.
+
+    All times use the store's clock, in UTC. A *lease* is the period for which a claim is valid, and
+    ``deadline`` is its end on the owning process's monotonic clock. Results are fenced: only the
+    claim token that owns a row can update it.
+
+    Only ``store`` joins the caller's transaction. Every other method runs in its own short
+    transaction and holds no resources when it returns.
+
+    The relay and the eager publisher pass a timeout and a byte limit in ``current_store_call``. If
+    a store has a true attribute ``has_single_connection``, the relay waits for a slow batch instead
+    of calling the store from another thread.
+
+    Implementations must be thread-safe and pass ``OutboxStoreContract``.
     """
 
     @property
     @abstractmethod
     def settles_beside_claims(self) -> bool:
-        """Whether it gains time to write results in one thread while another one claims."""
+        """Whether recording results concurrently with the next claim improves throughput."""
 
     @abstractmethod
     def store(
         self, messages: Sequence[OutboxMessage], *, reservation: Reservation | None = None
     ) -> list[StoredMessage]:
-        """Write messages in the transaction that this thread has open, else in one of its own.
+        """Insert messages in this thread's open transaction, or in a new one if there is none.
 
-        A row is born owned where a reservation is given, its aggregate has a version (so that
-        this transaction has changed it under its version check), and no older message of that
-        aggregate is unsent but under the same reservation. Any other row has no owner and is due
-        at once.
+        A row is claimed on insert if a reservation is passed, the aggregate is versioned (so this
+        transaction has passed its version check), and all earlier unsent messages of the aggregate
+        belong to the same reservation. Other rows are unclaimed and due immediately.
 
         Args:
-            messages: In the order in which they happened.
-            reservation: Token and grace for rows that may be born owned.
+            messages: The messages, in the order they occurred.
+            reservation: The token and grace period for rows that are claimed on insert.
 
         Returns:
-            The stored messages, in the given order; empty for none.
+            The stored messages, in the same order.
 
         Raises:
             OutboxStoreError: Nothing was stored; the caller's transaction must be rolled back.
@@ -173,55 +166,54 @@ class IOutboxStore(IOutboxOperations, Protocol):
     def claim_pending(
         self, *, batch_size: int, lease: dt.timedelta, confirmed_token: str | None = None
     ) -> list[ClaimedMessage]:
-        """Take due messages, oldest due first, without breaking the order of any aggregate.
+        """Claim due messages, earliest due time first, preserving each aggregate's order.
 
-        No message is ever held by two callers. One is not taken while an older unsent
-        one of its aggregate is anything but taken by the same call. Messages whose
-        former holder let the lease lapse count an attempt and come apart from others; one that had
-        attempts before comes alone, because it may be what kills its holders.
+        A message never has two owners. It is claimed only if the same call also claims all earlier
+        unsent messages of its aggregate. An expired lease counts as an attempt, and such messages
+        are claimed separately from others. One that already had attempts is claimed alone, because
+        it may be crashing the processes that send it.
 
         Args:
-            batch_size: Most messages to take, at least 1.
-            lease: For how long; then they may be claimed by anybody.
-            confirmed_token: Claim token of the caller's former claim, if the broker has confirmed
-                every message of it and their marks are still being written: they hold back none
-                of their successors.
+            batch_size: The maximum number of messages, at least 1.
+            lease: How long the claim lasts. After it expires, any caller can claim the messages.
+            confirmed_token: The token of the caller's previous claim, if the broker has confirmed
+                all its messages and the results are still being recorded. Those messages do not
+                block their successors.
 
         Returns:
-            What was taken, each aggregate's messages in order; empty where nothing can be.
+            The claimed messages, in order within each aggregate. May be empty.
 
         Raises:
-            OutboxStoreError: If anything was claimed all the same, it comes back with the end of
-                its lease.
+            OutboxStoreError: Any rows claimed despite the error are due when the lease expires.
         """
 
     @abstractmethod
     def claim(self, ids: Sequence[int], *, lease: dt.timedelta) -> list[ClaimedMessage]:
-        """Take those of the given messages that nobody owns and that could overtake none.
+        """Claim specific messages that this process has just stored.
 
-        For the process that has just stored them. Messages that have failed, or are owned,
-        sent or hidden behind an older unsent one, are not taken.
+        A message is not claimed if it has failed, has an owner, has been sent or is blocked by an
+        earlier unsent message.
 
         Args:
-            ids: Rows; unknown ones are passed over.
-            lease: As for ``claim_pending``.
+            ids: Row ids. Unknown ids are ignored.
+            lease: See ``claim_pending``.
 
         Returns:
-            What was taken, each aggregate's messages in order; possibly empty.
+            The claimed messages, in order within each aggregate. May be empty.
 
         Raises:
-            OutboxStoreError: As for ``claim_pending``.
+            OutboxStoreError: See ``claim_pending``.
         """
 
     @abstractmethod
     def unclaimed(self, ids: Sequence[int]) -> set[int]:
-        """Return those of the given messages that ``claim`` might still take, now or later.
+        """Return the given ids for which ``claim`` could still succeed, now or later.
 
-        For the process that has just stored them, and waits to claim them: all others are sent,
-        owned by somebody, failed, or gone.
+        The storing process calls this while it waits to claim its messages. The remaining rows have
+        been sent, claimed or deleted, or have failed.
 
         Args:
-            ids: Rows; unknown ones are passed over.
+            ids: Row ids. Unknown ids are ignored.
 
         Raises:
             OutboxStoreError: Nothing was changed.
@@ -229,65 +221,65 @@ class IOutboxStore(IOutboxOperations, Protocol):
 
     @abstractmethod
     def mark_sent(self, delivered: Sequence[Delivered]) -> int:
-        """Make confirmed messages SENT, all in one statement; repeating it changes nothing.
+        """Mark confirmed messages SENT in one statement. Idempotent.
 
         Returns:
-            How many were the caller's (now or by an earlier call): the rest had been lost to
-            another owner and keep that one's state.
+            The number of messages marked under the caller's claim, by this or an earlier call. The
+            others have a new owner and are unchanged.
 
         Raises:
-            OutboxStoreError: Unknown whether it was recorded: call again, or let the lease end.
+            OutboxStoreError: The outcome is unknown. Retry, or let the lease expire.
         """
 
     @abstractmethod
     def release(self, claimed: Sequence[ClaimedMessage]) -> int:
-        """Give back messages that were not sent: no owner, due at once, no attempt counted.
+        """Release unsent messages and make them due immediately, without counting an attempt.
 
         Returns:
-            How many were still the caller's.
+            The number of messages that the caller still owned.
 
         Raises:
-            OutboxStoreError: Unknown whether it was recorded; they come back with their lease.
+            OutboxStoreError: The outcome is unknown. Unchanged rows are due when the lease expires.
         """
 
     @abstractmethod
     def retry_later(self, failed: Sequence[FailedTry]) -> int:
-        """Give back messages whose send failed; each is due again after its ``retry_in``.
+        """Release messages after a failed send, and make each due after its ``retry_in``.
 
-        Until then, and until it is sent, it hides its successors from every claim.
+        Each message blocks its successors until it is sent.
 
         Returns:
-            How many were still the caller's.
+            The number of messages that the caller still owned.
 
         Raises:
-            OutboxStoreError: Unknown whether it was recorded; they come back with their lease.
+            OutboxStoreError: The outcome is unknown. Unchanged rows are due when the lease expires.
         """
 
     @abstractmethod
     def mark_failed(self, failed: Sequence[FailedTry]) -> int:
-        """Make dead letters: FAILED, with the error. Each blocks its aggregate, nothing else.
+        """Mark messages FAILED with their error. A dead letter blocks only its own aggregate.
 
         Returns:
-            How many were still the caller's.
+            The number of messages that the caller still owned.
 
         Raises:
-            OutboxStoreError: Unknown whether it was recorded; they come back with their lease.
+            OutboxStoreError: The outcome is unknown. Unchanged rows are due when the lease expires.
         """
 
     @abstractmethod
     def tidy(self) -> int:
-        """Move out of the way what the claim only has to pass over.
+        """Reschedule blocked rows so that claims need not scan them, and correct future times.
 
-        Parks due messages that wait behind a FAILED one (for as long again as they have waited,
-        at most an hour), and brings back what a clock that stepped back has put into the
-        future: a row that seems to have been stored, or given to its owner, later than now is
-        taken to have been so now. Bounded work; a relay calls it now and then.
+        A due message behind a FAILED one is postponed by the time it has already waited, up to an
+        hour. If the clock was set back, a row that appears to have been stored or claimed in the
+        future is treated as stored or claimed now. Each call does a bounded amount of work, and the
+        relay calls it periodically.
 
         Returns:
-            How many rows were moved.
+            The number of rows rescheduled.
 
         Raises:
-            OutboxStoreError: Nothing was moved.
+            OutboxStoreError: Nothing was changed.
         """
 
     @abstractmethod
@@ -295,7 +287,7 @@ class IOutboxStore(IOutboxOperations, Protocol):
         """Return the time until the next message that is not yet due becomes due.
 
         Returns:
-            More than zero; ``None`` when no message waits for a time to come.
+            A positive duration, or ``None`` if no message is scheduled for the future.
 
         Raises:
             OutboxStoreError: Nothing was changed.
@@ -304,7 +296,10 @@ class IOutboxStore(IOutboxOperations, Protocol):
 
 @attrs.define(kw_only=True, eq=False)
 class StoreCall:
-    """One call of an ``IOutboxStore`` method that is in progress.
+    """The limits that the relay or the eager publisher sets for one ``IOutboxStore`` call.
+
+    They are passed in a context variable, so they also reach a wrapped or subclassed store. A store
+    may ignore them; an overdue call is then logged and counted, but not interrupted.
 
     Attributes:
         timeout: How long the call may take.
@@ -318,7 +313,7 @@ class StoreCall:
     interrupt: Callable[[], bool] | None = None
 
 
-# None where the application calls the store itself.
+# None when the application calls the store itself.
 current_store_call: ContextVar[StoreCall | None] = ContextVar("store_call", default=None)
 
 

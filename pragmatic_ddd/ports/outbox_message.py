@@ -1,9 +1,12 @@
-"""The values that pass the outbox port: a message from its storing to its end.
+"""The data types of the outbox ports.
 
-OutboxMessage ──store──▶ StoredMessage       what is written, and the row that it got
-                         ClaimedMessage      its holder alone may settle it, until a deadline
-Delivered, FailedTry                         what its holder says became of it
-OutboxEntry, Backlog                         what people see
+They follow a message through its lifecycle::
+
+    OutboxMessage           the message to store
+    StoredMessage           the message and its row id
+    ClaimedMessage          a message with an owner and a lease
+    Delivered, FailedTry    the result of a send
+    OutboxEntry, Backlog    views for operators
 """
 
 import datetime as dt
@@ -18,11 +21,11 @@ class OutboxStatus(enum.StrEnum):
     """The state of a row.
 
     Attributes:
-        PENDING: Waits: for its reservation to be used, for its retry, or to be claimed.
-        PROCESSING: Claimed; its holder alone may settle it until its lease is over.
+        PENDING: Waiting to be sent by the eager publisher, retried or claimed.
+        PROCESSING: Claimed. Only the owner may record a result until the lease expires.
         SENT: Confirmed by the broker.
-        FAILED: Dead letter; blocks its aggregate until a person replays or skips it.
-        SKIPPED: A person decided that it is not sent; no longer blocks.
+        FAILED: A dead letter. It blocks its aggregate until an operator replays or skips it.
+        SKIPPED: An operator decided not to send it. It no longer blocks its aggregate.
     """
 
     PENDING = "PENDING"
@@ -39,19 +42,19 @@ def _whole_payload(_: object, attribute: "attrs.Attribute[bytes]", value: object
 
 @attrs.frozen(kw_only=True)
 class OutboxMessage:
-    """An event as it is stored and sent: bytes, and what must be known without reading them.
+    """A serialized event and its metadata, as stored and sent.
 
     Attributes:
-        message_id: The event's id; unique, stable over every resend.
+        message_id: The event's unique id, which stays the same on redelivery.
         aggregate_type: Stable name of the aggregate's class.
-        aggregate_id: Identity of the aggregate, as text.
-        aggregate_version: Version of the aggregate in whose change the event was stored;
-            ``None`` where the aggregate has none: then its events keep no promised order.
-        event_index: Place among the events of that version, from 0.
+        aggregate_id: The aggregate's id, as a string.
+        aggregate_version: The aggregate version that the event was stored with. ``None`` for an
+            unversioned aggregate, whose events have no ordering guarantee.
+        event_index: Zero-based position among the events of that version.
         event_type: Stable name of the event's class.
         event_version: Schema version of the payload.
         payload: UTF-8 JSON; exactly these bytes are sent.
-        headers: Names and values in text, for brokers and consumers.
+        headers: String headers for brokers and consumers.
     """
 
     message_id: str
@@ -66,17 +69,17 @@ class OutboxMessage:
 
     @property
     def aggregate(self) -> tuple[str, str]:
-        """The aggregate within which order is kept: its type and id."""
+        """The ordering key: the aggregate's type and id."""
         return self.aggregate_type, self.aggregate_id
 
 
 @attrs.frozen(kw_only=True)
 class Reservation:
-    """A wish to have rows born owned.
+    """A request to claim rows on insert.
 
     Attributes:
-        claim_token: New for each storing transaction, from the system's random source.
-        grace: How long the rows stay the storing process's; afterwards anyone may claim them.
+        claim_token: A new token for each transaction, from the system's random source.
+        grace: How long the storing process owns the rows before any relay may claim them.
     """
 
     claim_token: str
@@ -85,18 +88,18 @@ class Reservation:
 
 @attrs.frozen(kw_only=True)
 class ClaimedMessage:
-    """A message in the hands of one holder, who may settle it until the lease is over.
+    """A message that one caller owns until its lease expires.
 
     Attributes:
-        id: The row; within one aggregate, ids are in the order of the commits.
-        message: What is to be sent.
-        claim_token: What proves the ownership whenever a result is written.
-        deadline: Reading of ``time.monotonic()``, in seconds, at which the lease is over. A
-            send that might end later must not begin.
-        attempts: Tries that count against the limit, a lapsed lease included.
-        failures: Sends that failed, counted or not; the backoff grows with it.
-        taken_over: Whether its former holder let its lease lapse: it may have been sent, or
-            have killed its process.
+        id: The row id. Within an aggregate, ids are in commit order.
+        message: The message to send.
+        claim_token: The fencing token that proves ownership when a result is recorded.
+        deadline: The ``time.monotonic()`` value, in seconds, at which the lease expires. A send
+            must not start if it could end later.
+        attempts: Attempts counted toward the limit, including expired leases.
+        failures: All failed sends, whether or not they count as attempts. Determines the backoff.
+        taken_over: Whether the previous owner's lease expired. The message may already have been
+            sent, or may have crashed that process.
     """
 
     id: int
@@ -113,9 +116,9 @@ class StoredMessage:
     """One message that a transaction has written to the outbox.
 
     Attributes:
-        id: The row.
-        message: What was stored.
-        claim: The claim that it was born with; ``None``: it has no owner and is due at once.
+        id: The row id.
+        message: The stored message.
+        claim: The claim made on insert, or ``None`` if the row is unclaimed and due immediately.
     """
 
     id: int
@@ -129,7 +132,7 @@ class Delivered:
 
     Attributes:
         claimed: The message.
-        receipt: What the broker answered.
+        receipt: The broker's confirmation.
     """
 
     claimed: ClaimedMessage
@@ -138,13 +141,14 @@ class Delivered:
 
 @attrs.frozen(kw_only=True)
 class FailedTry:
-    """A try that failed.
+    """A failed send.
 
     Attributes:
         claimed: The message.
-        error: What went wrong, for people; the store may shorten it and drop what it cannot hold.
-        counted: Whether it counts as an attempt: a broker that is away burns none.
-        retry_in: When it is due again.
+        error: A human-readable description. The store may truncate it and remove unsupported
+            characters.
+        counted: Whether the failure counts as an attempt. A broker outage does not.
+        retry_in: The delay until the message is due again.
     """
 
     claimed: ClaimedMessage
@@ -155,19 +159,20 @@ class FailedTry:
 
 @attrs.frozen(kw_only=True)
 class OutboxEntry:
-    """A row as people see it.
+    """An outbox row, as shown to operators.
 
     Attributes:
-        id: The row.
-        message: What was, or is to be, sent.
-        status: Its state.
-        attempts: Tries that count against the limit.
-        failures: Sends that failed, counted or not.
-        last_error: What went wrong last, or who skipped it and why.
+        id: The row id.
+        message: The stored message.
+        status: The row's status.
+        attempts: Attempts counted toward the limit.
+        failures: All failed sends, whether or not they count as attempts.
+        last_error: The most recent error, or the operator and reason for a skipped row.
         created_at: When it was stored, by the store's clock, in UTC.
-        due_at: End of its grace, lease, backoff or parking, by the store's clock, in UTC.
+        due_at: End of the grace period, lease, backoff or postponement, by the store's clock, in
+            UTC.
         sent_at: When it was marked SENT or SKIPPED, by the store's clock, in UTC.
-        receipt: What the broker answered.
+        receipt: The broker's confirmation.
     """
 
     id: int
@@ -184,14 +189,14 @@ class OutboxEntry:
 
 @attrs.frozen(kw_only=True)
 class Backlog:
-    """How much is not yet sent.
+    """Statistics about unsent messages.
 
     Attributes:
         pending: Rows in PENDING.
         processing: Rows in PROCESSING.
-        failed: Rows in FAILED: a person must look at them.
-        oldest_unsent_age: Age of the oldest row that is PENDING or PROCESSING; zero when none.
-            What waits for a retry or behind a dead letter counts; the dead letter does not.
+        failed: Rows in FAILED, which need an operator's attention.
+        oldest_unsent_age: Age of the oldest PENDING or PROCESSING row, or zero if there is none.
+            Includes rows awaiting a retry or blocked by a dead letter, but not dead letters.
     """
 
     pending: int

@@ -1,9 +1,7 @@
-"""Port: where the rows of a read model are written.
+"""Ports for writing read models and reconciling them with their aggregates.
 
-Ports of reconciliation: what is needed to compare a read model with its aggregates.
-
-An aggregate's version says which of its changes a view has seen, so that two numbers tell
-whether a row is up to date, whatever it holds.
+Each view records the aggregate version that it reflects. Comparing the two versions shows whether a
+view is up to date, regardless of its content.
 """
 
 from abc import abstractmethod
@@ -13,40 +11,38 @@ ViewT_contra = TypeVar("ViewT_contra", contravariant=True)
 
 
 class IProjectionMaterializer(Protocol[ViewT_contra]):
-    """Writes views of aggregates, in the caller's transaction. Writing is safe in any order.
+    """Writes views of aggregates in the caller's transaction.
 
-    Removing is not: it leaves nothing behind that a late view could be compared with. Where one
-    may come late, write a view that says that its aggregate is gone, with the version of its end.
-    Implementations must pass ``ProjectionMaterializerContract``.
+    Writes are safe in any order, but removals are not; see ``remove``. Implementations must pass
+    ``ProjectionMaterializerContract``.
     """
 
     @abstractmethod
     def materialize(self, view: ViewT_contra, *, version: int) -> bool:
-        """Write the view of an aggregate, unless one of the same or a later version is there.
+        """Write an aggregate's view, unless the same or a later version is already stored.
 
-        Events are delivered at least once: whatever comes twice, or late, changes nothing; but a
-        view that comes after ``remove`` may be written again.
+        Events are delivered at least once, so duplicate and late writes are ignored. A write after
+        ``remove`` may recreate the view.
 
         Args:
-            view: What to write; it names its aggregate.
-            version: The aggregate's, of which it is a view, from 1.
+            view: The view, which includes its aggregate's id.
+            version: The aggregate version that the view reflects, starting at 1.
 
         Returns:
             Whether it was written.
 
         Raises:
-            OutboxStoreError: The database failed or refused it; nothing was written.
-            TypeError: It is no such view; nothing was written.
+            OutboxStoreError: The database failed or rejected the view. Nothing was written.
+            TypeError: The view has the wrong type. Nothing was written.
             ValueError: The version is below 1.
         """
 
     @abstractmethod
     def remove(self, aggregate_id: object) -> bool:
-        """Delete the view of an aggregate that was deleted; return whether there was one.
+        """Delete the view of a deleted aggregate, and return whether it existed.
 
-        A view that is materialized afterwards is there again, whatever its version. Who makes
-        views from events, which may come late, writes one that says that the aggregate is
-        deleted instead, with the version of that change.
+        No version remains to compare with, so a later ``materialize`` recreates the view. If events
+        can arrive late, write a tombstone view with the version of the deletion instead.
 
         Raises:
             OutboxStoreError: The database failed; nothing was deleted.
@@ -54,62 +50,62 @@ class IProjectionMaterializer(Protocol[ViewT_contra]):
 
 
 class IAggregateVersionResolver(Protocol):
-    """Knows the versions of aggregates: every ``IRepository`` does."""
+    """Looks up aggregate versions. Every ``IRepository`` implements it."""
 
     @abstractmethod
     def current_version(self, aggregate_id: object) -> int | None:
-        """Return the version that is stored now; ``None`` where there is no such aggregate.
+        """Return the stored version, or ``None`` if the aggregate does not exist.
 
         Raises:
-            InfrastructureError: It cannot be found out.
+            InfrastructureError: The version cannot be read.
         """
 
 
 class IReadModelVersionResolver(Protocol):
-    """Knows of which versions the views in a read model are.
+    """Looks up the versions of a read model's views.
 
     Implementations must pass ``ReadModelVersionResolverContract``.
     """
 
     @abstractmethod
     def version_of(self, aggregate_id: object) -> int | None:
-        """Return the version that the read model has seen; ``None`` where it has no view.
+        """Return the aggregate version that the view reflects, or ``None`` without a view.
 
         Raises:
-            InfrastructureError: It cannot be found out.
+            InfrastructureError: The version cannot be read.
         """
 
 
 class IReadModelResynchronizer(Protocol):
-    """Repairs a read model, in a transaction of its own.
+    """Repairs a read model in a separate transaction.
 
     Implementations must pass ``ReadModelResynchronizerContract``.
     """
 
     @abstractmethod
     def resynchronize(self, aggregate_id: object) -> None:
-        """Write the view of the aggregate as it is now, or remove it where there is none.
+        """Rebuild the view from the aggregate, or remove it if the aggregate does not exist.
 
-        A view that is ahead, of a version that the aggregate does not have, is taken back.
+        This also replaces a view whose version is ahead of the aggregate's.
 
         Raises:
-            PragmaticError: It did not; the view is as it was.
+            PragmaticError: The repair failed, and the view is unchanged.
         """
 
 
 class IReconcileDedup(Protocol):
-    """Keeps many from comparing the same view at the same time. Safe to call from any thread.
+    """Prevents concurrent reconciliation of the same view. Thread-safe.
 
     Implementations must pass ``ReconcileDedupContract``.
     """
 
     @abstractmethod
     def begin(self, read_model: str, aggregate_id: object) -> bool:
-        """Say whether nobody has compared it lately; if so, the caller does.
+        """Return ``True`` if the view was not reconciled recently and the caller should do so.
 
-        Of callers at the same time, one hears yes. How long lately is, the implementation says.
+        Only one concurrent caller gets ``True``. The implementation defines the time window.
         """
 
     @abstractmethod
     def forget(self, read_model: str, aggregate_id: object) -> None:
-        """Let the next caller compare it: the one that began has failed."""
+        """Allow the next caller to reconcile the view after a failed attempt."""

@@ -1,22 +1,11 @@
-"""Ports of the read side: what may be asked of a read model.
+"""Query ports for read models, with offset and keyset pagination.
 
-Each is one trait. The port of an application's own query takes those that it offers:
+Each protocol is one capability. An application's query interface combines those it supports::
 
     class IOrderList(IPageQuery[OrderFilter, OrderSummary], ICountQuery[OrderFilter], Protocol):
         ...
 
-Criteria and rows are plain values of the application: no aggregate, and no row of a database.
-
-Pages of a result: by number, for people who leaf through it.
-
-A page shows rows twice or not at all when rows before it come or go in between, and the further
-back it is the longer it takes. Where that matters, scroll.
-
-Scrolling through a result: each part begins behind the last row of the one before.
-
-A position is the sort keys of a row, so rows that come or go elsewhere move nothing: every row
-that is there from the first part to the last is met once. A part far behind takes as long as the
-first one. Known as keyset pagination, or the seek method (Winand, Use the Index, Luke).
+Criteria and rows are plain application values, not aggregates or database rows.
 """
 
 import datetime as dt
@@ -46,16 +35,16 @@ def _count(_: object, attribute: "attrs.Attribute[int]", value: object) -> None:
 
 @attrs.frozen(kw_only=True)
 class PageRequest:
-    """Which page is asked for.
+    """A request for a numbered page.
 
     Attributes:
-        number: The page, from 1.
-        size: How many rows a page has, at least 1. Bound it where it comes from a client.
-        with_total: Whether all rows are counted, which takes as long as to find them all.
+        number: The page number, starting at 1.
+        size: Rows per page, at least 1. Enforce a maximum if the value comes from a client.
+        with_total: Whether to count all matching rows, which costs as much as finding them all.
 
     Raises:
-        TypeError: A number is no whole number.
-        ValueError: It is below 1; or the page lies behind what databases can count.
+        TypeError: ``number`` or ``size`` is not an integer.
+        ValueError: ``number`` or ``size`` is below 1, or the offset exceeds the database limit.
     """
 
     number: int = attrs.field(default=1, validator=_count)
@@ -71,20 +60,20 @@ class PageRequest:
 
     @property
     def offset(self) -> int:
-        """How many rows come before the page."""
+        """The number of rows before the page."""
         return (self.number - 1) * self.size
 
 
 @attrs.frozen(kw_only=True)
 class PageResult(Generic[RowT]):
-    """One page.
+    """One page of a query result.
 
     Attributes:
-        rows: Its rows in order; empty behind the end.
-        number: The page, from 1.
-        size: How many rows a full page has.
-        has_next: Whether there are rows behind it.
-        total: How many rows there are on all pages; ``None`` where they were not counted.
+        rows: The rows in order; empty past the end of the result.
+        number: The page number, starting at 1.
+        size: The number of rows in a full page.
+        has_next: Whether more rows follow.
+        total: The number of rows on all pages, or ``None`` if they were not counted.
     """
 
     rows: tuple[RowT, ...]
@@ -95,11 +84,11 @@ class PageResult(Generic[RowT]):
 
     @property
     def page_count(self) -> int | None:
-        """How many pages there are; ``None`` where the rows were not counted."""
+        """The number of pages, or ``None`` if the rows were not counted."""
         return None if self.total is None else -(-self.total // self.size)
 
     def map(self, change: Callable[[RowT], OtherT]) -> "PageResult[OtherT]":
-        """Return the same page of other rows."""
+        """Return a copy with ``change`` applied to each row."""
         return PageResult(
             rows=tuple(change(row) for row in self.rows),
             number=self.number,
@@ -130,15 +119,15 @@ def _can_be_found_again(_: object, attribute: "attrs.Attribute[object]", value: 
 
 @attrs.frozen(kw_only=True)
 class ScrollPosition:
-    """Just behind one row of an ordered result.
+    """A cursor that points just after one row of an ordered result.
 
     Attributes:
-        order: By what the result is sorted; a position is of use in this order only.
-        values: The sort keys of that row. No floats: some databases round them on the way.
+        order: The sort order. The position is valid only for this order.
+        values: The row's sort keys. Floats are not allowed, because some databases round them.
 
     Raises:
         TypeError: A value is of a type that does not compare exactly.
-        ValueError: A Decimal is no number.
+        ValueError: A ``Decimal`` is not finite.
     """
 
     order: str = attrs.field(validator=attrs.validators.instance_of(str))
@@ -149,13 +138,13 @@ class ScrollPosition:
 
 @attrs.frozen(kw_only=True)
 class ScrollResult(Generic[RowT]):
-    """One part of a result.
+    """One batch of a scrolled result.
 
     Attributes:
-        rows: Its rows in order; empty behind the end.
-        position: Where the next part begins, also at the end, where rows may be added later;
-            ``None`` where nothing was found from the start.
-        has_next: Whether there were rows behind it.
+        rows: The rows in order; empty past the end of the result.
+        position: Where the next batch starts. Also set at the end of the result, because rows may
+            be added later. ``None`` if scrolling from the start found no rows.
+        has_next: Whether more rows follow.
     """
 
     rows: tuple[RowT, ...]
@@ -163,7 +152,7 @@ class ScrollResult(Generic[RowT]):
     has_next: bool
 
     def map(self, change: Callable[[RowT], OtherT]) -> "ScrollResult[OtherT]":
-        """Return the same part with other rows."""
+        """Return a copy with ``change`` applied to each row."""
         return ScrollResult(
             rows=tuple(change(row) for row in self.rows),
             position=self.position,
@@ -176,15 +165,15 @@ class IOneQuery(Protocol[CriteriaT_contra, RowT_co]):
 
     @abstractmethod
     def find_one(self, criteria: CriteriaT_contra) -> RowT_co | None:
-        """Return the row that fits, or ``None``."""
+        """Return the matching row, or ``None``."""
 
 
 class IListQuery(Protocol[CriteriaT_contra, RowT_co]):
-    """Finds all rows, where they are known to be few."""
+    """Finds all matching rows. Intended for small results."""
 
     @abstractmethod
     def find_all(self, criteria: CriteriaT_contra) -> Sequence[RowT_co]:
-        """Return every row that fits, in the query's order; empty where none does."""
+        """Return all matching rows in the query's order."""
 
 
 class ICountQuery(Protocol[CriteriaT_contra]):
@@ -192,39 +181,48 @@ class ICountQuery(Protocol[CriteriaT_contra]):
 
     @abstractmethod
     def count(self, criteria: CriteriaT_contra) -> int:
-        """Return how many rows fit."""
+        """Return the number of matching rows."""
 
 
 class IExistsQuery(Protocol[CriteriaT_contra]):
-    """Says whether there is a row."""
+    """Checks whether a row exists."""
 
     @abstractmethod
     def exists(self, criteria: CriteriaT_contra) -> bool:
-        """Say whether any row fits."""
+        """Return whether any row matches."""
 
 
 class IPageQuery(Protocol[CriteriaT_contra, RowT]):
-    """Finds rows by pages, in an order in which no two rows are equal."""
+    """Offset pagination over a unique sort order.
+
+    Rows can be repeated or missed if earlier rows are inserted or deleted between requests, and
+    later pages are slower. If that matters, use ``IScrollQuery``.
+    """
 
     @abstractmethod
     def page(self, criteria: CriteriaT_contra, request: PageRequest) -> PageResult[RowT]:
-        """Return one page of the rows that fit; an empty one behind the end."""
+        """Return one page of matching rows. A page past the end is empty."""
 
 
 class IScrollQuery(Protocol[CriteriaT_contra, RowT]):
-    """Finds rows part by part, in an order in which no two rows are equal."""
+    """Keyset pagination over a unique sort order.
+
+    Each batch starts after the sort keys of the previous batch's last row. Inserts and deletes do
+    not shift the position, so every row that exists throughout is returned once, and later batches
+    are as fast as the first. Also known as the seek method (Winand, Use the Index, Luke).
+    """
 
     @abstractmethod
     def scroll(
         self, criteria: CriteriaT_contra, *, after: ScrollPosition | None, limit: int
     ) -> ScrollResult[RowT]:
-        """Return the next rows that fit.
+        """Return the next batch of matching rows.
 
         Args:
-            criteria: The same as for the parts before.
-            after: Where the part before ended; ``None``: from the start.
-            limit: How many rows at most, at least 1.
+            criteria: The same criteria as for the previous batches.
+            after: The previous batch's position, or ``None`` to start from the beginning.
+            limit: The maximum number of rows, at least 1.
 
         Raises:
-            ScrollPositionError: The position is one of another order.
+            ScrollPositionError: The position belongs to a different sort order.
         """

@@ -1,10 +1,7 @@
-"""Port: where aggregates of one type are kept.
+"""Port for loading and storing aggregates of one type.
 
-    find_by_id ──▶ the aggregate changes ──▶ save ──┬─ is_new ──▶ insert    version 1
-                                                    └─ else ────▶ update    version + 1, if nobody
-                                                                            else was faster
-
-What is written conditionally is what puts the events of one aggregate in order.
+An insert stores version 1. An update increments the version, provided that no other transaction has
+changed it. This optimistic lock is what orders the events of an aggregate.
 """
 
 from abc import abstractmethod
@@ -28,23 +25,23 @@ class IRepository(Protocol[AggregateT]):
         """Write a new aggregate, as version 1.
 
         Raises:
-            ConcurrencyError: Its id is taken, and the store can tell; nothing was written.
-            OutboxStoreError: The database refused it, as databases do when an id is taken;
+            ConcurrencyError: The store detected a duplicate id; nothing was written.
+            OutboxStoreError: The database rejected the insert, for example for a duplicate id;
                 nothing was written.
-            TypeError: It is none of this repository's type.
-            UnitOfWorkError: It is not new; nothing was written.
+            TypeError: The aggregate has the wrong type for this repository.
+            UnitOfWorkError: The aggregate is not new; nothing was written.
         """
 
     @abstractmethod
     def update(self, aggregate: AggregateT) -> None:
-        """Write a loaded aggregate, and raise its ``version`` by one, also when nothing changed.
+        """Write a loaded aggregate and increment its ``version``, even if nothing changed.
 
         Raises:
-            ConcurrencyError: The stored version is another one, or there is none any more;
+            ConcurrencyError: Another transaction changed or deleted the aggregate;
                 nothing was written.
-            OutboxStoreError: The database refused it or failed; nothing was written.
-            TypeError: It is none of this repository's type.
-            UnitOfWorkError: It is new; nothing was written.
+            OutboxStoreError: The database failed or rejected the change; nothing was written.
+            TypeError: The aggregate has the wrong type for this repository.
+            UnitOfWorkError: The aggregate is new; nothing was written.
         """
 
     @abstractmethod
@@ -52,14 +49,14 @@ class IRepository(Protocol[AggregateT]):
         """``insert`` the aggregate if it ``is_new``, else ``update`` it.
 
         Raises:
-            ConcurrencyError: As those do.
-            OutboxStoreError: As those do.
-            TypeError: As those do.
+            ConcurrencyError: See ``insert`` and ``update``.
+            OutboxStoreError: See ``insert`` and ``update``.
+            TypeError: See ``insert`` and ``update``.
         """
 
     @abstractmethod
     def find_by_id(self, aggregate_id: object) -> AggregateT | None:
-        """Return the aggregate, or ``None`` where there is none.
+        """Return the aggregate, or ``None`` if it does not exist.
 
         Raises:
             OutboxStoreError: The database failed.
@@ -70,16 +67,16 @@ class IRepository(Protocol[AggregateT]):
         """Delete a loaded aggregate, if the stored version is still the one that was loaded.
 
         Raises:
-            ConcurrencyError: The stored version is another one, or there is none any more;
+            ConcurrencyError: Another transaction changed or deleted the aggregate;
                 nothing was deleted.
-            OutboxStoreError: The database refused it or failed; nothing was deleted.
-            TypeError: It is none of this repository's type.
-            UnitOfWorkError: It is new, so there is nothing to delete.
+            OutboxStoreError: The database failed or rejected the change; nothing was deleted.
+            TypeError: The aggregate has the wrong type for this repository.
+            UnitOfWorkError: The aggregate is new, so there is nothing to delete.
         """
 
     @abstractmethod
     def exists_by_id(self, aggregate_id: object) -> bool:
-        """Say whether there is an aggregate with that id, without loading it.
+        """Return whether the aggregate exists, without loading it.
 
         Raises:
             OutboxStoreError: The database failed.
@@ -87,9 +84,9 @@ class IRepository(Protocol[AggregateT]):
 
     @abstractmethod
     def current_version(self, aggregate_id: object) -> int | None:
-        """Return the version that is stored, as this transaction sees it; ``None``: there is none.
+        """Return the stored version visible to this transaction, or ``None`` if there is none.
 
-        Not that of a loaded instance, which may have been overtaken.
+        The version is read from the store, not from a loaded instance, which may be stale.
 
         Raises:
             OutboxStoreError: The database failed.

@@ -1,4 +1,7 @@
-"""Port: events as bytes. One implementation serves eager path, relay and broker alike."""
+"""Ports for serializing events and values.
+
+The eager publisher, the relay and the broker adapters share one serializer.
+"""
 
 from abc import abstractmethod
 from collections.abc import Callable
@@ -12,10 +15,10 @@ T = TypeVar("T")
 
 
 class IEventSerializer(Protocol):
-    """Turns events into UTF-8 JSON and back, without loss. Safe to call from any thread.
+    """Turns events into UTF-8 JSON and back, without loss. Thread-safe.
 
     Implementations must pass ``EventSerializerContract``. Names are looked up in a registry:
-    nothing that a message says is ever imported or executed.
+    message content never causes code to be imported or executed.
     """
 
     @abstractmethod
@@ -23,58 +26,59 @@ class IEventSerializer(Protocol):
         """Return the event as UTF-8 JSON without NUL bytes; it need not be registered.
 
         Raises:
-            EventSerializationError: A value cannot be written so that it comes back equal and
-                of the same type; names event and field.
+            EventSerializationError: A value would not round-trip with the same value and type. The
+                error names the event and the field.
         """
 
     @abstractmethod
     def deserialize(self, payload: bytes, *, event_type: str, event_version: int) -> DomainEvent:
-        """Return the event that the payload holds, brought to its class's present version.
+        """Deserialize a payload, upcasting it to the current version of its class.
 
         Args:
-            payload: What ``serialize`` returned, in this or an older version of the code.
-            event_type: Stable name, or a former one.
+            payload: The output of ``serialize``, from this or an older version of the code.
+            event_type: The event's stable name or an alias.
             event_version: Schema version in which it was written.
 
         Raises:
             UnknownEventTypeError: The name is not registered, or the version is newer than the
                 class; the same call may succeed after a deploy.
-            EventDeserializationError: The payload is not that event; names event and field.
+            EventDeserializationError: The payload is invalid for the event type. The error names
+                the event and the field.
         """
 
 
 @runtime_checkable
 class IEventTypeCatalogue(Protocol):
-    """What a serializer may be besides: one that says beforehand which events it can read.
+    """An optional, thread-safe serializer capability: reporting which event types it can read.
 
-    Then a subscriber of an event that it cannot read is refused at the start, and a name that
-    nobody here knows is told from one that nobody wants. A serializer without it is trusted.
-    Safe to call from any thread.
+    With it, subscribing to an unreadable event fails at startup, and an unknown event type can be
+    distinguished from one without subscribers. Without it, these checks are skipped.
     """
 
     @abstractmethod
     def knows(self, event_type: str) -> bool:
-        """Say whether events of a name can be read.
+        """Return whether events with this name can be deserialized.
 
         Args:
-            event_type: Stable name, or a former one.
+            event_type: The event's stable name or an alias.
         """
 
 
 @attrs.frozen(kw_only=True)
 class ValueCodec(Generic[T]):
-    """Both directions for values of one type: what is read is equal to what was written.
+    """Converts values of one type to and from JSON-compatible data without loss.
 
-    ``pragmatic_ddd_orjson.ValueCodecs`` makes strict ones from annotations. One by hand:
+    ``pragmatic_ddd_orjson.ValueCodecs`` derives strict codecs from annotations. You can also write
+    your own::
 
         ValueCodec(kind=Sku, to_json=lambda sku: sku.code, from_json=Sku)
 
     Attributes:
         kind: The class of the values, or an annotation such as ``tuple[Money, ...]``.
-        to_json: From a value to text, number, boolean, ``None``, list or dict of such; raises
-            ``ValueError`` where that is not possible without loss.
-        from_json: From that to an equal value of the same type; raises ``ValueError`` where it
-            is none.
+        to_json: Converts a value to a string, number, boolean, ``None``, or a list or dict of
+            these. Raises ``ValueError`` if the conversion would be lossy.
+        from_json: Converts that data back to an equal value of the same type. Raises ``ValueError``
+            if the data is invalid.
     """
 
     kind: type[T]

@@ -1,4 +1,4 @@
-"""Port: who wants which event, and when it is brought to them."""
+"""Port for registering event subscribers."""
 
 import enum
 from abc import abstractmethod
@@ -11,7 +11,7 @@ from pragmatic_ddd.domain.events import DomainEvent
 
 EventT = TypeVar("EventT", bound=DomainEvent)
 
-# A handler takes the one event class that it is registered for, so the registry cannot name it.
+# Each handler accepts a different event class, so the registry cannot be more specific than Any.
 AnyHandler = Callable[[Any], None]
 AnyCondition = Callable[[Any], bool]
 
@@ -33,11 +33,11 @@ class Subscriber:
     """A registered subscriber.
 
     Attributes:
-        code: Its name, unique among the subscribers of its event.
+        code: The subscriber's name, unique among the subscribers of its event.
         event_type: Stable name of the event.
         handler: Called with the event; an exception means that it failed.
-        condition: Whether it wants this event; always, where ``None``.
-        depends_on: Codes of subscribers of the same event that must have succeeded before.
+        condition: Returns whether to handle an event. ``None`` accepts every event.
+        depends_on: Codes of the same event's subscribers that must succeed first.
         delivery: When it is called.
     """
 
@@ -50,7 +50,7 @@ class Subscriber:
 
 
 class ISubscriberRegistry(Protocol):
-    """Knows who wants which event."""
+    """The subscribers of each event type."""
 
     @abstractmethod
     def register_subscriber(
@@ -66,14 +66,14 @@ class ISubscriberRegistry(Protocol):
         """Register a handler, before ``start()``.
 
         Args:
-            code: Its name, unique among the subscribers of this event.
+            code: The subscriber's name, unique among the subscribers of this event.
             event_type: The event's class.
             handler: Called with the event, possibly more than once for the same ``event_id``.
-            condition: Asked for each event; ``False`` means that it is not called.
-            depends_on: Codes that must have succeeded before; they may be registered later, but
-                before ``start()``, which raises a ``SubscriptionError`` where one is missing. A
-                subscriber that did not want the event holds back nobody.
-            delivery: Whether it is called at once or after a delay.
+            condition: Called for each event. If it returns ``False``, the handler is skipped.
+            depends_on: Codes of subscribers that must succeed first. They may be registered later,
+                but ``start()`` raises ``SubscriptionError`` if one is missing. A subscriber skipped
+                by its condition does not block its dependents.
+            delivery: Whether the handler is called immediately or after a delay.
 
         Raises:
             SubscriptionError: The code is taken, the dependencies have a cycle, or the manager

@@ -1,4 +1,4 @@
-"""Port: local transactions."""
+"""Port for local transactions."""
 
 from abc import abstractmethod
 from collections.abc import Callable
@@ -23,6 +23,6 @@ class ITransactionOperations(Protocol):
         ``execute`` commits. Otherwise begins one, and commits it when ``work`` returns.
 
         Raises:
-            Exception: Whatever ``work`` raises, or the commit; everything is rolled back, and
-                a joined transaction can only be rolled back from then on.
+            Exception: Any exception from ``work`` or the commit. All changes are rolled back, and a
+                joined transaction becomes rollback-only.
         """

@@ -1,11 +1,4 @@
-"""Port: the unit of work, one local transaction over aggregates and their events.
-
-get, add, remove    change the aggregates yourself, then commit
-register            hand over what to do and which rules to check, then commit or try_commit
-
-commit:      each logic ──▶ each rule ──▶ save, store events, commit ──▶ announce
-try_commit:  each logic ──▶ each rule ──▶ nothing
-"""
+"""Port for the unit of work: one local transaction over aggregates and their events."""
 
 from abc import abstractmethod
 from collections.abc import Callable
@@ -24,77 +17,82 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 @attrs.frozen
 class DryRunResult:
-    """The outcome of logic and rules that were run without being stored.
+    """The result of running logic and rules without storing anything.
 
-    What only the database knows, such as a lost race or a name that is taken, is not in it.
+    A dry run cannot detect database errors, such as version conflicts or duplicate keys.
 
     Attributes:
-        refusal: What the commit would have raised for a rule of the model; ``None`` where it
-            would have gone through.
+        refusal: The domain error that the commit would have raised, or ``None``.
     """
 
     refusal: DomainError | None = None
 
     @property
     def is_satisfied(self) -> bool:
-        """Whether nothing in the model is against it."""
+        """Whether the logic and all rules passed."""
         return self.refusal is None
 
     @property
     def broken_rules(self) -> tuple[BrokenRuleError, ...]:
-        """The broken rules; none where logic has refused with an error of its own."""
+        """The broken rules. Empty if the logic raised another kind of domain error."""
         if isinstance(self.refusal, BrokenRuleAggregateError):
             return self.refusal.errors
         return (self.refusal,) if isinstance(self.refusal, BrokenRuleError) else ()
 
     def raise_if_refused(self) -> None:
-        """Raise what the commit would have raised.
+        """Raise the error that the commit would have raised, if any.
 
         Raises:
-            DomainError: There is such a thing.
+            DomainError: The dry run failed.
         """
         if self.refusal is not None:
             raise self.refusal
 
 
 class IUnitOfWork(Protocol):
-    """Loads aggregates, and stores them with their events: all of it, or nothing.
+    """Loads aggregates and stores them atomically with their events.
 
-    Used by one thread, once: a second commit, dry or not, is an error. As a context manager it
-    rolls back what was not committed. Implementations must pass ``UnitOfWorkContract``.
+    Either use ``get``, ``add`` and ``remove`` and change the aggregates yourself, or ``register``
+    logic and rules to run at the end::
+
+        commit:      run logic ──▶ check rules ──▶ save, store events, commit ──▶ publish
+        try_commit:  run logic ──▶ check rules ──▶ discard
+
+    A unit of work is single-use and belongs to one thread. A second commit or dry run is an error.
+    As a context manager, it rolls back uncommitted changes on exit. Implementations must pass
+    ``UnitOfWorkContract``.
     """
 
     @abstractmethod
     def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
-        """Return the aggregate with that id, stored or added; the same instance each time.
+        """Return a stored or added aggregate by id. Repeated calls return the same instance.
 
         Raises:
-            AggregateNotFoundError: There is none of that class; the unit of work can still be used.
-            TypeError: It is no class of aggregates, or one that is not mapped.
+            AggregateNotFoundError: The aggregate does not exist. The unit of work remains usable.
+            TypeError: ``aggregate_type`` is not an aggregate class, or is not mapped.
         """
 
     @abstractmethod
     def add(self, aggregate: AggregateRoot) -> None:
-        """Have an aggregate stored by ``commit``: a new one, or a loaded one that was changed.
+        """Schedule a new or modified aggregate to be stored on ``commit``.
 
-        What was loaded is stored anyway where it has raised events, or was registered. A change
-        without either is stored for sure only if it is added: an ORM's session finds it by
-        itself, and repositories cannot.
+        A loaded aggregate is stored automatically if it raised events or was registered. Otherwise,
+        add it to be sure: an ORM session detects changes, but repositories do not.
 
         Raises:
-            TypeError: It is no aggregate, or its class is not mapped.
+            TypeError: The argument is not an aggregate, or its class is not mapped.
         """
 
     @abstractmethod
     def remove(self, aggregate: AggregateRoot) -> None:
-        """Have a loaded aggregate deleted by ``commit``, which stores its events all the same.
+        """Schedule a loaded aggregate for deletion on ``commit``.
 
-        They are stamped with the version after its last one. What is registered for it is run
-        and checked before.
+        Its events are still stored, with the next version. Its registered logic and rules run
+        before the deletion.
 
         Raises:
-            TypeError: It is no aggregate, or its class is not mapped.
-            UnitOfWorkError: It is new, so there is nothing to delete.
+            TypeError: The argument is not an aggregate, or its class is not mapped.
+            UnitOfWorkError: The aggregate is new, so there is nothing to delete.
         """
 
     @abstractmethod
@@ -106,75 +104,74 @@ class IUnitOfWork(Protocol):
         repository: IRepository[AggregateT] | None = None,
         logic: Callable[[AggregateT], object] | None = None,
     ) -> None:
-        """Have ``commit`` run logic on an aggregate, check its rules, and store it.
+        """Register an aggregate with logic to run and rules to check on ``commit``.
 
-        Nothing is run now. All logic is run before any rule is checked, in the order of
-        registration. What the aggregate has noted as broken rules counts as well.
+        Nothing runs yet. On commit, all logic runs in registration order before any rule is
+        checked. Broken rules recorded by the aggregate also fail the commit.
 
         Args:
-            aggregate: A new one, or one that was loaded in this unit of work.
-            rule: Its rules.
-            repository: What saves it, where the unit of work has no other way, or shall not use it.
-            logic: Changes the aggregate that it is given, and nothing else: in a dry run that may
-                be a copy.
+            aggregate: A new aggregate, or one loaded in this unit of work.
+            rule: The rules to check.
+            repository: The repository that saves the aggregate, if the unit of work has no default
+                way to save it or should not use it.
+            logic: A function that modifies only its argument, which may be a copy in a dry run.
 
         Raises:
-            TypeError: It is no aggregate, its class is not mapped, or one of the others is not
-                what is asked for.
+            TypeError: An argument has the wrong type, or the aggregate's class is not mapped.
         """
 
     @abstractmethod
     def try_commit(self) -> DryRunResult:
-        """Run the logic and the rules of what is registered, and end without storing anything.
+        """Run the registered logic and rules as a dry run, and end the unit of work.
 
-        Nothing is saved or sent. Every registered aggregate is as before: logic has worked on a
-        copy, or was undone. Where an ORM undoes it, a loaded one reverts to what is stored, as by
-        ``rollback``, but for attributes that are not mapped, which keep what logic has set: read
-        it before the unit of work is closed, or load it again.
+        Nothing is stored or sent. Registered aggregates are unchanged, because the logic runs on a
+        copy or is rolled back. With an ORM, a loaded aggregate reverts to its stored state as in
+        ``rollback``, but unmapped attributes keep their new values. Read the aggregate before the
+        unit of work is closed, or reload it.
 
         Returns:
-            The first error that logic has raised for the domain, or all broken rules.
+            A result with the first domain error that the logic raised, or all broken rules.
 
         Raises:
-            Exception: Whatever else logic or a rule raises; nothing was stored then, either.
-            UnitOfWorkError: It was committed, rolled back or closed before.
+            Exception: Any other exception from the logic or a rule. Nothing was stored.
+            UnitOfWorkError: The unit of work was already committed, rolled back or closed.
         """
 
     @abstractmethod
     def commit(self) -> None:
-        """Run logic, check rules, store aggregates with their events, then announce the events.
+        """Run logic, check rules, store the aggregates with their events, then publish the events.
 
-        Aggregates and events are stored in one transaction: after it returns every event is in
-        the outbox. Nothing that happens to the announcement reaches the caller: what is not
-        pushed at once is the relay's. Where there is no outbox, it is logged and lost.
+        Aggregates and events are stored in one transaction, so every event is in the outbox when
+        this method returns. Publishing errors never reach the caller: the relay sends any event
+        that is not sent immediately. Without an outbox, such an event is logged and lost.
 
         Raises:
-            BrokenRuleAggregateError: Rules are broken, or an aggregate that was loaded, added or
-                registered has noted broken ones, which it forgets; nothing was stored. A new
-                aggregate keeps what logic has done to it.
-            BrokenRuleError: The same, where a check stops at the first; of all that were found
-                by then, noted ones among them, it is the first.
-            DomainError: Logic has refused; the same holds.
-            ConcurrencyError: Somebody else changed one of the aggregates; nothing was stored.
-            EventSerializationError: An event holds a value that cannot be written; nothing was
-                stored.
-            OutboxStoreError: The database refused or could not be reached. Nothing was stored,
-                unless the connection was lost during the commit itself: then it is unknown.
-            UnitOfWorkError: It was committed, rolled back or closed before.
+            BrokenRuleAggregateError: Rules failed, or a loaded, added or registered aggregate
+                recorded broken rules, which are then cleared. Nothing was stored. A new aggregate
+                keeps the changes that the logic made.
+            BrokenRuleError: The same, for a fail-fast check. Reports the first broken rule found,
+                including recorded ones.
+            DomainError: The logic raised it. The effects are the same.
+            ConcurrencyError: Another transaction changed an aggregate. Nothing was stored.
+            EventSerializationError: An event cannot be serialized. Nothing was stored.
+            OutboxStoreError: The database rejected the change or was unreachable. Nothing was
+                stored, unless the connection was lost during the commit, in which case the outcome
+                is unknown.
+            UnitOfWorkError: The unit of work was already committed, rolled back or closed.
         """
 
     @abstractmethod
     def rollback(self) -> None:
-        """Undo everything. Events of loaded aggregates are dropped, those of new ones kept.
+        """Roll back all changes. Does nothing if the unit of work has already ended.
 
-        A new aggregate keeps its state and may be added to another unit of work. The state of a
-        loaded one reverts where an ORM has loaded it; elsewhere load it again. Does nothing when
-        it has ended already.
+        A new aggregate keeps its state and events and can be added to another unit of work. A
+        loaded aggregate loses its events. Its state reverts if an ORM loaded it; otherwise, reload
+        it.
         """
 
     @abstractmethod
     def __enter__(self) -> Self:
-        """Return itself."""
+        """Return the unit of work."""
 
     @abstractmethod
     def __exit__(
@@ -183,7 +180,7 @@ class IUnitOfWork(Protocol):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Roll back what was not committed, and give back the connection.
+        """Roll back uncommitted changes and release the connection.
 
-        Without a commit an ORM lets go of what it has loaded, and reading it afterwards may fail.
+        Without a commit, an ORM detaches loaded aggregates, and reading them may then fail.
         """
