@@ -16,16 +16,19 @@ from pragmatic_ddd.domain import Entity
 from pragmatic_ddd_orjson.containers import checked_hooks
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
+    ConversionError,
     Hooks,
     Read,
     Tagged,
-    UnfitError,
     Write,
-    first_failure,
-    meant,
-    owner_of,
+    first_read_error,
+    origin_of,
     unexpected,
+    unwrap,
 )
+
+_TAG, _VALUE = "_type", "_value"
+_UNTAGGED = (str, bool, int, float)
 
 _Field = Any  # an attribute of attrs, or a field of a dataclass
 
@@ -37,7 +40,7 @@ def has_fields(kind: object) -> bool:
 
 def class_hooks(annotation: Annotation, converter: Converter) -> Hooks:
     """Return hooks that convert a class to and from a JSON object with one member per field."""
-    owner = owner_of(annotation)
+    owner = origin_of(annotation)
     fields = fields_of(annotation)
     for field in fields:
         checked_hooks(field.type, converter, f".{field.name}")
@@ -53,7 +56,7 @@ def _exact_class_hooks(owner: type, write_fields: Write, read_fields: Read) -> H
     def write_exact(value: object) -> object:
         written = write_fields(value)
         for name, field in written.items():
-            if type(field) is UnfitError:
+            if type(field) is ConversionError:
                 return field.at(f".{name}")
         return written
 
@@ -62,7 +65,7 @@ def _exact_class_hooks(owner: type, write_fields: Write, read_fields: Read) -> H
         if type(value) is owner:
             return write_exact(value)
         if isinstance(value, owner):
-            return _as_base(owner, type(value))
+            return _subclass_error(owner, type(value))
         return unexpected(value, owner.__name__)
 
     def read(raw: object, kind: object) -> object:
@@ -71,7 +74,7 @@ def _exact_class_hooks(owner: type, write_fields: Write, read_fields: Read) -> H
         try:
             return read_fields(raw, kind)
         except ClassValidationError as error:
-            failure = first_failure(error)
+            failure = first_read_error(error)
         raise failure  # outside the handler, so the errors of the other fields are not kept
 
     return Hooks(write, read)
@@ -80,15 +83,15 @@ def _exact_class_hooks(owner: type, write_fields: Write, read_fields: Read) -> H
 @functools.lru_cache(maxsize=1024)
 def has_hidden_field(annotation: Annotation) -> bool:
     """Return whether any field in it, at any depth, has ``repr=False`` or a custom ``repr``."""
-    found = [meant(annotation)]
+    found = [unwrap(annotation)]
     for each in found:
-        owner, parts = owner_of(each), list(typing.get_args(each))
+        owner, parts = origin_of(each), list(typing.get_args(each))
         if has_fields(owner):
             if any(field.repr is not True for field in _raw_fields(owner)):
                 return True
-            with contextlib.suppress(UnfitError):  # a class that has a TextFormat instead
+            with contextlib.suppress(ConversionError):  # a class that has a TextFormat instead
                 parts += [field.type for field in fields_of(each)]
-        found.extend(part for part in map(meant, parts) if part not in found)
+        found.extend(part for part in map(unwrap, parts) if part not in found)
     return False
 
 
@@ -96,15 +99,15 @@ def fields_of(annotation: Annotation) -> list[_Field]:
     """Return the fields of a class, with type arguments such as ``Box[int]`` substituted.
 
     Raises:
-        UnfitError: It is an entity, or a field cannot be restored from a payload.
+        ConversionError: It is an entity, or a field cannot be restored from a payload.
     """
-    owner = owner_of(annotation)
+    owner = origin_of(annotation)
     if issubclass(owner, Entity):
-        raise UnfitError(f"{owner.__name__} is an entity: use its id or a copy of its values")
+        raise ConversionError(f"{owner.__name__} is an entity: use its id or a copy of its values")
     try:
         hints = typing.get_type_hints(owner)
     except NameError as error:
-        raise UnfitError(
+        raise ConversionError(
             f"{error}: annotations of {owner.__name__} must refer to module-level names"
         ) from error
     arguments = _type_arguments(annotation)
@@ -123,16 +126,16 @@ def _check_constructor(owner: type, fields: list[_Field]) -> None:
     try:
         inspect.signature(owner).bind(**{field.alias: None for field in fields})
     except TypeError as error:
-        raise UnfitError(
+        raise ConversionError(
             f"the constructor of {owner.__name__} does not accept its fields: {error}"
         ) from error
 
 
 def _field(raw: _Field, hints: Mapping[str, object], arguments: Mapping[object, object]) -> _Field:
     if raw.name not in hints and raw.type is None:
-        raise UnfitError("has no annotation", f".{raw.name}")
+        raise ConversionError("has no annotation", f".{raw.name}")
     if not raw.init:
-        raise UnfitError("is not a constructor argument; make it a property", f".{raw.name}")
+        raise ConversionError("is not a constructor argument; make it a property", f".{raw.name}")
     annotation: Annotation = _with_arguments(hints.get(raw.name, raw.type), arguments)
     missing = (attrs.NOTHING, dataclasses.MISSING)
     defaults = (raw.default, getattr(raw, "default_factory", dataclasses.MISSING))
@@ -147,7 +150,7 @@ def _field(raw: _Field, hints: Mapping[str, object], arguments: Mapping[object, 
 
 def _type_arguments(annotation: Annotation) -> dict[object, object]:
     """Map the type variables of a generic class and its bases to their arguments."""
-    owner = owner_of(annotation)
+    owner = origin_of(annotation)
     found: dict[object, object] = {}
     for parent in getattr(owner, "__orig_bases__", ()):
         found |= _type_arguments(parent)
@@ -164,15 +167,11 @@ def _with_arguments(annotation: Annotation, arguments: Mapping[object, object]) 
     return annotation[tuple(_with_arguments(each, arguments) for each in parameters)]
 
 
-def _as_base(owner: type, kind: type) -> UnfitError:
-    return UnfitError(
+def _subclass_error(owner: type, kind: type) -> ConversionError:
+    return ConversionError(
         f"subclass {kind.__name__} would be deserialized as its base class {owner.__name__}: "
         f"annotate the field as {owner.__name__} | {kind.__name__}"
     )
-
-
-TAG, VALUE = "_type", "_value"
-_TOLD_APART = (str, bool, int, float)
 
 
 def union_hooks(arguments: tuple[Annotation, ...], converter: Converter) -> Hooks:
@@ -207,7 +206,7 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
     by_kind = dict(members)
     by_tag = {kind.__name__: hooks for kind, hooks in members}
     if not len(members) == len(by_kind) == len(by_tag):
-        raise UnfitError("two of the union's types have the same class or the same class name")
+        raise ConversionError("two of the union's types have the same class or the same class name")
     expected = " or ".join(by_tag)
     if float in by_kind:
         by_kind.setdefault(int, by_kind[float])  # a float field may hold an int
@@ -219,11 +218,13 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
         return unexpected(value, expected)
 
     def read(raw: Any, _: object) -> object:  # noqa: ANN401  # parsed JSON
-        if type(raw) in _TOLD_APART and type(raw) in by_kind:
-            return by_kind[type(raw)].read({VALUE: raw}, None)
-        if type(raw) is dict and TAG not in raw:
-            raise UnfitError(f"expected an object whose {TAG} is {expected}, got one without it")
-        tag = raw.get(TAG) if type(raw) is dict else raw
+        if type(raw) in _UNTAGGED and type(raw) in by_kind:
+            return by_kind[type(raw)].read({_VALUE: raw}, None)
+        if type(raw) is dict and _TAG not in raw:
+            raise ConversionError(
+                f"expected an object whose {_TAG} is {expected}, got one without it"
+            )
+        tag = raw.get(_TAG) if type(raw) is dict else raw
         if type(raw) is dict and isinstance(tag, str) and tag in by_tag:
             return by_tag[tag].read(raw, None)
         raise unexpected(tag, expected)
@@ -233,31 +234,31 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
 
 def _member(annotation: Annotation, converter: Converter) -> tuple[type, Hooks]:
     """Return the class of a union member, and hooks that add its tag."""
-    kind = owner_of(meant(annotation))
+    kind = origin_of(unwrap(annotation))
     if not isinstance(kind, type):
-        raise UnfitError(f"{annotation!r} cannot be part of a union")
+        raise ConversionError(f"{annotation!r} cannot be part of a union")
     write = converter.get_unstructure_hook(annotation)
     read = converter.get_structure_hook(annotation)
     if has_fields(kind):
-        if any(field.name == TAG for field in fields_of(meant(annotation))):
-            raise UnfitError(
-                f"{kind.__name__}.{TAG} conflicts with the union's tag: rename the field"
+        if any(field.name == _TAG for field in fields_of(unwrap(annotation))):
+            raise ConversionError(
+                f"{kind.__name__}.{_TAG} conflicts with the union's tag: rename the field"
             )
         return kind, Hooks(lambda value: _with_fields(kind, write(value)), read)
 
     def read_value(raw: dict[str, object], _: object) -> object:
-        if VALUE not in raw:
-            raise UnfitError(f"{VALUE} is missing")
-        return read(raw[VALUE], annotation)
+        if _VALUE not in raw:
+            raise ConversionError(f"{_VALUE} is missing")
+        return read(raw[_VALUE], annotation)
 
     return kind, Hooks(lambda value: _with_value(kind, write(value)), read_value)
 
 
 def _with_fields(kind: type, written: Any) -> object:  # noqa: ANN401  # a dict or an error
-    return {TAG: kind.__name__, **written} if type(written) is dict else written
+    return {_TAG: kind.__name__, **written} if type(written) is dict else written
 
 
 def _with_value(kind: type, written: object) -> object:
-    if isinstance(written, UnfitError) or (type(written) is kind and kind in _TOLD_APART):
+    if isinstance(written, ConversionError) or (type(written) is kind and kind in _UNTAGGED):
         return written
-    return Tagged({TAG: kind.__name__, VALUE: written})
+    return Tagged({_TAG: kind.__name__, _VALUE: written})

@@ -10,12 +10,12 @@ from cattrs import Converter
 
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
+    ConversionError,
     Entries,
     Hooks,
-    UnfitError,
     Write,
     exact_hooks,
-    owner_of,
+    origin_of,
     unexpected,
 )
 from pragmatic_ddd_orjson.scalars import SCALARS
@@ -32,11 +32,11 @@ class Key:
 
 def container_hooks(annotation: Annotation, converter: Converter) -> Hooks:
     """Return the hooks for a container type such as ``list[int]`` or ``dict[str, int]``."""
-    kind, arguments = owner_of(annotation), typing.get_args(annotation)
+    kind, arguments = origin_of(annotation), typing.get_args(annotation)
     if kind is dict:
         return _dict_hooks(converter, *(arguments or (str, Any)))
     if kind is tuple and annotation is not tuple and arguments[1:] != (Ellipsis,):
-        return _row_hooks(converter, arguments)
+        return _fixed_tuple_hooks(converter, arguments)
     return _items_hooks(converter, kind, arguments[0] if arguments else Any)
 
 
@@ -45,7 +45,7 @@ def checked_hooks(annotation: Annotation, converter: Converter, segment: str) ->
     try:
         write = converter.get_unstructure_hook(annotation)
         return Hooks(write, converter.get_structure_hook(annotation))
-    except UnfitError as error:
+    except ConversionError as error:
         raise error.at(segment)  # noqa: B904  # re-raises the same error
 
 
@@ -61,7 +61,7 @@ def _items_hooks(converter: Converter, kind: type[Any], item: Annotation) -> Hoo
         try:
             for each in raw:
                 items.append(read_item(each, item))  # noqa: PERF401  # the length is the index
-        except UnfitError as error:
+        except ConversionError as error:
             error.at(f"[{len(items)}]")
             raise
         return items if kind is list else kind(items)
@@ -69,31 +69,31 @@ def _items_hooks(converter: Converter, kind: type[Any], item: Annotation) -> Hoo
     return exact_hooks(kind, write, list, read)
 
 
-def _written_items(results: Iterable[object]) -> list[object] | UnfitError:
+def _written_items(results: Iterable[object]) -> list[object] | ConversionError:
     items: list[object] = []
     for result in results:
-        if type(result) is UnfitError:
+        if type(result) is ConversionError:
             return result.at(f"[{len(items)}]")
         items.append(result)
     return items
 
 
-def _row_hooks(converter: Converter, items: tuple[Annotation, ...]) -> Hooks:
+def _fixed_tuple_hooks(converter: Converter, items: tuple[Annotation, ...]) -> Hooks:
     parts = [checked_hooks(each, converter, f"[{i}]") for i, each in enumerate(items)]
 
     def write(value: tuple[object, ...]) -> object:
         if len(value) != len(parts):
-            return UnfitError(f"expected {len(parts)} items, got {len(value)}")
+            return ConversionError(f"expected {len(parts)} items, got {len(value)}")
         return _written_items([part.write(each) for part, each in zip(parts, value, strict=True)])
 
     def read(raw: list[object], _: object) -> object:
         if len(raw) != len(parts):
-            raise UnfitError(f"expected {len(parts)} items, got {len(raw)}")
+            raise ConversionError(f"expected {len(parts)} items, got {len(raw)}")
         row: list[object] = []
         try:
             for part, annotation, each in zip(parts, items, raw, strict=True):
                 row.append(part.read(each, annotation))
-        except UnfitError as error:
+        except ConversionError as error:
             error.at(f"[{len(row)}]")
             raise
         return tuple(row)
@@ -110,7 +110,7 @@ def _dict_hooks(converter: Converter, key: Annotation, item: Annotation) -> Hook
         for name, each in raw.items():
             try:
                 entries[read_key(name, key)] = read_item(each, item)
-            except UnfitError as error:
+            except ConversionError as error:
                 error.at_key(name)
                 raise
         return entries
@@ -124,7 +124,7 @@ def _sorted(items: list[Any]) -> object:
     except TypeError:
         ordered = sorted(items, key=repr)
     if any(map(eq, ordered, ordered[1:])):
-        return UnfitError("two members serialize to the same JSON, so one would be lost")
+        return ConversionError("two members serialize to the same JSON, so one would be lost")
     return ordered
 
 
@@ -132,13 +132,13 @@ def _entries(value: dict[Any, Any], write_key: Write, write_item: Write) -> obje
     entries = Entries()
     for key, item in value.items():
         name = write_key(key)
-        written = name if type(name) is UnfitError else write_item(item)
-        if type(written) is UnfitError:
+        written = name if type(name) is ConversionError else write_item(item)
+        if type(written) is ConversionError:
             return written.at_key(key)
         entries[name] = written
     if len(entries) < len(value):
-        return UnfitError("two keys serialize to the same JSON, so one would be lost")
-    entries.keys_before = list(value)
+        return ConversionError("two keys serialize to the same JSON, so one would be lost")
+    entries.original_keys = list(value)
     return entries
 
 

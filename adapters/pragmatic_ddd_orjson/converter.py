@@ -20,7 +20,14 @@ from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.ports.serialization import ValueCodec
 from pragmatic_ddd_orjson.classes import class_hooks, has_fields, has_hidden_field, union_hooks
 from pragmatic_ddd_orjson.containers import CONTAINERS, PLAIN, Key, container_hooks
-from pragmatic_ddd_orjson.hooks import Annotation, Hooks, UnfitError, first_refusal, meant, owner_of
+from pragmatic_ddd_orjson.hooks import (
+    Annotation,
+    ConversionError,
+    Hooks,
+    first_write_error,
+    origin_of,
+    unwrap,
+)
 from pragmatic_ddd_orjson.limits import TOO_DEEP
 from pragmatic_ddd_orjson.scalars import KEYS, SCALARS, enum_hooks, literal_hooks, text_hooks
 
@@ -60,19 +67,19 @@ class ValueCodecs(Converter):
             for kind, text in (text_formats or {}).items()
         }
         self._keys: dict[Annotation, Hooks] = KEYS | own
-        self._given: dict[Annotation, Hooks] = SCALARS | PLAIN | own
-        self.scalar_types = frozenset(self._given)
-        self._hooks = dict(self._given)
+        self._base_hooks: dict[Annotation, Hooks] = SCALARS | PLAIN | own
+        self.scalar_types = frozenset(self._base_hooks)
+        self._hooks = dict(self._base_hooks)
         self._lock = threading.RLock()
 
     def hooks(self, annotation: Annotation) -> Hooks:
         """Return the write and read hooks for an annotation, such as an event class.
 
         Raises:
-            UnfitError: The annotation contains a type that cannot be serialized without loss.
+            ConversionError: The annotation contains a type that cannot be serialized without loss.
         """
         with self._lock:
-            return self._hooks.get(annotation) or self._made(annotation)
+            return self._hooks.get(annotation) or self._make_and_cache(annotation)
 
     def codec(self, kind: type[T]) -> ValueCodec[T]:
         """Return a codec that converts values of one type in the same format as event fields.
@@ -85,23 +92,23 @@ class ValueCodecs(Converter):
         """
         try:
             hooks = self.hooks(kind)
-        except UnfitError as error:
+        except ConversionError as error:
             raise TypeError(f"{kind!r}{error.path}: {error.reason}") from error
 
         def to_json(value: T) -> object:
             try:
                 written = hooks.write(value)
             except RecursionError:
-                written = UnfitError(TOO_DEEP)
-            refusal = first_refusal(written)
-            if refusal is not None:
-                raise _value_error(reportable(refusal, kind))
+                written = ConversionError(TOO_DEEP)
+            failure = first_write_error(written)
+            if failure is not None:
+                raise _value_error(reportable(failure, kind))
             return written
 
         def from_json(raw: object) -> T:
             try:
                 value: T = hooks.read(raw, kind)
-            except (UnfitError, RecursionError) as error:
+            except (ConversionError, RecursionError) as error:
                 failure = reportable(error, kind)
             else:
                 return value
@@ -125,24 +132,24 @@ class ValueCodecs(Converter):
         """Return a type's read hook, for the functions that cattrs generates."""
         return self.hooks(type).read
 
-    def _made(self, annotation: Annotation) -> Hooks:
+    def _make_and_cache(self, annotation: Annotation) -> Hooks:
         made: list[Hooks] = []
         try:
             # A placeholder for recursive types, such as a tree node.
-            self._hooks[annotation] = _later(made)
-            made.append(self._make(meant(annotation)))
+            self._hooks[annotation] = _forward_hooks(made)
+            made.append(self._make(unwrap(annotation)))
         except BaseException:  # even an interrupt must not leave the placeholder in the cache
-            self._hooks = dict(self._given)  # other cached hooks may refer to the failed one
+            self._hooks = dict(self._base_hooks)  # other cached hooks may refer to the failed one
             raise
         self._hooks[annotation] = made[0]
         return made[0]
 
     def _make(self, annotation: Annotation) -> Hooks:
-        owner, arguments = owner_of(annotation), typing.get_args(annotation)
-        if annotation in self._given:
-            return self._given[annotation]
+        owner, arguments = origin_of(annotation), typing.get_args(annotation)
+        if annotation in self._base_hooks:
+            return self._base_hooks[annotation]
         if isinstance(annotation, Key):
-            return self._key(meant(annotation.annotation))
+            return self._key(unwrap(annotation.annotation))
         if owner in (typing.Union, types.UnionType):
             return union_hooks(arguments, self)
         if owner is typing.Literal:
@@ -156,7 +163,7 @@ class ValueCodecs(Converter):
             return self._keys[annotation]
         if isinstance(annotation, type) and issubclass(annotation, enum.Enum):
             return enum_hooks(annotation, as_keys=True)
-        raise UnfitError(f"{annotation!r} cannot be a key in JSON")
+        raise ConversionError(f"{annotation!r} cannot be a key in JSON")
 
     def _class(self, annotation: Annotation, owner: Annotation) -> Hooks:
         if isinstance(owner, type) and issubclass(owner, enum.Enum):
@@ -164,29 +171,29 @@ class ValueCodecs(Converter):
         if has_fields(owner):
             return class_hooks(annotation, self)
         if inspect.isabstract(owner) and issubclass(owner, Iterable):
-            raise UnfitError(f"{annotation!r} is abstract: annotate the field as {_CONCRETE}")
-        raise UnfitError(
+            raise ConversionError(f"{annotation!r} is abstract: annotate the field as {_CONCRETE}")
+        raise ConversionError(
             f"{annotation!r} is not a supported type: "
             f"use an attrs class or a dataclass, or register a TextFormat"
         )
 
 
-def reportable(error: UnfitError | RecursionError, annotation: Annotation) -> UnfitError:
+def reportable(error: ConversionError | RecursionError, annotation: Annotation) -> ConversionError:
     """Return the error to report for a type: without any value if the type has a hidden field.
 
     Validators, upcasters and misplaced JSON can quote any field, so all values are left out.
     Raise the result outside the ``except`` block, or the original error becomes its context.
     """
     if isinstance(error, RecursionError):
-        return UnfitError(TOO_DEEP)
+        return ConversionError(TOO_DEEP)
     return error.redacted() if has_hidden_field(annotation) else error
 
 
-def _value_error(error: UnfitError) -> ValueError:
+def _value_error(error: ConversionError) -> ValueError:
     return ValueError(": ".join(filter(None, (error.path.removeprefix("."), error.reason))))
 
 
-def _later(made: list[Hooks]) -> Hooks:
+def _forward_hooks(made: list[Hooks]) -> Hooks:
     def write(value: object) -> object:
         return made[0].write(value)
 

@@ -15,7 +15,7 @@ from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.errors import EventSerializationError, EventTypeError, UnknownEventTypeError
 from pragmatic_ddd_orjson.converter import ValueCodecs
-from pragmatic_ddd_orjson.hooks import UnfitError
+from pragmatic_ddd_orjson.hooks import ConversionError
 
 # Takes the payload of one version, as plain JSON, and returns that of the next one.
 Upcaster = Callable[[dict[str, Any]], dict[str, Any]]
@@ -168,7 +168,7 @@ class EventTypeRegistry:
             )
         try:
             self.codecs.hooks(event_type)
-        except UnfitError as error:
+        except ConversionError as error:
             raise EventTypeError(
                 f"{event_type.__qualname__}, field {error.path[1:] or '(all)'}: {error.reason}"
             ) from error

@@ -1,7 +1,7 @@
 """Hooks, the strict JSON writer and reader of a type, and their error reporting.
 
-A reader raises an ``UnfitError`` and a writer returns one. Each container stops at its first error
-and adds its part of the path, so rejecting a value costs no more than accepting it.
+A reader raises a ``ConversionError`` and a writer returns one. Each container stops at its first
+error and adds its part of the path, so rejecting a value costs no more than accepting it.
 """
 
 import reprlib
@@ -23,7 +23,7 @@ class Hooks(NamedTuple):
     """The writer and reader of one type.
 
     Attributes:
-        write: Converts a value to JSON-compatible data, or returns an ``UnfitError``.
+        write: Converts a value to JSON-compatible data, or returns a ``ConversionError``.
         read: Converts parsed JSON and its annotation to a value.
     """
 
@@ -45,7 +45,7 @@ def exact_hooks(kind: type, write: Write, raw_kind: type, read: Read) -> Hooks:
     return Hooks(write_exact, read_exact)
 
 
-class UnfitError(Exception):
+class ConversionError(Exception):
     """A value, JSON or a type that cannot be converted. Never leaves this package.
 
     Args:
@@ -73,25 +73,25 @@ class UnfitError(Exception):
         self._redacted_path = f"[...]{self._redacted_path}"
         return self
 
-    def redacted(self) -> "UnfitError":
+    def redacted(self) -> "ConversionError":
         """Return the error without values, dict keys or chained exceptions."""
-        return UnfitError(self._redacted_reason, self._redacted_path)
+        return ConversionError(self._redacted_reason, self._redacted_path)
 
 
 class Entries(dict[Any, Any]):
     """A serialized dict, as opposed to a class. Keeps the original keys for error paths."""
 
-    keys_before: list[object]
+    original_keys: list[object]
 
 
 class Tagged(dict[str, Any]):
     """A tagged union value. The wrapper is omitted from error paths."""
 
 
-def unexpected(value: object, expected: str) -> UnfitError:
+def unexpected(value: object, expected: str) -> ConversionError:
     """Return the error for a value that does not match its annotation."""
     received = type(value).__name__
-    return UnfitError(
+    return ConversionError(
         f"expected {expected}, got {received} {_short(value)}",
         redacted=f"expected {expected}, got {received}",
     )
@@ -104,16 +104,16 @@ def _short(value: object) -> str:
         return "(too large to display)"
 
 
-def owner_of(annotation: Annotation) -> Annotation:
+def origin_of(annotation: Annotation) -> Annotation:
     """Return ``list`` for ``list[int]``, and a non-generic annotation unchanged."""
     origin: Annotation = typing.get_origin(annotation)
     return annotation if origin is None else origin
 
 
-def meant(annotation: Annotation) -> Annotation:
+def unwrap(annotation: Annotation) -> Annotation:
     """Return the type behind ``Annotated``, ``Final``, a ``NewType`` or a ``type`` statement."""
     while True:
-        if owner_of(annotation) in (typing.Annotated, typing.Final):
+        if origin_of(annotation) in (typing.Annotated, typing.Final):
             annotation = typing.get_args(annotation)[0]
         elif isinstance(annotation, typing.NewType):
             annotation = annotation.__supertype__
@@ -123,27 +123,27 @@ def meant(annotation: Annotation) -> Annotation:
             return annotation
 
 
-def first_refusal(written: object) -> UnfitError | None:
+def first_write_error(written: object) -> ConversionError | None:
     """Return the error of the first value that cannot be written; None if there is none."""
     try:
-        return _refusal(written)
+        return _find_error(written)
     except RecursionError:
         return None
 
 
-def first_failure(error: ClassValidationError) -> Exception:
+def first_read_error(error: ClassValidationError) -> Exception:
     """Return the error of the first field that cattrs could not read, or of the constructor."""
     of_fields, of_constructor = error.group_exceptions()
     failure = of_fields[0][0] if of_fields else of_constructor[0]
     segment = f".{of_fields[0][1].name}" if of_fields else ""
     if isinstance(failure, RecursionError | MemoryError):
         return failure
-    if isinstance(failure, UnfitError):
+    if isinstance(failure, ConversionError):
         failure.__notes__ = []  # or cattrs would report this field for the enclosing class too
         return failure.at(segment)
     if isinstance(failure, KeyError) and of_fields:
-        return UnfitError("is missing", segment)
-    rejected = UnfitError(
+        return ConversionError("is missing", segment)
+    rejected = ConversionError(
         f"{error.cl.__name__} rejected the values: {failure}",
         segment,
         redacted=f"{error.cl.__name__} rejected the values with {type(failure).__name__}",
@@ -152,31 +152,31 @@ def first_failure(error: ClassValidationError) -> Exception:
     return rejected
 
 
-def _refusal(written: object) -> UnfitError | None:
+def _find_error(written: object) -> ConversionError | None:
     if isinstance(written, str):
         return _invalid_text(written)
     if isinstance(written, list):
         for index, item in enumerate(written):
-            if error := _refusal(item):
+            if error := _find_error(item):
                 return error.at(f"[{index}]")
     elif isinstance(written, dict):
-        return _refusal_in_object(written)
-    return written if isinstance(written, UnfitError) else None
+        return _find_error_in_object(written)
+    return written if isinstance(written, ConversionError) else None
 
 
-def _refusal_in_object(written: dict[str, object]) -> UnfitError | None:
+def _find_error_in_object(written: dict[str, object]) -> ConversionError | None:
     for index, (key, item) in enumerate(written.items()):
-        if error := _refusal(key) or _refusal(item):
+        if error := _find_error(key) or _find_error(item):
             if isinstance(written, Entries):
-                return error.at_key(written.keys_before[index])
+                return error.at_key(written.original_keys[index])
             return error if isinstance(written, Tagged) else error.at(f".{key}")
     return None
 
 
-def _invalid_text(text: str) -> UnfitError | None:
+def _invalid_text(text: str) -> ConversionError | None:
     try:
         text.encode()
     except UnicodeEncodeError:
         problem = "contains a lone surrogate"
-        return UnfitError(f"{text[:60]!a:.60} {problem}", redacted=f"the string {problem}")
+        return ConversionError(f"{text[:60]!a:.60} {problem}", redacted=f"the string {problem}")
     return None

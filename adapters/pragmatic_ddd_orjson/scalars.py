@@ -28,9 +28,9 @@ from collections.abc import Callable, Iterable
 from decimal import Decimal
 from typing import Any
 
-from pragmatic_ddd_orjson.hooks import Hooks, UnfitError, unexpected
+from pragmatic_ddd_orjson.hooks import ConversionError, Hooks, unexpected
 
-_EXACT_EVERYWHERE = 2**53 - 1
+_MAX_SAFE_INTEGER = 2**53 - 1
 _INTEGER = re.compile(r"-?[0-9]+")
 _SECONDS = re.compile(r"(-?)PT([0-9]+)(?:\.([0-9]{1,6}))?S")
 
@@ -60,7 +60,7 @@ def text_hooks(
             text = write(value)
             is_exact = type(value) is kind or equal(read(text), value)
         except (ValueError, ArithmeticError) as error:
-            return UnfitError(str(error), redacted=invalid)
+            return ConversionError(str(error), redacted=invalid)
         return text if is_exact else unexpected(value, kind.__name__)
 
     def read_text(raw: object, _: object) -> object:
@@ -70,7 +70,7 @@ def text_hooks(
             return read(raw)
         except (ValueError, ArithmeticError, LookupError, TypeError) as error:
             detail = f": {error}" if isinstance(error, ValueError) else ""
-            raise UnfitError(
+            raise ConversionError(
                 f"{raw[:60]!r:.60} is not a valid {kind.__name__}{detail}", redacted=invalid
             ) from error
 
@@ -90,7 +90,7 @@ def _exact_hooks(kind: type) -> Hooks:
 
 
 def _write_int(value: object) -> object:
-    if type(value) is int and -_EXACT_EVERYWHERE <= value <= _EXACT_EVERYWHERE:
+    if type(value) is int and -_MAX_SAFE_INTEGER <= value <= _MAX_SAFE_INTEGER:
         return value
     return _write_digits(value)
 
@@ -101,10 +101,10 @@ def _write_digits(value: object) -> object:
     try:
         return str(value)
     except ValueError as error:  # thousands of digits
-        return UnfitError(str(error))
+        return ConversionError(str(error))
 
 
-def read_int(raw: object, _: object, expected: str = "int") -> int:
+def _read_int(raw: object, _: object, expected: str = "int") -> int:
     """Read a JSON integer, or a large one written as text; errors name the ``expected`` type."""
     if type(raw) is int:
         return raw
@@ -112,18 +112,20 @@ def read_int(raw: object, _: object, expected: str = "int") -> int:
         try:
             return int(raw)
         except ValueError as error:  # thousands of digits
-            raise UnfitError(str(error)) from error
+            raise ConversionError(str(error)) from error
     raise unexpected(raw, expected)
 
 
 def _write_float(value: object) -> object:
     if type(value) is not float:  # type checkers accept an int, which stays an int
         return _write_int(value) if type(value) is int else unexpected(value, "float")
-    return value if math.isfinite(value) else UnfitError(f"expected a finite float, got {value}")
+    return (
+        value if math.isfinite(value) else ConversionError(f"expected a finite float, got {value}")
+    )
 
 
 def _read_float(raw: object, kind: object) -> float:
-    return raw if type(raw) is float else read_int(raw, kind, "float")
+    return raw if type(raw) is float else _read_int(raw, kind, "float")
 
 
 def _finite(value: Decimal) -> Decimal:
@@ -186,13 +188,13 @@ TEXTS: dict[Any, Hooks] = {
 SCALARS: dict[Any, Hooks] = {
     **TEXTS,
     bool: _exact_hooks(bool),
-    int: Hooks(_write_int, read_int),
+    int: Hooks(_write_int, _read_int),
     float: Hooks(_write_float, _read_float),
     bytes: text_hooks(bytes, lambda value: base64.b64encode(value).decode(), _read_bytes),
     None: _exact_hooks(type(None)),
     type(None): _exact_hooks(type(None)),
 }
-KEYS: dict[Any, Hooks] = {**TEXTS, int: Hooks(_write_digits, read_int)}
+KEYS: dict[Any, Hooks] = {**TEXTS, int: Hooks(_write_digits, _read_int)}
 
 
 def enum_hooks(kind: type[enum.Enum], *, as_keys: bool = False) -> Hooks:
@@ -200,7 +202,7 @@ def enum_hooks(kind: type[enum.Enum], *, as_keys: bool = False) -> Hooks:
     encoded: dict[tuple[type, object], object] = {(kind, each): _encoded(each) for each in kind}
     if as_keys:
         if issubclass(kind, enum.Flag) or not all(type(e) in (str, int) for e in encoded.values()):
-            raise UnfitError(f"{kind!r} cannot be a key in JSON")
+            raise ConversionError(f"{kind!r} cannot be a key in JSON")
         encoded = {member: str(each) for member, each in encoded.items()}
     elif issubclass(kind, enum.Flag):
         return _flag_hooks(kind)
@@ -217,14 +219,16 @@ def _encoded(choice: object) -> object:
     value = choice.value if isinstance(choice, enum.Enum) else choice
     hooks = SCALARS.get(type(value))
     if hooks is None:
-        raise UnfitError(f"the value of {choice!r} must be a scalar, such as a string or a number")
+        raise ConversionError(
+            f"the value of {choice!r} must be a scalar, such as a string or a number"
+        )
     return hooks.write(value)
 
 
 def _choice_hooks(encoded: dict[tuple[type, object], object], name: str) -> Hooks:
     choices = {(type(each), each): choice for (_, choice), each in encoded.items()}
     if len(choices) < len(encoded):
-        raise UnfitError(f"two values of {name} serialize to the same JSON")
+        raise ConversionError(f"two values of {name} serialize to the same JSON")
 
     def write(value: object) -> object:
         try:
@@ -253,8 +257,10 @@ def _flag_hooks(kind: type[enum.Flag]) -> Hooks:
 
     def read(raw: object, _: object) -> object:
         try:
-            return kind(read_int(raw, int, kind.__name__))
+            return kind(_read_int(raw, int, kind.__name__))
         except ValueError as error:
-            raise UnfitError(str(error), redacted=f"expected a valid {kind.__name__}") from error
+            raise ConversionError(
+                str(error), redacted=f"expected a valid {kind.__name__}"
+            ) from error
 
     return Hooks(write, read)

@@ -13,7 +13,7 @@ from pragmatic_ddd.errors import EventDeserializationError, EventSerializationEr
 from pragmatic_ddd_orjson.classes import fields_of
 from pragmatic_ddd_orjson.converter import reportable
 from pragmatic_ddd_orjson.event_types import EventTypeRegistry
-from pragmatic_ddd_orjson.hooks import UnfitError, first_refusal
+from pragmatic_ddd_orjson.hooks import ConversionError, first_write_error
 from pragmatic_ddd_orjson.limits import TOO_DEEP, exceeds_size
 
 # orjson reports a failed allocation as invalid JSON. The wording depends on its version.
@@ -49,10 +49,12 @@ class OrjsonEventSerializer:
         try:
             written = self.registry.codecs.hooks(type(event)).write(event)
             return orjson.dumps(written)
-        except UnfitError as error:
+        except ConversionError as error:
             failure = error
         except (orjson.JSONEncodeError, RecursionError) as error:
-            failure = first_refusal(written) or self._too_deep(event) or UnfitError(str(error))
+            failure = (
+                first_write_error(written) or self._too_deep(event) or ConversionError(str(error))
+            )
         failure = reportable(failure, type(event))
         raise EventSerializationError(
             event.event_type, failure.path.removeprefix("."), failure.reason
@@ -67,11 +69,11 @@ class OrjsonEventSerializer:
     def deserialize(self, payload: bytes, *, event_type: str, event_version: int) -> DomainEvent:
         cls = self.registry.find(event_type, event_version)
         try:
-            raw = _object(payload, self.max_read_bytes)
+            raw = _parse_object(payload, self.max_read_bytes)
             if event_version != cls.event_version:
-                raw = self._brought_up(raw, cls, event_version)
+                raw = self._upcast(raw, cls, event_version)
             event: DomainEvent = self.registry.codecs.hooks(cls).read(raw, cls)
-        except (UnfitError, RecursionError) as error:
+        except (ConversionError, RecursionError) as error:
             failure = reportable(error, cls)
         else:
             return event
@@ -82,7 +84,7 @@ class OrjsonEventSerializer:
     def knows(self, event_type: str) -> bool:
         return self.registry.knows(event_type)
 
-    def _too_deep(self, event: DomainEvent) -> UnfitError | None:
+    def _too_deep(self, event: DomainEvent) -> ConversionError | None:
         """Return the error of the field that is nested too deeply to be written."""
         for field in fields_of(type(event)):
             try:
@@ -90,16 +92,14 @@ class OrjsonEventSerializer:
                     [self.registry.codecs.hooks(field.type).write(vars(event)[field.name])]
                 )
             except (orjson.JSONEncodeError, RecursionError):
-                return UnfitError(TOO_DEEP, field.name)
+                return ConversionError(TOO_DEEP, field.name)
         return None
 
-    def _brought_up(
-        self, raw: dict[str, Any], cls: type[DomainEvent], version: int
-    ) -> dict[str, Any]:
+    def _upcast(self, raw: dict[str, Any], cls: type[DomainEvent], version: int) -> dict[str, Any]:
         try:
             steps = self.registry.upcasters(cls, version)
         except KeyError as error:
-            raise UnfitError(f"missing upcaster from version {version}") from error
+            raise ConversionError(f"missing upcaster from version {version}") from error
         for older, step in enumerate(steps, version):
             try:
                 raw = step(raw)
@@ -107,19 +107,19 @@ class OrjsonEventSerializer:
                 raise
             except Exception as error:
                 failed = f"upcaster from version {older} failed"
-                raise UnfitError(
+                raise ConversionError(
                     f"{failed}: {error!r}", redacted=f"{failed}: {type(error).__name__}"
                 ) from error
             if not isinstance(raw, dict):
-                raise UnfitError(
+                raise ConversionError(
                     f"upcaster from version {older} must return a dict, got {type(raw).__name__}"
                 )
         return raw
 
 
-def _object(payload: bytes, max_bytes: int | None) -> dict[str, Any]:
+def _parse_object(payload: bytes, max_bytes: int | None) -> dict[str, Any]:
     if max_bytes is not None and len(payload) > max_bytes:
-        raise UnfitError(
+        raise ConversionError(
             f"expected at most {max_bytes} bytes, got {len(payload)}: increase max_read_bytes"
         )
     try:
@@ -127,7 +127,7 @@ def _object(payload: bytes, max_bytes: int | None) -> dict[str, Any]:
     except orjson.JSONDecodeError as error:
         if _OUT_OF_MEMORY.search(error.msg):
             raise MemoryError(f"not enough memory to parse {len(payload)} bytes of JSON") from None
-        raise UnfitError(f"invalid JSON: {error}") from error
+        raise ConversionError(f"invalid JSON: {error}") from error
     if not isinstance(raw, dict):
-        raise UnfitError(f"expected a JSON object, got {type(raw).__name__}")
+        raise ConversionError(f"expected a JSON object, got {type(raw).__name__}")
     return raw

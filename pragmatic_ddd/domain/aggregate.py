@@ -26,6 +26,13 @@ from pragmatic_ddd.domain.operations import (
 )
 from pragmatic_ddd.errors import ForeignEventError
 
+# Instance attributes that hold the pending state of a unit of work.
+_EVENTS = "_triggered_events"
+_OPERATIONS = "_triggered_operations"
+_BROKEN_RULES = "_broken_rules"
+_OBSERVER = "_collection_observer"
+WORK_UNIT_STATE = frozenset({_EVENTS, _OPERATIONS, _BROKEN_RULES, _OBSERVER})
+
 EventFactory = Callable[[], DomainEvent]
 EventsMark = tuple[DomainEvent | EventFactory, ...]
 
@@ -93,13 +100,6 @@ class TriggeredEvents:
         del self._items[count:]
 
 
-# Instance attributes that hold the pending state of a unit of work.
-EVENTS = "_triggered_events"
-OPERATIONS = "_triggered_operations"
-BROKEN_RULES = "_broken_rules"
-OBSERVER = "_collection_observer"
-
-
 class AggregateRoot(Entity):
     """The root entity of a consistency boundary, stored as a unit and referenced only by id.
 
@@ -156,8 +156,8 @@ class AggregateRoot(Entity):
             case _:  # a mixin's own format
                 return state
         fields = dict(fields)
-        fields.pop(OBSERVER, None)  # the copy is not in the session of the original
-        for name in fields.keys() & {EVENTS, OPERATIONS, BROKEN_RULES}:
+        fields.pop(_OBSERVER, None)  # the copy is not in the session of the original
+        for name in fields.keys() & {_EVENTS, _OPERATIONS, _BROKEN_RULES}:
             fields[name] = copy.copy(fields[name])
         return fields if slots is None else (fields, slots)
 
@@ -194,7 +194,7 @@ class AggregateRoot(Entity):
         If there are any, units of work and SQLAlchemy sessions with the outbox attached reject the
         commit.
         """
-        found: list[BrokenRule] = self.__dict__.get(BROKEN_RULES, [])
+        found: list[BrokenRule] = self.__dict__.get(_BROKEN_RULES, [])
         return tuple(found)
 
     def add_broken_rule(self, message: MessageCode, **parameters: object) -> None:
@@ -205,14 +205,14 @@ class AggregateRoot(Entity):
         """
         broken = BrokenRule(message, parameters)
         self._before_collecting()
-        self.__dict__.setdefault(BROKEN_RULES, []).append(broken)
+        self.__dict__.setdefault(_BROKEN_RULES, []).append(broken)
 
     @property
     def triggered_operations(self) -> TriggeredOperations:
         """The operations recorded since the aggregate was stored or its events were discarded."""
-        operations: TriggeredOperations | None = self.__dict__.get(OPERATIONS)
+        operations: TriggeredOperations | None = self.__dict__.get(_OPERATIONS)
         if operations is None:
-            operations = self.__dict__[OPERATIONS] = TriggeredOperations()
+            operations = self.__dict__[_OPERATIONS] = TriggeredOperations()
         return operations
 
     def record_operation(self, operation: EntityOperation | str) -> None:
@@ -230,9 +230,9 @@ class AggregateRoot(Entity):
     def triggered_events(self) -> TriggeredEvents:
         """The events that have been raised but not yet stored or discarded."""
         # Created here, not in __init__, which an ORM does not call when it loads an instance.
-        events: TriggeredEvents | None = self.__dict__.get(EVENTS)
+        events: TriggeredEvents | None = self.__dict__.get(_EVENTS)
         if events is None:
-            events = self.__dict__[EVENTS] = TriggeredEvents()
+            events = self.__dict__[_EVENTS] = TriggeredEvents()
         return events
 
     def collect_event(
@@ -302,20 +302,20 @@ class AggregateRoot(Entity):
         Custom persistence code calls this after storing the aggregate. Unstored events are lost.
         """
         self.triggered_events.cut_back(0)
-        self.__dict__.pop(OPERATIONS, None)
-        self.__dict__.pop(BROKEN_RULES, None)
+        self.__dict__.pop(_OPERATIONS, None)
+        self.__dict__.pop(_BROKEN_RULES, None)
 
     def __repr__(self) -> str:
         return f"{Entity.__repr__(self)[:-1]}, version={getattr(self, 'version', None)!r})"
 
     def _before_collecting(self) -> None:
-        observer: Callable[[AggregateRoot], None] | None = getattr(self, OBSERVER, None)
+        observer: Callable[[AggregateRoot], None] | None = getattr(self, _OBSERVER, None)
         if observer is not None:
             observer(self)
 
     @property
     def _last_operation(self) -> str | None:
-        operations: TriggeredOperations | None = self.__dict__.get(OPERATIONS)
+        operations: TriggeredOperations | None = self.__dict__.get(_OPERATIONS)
         return None if operations is None else operations.last
 
     def _caused(
@@ -345,18 +345,15 @@ class AggregateRoot(Entity):
             )
 
 
-# Attributes of an instance that are none of its state.
-WORK_UNIT_STATE = frozenset({EVENTS, OPERATIONS, BROKEN_RULES, OBSERVER})
-
 CollectionObserver = Callable[[AggregateRoot], None]
 
 
 def has_collected(aggregate: AggregateRoot) -> bool:
     """Return whether the aggregate has pending events, operations or broken rules."""
     held = vars(aggregate)
-    events: TriggeredEvents | None = held.get(EVENTS)
-    operations: TriggeredOperations | None = held.get(OPERATIONS)
-    return bool(events) or bool(operations) or BROKEN_RULES in held
+    events: TriggeredEvents | None = held.get(_EVENTS)
+    operations: TriggeredOperations | None = held.get(_OPERATIONS)
+    return bool(events) or bool(operations) or _BROKEN_RULES in held
 
 
 def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | None) -> None:
@@ -365,20 +362,20 @@ def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | 
     A session uses this to keep the aggregate alive and to note its event count, so that rolling
     back a savepoint discards the events raised inside it. ``None`` removes the observer.
     """
-    vars(aggregate)[OBSERVER] = observer
+    vars(aggregate)[_OBSERVER] = observer
 
 
 def observe_by_default(observer: CollectionObserver) -> None:
     """Use ``observer`` for every aggregate that was not passed to ``observe_collection``."""
-    setattr(AggregateRoot, OBSERVER, staticmethod(observer))
+    setattr(AggregateRoot, _OBSERVER, staticmethod(observer))
 
 
 def pull_broken_rules(aggregate: AggregateRoot) -> tuple[BrokenRule, ...]:
     """Remove and return the broken rules. The caller is responsible for reporting them."""
-    found: list[BrokenRule] = vars(aggregate).pop(BROKEN_RULES, [])
+    found: list[BrokenRule] = vars(aggregate).pop(_BROKEN_RULES, [])
     return tuple(found)
 
 
 def forget_operations(aggregate: AggregateRoot) -> None:
     """Discard the recorded operations after their change was stored or rolled back."""
-    vars(aggregate).pop(OPERATIONS, None)
+    vars(aggregate).pop(_OPERATIONS, None)

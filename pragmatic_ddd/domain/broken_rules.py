@@ -65,10 +65,10 @@ def _parameters_of(template: str, code: str) -> list[str]:
         fields = list(string.Formatter().parse(template))
     except ValueError as error:
         raise ValueError(f"invalid template {template!r} of {code}: {error}") from error
-    names = [(name, layout or "") for _, name, layout, _ in fields if name is not None]
-    for name, layout in names:
+    names = [(name, spec or "") for _, name, spec, _ in fields if name is not None]
+    for name, spec in names:
         # No attributes, items or nested fields: a template must not inspect its arguments.
-        if not name.isidentifier() or "{" in layout:
+        if not name.isidentifier() or "{" in spec:
             raise ValueError(
                 f"invalid template {template!r} of {code}: placeholder {{{name}}} must be a "
                 f"plain name, without attributes, indexes or nested fields"
@@ -99,7 +99,7 @@ class BrokenRule:
     text: str = attrs.field(init=False, eq=False, repr=False)
 
     @text.default
-    def _filled_in(self) -> str:
+    def _format(self) -> str:
         if not isinstance(self.message, MessageCode):
             raise TypeError(f"message must be a MessageCode, got {self.message!r}")
         return self.message.text(self.parameters)

@@ -9,7 +9,7 @@ from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.domain.model import FrozenModel
 from pragmatic_ddd.domain.names import checked_name
 
-LONGEST_ID = 200
+MAX_ID_LENGTH = 200
 
 
 def _now() -> dt.datetime:
@@ -30,10 +30,10 @@ def is_text_id(event: object, attribute: "attrs.Attribute[str]", value: object) 
             f"use collect_event_later() if the database has not assigned the id yet"
         )
     # Some databases treat "x" and "x " as the same key.
-    if not value or value != value.strip() or len(value) > LONGEST_ID or not value.isprintable():
+    if not value or value != value.strip() or len(value) > MAX_ID_LENGTH or not value.isprintable():
         raise ValueError(
-            f"{where} must be 1 to {LONGEST_ID} printable characters without leading or trailing "
-            f"spaces, got {value!r}"
+            f"{where} must be 1 to {MAX_ID_LENGTH} printable characters without leading or "
+            f"trailing spaces, got {value!r}"
         )
 
 

@@ -23,7 +23,7 @@ class MutableModel:
     def __init_subclass__(cls) -> None:
         is_declarative = _is_declarative(cls)
         # Check this first: SQLAlchemy wraps the constructor when it maps the class.
-        if is_declarative and not _is_declarative(_maker(cls)):
+        if is_declarative and not _is_declarative(_constructor_owner(cls)):
             raise TypeError(
                 f"{cls.__name__}: put the declarative base first, as in "
                 f"class {cls.__name__}(Base, AggregateRoot), so that its constructor is used"
@@ -42,7 +42,7 @@ class FrozenModel:
         attrs.frozen(slots=False, kw_only=True)(cls)
 
 
-def _maker(cls: type) -> type:
+def _constructor_owner(cls: type) -> type:
     """Return the class that defines the constructor of ``cls``."""
     return next(owner for owner in cls.__mro__ if "__init__" in vars(owner))
 

@@ -7,7 +7,7 @@ from typing import Protocol, TypeVar
 import attrs
 
 _NAME = re.compile(r"[A-Za-z][A-Za-z0-9_.-]*")
-LONGEST_NAME = 200
+MAX_NAME_LENGTH = 200
 
 
 def checked_name(name: object, owner: str) -> str:
@@ -21,10 +21,10 @@ def checked_name(name: object, owner: str) -> str:
         TypeError: The name is not a string of at most 200 ASCII letters, digits, ``.``, ``_`` and
             ``-`` that starts with a letter.
     """
-    if not isinstance(name, str) or len(name) > LONGEST_NAME or not _NAME.fullmatch(name):
+    if not isinstance(name, str) or len(name) > MAX_NAME_LENGTH or not _NAME.fullmatch(name):
         raise TypeError(
             f"invalid name {name!r} for {owner}: expected an ASCII letter followed by letters, "
-            f"digits, '.', '_' or '-', at most {LONGEST_NAME} characters in total"
+            f"digits, '.', '_' or '-', at most {MAX_NAME_LENGTH} characters in total"
         )
     return name
 

@@ -8,11 +8,7 @@ from typing import Generic, Protocol, TypeVar
 import attrs
 
 from pragmatic_ddd.domain.broken_rules import BrokenRule, MessageCode
-from pragmatic_ddd.domain.callables import (
-    check_synchronous,
-    is_true,
-    synchronous_result,
-)
+from pragmatic_ddd.domain.callables import check_synchronous, is_true, synchronous_result
 from pragmatic_ddd.errors import BrokenRuleAggregateError, BrokenRuleError
 
 ModelT = TypeVar("ModelT")
@@ -219,7 +215,7 @@ class EntityRule(Generic[ModelT]):
             TypeError: A change rule applies, but neither ``old`` nor ``old_of`` was provided.
             Exception: Any exception from a rule.
         """
-        before = _Before(new, old, self.old_of)
+        before = _LazyOldModel(new, old, self.old_of)
         broken: list[BrokenRule] = []
         for item in self.items:
             if self.active is not None and not is_true("active", self.active(item.message, new)):
@@ -238,7 +234,7 @@ class EntityRule(Generic[ModelT]):
             TypeError: ``item`` is not a ``RuleItem``.
             ValueError: The rule's code is already in use.
         """
-        return self._of(*self.items, item)
+        return self._with_items(*self.items, item)
 
     def insert(
         self, position: RulePosition, anchor: MessageCode | str, item: RuleItem[ModelT]
@@ -251,8 +247,8 @@ class EntityRule(Generic[ModelT]):
         """
         if not isinstance(position, RulePosition):
             raise TypeError(f"position must be a RulePosition, got {position!r}")
-        place = self._place(anchor) + (position is RulePosition.AFTER)
-        return self._of(*self.items[:place], item, *self.items[place:])
+        index = self._index_of(anchor) + (position is RulePosition.AFTER)
+        return self._with_items(*self.items[:index], item, *self.items[index:])
 
     def replace(self, code: MessageCode | str, item: RuleItem[ModelT]) -> "EntityRule[ModelT]":
         """Return a copy in which ``item`` replaces the rule with the given code.
@@ -261,8 +257,8 @@ class EntityRule(Generic[ModelT]):
             TypeError: ``item`` is not a ``RuleItem``.
             ValueError: ``code`` is unknown, or the new rule's code is already in use.
         """
-        place = self._place(code)
-        return self._of(*self.items[:place], item, *self.items[place + 1 :])
+        index = self._index_of(code)
+        return self._with_items(*self.items[:index], item, *self.items[index + 1 :])
 
     def remove(self, code: MessageCode | str) -> "EntityRule[ModelT]":
         """Return a copy without the rule with the given code.
@@ -270,14 +266,14 @@ class EntityRule(Generic[ModelT]):
         Raises:
             ValueError: There is no rule with that code.
         """
-        place = self._place(code)
-        return self._of(*self.items[:place], *self.items[place + 1 :])
+        index = self._index_of(code)
+        return self._with_items(*self.items[:index], *self.items[index + 1 :])
 
-    def _of(self, *items: RuleItem[ModelT]) -> "EntityRule[ModelT]":
+    def _with_items(self, *items: RuleItem[ModelT]) -> "EntityRule[ModelT]":
         return EntityRule(*items, fail_fast=self.fail_fast, active=self.active, old_of=self.old_of)
 
-    def _place(self, sought: MessageCode | str) -> int:
-        code = sought.code if isinstance(sought, MessageCode) else sought
+    def _index_of(self, rule: MessageCode | str) -> int:
+        code = rule.code if isinstance(rule, MessageCode) else rule
         codes = [item.code for item in self.items]
         if code not in codes:
             raise ValueError(f"unknown rule {code!r}: expected one of {codes}")
@@ -285,23 +281,23 @@ class EntityRule(Generic[ModelT]):
 
 
 @attrs.define
-class _Before(Generic[ModelT]):
+class _LazyOldModel(Generic[ModelT]):
     """Loads the previous state on demand, at most once per check."""
 
     new: ModelT
     old: ModelT | None
     old_of: Callable[[ModelT], ModelT | None] | None
-    _is_asked: bool = attrs.field(default=False, init=False)
+    _is_loaded: bool = attrs.field(default=False, init=False)
 
     def __call__(self) -> ModelT | None:
-        if self.old is None and not self._is_asked:
+        if self.old is None and not self._is_loaded:
             if self.old_of is None:
                 raise TypeError(
                     "a change rule needs the old model: pass it to check(), or create the "
                     "EntityRule with an old_of function, which returns None for a new model"
                 )
             self.old = synchronous_result("old_of", self.old_of(self.new))
-            self._is_asked = True
+            self._is_loaded = True
         return self.old
 
 

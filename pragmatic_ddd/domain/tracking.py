@@ -13,10 +13,8 @@ from typing import Generic, Protocol, TypeVar, runtime_checkable
 
 import attrs
 
-from pragmatic_ddd.domain.callables import (
-    synchronous_result,
-)
-from pragmatic_ddd.domain.entity import MARKS, Entity
+from pragmatic_ddd.domain.callables import synchronous_result
+from pragmatic_ddd.domain.entity import AUDIT_ATTRIBUTES, Entity
 
 KeyT = TypeVar("KeyT")
 ItemT = TypeVar("ItemT")
@@ -87,10 +85,10 @@ def state_of_item(item: object) -> object:
             unhashable, or has attributes but no ``__eq__``.
     """
     kind = type(item)
-    if not _is_looked_into(item) and not isinstance(item, (enum.Enum, type)):
+    if not _is_traversable(item) and not isinstance(item, (enum.Enum, type)):
         has_hash = getattr(kind, "__hash__", None) is not None  # None for unhashable types
-        is_equal_to_itself_only = kind.__eq__ is object.__eq__ and hasattr(item, "__dict__")
-        if isinstance(item, ITrackable) or not has_hash or is_equal_to_itself_only:
+        compares_by_identity = kind.__eq__ is object.__eq__ and hasattr(item, "__dict__")
+        if isinstance(item, ITrackable) or not has_hash or compares_by_identity:
             raise TypeError(
                 f"cannot detect in-place changes to {kind.__qualname__}: make it an entity, an "
                 f"attrs class, a dataclass, or a value with __eq__, __hash__ and no id"
@@ -98,7 +96,7 @@ def state_of_item(item: object) -> object:
     return state_of(item)
 
 
-def _is_looked_into(value: object) -> bool:
+def _is_traversable(value: object) -> bool:
     return _field_names(type(value)) is not None or isinstance(value, _COLLECTIONS)
 
 
@@ -119,7 +117,7 @@ def _state_of(value: object, outer: frozenset[int]) -> object:
     names = _field_names(kind)
     if names is not None:
         if isinstance(value, Entity):  # these are stored although they are not fields
-            names += MARKS
+            names += AUDIT_ATTRIBUTES
         return kind, [_state_of(getattr(value, name, None), within) for name in names]
     if isinstance(value, (list, tuple)):
         return kind, [_state_of(item, within) for item in value]
@@ -152,7 +150,7 @@ class TrackedList(list[ItemT], Generic[ItemT]):
         self, loaded: Iterable[ItemT] = (), *, key: Callable[[ItemT], Hashable] | None = None
     ) -> None:
         super().__init__(loaded)
-        self._key = _known_by if key is None else key
+        self._key = _default_key if key is None else key
         self._loaded = self._snapshot()
 
     @property
@@ -170,16 +168,16 @@ class TrackedList(list[ItemT], Generic[ItemT]):
         origins = _origins(self._loaded, now)
         kept = set(origins.values())
         return Changes(
-            added={place: each.item for place, each in enumerate(now) if place not in origins},
+            added={index: each.item for index, each in enumerate(now) if index not in origins},
             updated={
-                place: now[place].item
-                for place, origin in origins.items()
-                if now[place].state != self._loaded[origin].state
+                index: now[index].item
+                for index, origin in origins.items()
+                if now[index].state != self._loaded[origin].state
             },
             removed={
-                place: each.item for place, each in enumerate(self._loaded) if place not in kept
+                index: each.item for index, each in enumerate(self._loaded) if index not in kept
             },
-            moved={origin: place for place, origin in origins.items() if place != origin},
+            moved={origin: index for index, origin in origins.items() if index != origin},
         )
 
     def accept_changes(self) -> None:
@@ -204,7 +202,7 @@ class TrackedList(list[ItemT], Generic[ItemT]):
         return key
 
 
-def _known_by(item: object) -> object:
+def _default_key(item: object) -> object:
     if isinstance(item, ITrackable) and item.id is not None:
         return type(item), item.id
     return item
@@ -218,17 +216,17 @@ def _origins(
     Items at an unchanged index are matched first, to minimize moves among equal items.
     """
     origins = {
-        place: place
-        for place, (then, each) in enumerate(zip(loaded, now, strict=False))
-        if then.key == each.key
+        index: index
+        for index, (original, each) in enumerate(zip(loaded, now, strict=False))
+        if original.key == each.key
     }
-    waiting: defaultdict[object, deque[int]] = defaultdict(deque)
-    for place, then in enumerate(loaded):
-        if place not in origins:
-            waiting[then.key].append(place)
-    for place, each in enumerate(now):
-        if place not in origins and waiting[each.key]:
-            origins[place] = waiting[each.key].popleft()
+    unmatched: defaultdict[object, deque[int]] = defaultdict(deque)
+    for index, original in enumerate(loaded):
+        if index not in origins:
+            unmatched[original.key].append(index)
+    for index, each in enumerate(now):
+        if index not in origins and unmatched[each.key]:
+            origins[index] = unmatched[each.key].popleft()
     return origins
 
 

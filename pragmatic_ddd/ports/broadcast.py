@@ -22,7 +22,7 @@ def _aware(_: object, attribute: "attrs.Attribute[dt.datetime]", value: object) 
         raise ValueError(f"{attribute.name} must be a datetime with a time zone, got {value!r}")
 
 
-def _some_text(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
+def _non_empty(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
     if not isinstance(value, str) or not value:
         raise ValueError(f"{attribute.name} must be a non-empty string, got {value!r}")
 
@@ -31,16 +31,16 @@ def _json(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None
     if not isinstance(value, bytes):
         raise TypeError(f"{attribute.name} must be UTF-8 JSON bytes, got {type(value).__name__}")
     try:
-        json.loads(value.decode(), parse_constant=_no_constant)
+        json.loads(value.decode(), parse_constant=_reject_constant)
     except ValueError as error:
         raise ValueError(f"{attribute.name} must be UTF-8 JSON bytes: {error}") from error
 
 
-def _no_constant(text: str) -> None:
+def _reject_constant(text: str) -> None:
     raise ValueError(f"{text} is not valid JSON")
 
 
-def _copied_texts(headers: Mapping[str, str]) -> Mapping[str, str]:
+def _copy_headers(headers: Mapping[str, str]) -> Mapping[str, str]:
     if not isinstance(headers, Mapping):
         raise TypeError(f"headers must be a mapping of strings, got {type(headers).__name__}")
     for name, value in headers.items():
@@ -51,12 +51,12 @@ def _copied_texts(headers: Mapping[str, str]) -> Mapping[str, str]:
     return dict(headers)
 
 
-def _from_zero(_: object, attribute: "attrs.Attribute[int]", value: object) -> None:
+def _non_negative(_: object, attribute: "attrs.Attribute[int]", value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 0:
         raise ValueError(f"{attribute.name} must be a non-negative integer, got {value!r}")
 
 
-def _from_one(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+def _positive(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
     if not isinstance(value, int) or isinstance(value, bool) or value < 1:
         raise ValueError(f"{attribute.name} must be a positive integer, got {value!r}")
 
@@ -80,18 +80,18 @@ class AggregateMessageEnvelope:
             mapping is copied.
     """
 
-    message_id: str = attrs.field(validator=_some_text)
+    message_id: str = attrs.field(validator=_non_empty)
     message_type: str = attrs.field(validator=is_name)
-    message_version: int = attrs.field(default=1, validator=_from_one)
+    message_version: int = attrs.field(default=1, validator=_positive)
     aggregate_type: str = attrs.field(validator=is_name)
-    aggregate_id: str = attrs.field(validator=_some_text)
+    aggregate_id: str = attrs.field(validator=_non_empty)
     aggregate_version: int | None = attrs.field(
-        default=None, validator=validators.optional(_from_one)
+        default=None, validator=validators.optional(_positive)
     )
-    event_index: int = attrs.field(default=0, validator=_from_zero)
+    event_index: int = attrs.field(default=0, validator=_non_negative)
     occurred_at: dt.datetime = attrs.field(validator=_aware)
     payload: bytes = attrs.field(validator=_json, repr=False)
-    headers: Mapping[str, str] = attrs.field(factory=dict, converter=_copied_texts)
+    headers: Mapping[str, str] = attrs.field(factory=dict, converter=_copy_headers)
 
 
 class IBroadcastMessenger(Protocol):

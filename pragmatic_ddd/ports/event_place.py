@@ -9,8 +9,8 @@ from attrs import validators
 
 _TEXT = re.compile(r"(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,9})")
 # The largest values that every supported database can store.
-_LARGEST_VERSION = 2**63 - 1
-_LARGEST_INDEX = 2**31 - 1
+_MAX_VERSION = 2**63 - 1
+_MAX_INDEX = 2**31 - 1
 
 
 def _at_most(largest: int) -> Callable[..., None]:
@@ -33,9 +33,9 @@ class EventPlace:
             31 bits.
     """
 
-    epoch: int = attrs.field(default=0, validator=_at_most(_LARGEST_INDEX))
-    version: int = attrs.field(validator=_at_most(_LARGEST_VERSION))
-    index: int = attrs.field(default=0, validator=_at_most(_LARGEST_INDEX))
+    epoch: int = attrs.field(default=0, validator=_at_most(_MAX_INDEX))
+    version: int = attrs.field(validator=_at_most(_MAX_VERSION))
+    index: int = attrs.field(default=0, validator=_at_most(_MAX_INDEX))
 
     def __str__(self) -> str:
         return f"{self.version}.{self.index}"

@@ -35,7 +35,7 @@ class OutboxStatus(enum.StrEnum):
     SKIPPED = "SKIPPED"
 
 
-def _whole_payload(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None:
+def _check_payload(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None:
     if not isinstance(value, bytes) or not value or b"\0" in value:
         raise ValueError(f"{attribute.name} must be non-empty UTF-8 bytes without NUL")
 
@@ -64,7 +64,7 @@ class OutboxMessage:
     event_index: int = 0
     event_type: str
     event_version: int = 1
-    payload: bytes = attrs.field(validator=_whole_payload, repr=False)
+    payload: bytes = attrs.field(validator=_check_payload, repr=False)
     headers: Mapping[str, str] = attrs.field(factory=dict)
 
     @property

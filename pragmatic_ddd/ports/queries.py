@@ -23,7 +23,11 @@ OtherT = TypeVar("OtherT")
 CriteriaT_contra = TypeVar("CriteriaT_contra", contravariant=True)
 RowT_co = TypeVar("RowT_co", covariant=True)
 
-_LARGEST_COUNT = 2**63 - 1  # of rows, in LIMIT and OFFSET
+ScrollValue = str | int | bool | Decimal | dt.datetime | dt.date | UUID | bytes | None
+
+_SORT_KEY_TYPES = (str, int, Decimal, dt.date, UUID, bytes, type(None))
+
+_MAX_ROWS = 2**63 - 1  # for LIMIT and OFFSET
 
 
 def _count(_: object, attribute: "attrs.Attribute[int]", value: object) -> None:
@@ -52,10 +56,10 @@ class PageRequest:
     with_total: bool = True
 
     def __attrs_post_init__(self) -> None:
-        if self.offset + self.size >= _LARGEST_COUNT:
+        if self.offset + self.size >= _MAX_ROWS:
             raise ValueError(
                 f"page number {self.number!r} with size {self.size!r} is out of range: the page "
-                f"must end before row {_LARGEST_COUNT}, the database limit"
+                f"must end before row {_MAX_ROWS}, the database limit"
             )
 
     @property
@@ -98,17 +102,12 @@ class PageResult(Generic[RowT]):
         )
 
 
-ScrollValue = str | int | bool | Decimal | dt.datetime | dt.date | UUID | bytes | None
-
-_KINDS = (str, int, Decimal, dt.date, UUID, bytes, type(None))
-
-
 def _values(values: Iterable[ScrollValue]) -> tuple[ScrollValue, ...]:
     return tuple(values)
 
 
-def _can_be_found_again(_: object, attribute: "attrs.Attribute[object]", value: object) -> None:
-    if isinstance(value, enum.Enum) or not isinstance(value, _KINDS):
+def _check_sort_key(_: object, attribute: "attrs.Attribute[object]", value: object) -> None:
+    if isinstance(value, enum.Enum) or not isinstance(value, _SORT_KEY_TYPES):
         raise TypeError(
             f"{attribute.name} must be of types that compare exactly (str, int, Decimal, date, "
             f"datetime, UUID or bytes), got {type(value).__qualname__} {value!r}"
@@ -132,7 +131,7 @@ class ScrollPosition:
 
     order: str = attrs.field(validator=attrs.validators.instance_of(str))
     values: tuple[ScrollValue, ...] = attrs.field(
-        converter=_values, validator=attrs.validators.deep_iterable(_can_be_found_again)
+        converter=_values, validator=attrs.validators.deep_iterable(_check_sort_key)
     )
 
 
