@@ -1,4 +1,4 @@
-"""What a type checker must see of column types and ids; nothing executes it."""
+"""Static type assertions for column types and ids; checked by mypy, never executed."""
 
 import datetime as dt
 import enum

@@ -1,6 +1,6 @@
-"""What a type checker must see of the domain; ``make check`` runs it, nothing executes it.
+"""Static type assertions for the domain; checked by mypy, never executed.
 
-Each ``type: ignore`` states a mistake that must be refused: mypy warns of one that is not needed.
+Each ``type: ignore`` marks an expected type error, because mypy reports unused ignores.
 """
 
 import datetime as dt

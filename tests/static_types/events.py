@@ -1,4 +1,4 @@
-"""What a type checker must see of subscribers; ``make check`` runs it, nothing executes it."""
+"""Static type assertions for subscribers; checked by mypy, never executed."""
 
 from pragmatic_ddd import DomainEvent, IEventManager
 from pragmatic_ddd.ports import ILifecycle, IStoredEventPublisher, Receipt

@@ -1,4 +1,4 @@
-"""What type checkers know of repositories, pages and scrolling."""
+"""Static type assertions for repositories, pages and scrolling."""
 
 from typing import assert_type
 

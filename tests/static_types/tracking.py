@@ -1,6 +1,6 @@
-"""What a type checker must see of tracked collections; nothing executes it.
+"""Static type assertions for tracked collections; checked by mypy, never executed.
 
-Each ``type: ignore`` states a mistake that must be refused: mypy warns of one that is not needed.
+Each ``type: ignore`` marks an expected type error, because mypy reports unused ignores.
 """
 
 from typing import assert_type

@@ -128,7 +128,7 @@ EVENTS = st.builds(
     decimal=decimals(),
     instant=st.datetimes(timezones=offsets()).map(lambda each: each.replace(fold=0)),
     day=st.dates(),
-    # fold tells apart what only a zone with summer time shows twice: it means nothing here.
+    # fold only matters in zones with DST, which are not generated here.
     hour=st.times(timezones=st.none() | offsets()).map(lambda each: each.replace(fold=0)),
     duration=st.timedeltas(),
     uuid=st.uuids(),
@@ -159,7 +159,7 @@ EVENTS = st.builds(
     ),
     plain=plain_json(),
 )
-FIELDS = [field.name for field in attrs.fields(Everything)][6:]  # type: ignore[arg-type]  # its base made it attrs
+FIELDS = [field.name for field in attrs.fields(Everything)][6:]  # type: ignore[arg-type]  # an attrs class
 
 
 def a_serializer(*event_types: type[DomainEvent]) -> OrjsonEventSerializer:
@@ -168,5 +168,5 @@ def a_serializer(*event_types: type[DomainEvent]) -> OrjsonEventSerializer:
 
 
 def exact(event: DomainEvent) -> list[str]:
-    """Every digit and type; sets are left out, because they have no order of their own."""
+    """Return an exact representation, excluding sets because they are unordered."""
     return [f"{name}: {getattr(event, name)!r}" for name in FIELDS if name not in ("days", "lines")]

@@ -1,4 +1,4 @@
-"""Events of a module whose annotations are text, as ``from __future__`` makes them."""
+"""Events with postponed (string) annotations."""
 
 from __future__ import annotations
 

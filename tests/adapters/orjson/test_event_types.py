@@ -174,7 +174,7 @@ def test_a_field_that_would_not_come_back_is_refused_early(annotation: type, pat
 
 def test_an_annotation_that_names_nothing_is_refused() -> None:
     class Wrong(DomainEvent, name="test.wrong"):
-        value: "NoSuchClass"  # type: ignore[name-defined]  # noqa: F821  # the mistake
+        value: "NoSuchClass"  # type: ignore[name-defined]  # noqa: F821  # intentional
 
     with pytest.raises(EventTypeError, match="NoSuchClass"):
         EventTypeRegistry().register(Wrong)

@@ -105,7 +105,7 @@ def reject_under_memory_cap():
         r"nodes\[0\].child": b'"nodes":[' + b'{"child":1},' * (count // 2) + b"{}]",
         r"counts\['0'\]": b'"counts":{%s}' % b",".join(b'"%d":1.5' % n for n in range(count // 2)),
         "nested too deeply": b'"nodes":[' + b'{"child":' * 1000 + b"null" + b"}" * 1000 + b"]",
-        "no JSON": b'"plain":' + b"[" * count + b"]" * count,
+        "invalid JSON": b'"plain":' + b"[" * count + b"]" * count,
     }
     wrong = [{"numbers": [1.5] * 10**6}, {"nodes": (Node(1),) * 10**6}, {"plain": [b""] * 10**6}]
     large = [

@@ -1,4 +1,4 @@
-"""What only this serializer promises; the rest is in its contract."""
+"""Behaviour of the orjson serializer beyond the serializer contract."""
 
 import datetime as dt
 import decimal
@@ -285,7 +285,7 @@ def test_an_event_of_a_module_with_postponed_annotations_comes_back() -> None:
 
 
 class Loose:
-    """Equal to nothing but itself, though its text is that of others."""
+    """Compares by identity, although instances share a string form."""
 
     def __init__(self, text: str) -> None:
         self.text = text

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pragmatic_ddd.domain import AggregateRoot, DomainEvent, MessageCode
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent, MessageCode, TriggeredEvents
 from pragmatic_ddd.domain.aggregate import observe_collection
 from pragmatic_ddd.errors import ForeignEventError
 
@@ -100,8 +100,8 @@ def test_an_event_that_is_raised_before_the_id_is_given_is_refused_with_the_way_
 def test_what_is_no_event_is_refused() -> None:
     order = Order(id="1")
 
-    with pytest.raises(TypeError, match="no DomainEvent"):
-        order.collect_event("paid")  # type: ignore[arg-type]  # the mistake
+    with pytest.raises(TypeError, match="can only collect a DomainEvent"):
+        order.collect_event("paid")  # type: ignore[arg-type]  # intentional
     assert len(order.triggered_events) == 0
 
 
@@ -229,7 +229,7 @@ def test_broken_rules_are_noted_in_order() -> None:
         "not after 5 o'clock",
         "not after 6 o'clock",
     ]
-    with pytest.raises(TypeError, match="takes the parameters"):
+    with pytest.raises(TypeError, match="expects the parameters"):
         order.add_broken_rule(TOO_LATE)
     assert [broken.code for broken in order.broken_rules] == ["shop.order.too-late"] * 2
 
@@ -251,3 +251,84 @@ def test_the_hook_before_an_aggregate_is_stored_does_nothing_by_itself() -> None
     order.trigger_data_sync_hook()
 
     assert vars(order) == vars(Order(id="1"))
+
+
+class OrderShipped(DomainEvent, name="shop.order.shipped"):
+    pass
+
+
+def paid() -> OrderPaid:
+    return OrderPaid(aggregate_id="1")
+
+
+def shipped() -> OrderShipped:
+    return OrderShipped(aggregate_id="1")
+
+
+def test_a_snapshot_shows_the_ready_events_and_removes_none() -> None:
+    events = TriggeredEvents()
+    first = paid()
+    events.add(first)
+    events.add_later(shipped)
+
+    assert events.snapshot() == (first,)
+    assert len(events) == 2
+
+
+def test_deferred_events_keep_their_place() -> None:
+    events = TriggeredEvents()
+    first, last = paid(), paid()
+    events.add(first)
+    events.add_later(shipped)
+    events.add(last)
+
+    drained = events.drain()
+
+    assert [drained[0], drained[2]] == [first, last]
+    assert isinstance(drained[1], OrderShipped)
+    assert len(events) == 0
+
+
+def test_a_factory_that_fails_loses_nothing() -> None:
+    events = TriggeredEvents()
+    ids: list[str] = []
+
+    def build() -> DomainEvent:
+        if not ids:
+            raise LookupError("no id yet")
+        return OrderShipped(aggregate_id=ids[0])
+
+    events.add(paid())
+    events.add_later(build)
+
+    with pytest.raises(LookupError):
+        events.drain()
+    ids.append("1")
+    assert len(events.drain()) == 2
+
+
+def test_ready_events_of_a_class_can_be_removed() -> None:
+    events = TriggeredEvents()
+    events.add(paid())
+    kept = shipped()
+    events.add(kept)
+    events.add_later(paid)
+
+    assert events.remove(OrderPaid) == 1
+    assert events.snapshot() == (kept,)
+    assert len(events) == 2
+
+
+def test_what_was_raised_after_a_mark_can_be_taken_back() -> None:
+    events = TriggeredEvents()
+    first = paid()
+    events.add(first)
+    mark = events.mark()
+    events.add(shipped())
+
+    events.cut_back(1)
+    assert events.snapshot() == (first,)
+
+    events.drain()
+    events.reset(mark)
+    assert events.snapshot() == (first,)

@@ -37,7 +37,7 @@ def test_a_subclass_may_reword_a_message() -> None:
 
 
 def test_a_code_that_is_there_twice_is_refused() -> None:
-    with pytest.raises(TypeError, match=r"Wrong\.AGAIN: the code 'shop.order.no-lines' is taken"):
+    with pytest.raises(TypeError, match=r"Wrong\.AGAIN: duplicate code 'shop.order.no-lines'"):
 
         class Wrong(OrderRules):
             AGAIN = MessageCode("shop.order.no-lines", "again")
@@ -62,9 +62,9 @@ def test_a_broken_rule_keeps_its_parameters_when_the_given_ones_change() -> None
 
 def test_a_broken_rule_with_other_parameters_is_refused() -> None:
     no_message: Any = "shop.order.no-lines"
-    with pytest.raises(TypeError, match="takes the parameters"):
+    with pytest.raises(TypeError, match="expects the parameters"):
         BrokenRule(OrderRules.TOO_MANY, {})
-    with pytest.raises(TypeError, match="give a MessageCode"):
+    with pytest.raises(TypeError, match="must be a MessageCode"):
         BrokenRule(no_message)
 
 
@@ -86,3 +86,51 @@ def test_the_error_of_many_broken_rules_is_a_list_of_errors() -> None:
     assert len(error) == 2
     assert str(error) == "an order has at least one line [shop.order.no-lines]; more [a.b]"
     assert str(pickle.loads(pickle.dumps(error))) == str(error)
+
+
+TOO_MANY = MessageCode("shop.order.too-many-lines", "at most {limit} lines, not {count:>3}")
+
+
+def test_a_text_has_its_parameters_filled_in() -> None:
+    assert TOO_MANY.parameters == {"limit", "count"}
+    assert TOO_MANY.text({"limit": 2, "count": 3}) == "at most 2 lines, not   3"
+
+
+def test_a_text_may_have_braces_and_no_parameters() -> None:
+    assert MessageCode("a.b", "between {{ and }}").text({}) == "between { and }"
+
+
+@pytest.mark.parametrize("parameters", [{}, {"limit": 1}, {"limit": 1, "count": 2, "more": 3}])
+def test_other_parameters_are_refused(parameters: dict[str, object]) -> None:
+    with pytest.raises(
+        TypeError, match=r"too-many-lines expects the parameters \['count', 'limit'"
+    ):
+        TOO_MANY.text(parameters)
+
+
+def test_a_parameter_that_does_not_fit_its_place_is_refused_with_the_code() -> None:
+    price = MessageCode("shop.price", "costs {amount:.2f}")
+
+    with pytest.raises(ValueError, match=r"'costs.* of shop\.price"):
+        price.text({"amount": "much"})
+
+
+@pytest.mark.parametrize("code", ["", "shop order", 7])
+def test_a_code_is_a_stable_name(code: object) -> None:
+    wrong: Any = code
+    with pytest.raises(TypeError, match="for MessageCode"):
+        MessageCode(wrong, "text")
+
+
+@pytest.mark.parametrize("template", ["{}", "{0}", "{order.id}", "{lines[0]}", "{a:{width}}", "{a"])
+def test_a_template_has_plain_names_only(template: str) -> None:
+    with pytest.raises(ValueError, match=r"template .* of shop\.order"):
+        MessageCode("shop.order", template)
+
+
+def test_a_template_is_text_and_says_something() -> None:
+    nothing: Any = None
+    with pytest.raises(TypeError, match="must be a string"):
+        MessageCode("shop.order", nothing)
+    with pytest.raises(ValueError, match="must not be blank"):
+        MessageCode("shop.order", " ")

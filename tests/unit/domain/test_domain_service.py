@@ -42,7 +42,7 @@ def test_what_a_module_only_imports_is_not_its_own() -> None:
 
 def test_a_mark_without_words_is_refused() -> None:
     forgotten: Any = OrderPricing
-    with pytest.raises(TypeError, match="say in words"):
+    with pytest.raises(TypeError, match="description must be a string"):
         domain_service(forgotten)
-    with pytest.raises(ValueError, match="is blank"):
+    with pytest.raises(ValueError, match="must not be blank"):
         external_dependency(" ")

@@ -45,7 +45,7 @@ def test_fields_are_given_by_keyword_and_may_be_changed() -> None:
 
     assert customer.discount == 6
     with pytest.raises(TypeError):
-        Customer("1")  # type: ignore[call-arg]  # the mistake
+        Customer("1")  # type: ignore[call-arg]  # intentional
 
 
 def test_each_instance_has_its_own_defaults() -> None:

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd.domain import DomainEvent
-from pragmatic_ddd.domain.events import LONGEST_ID
+from pragmatic_ddd.domain.events import MAX_ID_LENGTH
 
 
 class OrderEvent(DomainEvent):
@@ -75,14 +75,14 @@ def test_a_family_cannot_be_raised(family: type[DomainEvent]) -> None:
 def test_fields_are_inherited_and_given_by_keyword() -> None:
     assert a_payment().channel == "web"
     with pytest.raises(TypeError):
-        OrderPaid("o-1", total=Decimal(1))  # type: ignore[call-arg]  # the mistake
+        OrderPaid("o-1", total=Decimal(1))  # type: ignore[call-arg]  # intentional
 
 
 def test_an_event_cannot_be_changed() -> None:
     event = a_payment()
 
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
-        event.total = Decimal(2)  # type: ignore[misc]  # the mistake
+        event.total = Decimal(2)  # type: ignore[misc]  # intentional
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
         del event.channel
 
@@ -111,11 +111,11 @@ def test_an_event_is_placed_by_copy() -> None:
 @pytest.mark.parametrize("aggregate_id", [5, None, b"o-1"])
 def test_an_aggregate_id_is_text(aggregate_id: object) -> None:
     with pytest.raises(TypeError, match=r"OrderPaid\.aggregate_id"):
-        OrderPaid(aggregate_id=aggregate_id, total=Decimal(1))  # type: ignore[arg-type]  # the mistake
+        OrderPaid(aggregate_id=aggregate_id, total=Decimal(1))  # type: ignore[arg-type]  # intentional
 
 
 @pytest.mark.parametrize(
-    "aggregate_id", ["", "a\0b", "a\nb", "\ud800", "x" * (LONGEST_ID + 1), "a ", " a"]
+    "aggregate_id", ["", "a\0b", "a\nb", "\ud800", "x" * (MAX_ID_LENGTH + 1), "a ", " a"]
 )
 def test_an_aggregate_id_is_short_and_printable(aggregate_id: str) -> None:
     with pytest.raises(ValueError, match=r"OrderPaid\.aggregate_id"):
@@ -127,7 +127,7 @@ def test_any_printable_character_may_be_in_an_id() -> None:
 
 
 def test_the_moment_has_a_time_zone() -> None:
-    naive = dt.datetime(2026, 1, 2)  # noqa: DTZ001  # this is what is refused
+    naive = dt.datetime(2026, 1, 2)  # noqa: DTZ001  # intentional
     with pytest.raises(ValueError, match="time zone"):
         OrderPaid(aggregate_id="o-1", total=Decimal(1), occurred_at=naive)
 
@@ -136,7 +136,7 @@ def test_the_moment_has_a_time_zone() -> None:
 def test_a_version_is_a_whole_number_from_1(version: object) -> None:
     with pytest.raises(TypeError, match="version"):
 
-        class Wrong(DomainEvent, name="shop.wrong", version=version):  # type: ignore[arg-type]  # the mistake
+        class Wrong(DomainEvent, name="shop.wrong", version=version):  # type: ignore[arg-type]  # intentional
             pass
 
 
@@ -144,5 +144,5 @@ def test_a_version_is_a_whole_number_from_1(version: object) -> None:
 def test_aliases_are_a_tuple_of_names(aliases: object) -> None:
     with pytest.raises(TypeError):
 
-        class Wrong(DomainEvent, name="shop.wrong", aliases=aliases):  # type: ignore[arg-type]  # the mistake
+        class Wrong(DomainEvent, name="shop.wrong", aliases=aliases):  # type: ignore[arg-type]  # intentional
             pass

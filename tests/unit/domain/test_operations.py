@@ -57,7 +57,7 @@ def test_a_registry_lists_its_operations_and_those_of_its_bases() -> None:
 
 
 def test_a_code_that_is_there_twice_is_refused() -> None:
-    with pytest.raises(TypeError, match=r"Wrong\.AGAIN: the code 'shop.order.pay' is taken"):
+    with pytest.raises(TypeError, match=r"Wrong\.AGAIN: duplicate code 'shop.order.pay'"):
 
         class Wrong(OrderOperations):
             AGAIN = EntityOperation("shop.order.pay", "again")
@@ -66,7 +66,7 @@ def test_a_code_that_is_there_twice_is_refused() -> None:
 @pytest.mark.parametrize("code", ["", "pay the order", None])
 def test_a_code_is_a_stable_name(code: object) -> None:
     wrong: Any = code
-    with pytest.raises(TypeError, match="of EntityOperation"):
+    with pytest.raises(TypeError, match="for EntityOperation"):
         EntityOperation(wrong)
 
 
@@ -163,7 +163,7 @@ def test_without_a_registry_any_operation_is_taken_and_none_is_needed() -> None:
 @pytest.mark.parametrize("operation", [7, "pack it", ""])
 def test_what_is_no_operation_is_refused(operation: object) -> None:
     wrong: Any = operation
-    with pytest.raises(TypeError, match="of operation"):
+    with pytest.raises(TypeError, match="for operation"):
         Note(id="1").record_operation(wrong)
 
 
@@ -180,7 +180,7 @@ def test_a_subclass_inherits_the_registry_or_has_its_own() -> None:
 
 def test_what_is_no_registry_is_refused() -> None:
     wrong: Any = OrderOperations.PAY
-    with pytest.raises(TypeError, match="Wrong: give an OperationRegistry class"):
+    with pytest.raises(TypeError, match="Wrong must be an OperationRegistry subclass"):
 
         class Wrong(AggregateRoot, name="wrong", operations=wrong):
             pass

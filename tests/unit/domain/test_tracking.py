@@ -54,7 +54,7 @@ class EqualPlain:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, EqualPlain)
 
-    __hash__ = None  # type: ignore[assignment]  # as Python does it; ruff wants it said
+    __hash__ = None  # type: ignore[assignment]  # explicit for ruff
 
 
 class ValuePlain:
@@ -158,11 +158,11 @@ def test_a_dataclass_is_looked_into() -> None:
 def test_an_item_whose_changes_would_not_be_seen_is_refused(item: object) -> None:
     name = type(item).__name__
 
-    with pytest.raises(TypeError, match=f"^{name}: a change in place would not be seen; make it"):
+    with pytest.raises(TypeError, match=f"^cannot detect in-place changes to {name}: make it"):
         state_of_item(item)
-    with pytest.raises(TypeError, match=f"^{name}: "):
+    with pytest.raises(TypeError, match=f"^cannot detect in-place changes to {name}: "):
         TrackedDict({"a": item})
-    with pytest.raises(TypeError, match=f"^{name}: "):
+    with pytest.raises(TypeError, match=f"^cannot detect in-place changes to {name}: "):
         TrackedList([item], key=id)
 
 
@@ -170,7 +170,7 @@ def test_a_new_item_whose_changes_would_not_be_seen_is_refused_before_it_is_writ
     items: TrackedDict[str, object] = TrackedDict()
     items["a"] = Plain()
 
-    with pytest.raises(TypeError, match="a change in place would not be seen"):
+    with pytest.raises(TypeError, match="cannot detect in-place changes"):
         items.changes()
 
 

@@ -57,9 +57,9 @@ def assert_hidden(error):
 @pytest.mark.parametrize(
     ("annotation", "value", "ending"),
     [
-        (float, None, "NoneType, not float"),
-        (float | None, "1.5", "str, not float"),
-        (Access, 1.5, "float, not Access"),
+        (float, None, "expected float, got NoneType None"),
+        (float | None, "1.5", "expected float, got str '1.5'"),
+        (Access, 1.5, "expected Access, got float 1.5"),
         (Decimal | str, {}, "_type is Decimal or str, got one without it"),
     ],
 )
@@ -153,5 +153,5 @@ def test_an_error_about_a_huge_value_is_short():
     registry = EventTypeRegistry(kind)
 
     assert len(str(read_error(registry, payload("x" * 100_000)))) < 1000
-    with pytest.raises(EventSerializationError, match="of type int, not date"):
+    with pytest.raises(EventSerializationError, match="expected date, got int"):
         OrjsonEventSerializer(registry).serialize(kind(aggregate_id="1", value=10**5000))

@@ -304,11 +304,11 @@ def test_a_key_says_by_what_an_item_is_known() -> None:
 
 
 def test_what_cannot_be_told_apart_is_refused() -> None:
-    with pytest.raises(TypeError, match=r"^dict: an item is known by its id"):
+    with pytest.raises(TypeError, match=r"^cannot identify an item of type dict"):
         TrackedList([{"a": 1}])
     rows: TrackedList[object] = TrackedList()
     rows.append([])
-    with pytest.raises(TypeError, match=r"^list: an item is known by its id"):
+    with pytest.raises(TypeError, match=r"^cannot identify an item of type list"):
         rows.changes()
 
 

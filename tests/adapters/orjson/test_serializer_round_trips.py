@@ -1,4 +1,4 @@
-"""Whatever hypothesis makes comes back equal and of its type, or is refused."""
+"""Generated values round-trip with the same value and type, or are rejected."""
 
 import datetime as dt
 import json
@@ -90,9 +90,9 @@ def test_garbage_is_refused(payload: bytes) -> None:
 def test_what_is_written_reads_back_whatever_its_type(
     event: Everything, data: st.DataObject
 ) -> None:
-    """A value of a wrong type is refused, or comes back as it was: never as something else."""
+    """A value of a wrong type is rejected or round-trips unchanged; it is never coerced."""
     name, other = data.draw(st.tuples(st.sampled_from(FIELDS), st.sampled_from(FIELDS)))
-    changed = attrs.evolve(event, **{name: getattr(event, other)})  # type: ignore[misc]  # its base made it attrs
+    changed = attrs.evolve(event, **{name: getattr(event, other)})  # type: ignore[misc]  # an attrs class
 
     try:
         payload = SERIALIZER.serialize(changed)
@@ -123,7 +123,7 @@ def test_a_moment_in_a_zone_comes_back_as_the_same_instant(at: dt.datetime) -> N
 
 
 def test_python_finds_no_moment_of_another_zone_equal_to_one_that_its_clocks_show_twice() -> None:
-    """PEP 495: the instant is the same all the same; keep such moments in UTC to compare them."""
+    """PEP 495: the instant is preserved, but must be converted to UTC for comparison."""
     berlin = zoneinfo.ZoneInfo("Europe/Berlin")
     event = Moment(aggregate_id="1", at=dt.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=berlin))
 

@@ -1,6 +1,6 @@
-"""Moments in the hour that a zone has twice in autumn, and in the one that it leaves out in spring.
+"""Datetimes in the hour that a DST transition repeats or skips.
 
-Python calls such a time equal to no time of another zone, also where it is the same moment.
+In Python, such a time never equals a time in another zone, even for the same instant.
 """
 
 import datetime as dt
@@ -15,7 +15,7 @@ BERLIN = zoneinfo.ZoneInfo("Europe/Berlin")
 
 
 class LibraryDateTime(dt.datetime):
-    """As those of libraries that freeze the time, or know more of zones."""
+    """A subclass like those of time-freezing and time zone libraries."""
 
 
 class Rang(DomainEvent, name="test.rang"):

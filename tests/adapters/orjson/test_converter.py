@@ -1,4 +1,4 @@
-"""Codecs of single values, for whatever stores them: as they are in events."""
+"""Value codecs use the same format as event fields."""
 
 import json
 from decimal import Decimal
@@ -57,9 +57,9 @@ def test_a_class_of_your_own_has_the_text_that_you_give_it() -> None:
 @pytest.mark.parametrize(
     ("value", "message"),
     [
-        ("1.10 EUR", "'1.10 EUR' is of type str, not Money"),
-        (Money(Decimal("NaN"), "EUR"), "amount: NaN is no number"),
-        (Money(Decimal(1), "\ud800"), r"currency: '\\ud800' has half of a surrogate pair"),
+        ("1.10 EUR", "expected Money, got str '1.10 EUR'"),
+        (Money(Decimal("NaN"), "EUR"), "amount: expected a finite Decimal, got NaN"),
+        (Money(Decimal(1), "\ud800"), r"currency: '\\ud800' contains a lone surrogate"),
     ],
 )
 def test_what_cannot_be_written_is_refused_by_its_field(value: Money, message: str) -> None:
@@ -72,9 +72,9 @@ def test_what_cannot_be_written_is_refused_by_its_field(value: Money, message: s
 @pytest.mark.parametrize(
     ("raw", "message"),
     [
-        ({"amount": 1.1, "currency": "EUR"}, "amount: 1.1 is of type float"),
+        ({"amount": 1.1, "currency": "EUR"}, "amount: expected a Decimal string, got float 1.1"),
         ({"amount": "1.10"}, "currency: is missing"),
-        ([], r"^\[\] is of type list, not Money$"),
+        ([], r"^expected Money, got list \[\]$"),
     ],
 )
 def test_what_cannot_be_read_is_refused_by_its_field(raw: object, message: str) -> None:
@@ -83,7 +83,7 @@ def test_what_cannot_be_read_is_refused_by_its_field(raw: object, message: str) 
 
 
 def test_a_type_that_would_not_come_back_is_refused_when_it_is_asked_for() -> None:
-    with pytest.raises(TypeError, match=r"^tuple\[type, \.\.\.\]\[\]: .* is no type"):
+    with pytest.raises(TypeError, match=r"^tuple\[type, \.\.\.\]\[\]: .* is not a supported type"):
         CODECS.codec(tuple[type, ...])
-    with pytest.raises(TypeError, match="is an entity: an event holds its id"):
+    with pytest.raises(TypeError, match="is an entity: use its id"):
         CODECS.codec(Entity)
