@@ -76,7 +76,7 @@ class ISubscriberRegistry(Protocol):
             delivery: Whether the handler is called immediately or after a delay.
 
         Raises:
-            SubscriptionError: The code is taken, the dependencies have a cycle, or the manager
+            SubscriptionError: The code is in use, the dependencies have a cycle, or the manager
                 has been started; nothing was registered.
         """
 

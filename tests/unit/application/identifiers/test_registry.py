@@ -28,7 +28,8 @@ def test_an_unknown_sequence_is_named_beside_those_that_there_are() -> None:
         IdGeneratorRegistry(WatchedAllocator(), {}).generator("test")
 
     assert str(refusal.value) == (
-        "no id of 'tset': unknown sequence; known sequences: 'other', 'test'"
+        "cannot allocate an id from sequence 'tset': "
+        "unknown sequence; known sequences: 'other', 'test'"
     )
 
 

@@ -85,12 +85,13 @@ def test_a_wait_refuses_what_comes_too_soon(handler: Handler) -> None:
     error = refusal.value
     assert error.retryable
     assert str(error) == (
-        "event 1-3.0 (3.0 of test.order '1') came before 2.0: ship has handled up to 1.0"
+        "event 1-3.0 (position 3.0 of test.order '1') arrived before 2.0: "
+        "ship has handled up to 1.0"
     )
 
 
 def test_a_wait_for_the_very_first_event_says_that_nothing_was_handled(handler: Handler) -> None:
-    with pytest.raises(EventGapError, match=r"came before 1\.0: ship has handled nothing of it"):
+    with pytest.raises(EventGapError, match=r"arrived before 1\.0: ship has handled no event"):
         _watermark_subscriber(handler, Wait())(history(2)[1])
 
 
@@ -213,7 +214,7 @@ def test_a_fetched_event_of_another_aggregate_is_refused(handler: Handler) -> No
 def test_what_could_not_be_fetched_is_waited_for(handler: Handler) -> None:
     subscriber = _watermark_subscriber(handler, Fetch(lambda _: [paid(1)]))
 
-    with pytest.raises(EventGapError, match=r"came before 2\.0: ship has handled up to 1\.0"):
+    with pytest.raises(EventGapError, match=r"arrived before 2\.0: ship has handled up to 1\.0"):
         subscriber(history(3)[2])
     assert handler.handled == ["1-1.0"]
 
@@ -278,7 +279,9 @@ def test_a_policy_of_ones_own_is_asked(handler: Handler) -> None:
 
 
 def test_an_event_that_no_message_has_brought_is_refused_by_a_watermark(handler: Handler) -> None:
-    with pytest.raises(UnplacedEventError, match=r"event 1-1\.0 for ship has no place .* message"):
+    with pytest.raises(
+        UnplacedEventError, match=r"event 1-1\.0 for ship has no sequence position:.* message"
+    ):
         _watermark_subscriber(handler, Wait())(paid(1))
 
 

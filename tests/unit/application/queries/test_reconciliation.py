@@ -96,7 +96,8 @@ def test_a_repair_that_does_not_repair_is_an_error(
     assert (error.read_model, error.aggregate_id) == ("order_list", "o1")
     assert (error.view_version, error.aggregate_version) == (repaired, stored)
     assert str(error) == (
-        f"order_list of 'o1' was repaired, and is of version {repaired}, not {stored}"
+        f"order_list view of 'o1' is still out of sync after repair: "
+        f"expected version {stored}, got {repaired}"
     )
 
 
