@@ -1,4 +1,4 @@
-"""Events over RabbitMQ."""
+"""The event manager for RabbitMQ."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_rabbitmq.config import CLASSIC, QUORUM, RabbitMqConfig
@@ -16,6 +16,5 @@ __all__ = [
     "TopologyMode",
     "checked_exchange",
 ]
-
 
 _moved_modules.register(__name__, {"outgoing_message": "messages"})

@@ -1,8 +1,4 @@
-"""Where a broker is, and who logs in: an AMQP URI, of which only the password is secret.
-
-amqp://user:password@host:5672/virtual-host
-amqps://user:password@host:5671/virtual-host      the same, encrypted
-"""
+"""Parses AMQP URIs without revealing their passwords in errors."""
 
 from typing import Final, Self
 from urllib.parse import quote, unquote, urlsplit
@@ -10,8 +6,8 @@ from urllib.parse import quote, unquote, urlsplit
 import attrs
 
 _RULE: Final = (
-    "amqp://user:password@host:port/virtual-host, or amqps://…, several separated by commas; "
-    "what is not a letter or a digit in user, password and virtual host is percent-encoded"
+    "expected amqp://user:password@host:port/virtual-host or amqps://…, with several URIs "
+    "separated by commas; percent-encode special characters in the user, password and virtual host"
 )
 _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _GUEST: Final = "guest"
@@ -19,15 +15,15 @@ _GUEST: Final = "guest"
 
 @attrs.frozen(kw_only=True)
 class BrokerAddress:
-    """One node.
+    """The address and credentials of one node.
 
     Attributes:
-        host: Name or address.
-        port: Where it listens.
-        virtual_host: The broker's own name for a space of exchanges and queues.
-        user: Who logs in.
-        password: With what.
-        is_encrypted: Whether the connection is TLS.
+        host: The host name or IP address.
+        port: The TCP port.
+        virtual_host: The RabbitMQ virtual host.
+        user: The user name.
+        password: The password.
+        is_encrypted: Whether the connection uses TLS.
     """
 
     host: str
@@ -39,10 +35,10 @@ class BrokerAddress:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read an AMQP URI.
+        """Parse an AMQP URI.
 
         Raises:
-            ValueError: It is none; says the rule, and nothing of the text.
+            ValueError: The URI is invalid. The message does not quote it.
         """
         try:
             parts = urlsplit(text)
@@ -70,9 +66,5 @@ class BrokerAddress:
 
 
 def parse_addresses(text: str) -> tuple[BrokerAddress, ...]:
-    """Read the addresses of the nodes of one cluster, separated by commas.
-
-    Raises:
-        ValueError: One is no address; says the rule, and nothing of the text.
-    """
+    """Parse the comma-separated URIs of a cluster's nodes, or raise ``ValueError``."""
     return tuple(BrokerAddress.parse(each.strip()) for each in text.split(","))

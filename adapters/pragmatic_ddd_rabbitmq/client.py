@@ -1,11 +1,7 @@
-"""One connection to RabbitMQ with one channel, that knows when it is of no use any more.
+"""Connections to RabbitMQ: login, TLS, heartbeats and failover between nodes.
 
-    opened ──▶ usable ──turn, turn, turn──▶ lost: closed by the broker, cut, silent
-                  └──────close, abort─────▶ lost: by us
-
-``turn`` does whatever can be done without waiting: take what has come, act on it, send what
-waits, and a heartbeat when one is due. Once it is lost, ``failure`` says why, and a new one is
-made.
+A link is one connection with one channel. It never reconnects: after an error, ``failure`` holds
+the reason and its owner opens a new link. Deadlines in this package use the monotonic clock.
 """
 
 import itertools
@@ -37,7 +33,7 @@ _logger = logging.getLogger(__name__)
 
 _LOGIN_CODES: Final = (ACCESS_REFUSED, NOT_ALLOWED)
 
-# What py-amqp raises, also for what it cannot read.
+# The exceptions of py-amqp, including those for undecodable frames.
 _CLIENT_ERRORS: Final = (
     AMQPError,
     ArithmeticError,
@@ -51,14 +47,14 @@ _CLIENT_ERRORS: Final = (
 
 @attrs.define(eq=False, kw_only=True)
 class BrokerLink:
-    """A connection and its channel. One thread at a time may use it, but for ``wait`` and ``wake``.
+    """A connection and its channel. Only ``transport.wait`` and ``wake`` are thread-safe.
 
     Attributes:
-        name: Its name, as the broker's own tools show it.
-        transport: Its bytes.
-        connection: The client's connection.
-        channel: The client's channel.
-        failure: Why it is of no use any more; ``None`` while it is.
+        name: The connection name, as shown by the broker's management tools.
+        transport: The socket and its buffers.
+        connection: The py-amqp connection.
+        channel: The py-amqp channel.
+        failure: Why the link was closed, or ``None`` while it is open.
     """
 
     name: str
@@ -77,18 +73,7 @@ class BrokerLink:
         heartbeat_seconds: int,
         deadline: float,
     ) -> Self:
-        """Connect, log in and open a channel.
-
-        Args:
-            address: Where the broker is.
-            name: The connection's name.
-            encryption: For TLS.
-            heartbeat_seconds: Longest silence that either side is to keep.
-            deadline: Reading of the monotonic clock until which all of it has to be done.
-
-        Raises:
-            LinkLostError: It cannot; says where and why.
-        """
+        """Connect, log in and open a channel before the deadline, or raise ``LinkLostError``."""
         transport = FrameTransport(
             host=address.host, port=address.port, encryption=encryption, deadline=deadline
         )
@@ -108,7 +93,7 @@ class BrokerLink:
 
     @property
     def frame_max_bytes(self) -> int:
-        """Largest frame, as it was negotiated."""
+        """The negotiated maximum frame size."""
         return int(self.connection.frame_max)
 
     @property
@@ -119,24 +104,21 @@ class BrokerLink:
         return tuple(int(number) for number in numbers if number.isdigit())
 
     @property
-    def reason_of_block(self) -> str | None:
-        """Why the broker takes no messages now; ``None`` while it takes them."""
-        return self.connection.reason_of_block
+    def blocked_reason(self) -> str | None:
+        """Why the broker has blocked publishing, or ``None``."""
+        return self.connection.blocked_reason
 
     @property
-    def takes_since(self) -> float:
-        """Since when the broker takes messages, by the monotonic clock; infinity: it does not."""
-        return self.connection.takes_since
+    def unblocked_at(self) -> float:
+        """When publishing was last unblocked, or infinity while it is blocked."""
+        return self.connection.unblocked_at
 
     @contextmanager
-    def asking(self, deadline: float) -> Iterator[AmqpChannel]:
-        """Lend the channel for calls that wait for an answer; a failure loses the link.
-
-        Args:
-            deadline: Reading of the monotonic clock until which the answers have to be there.
+    def synchronous(self, deadline: float) -> Iterator[AmqpChannel]:
+        """Provide the channel for synchronous calls. Any error closes the link.
 
         Raises:
-            LinkLostError: The broker refuses, is away, or does not answer in time.
+            LinkLostError: The broker rejected a call, is unreachable, or missed the deadline.
         """
         self.check()
         self.transport.deadline = deadline
@@ -150,25 +132,21 @@ class BrokerLink:
             raise
 
     def check(self) -> None:
-        """Return while it is usable.
-
-        Raises:
-            LinkLostError: It is not.
-        """
+        """Raise ``LinkLostError`` if the link is closed."""
         if self.failure is not None:
             raise self.failure
 
-    def turn(self) -> None:
-        """Do what can be done without waiting. What the broker says or does sets ``failure``."""
+    def poll(self) -> None:
+        """Read, write and send a due heartbeat without blocking. Errors set ``failure``."""
         if self.failure is not None:
             return
         self.transport.deadline = 0.0  # nothing that is called from here may wait
         try:
             self.transport.flush()
-            self._read_frames()  # what came together with an answer that was waited for
+            self._read_frames()  # left in the buffer by a synchronous call
             while self.transport.receive():
                 self._read_frames()
-            self._beat()
+            self._heartbeat()
             self.transport.flush()
         except _CLIENT_ERRORS as error:
             self.fail(link_lost(error))
@@ -177,33 +155,28 @@ class BrokerLink:
             raise
 
     def push(self) -> None:
-        """Send what can leave now. What goes wrong sets ``failure``."""
+        """Write buffered data without blocking. Errors set ``failure``."""
         try:
             self.transport.flush()
         except OSError as error:
             self.fail(link_lost(error))
-        except BaseException as error:  # what has left may still stand among what has not
+        except BaseException as error:  # the buffer may still hold bytes that were sent
             self.fail(LinkLostError(f"interrupted by {type(error).__name__}"))
             raise
 
     @property
-    def beat_seconds(self) -> float:
-        """How often ``turn`` has to be called at the least, in seconds."""
+    def poll_seconds(self) -> float:
+        """The maximum interval between calls to ``poll``."""
         return float(self.connection.heartbeat or 60) / 4
 
     def fail(self, failure: LinkLostError) -> None:
-        """Give it up; nothing more leaves."""
+        """Abort the connection and discard unsent data."""
         if self.failure is None:
             self.failure = failure
         self.transport.abort()
 
     def close(self, deadline: float) -> None:
-        """Say goodbye and wait for the answer: by then the broker has given back what was unacked.
-
-        Args:
-            deadline: Reading of the monotonic clock until which it has to be done; then it is
-                given up.
-        """
+        """Close gracefully, which requeues unacknowledged messages. Abort at the deadline."""
         if self.failure is not None:
             return
         self.transport.deadline = deadline
@@ -212,13 +185,13 @@ class BrokerLink:
         except _CLIENT_ERRORS as error:
             self.fail(link_lost(error))
         else:
-            self.fail(LinkLostError("it has been shut down"))
+            self.fail(LinkLostError("the connection has been shut down"))
 
     def _read_frames(self) -> None:
         while self.transport.has_frame():
             self.connection.blocking_read()
 
-    def _beat(self) -> None:
+    def _heartbeat(self) -> None:
         """Send a heartbeat when one is due.
 
         Raises:
@@ -237,13 +210,13 @@ class BrokerLink:
 
 @attrs.define(eq=False, kw_only=True)
 class Connector:
-    """Opens connections; safe in many threads.
+    """Opens connections. Thread-safe.
 
     Attributes:
-        addresses: The nodes.
-        name: What connections are called, before process, purpose and number.
-        heartbeat_seconds: Longest silence on them.
-        encryption: For addresses that are encrypted.
+        addresses: The cluster's nodes.
+        name: The prefix of connection names.
+        heartbeat_seconds: The AMQP heartbeat interval.
+        encryption: The TLS context for ``amqps`` addresses.
     """
 
     addresses: tuple[BrokerAddress, ...]
@@ -255,7 +228,7 @@ class Connector:
 
     @classmethod
     def of(cls, config: RabbitMqConfig) -> Self:
-        """Return what the settings say.
+        """Create a connector from the settings.
 
         Raises:
             ConfigurationError: A file for TLS cannot be read.
@@ -274,16 +247,12 @@ class Connector:
         )
 
     def connect(self, purpose: str, deadline: float) -> BrokerLink:
-        """Connect to the node that answered last, or to the next ones, one after the other.
+        """Try the nodes in turn, starting with the last one that worked.
 
-        One that says nothing at all uses up the time, and is the last to be tried next time.
-
-        Args:
-            purpose: What for; part of the connection's name.
-            deadline: Reading of the monotonic clock until which it has to be done.
+        An unresponsive node uses up the time until the deadline, and is tried last next time.
 
         Raises:
-            LinkLostError: None answers as it should; says what each says.
+            LinkLostError: No node accepted the connection. The message lists each error.
         """
         name = f"{self.name} {os.getpid()} {purpose} {next(self._numbers)}"
         failures: list[LinkLostError] = []
@@ -316,7 +285,7 @@ def _encryption(config: RabbitMqConfig) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=config.tls_ca_file)
         if config.tls_certificate_file is not None:
-            # Without a password, or the library would ask for one at the terminal.
+            # An empty password keeps OpenSSL from prompting on the terminal.
             context.load_cert_chain(config.tls_certificate_file, config.tls_key_file, password="")
     except (OSError, ssl.SSLError) as error:
         files = (config.tls_ca_file, config.tls_certificate_file, config.tls_key_file)

@@ -1,9 +1,7 @@
-"""Configuration of the RabbitMQ event manager: the keys ``rabbitmq.*``.
+"""The ``rabbitmq.*`` settings, and the durability of each queue type.
 
-What the confirmation of RabbitMQ is worth: it depends on the kind of the queues.
-
-The publisher does not choose the queues, the consumers do: a confirmation comes when every queue
-that is bound for an event has taken it. These profiles are of the queues declared here.
+Durability depends on the consumers' queues: RabbitMQ confirms an event when every bound queue has
+accepted it. The profiles describe the queues that this adapter declares.
 """
 
 import datetime as dt
@@ -26,18 +24,18 @@ from pragmatic_ddd_rabbitmq.topology import TopologyMode
 QUORUM: Final = Durability(
     name="quorum",
     sent_means=(
-        "every queue that is bound for the event has taken it; of a quorum queue the majority of "
-        "its replicas, up to three in a cluster, has written it to disk"
+        "every bound queue has accepted the event; a majority of each quorum queue's replicas "
+        "(up to three in a cluster) has written it to disk"
     ),
     survives_process_crash=True,
     survives_power_loss=True,
-    survives_node_loss=False,  # it does in a cluster of three nodes; a single node has no majority
+    survives_node_loss=False,  # true only in a cluster of at least three nodes
 )
 CLASSIC: Final = Durability(
     name="classic",
     sent_means=(
-        "every queue that is bound for the event has taken it; of a classic queue its one node "
-        "has handed it to the operating system"
+        "every bound queue has accepted the event; each classic queue's single node has passed it "
+        "to the operating system"
     ),
     survives_process_crash=True,
     survives_power_loss=False,
@@ -48,16 +46,15 @@ PROFILES: Final[Mapping[str, Durability]] = MappingProxyType(
     {profile.name: profile for profile in (QUORUM, CLASSIC)}
 )
 
-
-_NOTHING: Final = dt.timedelta()
+_ZERO: Final = dt.timedelta()
 _MILLISECOND: Final = dt.timedelta(milliseconds=1)
 _SECOND: Final = dt.timedelta(seconds=1)
-_LONGEST: Final = dt.timedelta(minutes=10)
-_LONGEST_DELAY: Final = dt.timedelta(days=24)  # RabbitMQ counts milliseconds in 32 bits
-_LONGEST_PAUSE: Final = dt.timedelta(minutes=2)
-_LONGEST_HOLD: Final = dt.timedelta(minutes=25)  # RabbitMQ: 30 minutes for an acknowledgement
-_LARGEST_MESSAGE_BYTES: Final = 512 * 1024 * 1024
-_LONGEST_GROUP: Final = 200
+_MAX_DURATION: Final = dt.timedelta(minutes=10)
+_MAX_DELAY: Final = dt.timedelta(days=24)  # RabbitMQ counts milliseconds in 32 bits
+_MAX_BACKOFF: Final = dt.timedelta(minutes=2)
+_MAX_TOTAL_BACKOFF: Final = dt.timedelta(minutes=25)  # RabbitMQ: 30 minutes for an acknowledgement
+_MAX_MESSAGE_BYTES: Final = 512 * 1024 * 1024
+_MAX_GROUP_LENGTH: Final = 200
 _GROUP: Final = re.compile(r"(?!amq\.)[a-zA-Z0-9._:-]+")
 
 
@@ -65,16 +62,17 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
     if value is None:
         return
     check_type(attribute.name, value, str)
-    if len(value) > _LONGEST_GROUP or not _GROUP.fullmatch(value):
+    if len(value) > _MAX_GROUP_LENGTH or not _GROUP.fullmatch(value):
         raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: 1 to {_LONGEST_GROUP} letters, digits, '.', '_', "
-            f"':' or '-', and not 'amq.' at the beginning"
+            f"{attribute.name} = {safe_repr(value)}: must be 1 to {_MAX_GROUP_LENGTH} letters, "
+            f"digits, '.', '_', ':' or '-', and must not start with 'amq.'"
         )
 
 
 def _url(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
     if not isinstance(value, str):
-        raise TypeError(f"{attribute.name}: give a str")  # what was given may hold the password
+        # The value may contain the password.
+        raise TypeError(f"{attribute.name} must be a str, got {type(value).__name__}")
     try:
         parse_addresses(value)
     except ValueError as error:
@@ -84,44 +82,42 @@ def _url(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
 def _profile(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
     check_type(attribute.name, value, str)
     if value not in PROFILES:
-        raise ValueError(f"{attribute.name} = {safe_repr(value)}: one of {', '.join(PROFILES)}")
+        raise ValueError(
+            f"{attribute.name} = {safe_repr(value)}: must be one of {', '.join(PROFILES)}"
+        )
 
 
 @attrs.frozen(kw_only=True)
 class RabbitMqConfig:
-    """How to reach RabbitMQ, and how to consume. Keys are ``rabbitmq.url`` and so on.
+    """The settings of ``RabbitMqEventManager``. Their keys are ``rabbitmq.url`` and so on.
 
     Attributes:
-        url: ``amqp://user:password@host:port/virtual-host``, or ``amqps`` for TLS; the nodes of
-            a cluster are separated by commas. Never shown.
-        tls_ca_file: Certificates to trust, for TLS; those of the system, where ``None``.
-        tls_certificate_file: Our own certificate, where the broker asks for one.
-        tls_key_file: Its key, where it is not in the same file.
-        connection_name: What the broker's tools show; number and purpose are added.
-        consumer_group: The processes that share events among them; one for each service. Needed
-            where there are subscribers. It names their exchange and their queues.
-        durability: Kind of the group's queues, which says what ``SENT`` means: ``quorum``, or
-            by choice ``classic``, which is weaker.
-        topology: Whether exchanges, queues and bindings are declared at the start, or are
-            somebody else's affair.
-        queues: How many queues the group has. With more than one the consistent-hash exchange
-            is needed, and several processes handle events side by side. It cannot change later.
-        prefetch: How many events of each queue a process holds at most.
-        consumer_threads: How many events are handled at once, each of another aggregate.
-        max_attempts: Tries after which an event becomes a dead letter.
-        retry_backoff_base: Wait before the second try; doubles with each further one. The
-            aggregate waits meanwhile.
-        retry_backoff_cap: Longest wait between two tries.
-        delay: Wait for subscribers with ``DELAYED`` delivery; zero: they are called like all
-            others.
-        connect_timeout: How long it may take to connect and log in.
-        confirm_timeout: How long the broker may take to confirm.
-        heartbeat: Longest silence of a connection, in whole seconds; after twice that long it
-            is given up.
-        sends_side_by_side: How many calls are worth making at once.
-        largest_body_bytes: A larger event is refused for good. What RabbitMQ 4 takes unless it
-            is told otherwise.
-        shutdown_timeout: How long to wait for handlers at work.
+        url: ``amqp://user:password@host:port/virtual-host``, or ``amqps`` for TLS. Separate the
+            nodes of a cluster with commas. Omitted from ``repr`` and errors.
+        tls_ca_file: The trusted certificates. ``None`` uses the system's.
+        tls_certificate_file: The client certificate, if the broker requires one.
+        tls_key_file: Its private key, if that is in a separate file.
+        connection_name: The prefix of the names shown by the broker's management tools.
+        consumer_group: The name shared by a service's processes, and of their exchange and
+            queues. Required if there are subscribers.
+        durability: The type of the group's queues: ``quorum``, or the weaker ``classic``.
+        topology: Whether exchanges, queues and bindings are declared, checked or trusted.
+        queues: The number of queues in the group. Several queues let processes consume
+            concurrently and need the consistent-hash plugin. It cannot be changed later.
+        prefetch: The maximum number of unacknowledged events per queue in one process.
+        consumer_threads: The number of aggregates whose events are handled concurrently.
+        max_attempts: The number of attempts after which an event is dead-lettered.
+        retry_backoff_base: The backoff before the second attempt. It doubles after each failure,
+            and later events of the aggregate wait.
+        retry_backoff_cap: The maximum backoff.
+        delay: The delay for subscribers with ``DELAYED`` delivery. Zero calls them immediately.
+        connect_timeout: The time allowed for connecting and logging in.
+        confirm_timeout: The time allowed for a publisher confirm.
+        heartbeat: The heartbeat interval, in whole seconds. A connection that is silent for two
+            intervals is closed.
+        sends_side_by_side: The number of concurrent publish calls.
+        largest_body_bytes: Larger events are rejected permanently. The default is RabbitMQ 4's.
+        shutdown_timeout: How long ``shutdown`` waits for running handlers.
     """
 
     url: str = attrs.field(validator=_url, repr=False)
@@ -151,49 +147,57 @@ class RabbitMqConfig:
     )
     retry_backoff_base: dt.timedelta = attrs.field(
         default=_SECOND,
-        validator=[of_type(dt.timedelta), validators.gt(_NOTHING), validators.le(_LONGEST)],
+        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
     )
     retry_backoff_cap: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=30),
-        validator=[of_type(dt.timedelta), validators.gt(_NOTHING), validators.le(_LONGEST_PAUSE)],
+        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_BACKOFF)],
     )
     delay: dt.timedelta = attrs.field(
-        default=_NOTHING,
-        validator=[of_type(dt.timedelta), validators.ge(_NOTHING), validators.le(_LONGEST_DELAY)],
+        default=_ZERO,
+        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(_MAX_DELAY)],
     )
     connect_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=3),
-        validator=[of_type(dt.timedelta), validators.ge(_MILLISECOND), validators.le(_LONGEST)],
+        validator=[
+            of_type(dt.timedelta),
+            validators.ge(_MILLISECOND),
+            validators.le(_MAX_DURATION),
+        ],
     )
     confirm_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=5),
-        validator=[of_type(dt.timedelta), validators.ge(_MILLISECOND), validators.le(_LONGEST)],
+        validator=[
+            of_type(dt.timedelta),
+            validators.ge(_MILLISECOND),
+            validators.le(_MAX_DURATION),
+        ],
     )
     heartbeat: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=10),
-        validator=[of_type(dt.timedelta), validators.ge(_SECOND), validators.le(_LONGEST)],
+        validator=[of_type(dt.timedelta), validators.ge(_SECOND), validators.le(_MAX_DURATION)],
     )
     sends_side_by_side: int = attrs.field(
         default=8, validator=[of_type(int), validators.ge(1), validators.le(64)]
     )
     largest_body_bytes: int = attrs.field(
         default=16 * 1024 * 1024,
-        validator=[of_type(int), validators.ge(1), validators.le(_LARGEST_MESSAGE_BYTES)],
+        validator=[of_type(int), validators.ge(1), validators.le(_MAX_MESSAGE_BYTES)],
     )
     shutdown_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=10),
-        validator=[of_type(dt.timedelta), validators.ge(_NOTHING), validators.le(_LONGEST)],
+        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(_MAX_DURATION)],
     )
 
     def __attrs_post_init__(self) -> None:
         if self.tls_key_file is not None and self.tls_certificate_file is None:
             raise ValueError("tls_key_file: needs a tls_certificate_file")
         hold = self.longest_hold
-        if hold > _LONGEST_HOLD:
+        if hold > _MAX_TOTAL_BACKOFF:
             raise ValueError(
-                f"max_attempts = {self.max_attempts}: its waits add up to {hold}, at most "
-                f"{_LONGEST_HOLD}: RabbitMQ closes the channel of who holds a message for 30 "
-                f"minutes; lower it, or retry_backoff_cap"
+                f"max_attempts = {self.max_attempts}: the backoffs add up to {hold}, but must not "
+                f"exceed {_MAX_TOTAL_BACKOFF}, because RabbitMQ closes a channel that holds a message "
+                f"for 30 minutes; lower max_attempts or retry_backoff_cap"
             )
 
     @classmethod
@@ -201,7 +205,7 @@ class RabbitMqConfig:
         """Read the keys ``rabbitmq.*``.
 
         Raises:
-            ConfigurationError: A setting is wrong; names key, value and rule.
+            ConfigurationError: A setting is missing or invalid.
         """
         return bind(cls, source, prefix="rabbitmq")
 
@@ -212,14 +216,14 @@ class RabbitMqConfig:
 
     @property
     def heartbeat_seconds(self) -> int:
-        """``heartbeat``, as AMQP says it."""
+        """``heartbeat`` in whole seconds."""
         return int(self.heartbeat.total_seconds())
 
     @property
     def longest_hold(self) -> dt.timedelta:
-        """How long an event that keeps failing is held, beside the time of its tries."""
+        """The total backoff of an event that fails on every attempt."""
         waits = (
             min(self.retry_backoff_base * 2 ** min(number, 30), self.retry_backoff_cap)
             for number in range(self.max_attempts - 1)
         )
-        return sum(waits, _NOTHING)
+        return sum(waits, _ZERO)

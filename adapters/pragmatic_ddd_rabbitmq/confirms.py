@@ -1,21 +1,13 @@
-"""What is under way on a confirming channel, and what the broker says of it.
+"""Publisher confirms: tracks in-flight messages on the connection that all threads share.
 
-    sent(publication) ──▶ acked ───────────────▶ Confirmation
-                      ──▶ returned, then acked ─▶ UndeliverableError
-                      ──▶ nacked ──────────────▶ NotConfirmedError
+::
 
-A message that no queue is bound for is returned, and then confirmed like any other. The return
-comes first, so that a confirmation means what it says once returns are remembered.
+    sent ──▶ acked ────────────────▶ Confirmation
+         ──▶ returned, then acked ─▶ UndeliverableError
+         ──▶ nacked ───────────────▶ NotConfirmedError
 
-A confirmation that comes when nobody waits for it any more is kept for a while: the next try of
-that message takes it, and no copy is sent.
-
-The one connection that all threads publish on: the first who needs it makes it for all.
-
-    none ──thread 1 connects, 2 and 3 wait for it──▶ made ──used by all──▶ lost ──▶ none
-
-It is made when there is something to publish, and again once it is lost. A thread of its own,
-mostly idle, keeps it alive while nobody publishes.
+RabbitMQ returns an unroutable message and then acks it, so returns are recorded until the ack.
+A confirmation that arrives after its timeout is kept for the retry, which then sends no duplicate.
 """
 
 import datetime as dt
@@ -35,7 +27,7 @@ from pragmatic_ddd_rabbitmq.errors import (
     LinkLostError,
     NotConfirmedError,
     NotConnectedError,
-    RefusedMessageError,
+    RejectedMessageError,
     SendError,
     UndeliverableError,
 )
@@ -44,20 +36,31 @@ from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
 _logger = logging.getLogger(__name__)
 
-_MOST_LATE: Final = 10_000
-_LATE_SECONDS: Final = 600.0  # longer than an outbox waits between tries; a replay is no retry
+_MAX_LATE_CONFIRMATIONS: Final = 10_000
+_LATE_SECONDS: Final = 600.0  # covers the outbox's backoff; a later replay is sent again
 _NACKED: Final = (
-    "RabbitMQ says no (basic.nack): a queue is full, or could not store it; see the broker's log"
+    "RabbitMQ sent basic.nack: a queue is full or could not store the message; see the broker's log"
 )
+
+Prepare = Callable[[AmqpChannel, str], None]
+
+_CHUNK_BYTES: Final = 64 * 1024
+_LOST_AFTER_SECONDS: Final = 600.0
+
+Connect = Callable[[str, float], BrokerLink]
+
+CLOSED: Final = "the publisher has been shut down"
+
+_NEW: Final = "the publisher has not been started"
 
 
 @attrs.frozen
 class Confirmation:
-    """RabbitMQ's word that every bound queue has a message.
+    """Confirms that every bound queue has accepted a message.
 
     Attributes:
-        delivery_tag: Its number on its channel.
-        connection: Name of the connection, as the broker's own tools show it.
+        delivery_tag: The message's sequence number on its channel.
+        connection: The connection name, as shown by the broker's management tools.
     """
 
     delivery_tag: int
@@ -66,12 +69,12 @@ class Confirmation:
 
 @attrs.define(eq=False)
 class Call:
-    """Somebody who waits for answers.
+    """A ``publish`` call that is waiting for results.
 
     Attributes:
-        missing: How many have not come.
-        changed: Set when there is something to look at: all are there, or it has to read.
-        thread: Number of the thread that waits.
+        missing: The number of outstanding results.
+        changed: Set when all results have arrived, or when this call must become the reader.
+        thread: The id of the waiting thread.
     """
 
     missing: int = 0
@@ -79,13 +82,13 @@ class Call:
     thread: int = attrs.field(factory=threading.get_ident)
 
     def take(self, publication: "Publication") -> None:
-        """Wait for the answer to a publication, too."""
-        if publication.answer is None and publication.call is not self:
+        """Add a publication to those that this call waits for."""
+        if publication.result is None and publication.call is not self:
             publication.call = self
             self.missing += 1
 
-    def answered(self) -> None:
-        """Note that one answer has come."""
+    def record_result(self) -> None:
+        """Record that one result has arrived."""
         self.missing -= 1
         if not self.missing:
             self.changed.set()
@@ -93,34 +96,30 @@ class Call:
 
 @attrs.define(eq=False)
 class Publication:
-    """One message under way.
+    """One in-flight message.
 
     Attributes:
-        message: What was sent.
-        identity: What no other message under way has.
-        sent_at: Reading of the monotonic clock when it was handed to the connection.
-        answer: What the broker says of it; ``None`` as long as it says nothing.
-        call: Who waits for the answer; ``None`` if nobody does any more.
+        message: The message.
+        identity: Unique among the in-flight messages.
+        sent_at: When it was written to the connection, on the monotonic clock.
+        result: The result, or ``None`` until the broker responds.
+        call: The waiting call, or ``None`` after a timeout.
     """
 
     message: OutgoingMessage
     identity: Identity
-    answer: Confirmation | SendError | None = None
+    result: Confirmation | SendError | None = None
     call: Call | None = None
     sent_at: float = attrs.field(default=0.0, init=False)
 
 
 @attrs.define(eq=False)
 class Confirms:
-    """The publications of one channel. Its user calls it from one thread at a time.
-
-    Attributes:
-        connection: Name of the connection.
-    """
+    """The in-flight publications of the named connection's channel. Not thread-safe."""
 
     connection: str
     _last_tag: int = attrs.field(default=0, init=False)
-    _under_way: dict[int, Publication] = attrs.field(factory=dict, init=False)
+    _in_flight: dict[int, Publication] = attrs.field(factory=dict, init=False)
     _tags: dict[Identity, int] = attrs.field(factory=dict, init=False)
     _returned: dict[Identity, str] = attrs.field(factory=dict, init=False)
     _late: OrderedDict[Identity, tuple[float, Publication]] = attrs.field(
@@ -128,72 +127,72 @@ class Confirms:
     )
 
     def sent(self, publication: Publication) -> None:
-        """Note that a message was handed to the connection; the broker counts in this order."""
+        """Record a written message. The broker assigns delivery tags in the same order."""
         self._last_tag += 1
         publication.sent_at = time.monotonic()
-        self._under_way[self._last_tag] = publication
+        self._in_flight[self._last_tag] = publication
         self._tags[publication.identity] = self._last_tag
 
-    def earlier_try(self, identity: Identity) -> Publication | None:
-        """Return the publication of the same message that is under way, or confirmed too late."""
+    def earlier_attempt(self, identity: Identity) -> Publication | None:
+        """Return an earlier attempt of this message that is in flight or was confirmed late."""
         tag = self._tags.get(identity)
         if tag is not None:
-            return self._under_way[tag]
+            return self._in_flight[tag]
         if not self._late:
             return None
         confirmed_at, publication = self._late.pop(identity, (0.0, None))
         return publication if time.monotonic() < confirmed_at + _LATE_SECONDS else None
 
-    def waits_since(self) -> float:
-        """Return when the oldest one was sent, by the monotonic clock; infinity without any."""
-        return next((each.sent_at for each in self._under_way.values()), math.inf)
+    def oldest_sent_at(self) -> float:
+        """Return when the oldest in-flight message was sent, or infinity if there is none."""
+        return next((each.sent_at for each in self._in_flight.values()), math.inf)
 
-    def acked(self, tag: int, multiple: bool) -> None:  # noqa: FBT001  # as AMQP calls it
-        """Take ``basic.ack``."""
+    def acked(self, tag: int, multiple: bool) -> None:  # noqa: FBT001  # called by py-amqp
+        """Handle ``basic.ack``."""
         for each in self._up_to(tag) if multiple else (tag,):
             self._settle(each, is_confirmed=True)
 
-    def nacked(self, tag: int, multiple: bool) -> None:  # noqa: FBT001  # as AMQP calls it
-        """Take ``basic.nack``."""
+    def nacked(self, tag: int, multiple: bool) -> None:  # noqa: FBT001  # called by py-amqp
+        """Handle ``basic.nack``."""
         for each in self._up_to(tag) if multiple else (tag,):
             self._settle(each, is_confirmed=False)
 
     def returned(self, identity: Identity, reason: str) -> None:
-        """Take ``basic.return``."""
+        """Handle ``basic.return``."""
         if identity in self._tags:
             self._returned[identity] = reason
 
     def __len__(self) -> int:
-        return len(self._under_way)
+        return len(self._in_flight)
 
     def __contains__(self, publication: Publication) -> bool:
-        return publication in self._under_way.values()
+        return publication in self._in_flight.values()
 
     def _up_to(self, tag: int) -> list[int]:
-        """Return the tags up to one, in the order in which they were sent."""
-        return list(itertools.takewhile(lambda each: each <= tag, self._under_way))
+        """Return the in-flight tags up to and including ``tag``, in order."""
+        return list(itertools.takewhile(lambda each: each <= tag, self._in_flight))
 
     def _settle(self, tag: int, *, is_confirmed: bool) -> None:
-        publication = self._under_way.pop(tag, None)
+        publication = self._in_flight.pop(tag, None)
         if publication is None:
             return
         identity = publication.identity
         self._tags.pop(identity, None)
         reason = self._returned.pop(identity, None)
         if reason is not None:
-            publication.answer = _unroutable(publication.message, reason)
+            publication.result = _unroutable(publication.message, reason)
         elif is_confirmed:
-            publication.answer = Confirmation(tag, self.connection)
+            publication.result = Confirmation(tag, self.connection)
         else:
-            publication.answer = NotConfirmedError(_NACKED)
+            publication.result = NotConfirmedError(_NACKED)
         if publication.call is not None:
-            publication.call.answered()
+            publication.call.record_result()
         elif is_confirmed and reason is None:
             self._keep(publication)
 
     def _keep(self, publication: Publication) -> None:
         self._late[publication.identity] = time.monotonic(), publication
-        while len(self._late) > _MOST_LATE:
+        while len(self._late) > _MAX_LATE_CONFIRMATIONS:
             self._late.popitem(last=False)
 
 
@@ -204,23 +203,15 @@ def _unroutable(message: OutgoingMessage, reason: str) -> UndeliverableError:
     )
 
 
-Prepare = Callable[[AmqpChannel, str], None]
-
-_PIECE_BYTES: Final = 64 * 1024
-_LOST_AFTER_SECONDS: Final = 600.0
-
-
 @attrs.define(eq=False, kw_only=True)
 class PublishingLink:
-    """Publishes messages and remembers those that are under way.
-
-    Its user calls it from one thread at a time, as it does ``link``.
+    """A connection in confirm mode, with its in-flight messages. Not thread-safe.
 
     Attributes:
         link: The connection.
-        prepare: Makes sure of an exchange, or does nothing, without waiting for an answer.
-        reader: Who waits for what comes, and will read for all; ``None`` if nobody does.
-        waiting: Who waits for the reader.
+        prepare: Declares an exchange if necessary, without waiting for the response.
+        reader: The call that currently reads responses for all calls, if any.
+        waiting: The calls that wait for the reader.
     """
 
     link: BrokerLink
@@ -229,18 +220,14 @@ class PublishingLink:
     waiting: set[Call] = attrs.field(factory=set, init=False)
     _confirms: Confirms = attrs.field(init=False)
     _prepared: set[str] = attrs.field(factory=set, init=False)
-    _given_up_at: float = attrs.field(default=0.0, init=False)
+    _timed_out_at: float = attrs.field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._confirms = Confirms(self.link.name)
 
     def begin(self, deadline: float) -> None:
-        """Have the channel confirm what is published on it.
-
-        Raises:
-            LinkLostError: It does not, or not in time.
-        """
-        with self.link.asking(deadline) as channel:
+        """Enable publisher confirms, or raise ``LinkLostError``."""
+        with self.link.synchronous(deadline) as channel:
             channel.events["basic_ack"].add(self._confirms.acked)
             channel.events["basic_nack"].add(self._confirms.nacked)
             channel.events["basic_return"].add(self._note_return)
@@ -248,53 +235,53 @@ class PublishingLink:
 
     @property
     def is_usable(self) -> bool:
-        """Whether it has not been lost."""
+        """Whether the connection is still open."""
         return self.link.failure is None
 
     @property
-    def unsettled(self) -> int:
-        """How many messages are under way."""
+    def in_flight(self) -> int:
+        """The number of in-flight messages."""
         return len(self._confirms)
 
-    def is_alone_under_way(self, publication: Publication) -> bool:
-        """Say whether this one is under way and no other: a refusal can only be its own."""
-        return self.unsettled == 1 and publication in self._confirms
+    def is_only_in_flight(self, publication: Publication) -> bool:
+        """Return whether this is the only in-flight message, and so the cause of any rejection."""
+        return self.in_flight == 1 and publication in self._confirms
 
     def check(self) -> None:
-        """Return if there is a point in publishing now.
+        """Check that a message sent now could be confirmed.
 
         Raises:
-            NotConnectedError: The broker takes nothing, or has given no sign of life since a
-                confirmation did not come: what were sent now would only wait behind that.
+            NotConnectedError: The broker has blocked the connection, or has sent nothing since a
+                confirmation timed out.
         """
-        reason = self.link.reason_of_block
+        reason = self.link.blocked_reason
         if reason is not None:
-            raise NotConnectedError(f"RabbitMQ takes no messages now: {reason}")
-        if self.unsettled and self.link.transport.last_received < self._given_up_at:
+            raise NotConnectedError(f"RabbitMQ has blocked publishing: {reason}")
+        if self.in_flight and self.link.transport.last_received < self._timed_out_at:
             seconds = time.monotonic() - self.link.transport.last_received
             raise NotConnectedError(f"RabbitMQ has been silent for {seconds:.1f} s")
 
     def publish(self, message: OutgoingMessage) -> Publication:
-        """Put a message on its way; ``turn`` sends it and takes the answer.
+        """Buffer a message. ``poll`` sends it and reads the response.
 
-        One that is under way since an earlier try is not sent again: its answer is awaited. So
-        no copy can arrive after what is published once this one is confirmed.
+        A message that is still in flight from an earlier attempt is not sent again, so no
+        duplicate can arrive after its successors.
 
         Returns:
-            The publication, with an answer already if the message can never be sent.
+            The publication. It already has a result if the message is invalid.
 
         Raises:
             OSError: The connection is lost.
         """
         identity = message.identity
-        earlier = self._confirms.earlier_try(identity)
+        earlier = self._confirms.earlier_attempt(identity)
         if earlier is not None:
             return earlier
         publication = Publication(message, identity)
         try:
             content = publish_content(message, frame_max_bytes=self.link.frame_max_bytes)
-        except RefusedMessageError as error:
-            publication.answer = error
+        except RejectedMessageError as error:
+            publication.result = error
             return publication
         if message.exchange not in self._prepared:
             self.prepare(self.link.channel, message.exchange)
@@ -302,46 +289,43 @@ class PublishingLink:
         self.link.channel.publish(message.exchange, message.routing_key, content)
         self._confirms.sent(publication)
         transport = self.link.transport
-        if transport.unsent_bytes > _PIECE_BYTES:
+        if transport.unsent_bytes > _CHUNK_BYTES:
             transport.flush()  # the broker works while the next ones are encoded
         return publication
 
-    def turn(self) -> None:
-        """Do what can be done now; leave what has come to the reader, if there is one."""
+    def poll(self) -> None:
+        """Perform non-blocking I/O. If another call is the reader, only write."""
         if self.reader is None:
-            self.link.turn()
-            self._give_up_what_is_lost()
+            self.link.poll()
+            self._close_if_stalled()
         else:
             self.link.push()
             if self.link.transport.unsent_bytes:
-                self.link.transport.wake()  # so that the reader waits for room, too
+                self.link.transport.wake()  # the reader must also wait for writability
         if not self.is_usable:
             self.wake_all()
 
     def wake_all(self) -> None:
-        """Have everybody who waits look at what has happened."""
+        """Wake all waiting calls."""
         for call in self.waiting:
             call.changed.set()
 
     def wake_next(self) -> None:
-        """Have one of those who wait read, if nobody does."""
+        """Wake one waiting call to become the reader, if there is none."""
         if self.reader is None:
             for call in self.waiting:
                 call.changed.set()
                 return
 
-    def give_up_waiting(self, publications: Iterable[Publication]) -> None:
-        """Note that nobody waits any more; they stay under way."""
-        self._given_up_at = time.monotonic()
+    def record_timeout(self, publications: Iterable[Publication]) -> None:
+        """Record a timeout. The publications stay in flight."""
+        self._timed_out_at = time.monotonic()
         for publication in publications:
             publication.call = None
 
-    def _give_up_what_is_lost(self) -> None:
-        """End the connection where an answer does not come, though the broker is alive.
-
-        What was under way on it can be sent again then, instead of being waited for.
-        """
-        begun = max(self._confirms.waits_since(), self.link.takes_since)
+    def _close_if_stalled(self) -> None:
+        """Close a live connection that never confirms, so that its messages can be resent."""
+        begun = max(self._confirms.oldest_sent_at(), self.link.unblocked_at)
         seconds = time.monotonic() - begun
         if seconds > _LOST_AFTER_SECONDS:
             self.link.fail(LinkLostError(f"no confirmation for {seconds:.0f} s"))
@@ -351,7 +335,7 @@ class PublishingLink:
         error: Exception,
         exchange: str,
         routing_key: str,
-        message: Any,  # noqa: ANN401  # of a library without types
+        message: Any,  # noqa: ANN401  # py-amqp is untyped
     ) -> None:
         properties = message.properties
         identity = identity_of(
@@ -363,24 +347,17 @@ class PublishingLink:
         self._confirms.returned(identity, str(getattr(error, "reply_text", error)))
 
 
-Connect = Callable[[str, float], BrokerLink]
-
-CLOSED: Final = "it has been shut down"
-
-_NEW: Final = "it has not been started"
-
-
 @attrs.define(eq=False, kw_only=True)
 class SharedLink:
-    """Makes the connection and looks after it. Safe in many threads.
+    """Opens the shared connection on demand and keeps it alive while idle. Thread-safe.
 
     Attributes:
-        connect: Opens a connection for a purpose, until a reading of the monotonic clock.
-        prepare: Makes sure of an exchange before the first message to it on a connection.
-        connect_timeout: How long connecting may take.
-        heartbeat: Longest silence that either side keeps.
-        changed: To be held while the connection is used; notified when anything changes.
-            Reentrant: a signal handler may close it while the main thread is just using it.
+        connect: Opens a connection, given its purpose and a deadline.
+        prepare: Declares an exchange before its first use on a connection.
+        connect_timeout: The time allowed for connecting.
+        heartbeat: The AMQP heartbeat interval.
+        changed: Must be held while the connection is used, and is notified on every change.
+            Reentrant, because a signal handler may close the publisher during a call.
     """
 
     connect: Connect
@@ -389,7 +366,7 @@ class SharedLink:
     heartbeat: dt.timedelta
     changed: threading.Condition = attrs.field(factory=threading.Condition, init=False, repr=False)
     _link: PublishingLink | None = attrs.field(default=None, init=False)
-    _obstacle: str | None = attrs.field(default=_NEW, init=False)
+    _closed_reason: str | None = attrs.field(default=_NEW, init=False)
     _connecting_thread: int | None = attrs.field(default=None, init=False)
     _connecting_until: float = attrs.field(default=0.0, init=False)
     _failed_attempts: int = attrs.field(default=0, init=False)
@@ -397,28 +374,21 @@ class SharedLink:
     _end: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
 
     def start(self) -> None:
-        """Begin to look after it. It is made when somebody asks for it."""
+        """Start the heartbeat thread. The connection is opened on first use."""
         with self.changed:
-            self._obstacle = None
+            self._closed_reason = None
         threading.Thread(target=self._keep_alive, name="rabbitmq-heartbeat", daemon=True).start()
 
     def check_open(self) -> None:
-        """Return while it may be used.
-
-        Raises:
-            NotConnectedError: It has not been started, or has been shut down.
-        """
-        if self._obstacle is not None:
-            raise NotConnectedError(self._obstacle)
+        """Raise ``NotConnectedError`` before the start and after the shutdown."""
+        if self._closed_reason is not None:
+            raise NotConnectedError(self._closed_reason)
 
     def usable(self, deadline: float) -> PublishingLink:
-        """Return the connection, or make it; one thread connects for all that wait.
-
-        Args:
-            deadline: Reading of the monotonic clock until which to wait for another thread.
+        """Return the connection. If there is none, one thread connects while the others wait.
 
         Raises:
-            NotConnectedError: It cannot be made, or there is no point in publishing now.
+            NotConnectedError: Connecting failed or timed out, or publishing is blocked.
         """
         with self.changed:
             attempts = self._failed_attempts
@@ -431,8 +401,8 @@ class SharedLink:
                 if self._failed_attempts != attempts:
                     raise NotConnectedError(self._last_failure)
                 now = time.monotonic()
-                # A thread's number stays there where Ctrl-C comes before it connects: it is worth
-                # nothing to that thread, nor to the others when it should have been done.
+                # Ctrl-C can leave a stale thread id here. That thread ignores it, and the others
+                # do so once the connection attempt is overdue.
                 if (
                     self._connecting_thread in (None, threading.get_ident())
                     or now >= self._connecting_until
@@ -445,49 +415,41 @@ class SharedLink:
                 self.changed.wait(min(deadline, self._connecting_until) - now)
         return self._connected()
 
-    def another(self, purpose: str, deadline: float) -> PublishingLink:
-        """Return a new connection beside this one, for whoever asks alone.
+    def open_link(self, purpose: str, deadline: float) -> PublishingLink:
+        """Open a new connection in confirm mode, or raise ``LinkLostError``."""
+        opened = PublishingLink(link=self.connect(purpose, deadline), prepare=self.prepare)
+        opened.begin(deadline)
+        return opened
 
-        Args:
-            purpose: What for; part of its name.
-            deadline: Reading of the monotonic clock until which it has to be made.
-
-        Raises:
-            LinkLostError: It cannot be.
-        """
-        made = PublishingLink(link=self.connect(purpose, deadline), prepare=self.prepare)
-        made.begin(deadline)
-        return made
-
-    def refuse(self) -> bool:
-        """Let nobody use it any more; say whether that is new. ``changed`` is held."""
-        if self._obstacle == CLOSED:
+    def mark_closed(self) -> bool:
+        """Reject further use, or return ``False`` if already closed. Requires ``changed``."""
+        if self._closed_reason == CLOSED:
             return False
-        self._obstacle = CLOSED
+        self._closed_reason = CLOSED
         self._end.set()
         return True
 
-    def let_go(self) -> PublishingLink | None:
-        """Return the connection, if there is one: the caller ends it. ``changed`` is held."""
+    def detach(self) -> PublishingLink | None:
+        """Hand the connection, if any, to the caller to close. Requires ``changed``."""
         link, self._link = self._link, None
         return link
 
     def _live_link(self) -> PublishingLink | None:
-        """Return the connection unless it is lost, after a look at what has come meanwhile."""
+        """Poll the connection, and return it if it is still open."""
         link = self._link
         if link is not None:
-            link.turn()
+            link.poll()
             if not link.is_usable:
                 self._link = link = None
         return link
 
     def _connected(self) -> PublishingLink:
         """Connect, without the lock, for every thread that waits."""
-        made: PublishingLink | None = None
+        opened: PublishingLink | None = None
         failure = "connecting was interrupted"
         try:
-            patience = time.monotonic() + self.connect_timeout.total_seconds()
-            made = self.another("publisher", patience)
+            timeout_at = time.monotonic() + self.connect_timeout.total_seconds()
+            opened = self.open_link("publisher", timeout_at)
         except LinkLostError as error:
             failure = str(error)
             raise NotConnectedError(failure) from error
@@ -495,24 +457,24 @@ class SharedLink:
             with self.changed:
                 if self._connecting_thread == threading.get_ident():
                     self._connecting_thread = None
-                if made is None:
+                if opened is None:
                     self._failed_attempts += 1
                     self._last_failure = failure
-                elif self._obstacle is not None:
-                    made.link.fail(LinkLostError(self._obstacle))
+                elif self._closed_reason is not None:
+                    opened.link.fail(LinkLostError(self._closed_reason))
                 elif self._link is not None and self._link.is_usable:
-                    # Made meanwhile, by a signal handler in this thread or by one that took over.
-                    made.link.fail(LinkLostError("there is another one"))
-                    made = self._link
+                    # A signal handler or another thread has connected in the meantime.
+                    opened.link.fail(LinkLostError("superseded by another connection"))
+                    opened = self._link
                 else:
-                    self._link = made
+                    self._link = opened
                 self.changed.notify_all()
-        _logger.info("%s is connected", made.link.name)
+        _logger.info("%s is connected", opened.link.name)
         self.check_open()
-        return made
+        return opened
 
     def _keep_alive(self) -> None:
-        """Send and expect heartbeats while nobody publishes, until it is closed."""
+        """Exchange heartbeats until the publisher is closed."""
         while not self._end.wait(self.heartbeat.total_seconds() / 4):
             try:
                 with self.changed:
@@ -520,7 +482,7 @@ class SharedLink:
                     if self._live_link() is not None:
                         lost = None
             except Exception:
-                _logger.exception("the heartbeat of a publisher failed; it goes on")
+                _logger.exception("the publisher's heartbeat failed; retrying")
             else:
                 if lost is not None:
-                    _logger.warning("%s is lost: %s", lost.name, lost.failure)
+                    _logger.warning("connection %s was lost: %s", lost.name, lost.failure)

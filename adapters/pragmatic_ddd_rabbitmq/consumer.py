@@ -1,16 +1,16 @@
-"""A consumer of one group: a connection with a thread that reads, and threads that handle.
+"""Consumes a group's queues with one reader thread and several handler threads.
 
-    queue ──▶ reading thread ──▶ lanes ──▶ handling threads
-                    ◀────────── acknowledgements ──────┘
+::
 
-The reading thread alone uses the connection: it takes messages, acknowledges those that are done
-with, keeps up the heartbeat, and connects anew when the connection is lost. Messages that were
-not acknowledged by then come again, in their old order.
+    queue ──▶ reader thread ──▶ lanes ──▶ handler threads
+                   ◀────────── acknowledgements ──────┘
 
-At the end nothing is cancelled: while a cancelled consumer still had messages in hand, RabbitMQ
-would give the next ones to the next member of the group, and one aggregate would be handled in
-two places. The connection is closed instead, once the handlers have ended; what is left goes back
-to the queue, and only then to somebody else.
+Only the reader uses the connection: it receives, acknowledges, sends heartbeats and reconnects.
+After a lost connection, unacknowledged messages are redelivered in their original order.
+
+Shutdown closes the connection after the handlers finish, instead of cancelling the consumer. A
+cancelled consumer may still be processing messages while RabbitMQ delivers later ones to the next
+consumer, so one aggregate would be handled in two processes.
 """
 
 import datetime as dt
@@ -58,11 +58,31 @@ _logger = logging.getLogger(__name__)
 
 Handle = Callable[[ReceivedMessage, bool], None]
 
-_PAUSE_SECONDS: Final = 1.0
+_ERROR_BACKOFF_SECONDS: Final = 1.0
+
+Connect = Callable[[str, float], BrokerLink]
+
+_MIN_RECONNECT_SECONDS: Final = 0.2
+_MAX_RECONNECT_SECONDS: Final = 5.0
+_CLOSE_SECONDS: Final = 2.0
+
+_FIRST_WITH_SAFE_QUORUM_QUEUES: Final = (3, 10)
+_FIRST_WITH_DELIVERY_LIMIT: Final = (4,)
+_DEFAULT_DELIVERY_LIMIT: Final = 20
+_HINTS: Final = {
+    ACCESS_REFUSED: (
+        "grant the user this permission, or create the topology separately and set "
+        "rabbitmq.topology = trust"
+    ),
+    NOT_FOUND: "create it, or set rabbitmq.topology = declare",
+    PRECONDITION_FAILED: (
+        "it exists with different arguments; delete it, or change the group or the setting"
+    ),
+}
 
 
 class ReturnedTooOftenError(Exception):
-    """A message came back again and again without an answer: its process died or hung over it."""
+    """A message was requeued repeatedly because its consumer crashed or hung."""
 
     def __init__(self, returns: int) -> None:
         super().__init__(returns)
@@ -70,13 +90,13 @@ class ReturnedTooOftenError(Exception):
 
     def __str__(self) -> str:
         return (
-            f"it came back {self.returns} times without being settled, at last as the only one in "
-            f"hand: the process that handled it died, or was cut off"
+            f"possible poison message: requeued {self.returns} times without an acknowledgement, "
+            f"the last time while handled alone; its consumer crashed or lost the connection"
         )
 
 
 @attrs.define(eq=False, kw_only=True)
-class Handling:
+class MessageHandler:
     """Tries messages. Safe in many threads, for different aggregates.
 
     A quorum queue counts how often a message came back, because who had it went away. One that
@@ -98,7 +118,7 @@ class Handling:
     redeliveries: Redeliveries
     delivery_limit: int | None = None
 
-    def is_alone(self, message: ReceivedMessage) -> bool:
+    def is_exclusive(self, message: ReceivedMessage) -> bool:
         """Say whether a message is to be handled beside no other one.
 
         One that does not name its aggregate may be of any; so it keeps its place among all.
@@ -109,7 +129,7 @@ class Handling:
         """Say whether a message came back too often to be handled beside others."""
         return message.returns >= self._max_returns
 
-    def rest_after(self, message: ReceivedMessage) -> float | None:
+    def attempt(self, message: ReceivedMessage) -> float | None:
         """Try a message; return when it may be taken again, or ``None``: it is done with.
 
         Never raises: what goes wrong is a failure of the message.
@@ -118,10 +138,10 @@ class Handling:
             return self._rest_after(message)
         except (NotConnectedError, NotConfirmedError, UndeliverableError) as error:
             _logger.warning("%s: its copy for later was not sent; it waits: %s", message, error)
-            return time.monotonic() + _PAUSE_SECONDS
+            return time.monotonic() + _ERROR_BACKOFF_SECONDS
         except BaseException:
             _logger.exception("%s: handling it failed", message)
-            return time.monotonic() + _PAUSE_SECONDS
+            return time.monotonic() + _ERROR_BACKOFF_SECONDS
 
     @property
     def _max_returns(self) -> int:
@@ -177,34 +197,27 @@ class Handling:
         return True
 
 
-Connect = Callable[[str, float], BrokerLink]
-
-_FIRST_PAUSE_SECONDS: Final = 0.2
-_LONGEST_PAUSE_SECONDS: Final = 5.0
-_GOODBYE_SECONDS: Final = 2.0
-
-
 @attrs.define(eq=False, kw_only=True)
 class Consumer:
     """Consumes the queues of a group until it is closed.
 
     Attributes:
-        group: The consumer group, for people.
-        queues: Names of its queues.
-        connect: Opens a connection for a purpose, until a reading of the monotonic clock.
-        prepare: Makes sure of exchanges, queues and bindings on a new connection, until then.
-            Returns the broker's delivery limit, if any.
-        handling: Tries messages.
-        prefetch: How many messages of each queue may be in this process unacknowledged.
-        threads: How many are handled at once.
-        connect_timeout: How long connecting may take.
+        group: The consumer group, used in logs and thread names.
+        queues: The queue names.
+        connect: Opens a connection, given its purpose and a deadline.
+        prepare: Declares or checks the topology on a new connection. Returns the broker's
+            delivery limit, if any.
+        handling: Handles each message.
+        prefetch: The maximum number of unacknowledged messages per queue.
+        threads: The number of messages that are handled concurrently.
+        connect_timeout: The time allowed for connecting.
     """
 
     group: str
     queues: Sequence[str]
     connect: Connect
     prepare: Callable[[BrokerLink, float], int | None]
-    handling: Handling
+    handling: MessageHandler
     prefetch: int
     threads: int
     connect_timeout: dt.timedelta
@@ -212,21 +225,21 @@ class Consumer:
     _link: BrokerLink | None = attrs.field(default=None, init=False)
     _session: int = attrs.field(default=0, init=False)
     _has_received: bool = attrs.field(default=False, init=False)
-    _done_with: deque[ReceivedMessage] = attrs.field(factory=deque, init=False, repr=False)
+    _to_acknowledge: deque[ReceivedMessage] = attrs.field(factory=deque, init=False, repr=False)
     _reading: threading.Thread | None = attrs.field(default=None, init=False, repr=False)
     _end: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        self._lanes = Lanes(is_alone=self.handling.is_alone)
+        self._lanes = Lanes(is_exclusive=self.handling.is_exclusive)
 
     def start(self, *, with_broker: bool) -> None:
-        """Begin to consume.
+        """Start consuming.
 
         Args:
-            with_broker: Whether the broker has to be there; else it may come later.
+            with_broker: Connect now, instead of in the background.
 
         Raises:
-            LinkLostError: It is not, or refuses something. Nothing has begun.
+            LinkLostError: The broker is unreachable or rejected a request. Nothing was started.
         """
         if with_broker:
             self._begin_session()
@@ -240,17 +253,17 @@ class Consumer:
             ).start()
 
     def close(self, *, within: dt.timedelta) -> None:
-        """Take no more messages, let handlers finish, disconnect. A second call does nothing.
+        """Stop consuming, wait for running handlers, and disconnect. Idempotent.
 
         Args:
-            within: How long to wait for handlers; what they have in hand then will come again.
+            within: How long to wait for handlers. Unfinished messages are redelivered.
         """
         if self._end.is_set():
             return
         self._lanes.close()
         if self._reading is not None and not self._lanes.is_idle(within=within.total_seconds()):
             _logger.error(
-                "consumer of %s: a handler is still at work; its message will come again",
+                "consumer of %s: a handler is still running; its message will be redelivered",
                 self.group,
             )
         self._end.set()
@@ -258,36 +271,36 @@ class Consumer:
         if link is not None:
             link.transport.wake()
         if reading is not None and reading is not threading.current_thread():
-            reading.join(_GOODBYE_SECONDS + self.connect_timeout.total_seconds())
+            reading.join(_CLOSE_SECONDS + self.connect_timeout.total_seconds())
 
     def _work(self) -> None:
         while (message := self._lanes.take()) is not None:
-            until = self.handling.rest_after(message)
+            until = self.handling.attempt(message)
             if until is not None:
                 self._lanes.hold(message, until)
                 continue
-            self._done_with.append(message)
+            self._to_acknowledge.append(message)
             self._lanes.settled(message)
             link = self._link
             if link is not None:
                 link.transport.wake()
 
     def _read(self) -> None:
-        """Consume, connection after connection, until the end."""
-        pause = _FIRST_PAUSE_SECONDS
+        """Consume, reconnecting with backoff, until the consumer is closed."""
+        backoff = _MIN_RECONNECT_SECONDS
         while not self._end.is_set():
             try:
                 if self._link is None:
                     self._begin_session()
-                pause = _FIRST_PAUSE_SECONDS
+                backoff = _MIN_RECONNECT_SECONDS
                 self._consume()
             except LinkLostError as lost:
                 self._report(lost)
             except Exception:
-                _logger.exception("consumer of %s failed; it connects again", self.group)
+                _logger.exception("consumer of %s failed; reconnecting", self.group)
             self._end_session()
-            self._end.wait(pause * random.uniform(0.5, 1.0))  # noqa: S311  # no secret
-            pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
+            self._end.wait(backoff * random.uniform(0.5, 1.0))  # noqa: S311  # jitter
+            backoff = min(2 * backoff, _MAX_RECONNECT_SECONDS)
 
     def _report(self, lost: LinkLostError) -> None:
         if isinstance(lost, LoginRejectedError) or lost.code == ACCESS_REFUSED:
@@ -295,21 +308,17 @@ class Consumer:
                 "consumer of %s: %s; check the credentials and permissions", self.group, lost
             )
         else:
-            _logger.warning("consumer of %s: %s; it connects again", self.group, lost)
+            _logger.warning("consumer of %s: %s; reconnecting", self.group, lost)
 
     def _begin_session(self) -> None:
-        """Connect and ask for messages.
-
-        Raises:
-            LinkLostError: It cannot.
-        """
+        """Connect and subscribe to the queues, or raise ``LinkLostError``."""
         deadline = time.monotonic() + self.connect_timeout.total_seconds()
         link = self.connect(f"consumer of {self.group}", deadline)
         try:
             self.handling.delivery_limit = self.prepare(link, deadline)
             self._session += 1
             self._has_received = False
-            with link.asking(deadline) as channel:
+            with link.synchronous(deadline) as channel:
                 channel.basic_qos(0, self.prefetch, a_global=False)
                 for queue in self.queues:
                     channel.basic_consume(
@@ -318,93 +327,64 @@ class Consumer:
                         on_cancel=functools.partial(_cancelled, queue),
                     )
         except BaseException:
-            link.fail(LinkLostError("consuming did not begin"))
+            link.fail(LinkLostError("the consumer failed to start"))
             raise
         self._link = link
         _logger.info("%s is connected", link.name)
 
     def _consume(self) -> None:
-        """Take messages and acknowledge, until the end.
-
-        Raises:
-            LinkLostError: The connection is lost.
-        """
+        """Receive and acknowledge messages until closed, or raise ``LinkLostError``."""
         link = self._link
         while link is not None:
             has_ended = self._end.is_set()
             self._acknowledge(link)
-            link.turn()
+            link.poll()
             link.check()
             if has_ended:
                 return
-            if not self._done_with:
-                link.transport.wait(link.beat_seconds)
+            if not self._to_acknowledge:
+                link.transport.wait(link.poll_seconds)
 
     def _receive(self, queue: str, session: int, message: Any) -> None:  # noqa: ANN401
         is_first, self._has_received = not self._has_received, True
         self._lanes.put(received(message, queue=queue, session=session, is_first=is_first))
 
     def _acknowledge(self, link: BrokerLink) -> None:
-        while self._done_with and link.failure is None:
-            message = self._done_with.popleft()
+        while self._to_acknowledge and link.failure is None:
+            message = self._to_acknowledge.popleft()
             if message.session != self._session:
                 _logger.info(
-                    "%s was done with when its connection was lost: it comes again", message
+                    "%s was handled, but its connection was lost; it will be redelivered", message
                 )
                 continue
-            with link.asking(0.0) as channel:
+            with link.synchronous(0.0) as channel:
                 channel.basic_ack(message.delivery_tag)
 
     def _end_session(self) -> None:
         link, self._link = self._link, None
         if link is not None:
-            link.close(time.monotonic() + _GOODBYE_SECONDS)
+            link.close(time.monotonic() + _CLOSE_SECONDS)
         self._lanes.drop()
 
 
 def _cancelled(queue: str, _: str) -> None:
-    raise LinkLostError(f"RabbitMQ delivers queue {queue!r} no more: deleted, or its node is away")
-
-
-_FIRST_WITH_SAFE_QUORUM_QUEUES: Final = (3, 10)
-_FIRST_WITH_DELIVERY_LIMIT: Final = (4,)
-_DEFAULT_DELIVERY_LIMIT: Final = 20
-_HINTS: Final = {
-    ACCESS_REFUSED: (
-        "give the user this permission, or have somebody else make the topology and set "
-        "rabbitmq.topology = trust"
-    ),
-    NOT_FOUND: "with rabbitmq.topology = declare it would be made",
-    PRECONDITION_FAILED: (
-        "it is there and is different; delete it, or change the group or the setting"
-    ),
-}
+    raise LinkLostError(
+        f"RabbitMQ cancelled the consumer of queue {queue!r}: it was deleted, or its node is down"
+    )
 
 
 @attrs.frozen(kw_only=True)
 class GroupPreparation:
-    """Prepares connections of a group's consumers.
-
-    Attributes:
-        topology: What the group needs.
-        mode: Whether it is declared, checked or trusted.
-    """
+    """Declares or checks a group's topology on each new consumer connection."""
 
     topology: GroupTopology
     mode: TopologyMode
 
     def prepare(self, link: BrokerLink, deadline: float) -> int | None:
-        """Declare or check.
-
-        Args:
-            link: A new connection.
-            deadline: Reading of the monotonic clock until which it has to be done.
-
-        Returns:
-            The broker's default delivery limit if it may apply to the consumed queues.
+        """Return the broker's default delivery limit if it may apply to the consumed queues.
 
         Raises:
-            LinkLostError: It is not as it should be; says what to do. The connection is lost.
+            LinkLostError: The topology is missing, different or forbidden. The link is closed.
         """
         is_quorum = self.topology.queue_type == "quorum"
         has_limit = is_quorum and link.server_version >= _FIRST_WITH_DELIVERY_LIMIT
@@ -413,7 +393,7 @@ class GroupPreparation:
             return limit
         try:
             self._check_version(link)
-            with link.asking(deadline) as channel:
+            with link.synchronous(deadline) as channel:
                 if self.mode is TopologyMode.CHECK:
                     self.topology.check(channel)
                     return limit
@@ -424,25 +404,20 @@ class GroupPreparation:
             self._warn_of_delivery_limit(limited, link.connection.virtual_host)
         return limit if set(limited) & set(self.topology.queues) else None
 
-    def refuse_strays(self, link: BrokerLink, deadline: float) -> None:
-        """Look for queues of the same group with another number of queues.
-
-        Args:
-            link: A connection.
-            deadline: Reading of the monotonic clock until which it has to be done.
+    def check_unused_queues(self, link: BrokerLink, deadline: float) -> None:
+        """Check that the group has no queues left from a different ``rabbitmq.queues`` value.
 
         Raises:
-            LinkLostError: There is one, or the broker does not answer. The connection is lost.
+            LinkLostError: Such a queue exists, or the broker did not respond. The link is closed.
         """
         if self.mode is not TopologyMode.DECLARE:
             return
-        for queue in self.topology.strays:
+        for queue in self.topology.unused_queues:
             if _exists(link, queue, deadline):
                 reason = (
-                    f"queue {queue!r} is there, of group {self.topology.group!r} with another "
-                    f"number of queues than {self.topology.queue_count}: events would go there, "
-                    f"and nobody would consume them; consume it to its end and delete it, or "
-                    f"take another group"
+                    f"queue {queue!r} exists, but group {self.topology.group!r} does not consume "
+                    f"it with rabbitmq.queues = {self.topology.queue_count}, so its events would "
+                    f"never be handled; drain and delete it, or use another consumer group"
                 )
                 link.fail(LinkLostError(reason))
                 raise LinkLostError(reason)
@@ -465,16 +440,16 @@ class GroupPreparation:
         version = link.server_version
         if self.topology.queue_type == "quorum" and version < _FIRST_WITH_SAFE_QUORUM_QUEUES:
             reason = (
-                f"RabbitMQ {'.'.join(map(str, version))} has no quorum queues that keep dead "
-                f"letters safe, 3.10 has; without one choose rabbitmq.durability = classic"
+                f"quorum queues need RabbitMQ 3.10 or newer for safe dead-lettering, got "
+                f"{'.'.join(map(str, version))}; upgrade, or set rabbitmq.durability = classic"
             )
             link.fail(LinkLostError(reason))
             raise LinkLostError(reason)
 
 
 def _exists(link: BrokerLink, queue: str, deadline: float) -> bool:
-    """Ask on a channel of its own, because the answer no closes it."""
-    with link.asking(deadline):
+    """Use a separate channel, because the broker closes it if the queue is missing."""
+    with link.synchronous(deadline):
         channel = link.connection.channel()
         try:
             channel.queue_declare(queue, passive=True)
@@ -493,15 +468,7 @@ def _hint(lost: LinkLostError) -> str:
 
 @attrs.define(eq=False, kw_only=True)
 class GroupConsumer:
-    """One member of a consumer group.
-
-    Attributes:
-        config: How to consume.
-        topology: What the group has.
-        connector: Makes connections.
-        publisher: Sends dead letters.
-        consumption: Brings events to subscribers.
-    """
+    """Assembles a ``Consumer`` with its topology checks, retries and dead letters."""
 
     config: RabbitMqConfig
     topology: GroupTopology
@@ -514,7 +481,7 @@ class GroupConsumer:
     def __attrs_post_init__(self) -> None:
         config = self.config
         self._preparation = GroupPreparation(topology=self.topology, mode=config.topology)
-        handling = Handling(
+        handling = MessageHandler(
             handle=self._handle,
             bury=DeadLetters(
                 exchange=self.topology.dead_letter, publish=self.publisher.publish_one
@@ -538,27 +505,27 @@ class GroupConsumer:
         )
 
     def start(self) -> None:
-        """Begin to consume; what is published from now on comes to this group.
+        """Start consuming. The group receives all events that are published from now on.
 
         Raises:
-            RabbitMqStartError: The broker is away, or refuses something; nothing has begun.
+            RabbitMqStartError: The broker is unreachable or rejected a request.
         """
         is_trusted = self.config.topology is TopologyMode.TRUST
         try:
             if not is_trusted:
-                self._refuse_strays()
+                self._check_unused_queues()
             self._consumer.start(with_broker=not is_trusted)
         except LinkLostError as lost:
             raise RabbitMqStartError(f"consumer of {self.topology.group}: {lost}") from lost
 
     def close(self, *, within: dt.timedelta) -> None:
-        """End; see ``Consumer``."""
+        """See ``Consumer.close``."""
         self._consumer.close(within=within)
 
-    def _refuse_strays(self) -> None:
+    def _check_unused_queues(self) -> None:
         deadline = time.monotonic() + self.config.connect_timeout.total_seconds()
         link: BrokerLink = self.connector.connect("start", deadline)
-        self._preparation.refuse_strays(link, deadline)
+        self._preparation.check_unused_queues(link, deadline)
         link.close(deadline)
 
     def _handle(self, message: ReceivedMessage, is_last: bool) -> None:  # noqa: FBT001  # a callback

@@ -1,9 +1,7 @@
-"""Where messages go that no subscriber could take: an exchange and a queue of the group's own.
+"""Writes a consumer group's dead letters to the exchange and queue ``<group>-dead-letter``.
 
-    <group>-dead-letter     body and headers of the message, and what happened
-
-A dead letter is an ordinary message. Published again to the exchange ``<group>`` it comes to
-this group, and to no other one.
+A dead letter has the original body and headers, plus ``dead_letter_*`` headers. Publishing it to
+the exchange ``<group>`` redelivers it to this group only.
 """
 
 import contextlib
@@ -18,10 +16,10 @@ import attrs
 
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_AT
-from pragmatic_ddd_rabbitmq.errors import RefusedMessageError
+from pragmatic_ddd_rabbitmq.errors import RejectedMessageError
 from pragmatic_ddd_rabbitmq.messages import (
     JSON,
-    LONGEST_NAME_BYTES,
+    MAX_NAME_BYTES,
     OutgoingMessage,
     ReceivedMessage,
     text_of,
@@ -48,27 +46,20 @@ _UNPRINTABLE: Final = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
 
 @attrs.frozen(kw_only=True)
 class DeadLetters:
-    """Keeps what a consumer group has given up.
+    """Publishes dead letters.
 
     Attributes:
-        exchange: Where they go.
-        publish: Publishes one message; returns when it is confirmed, or raises a ``SendError``.
+        exchange: The dead-letter exchange.
+        publish: Publishes one message and waits for its confirmation, or raises a ``SendError``.
     """
 
     exchange: str
     publish: Callable[[OutgoingMessage], object]
 
     def bury(self, message: ReceivedMessage, failure: Failure) -> None:
-        """Publish a dead letter; return when RabbitMQ has confirmed it.
-
-        Raises:
-            UndeliverableError: Nobody has it: there is no such exchange, or no queue behind it.
-            NotConnectedError: It was not sent, or may have been.
-            NotConfirmedError: It may or may not have been sent.
-            RefusedMessageError: It cannot be sent, whatever is left out of it.
-        """
+        """Publish a dead letter and wait for its confirmation, or raise a ``SendError``."""
         for header_bytes in _HEADER_BUDGETS_BYTES:
-            with contextlib.suppress(RefusedMessageError):  # the headers must fit into one frame
+            with contextlib.suppress(RejectedMessageError):  # the headers must fit into one frame
                 self.publish(self._letter(message, failure, _LONGEST_ERROR, header_bytes))
                 return
         self.publish(self._letter(message, failure, _SHORTEST_ERROR, _SMALLEST_BUDGET_BYTES))
@@ -113,4 +104,4 @@ def _copied_headers(message: ReceivedMessage, budget_bytes: float) -> dict[str, 
 
 def _short(text: str) -> str:
     """Return the text as a valid AMQP short string."""
-    return text.encode(errors="replace")[:LONGEST_NAME_BYTES].decode(errors="ignore")
+    return text.encode(errors="replace")[:MAX_NAME_BYTES].decode(errors="ignore")

@@ -1,9 +1,8 @@
-"""Copies of events for delayed subscribers: a queue keeps them until their time has come.
+"""Delayed delivery: a copy of the event waits in a queue with a TTL.
 
-    <group>-delay-60000 ──60 s later──▶ exchange <group> ──▶ the group's queue
-
-Every message of such a queue waits equally long, so that none waits behind a longer one. A copy
-comes back behind what was published meanwhile, and is for its one subscriber alone.
+When the TTL expires, the copy is routed to the group's exchange, behind any events published in the
+meantime. It is addressed to one subscriber. All messages in a delay queue have the same TTL, so
+none waits behind a longer delay.
 """
 
 from collections.abc import Callable
@@ -17,12 +16,12 @@ from pragmatic_ddd_rabbitmq.messages import OutgoingMessage, outgoing
 
 @attrs.frozen(kw_only=True)
 class DelayedCopies:
-    """Sends copies that come back later.
+    """Sends delayed copies.
 
     Attributes:
-        exchange: In front of the queue that keeps them.
-        publish: Publishes one message; returns when it is confirmed, or raises a ``SendError``.
-        source: Who sends them.
+        exchange: The exchange of the delay queue.
+        publish: Publishes one message and waits for its confirmation, or raises a ``SendError``.
+        source: The CloudEvents ``source``.
     """
 
     exchange: str
@@ -30,11 +29,7 @@ class DelayedCopies:
     source: str
 
     def send(self, received: ReceivedEvent, _: Subscriber) -> None:
-        """Send a copy to whom it is addressed; return when RabbitMQ has confirmed it.
-
-        Raises:
-            SendError: It was not confirmed.
-        """
+        """Send a copy and wait for its confirmation, or raise a ``SendError``."""
         self.publish(
             outgoing(received.message, self.exchange, received.addressee, source=self.source)
         )

@@ -1,13 +1,13 @@
-"""What can go wrong with RabbitMQ, and its translation into the errors of the ports.
+"""The adapter's errors, and their translation to those of the ports.
 
-    RefusedMessageError     EventRejectedError       it can never be taken; nobody has it
-    UndeliverableError      EventPublishError        no queue, no exchange or no permission: an
-                                                     operator can mend it; nobody has it
-    NotConnectedError       BrokerUnavailableError   away, blocked or lost; what was under way
-                                                     may have been delivered
-    NotConfirmedError       EventUnconfirmedError    it may or may not have been delivered
+::
 
-RabbitMQ says what it refuses by closing the channel, or the connection, with a code.
+    RejectedMessageError   EventRejectedError        invalid message; not delivered
+    UndeliverableError     EventPublishError         no queue, exchange or permission; not delivered
+    NotConnectedError      BrokerUnavailableError    in-flight messages may have been delivered
+    NotConfirmedError      EventUnconfirmedError     may have been delivered
+
+RabbitMQ rejects a request by closing the channel or the connection with a reply code.
 """
 
 from typing import Final
@@ -30,7 +30,7 @@ PRECONDITION_FAILED: Final = 406
 NOT_ALLOWED: Final = 530
 INTERNAL_ERROR: Final = 541
 
-# Codes by which the broker refuses what was sent, not the whole client.
+# These codes reject a message, not the client.
 _CHANNEL_CODES: Final = frozenset(
     {CONTENT_TOO_LARGE, ACCESS_REFUSED, NOT_FOUND, 405, PRECONDITION_FAILED}
 )
@@ -39,37 +39,37 @@ _DECLARE_EXCHANGE: Final = (40, 10)
 
 
 class RabbitMqStartError(InfrastructureError):
-    """Nothing could be consumed, or the topology is not as it should be. It may start later."""
+    """The consumer could not connect, or the topology is invalid. ``start`` may be retried."""
 
     retryable = True
 
 
-class RefusedMessageError(ValueError):
-    """A message breaks a rule of RabbitMQ or of this adapter: no try can succeed."""
+class RejectedMessageError(ValueError):
+    """A message violates a limit of RabbitMQ or this adapter, so no retry can succeed."""
 
 
 class UndeliverableError(Exception):
-    """A message cannot go where it should: no queue, no exchange, or no permission."""
+    """A message cannot be routed: a queue, an exchange or a permission is missing."""
 
 
 class NotConnectedError(Exception):
-    """RabbitMQ cannot be reached, takes nothing now, or the connection is lost."""
+    """RabbitMQ is unreachable or has blocked publishing, or the connection was lost."""
 
 
 class NotConfirmedError(Exception):
     """RabbitMQ did not confirm a message. It may or may not have been stored."""
 
 
-SendError = RefusedMessageError | UndeliverableError | NotConnectedError | NotConfirmedError
+SendError = RejectedMessageError | UndeliverableError | NotConnectedError | NotConfirmedError
 
 
 class LinkLostError(Exception):
-    """A connection is of no use any more.
+    """A connection was closed or lost.
 
     Attributes:
-        reason: Why, for people.
-        code: What the broker said; 0 where it said nothing.
-        method: Which of our methods it said it of, by class and number, if it told.
+        reason: A description of the cause.
+        code: The AMQP reply code, or 0 if there is none.
+        method: The class and method ids of the rejected request, if known.
     """
 
     def __init__(self, reason: str, code: int = 0, method: tuple[int, int] | None = None) -> None:
@@ -82,18 +82,18 @@ class LinkLostError(Exception):
         return self.reason
 
     @property
-    def is_a_refusal(self) -> bool:
-        """Whether one of the messages under way is to blame, and not the broker."""
+    def is_rejection(self) -> bool:
+        """Whether an in-flight message caused the failure."""
         return self.code in _CHANNEL_CODES or self.code in _PROTOCOL_CODES
 
     @property
     def is_about_destination(self) -> bool:
-        """Whether every message to the same destination would be refused alike."""
+        """Whether every message to the same destination would be rejected too."""
         return self.code in (ACCESS_REFUSED, NOT_FOUND) or self.is_about_exchange
 
     @property
     def is_about_exchange(self) -> bool:
-        """Whether the exchange is another one than we want, whatever is published to it."""
+        """Whether the declaration of the exchange was rejected."""
         return self.method == _DECLARE_EXCHANGE
 
 
@@ -102,37 +102,31 @@ class LoginRejectedError(LinkLostError):
 
 
 def link_lost(error: Exception) -> LinkLostError:
-    """Return why a connection is lost, from what the client raised."""
+    """Translate an exception of py-amqp or the socket."""
     if isinstance(error, LinkLostError):
         return error
     if isinstance(error, AMQPError):
         text = error.reply_text or type(error).__name__
         return LinkLostError(str(text), int(error.reply_code or 0), error.method_sig)
     if isinstance(error, TimeoutError):
-        return LinkLostError("RabbitMQ does not answer in time")
-    return LinkLostError(f"the connection is lost: {str(error) or type(error).__name__}")
+        return LinkLostError("RabbitMQ did not respond in time")
+    return LinkLostError(f"the connection was lost: {str(error) or type(error).__name__}")
 
 
-def refusal(error: LinkLostError) -> SendError:
-    """Return what the loss of a connection says of the one message that was under way on it."""
+def rejection(error: LinkLostError) -> SendError:
+    """Return the send error for the only in-flight message of a lost connection."""
     if error.code == INTERNAL_ERROR:
         return NotConfirmedError(error.reason)
     if error.code in (PRECONDITION_FAILED, CONTENT_TOO_LARGE) and not error.is_about_exchange:
-        return RefusedMessageError(error.reason)
-    if error.is_a_refusal:
+        return RejectedMessageError(error.reason)
+    if error.is_rejection:
         return UndeliverableError(error.reason)
     return NotConnectedError(error.reason)
 
 
 def translated(error: SendError, event_id: str, topic: str) -> EventPublishError:
-    """Return the error of ``IStoredEventPublisher`` for what sending one event has raised.
-
-    Args:
-        error: What was raised.
-        event_id: The event.
-        topic: The exchange that it was going to.
-    """
-    if isinstance(error, RefusedMessageError):
+    """Translate a send error to the error that ``IStoredEventPublisher`` specifies."""
+    if isinstance(error, RejectedMessageError):
         return EventRejectedError(event_id, topic, str(error))
     if isinstance(error, UndeliverableError):
         return EventPublishError(event_id, topic, str(error))

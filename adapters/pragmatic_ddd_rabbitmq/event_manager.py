@@ -1,4 +1,4 @@
-"""The event manager over RabbitMQ (AMQP 0-9-1)."""
+"""The event manager for RabbitMQ (AMQP 0-9-1)."""
 
 import contextlib
 import datetime as dt
@@ -32,21 +32,20 @@ from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
 @attrs.define(eq=False)
 class RabbitMqEventManager(BrokerEventManager):
-    """Publishes events to RabbitMQ, and brings those of other processes to its subscribers.
+    """Publishes events to RabbitMQ and delivers received events to subscribers.
 
-    A topic is a topic exchange, and an event's type its routing key. One event is one persistent
-    message, confirmed once every queue that is bound for it has taken it; one that no queue is
-    bound for has failed. Each consumer group has queues of its own, with one active consumer
-    each, and events of one aggregate are handled one after the other: while one is tried again,
-    those behind it wait, and other aggregates go on.
+    A topic is a topic exchange, and the event type is the routing key. Each event is a persistent
+    message that is confirmed when every bound queue has accepted it. Publishing fails if no queue
+    is bound. Each consumer group has its own queues, with one active consumer per queue. Events of
+    one aggregate are handled in order; a retry delays only that aggregate.
 
     Start it in the process that uses it, never before a fork. All processes of a consumer group
-    must have subscribers for the same events: one that has none for an event passes it over.
+    must subscribe to the same events, because a process ignores events without a subscriber.
 
     Attributes:
-        config: How to reach the broker, and how to consume.
-        serializer: Writes and reads events.
-        topics: Which event goes to which exchange.
+        config: The connection and consumer settings.
+        serializer: Serializes and deserializes events.
+        topics: Resolves the exchange of each event.
     """
 
     config_prefix: ClassVar[str] = "rabbitmq"
@@ -60,10 +59,7 @@ class RabbitMqEventManager(BrokerEventManager):
 
     @property
     def longest_call(self) -> dt.timedelta:
-        """The timeouts of connecting and of confirming, and a second.
-
-        Where names have to be resolved, the resolver's own timeouts come on top.
-        """
+        """The connect and confirm timeouts plus one second. DNS resolution is not included."""
         return longest_call(self.config.connect_timeout, self.config.confirm_timeout)
 
     @property
@@ -72,26 +68,26 @@ class RabbitMqEventManager(BrokerEventManager):
 
     @property
     def durability(self) -> Durability:
-        """What the queues are that this group declares; others' may keep more, or less."""
+        """The durability of this group's queues. Other groups' queues may differ."""
         return PROFILES[self.config.durability]
 
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
         """Publish messages of different aggregates; see ``IPipelinedEventPublisher``.
 
-        Where RabbitMQ closes the channel over one of them, those that have no answer yet are
-        published again one by one, to find out which; some may then come twice.
+        If RabbitMQ closes the channel because of one message, the unconfirmed messages are resent
+        individually to identify it. This can cause duplicates.
         """
-        answers: dict[int, Receipt | Exception] = {}
+        results: dict[int, Receipt | Exception] = {}
         ready: dict[int, OutgoingMessage] = {}
         for number, message in enumerate(messages):
             try:
                 ready[number] = self._outgoing(message, self._topic_of(message), EVERYBODY)
             except EventPublishError as error:
-                answers[number] = error
+                results[number] = error
         sent = self._sent(list(ready.values()))
-        for (number, outgoing_message), answer in zip(ready.items(), sent, strict=True):
-            answers[number] = _receipt_or_error(outgoing_message, answer)
-        return [answers[number] for number in range(len(messages))]
+        for (number, outgoing_message), result in zip(ready.items(), sent, strict=True):
+            results[number] = _receipt_or_error(outgoing_message, result)
+        return [results[number] for number in range(len(messages))]
 
     @property
     def _consumer_group(self) -> str | None:
@@ -102,10 +98,10 @@ class RabbitMqEventManager(BrokerEventManager):
 
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
         sent = self._outgoing(message, topic, addressee)
-        answer = _receipt_or_error(sent, self._sent([sent])[0])
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        result = _receipt_or_error(sent, self._sent([sent])[0])
+        if isinstance(result, Exception):
+            raise result
+        return result
 
     def _connect(self, consumed_topics: Sequence[str]) -> None:
         connector = Connector.of(self.config)
@@ -136,28 +132,26 @@ class RabbitMqEventManager(BrokerEventManager):
     def _outgoing(
         self, message: OutboxMessage, exchange: str, addressee: Addressee
     ) -> OutgoingMessage:
-        """Return the AMQP message.
-
-        Raises:
-            EventRejectedError: It is too large.
-        """
+        """Build the AMQP message, or raise ``EventRejectedError`` if it is too large."""
         size = len(message.payload)
         if size > self.config.largest_body_bytes:
             raise EventRejectedError(
                 message.message_id,
                 exchange,
-                f"{size} bytes, at most {self.config.largest_body_bytes} are allowed "
+                f"the body has {size} bytes, at most {self.config.largest_body_bytes} are allowed "
                 f"(rabbitmq.largest-body-bytes)",
             )
         return outgoing(message, exchange, addressee, source=self.source)
 
     def _sent(self, messages: Sequence[OutgoingMessage]) -> Sequence[Confirmation | SendError]:
-        """Send messages; return what became of each, also where nothing was sent."""
+        """Send messages and return a confirmation or an error for each."""
         if not messages:
             return []
         publisher = None if self._is_of_another_process() else self._publisher
         if publisher is None:
-            obstacle = NotConnectedError(self._lifecycle.obstacle() or "it is being started")
+            obstacle = NotConnectedError(
+                self._lifecycle.obstacle() or "the event manager is still starting"
+            )
             return [obstacle] * len(messages)
         try:
             return publisher.publish(messages)
@@ -165,16 +159,12 @@ class RabbitMqEventManager(BrokerEventManager):
             return [error] * len(messages)
 
     def _prepare_exchange(self, channel: AmqpChannel, exchange: str) -> None:
-        """Declare what events are published to; what is the group's own is there by then."""
+        """Declare a topic exchange. The consumer declares the group's own exchanges."""
         if self.config.topology is TopologyMode.DECLARE and exchange not in self._own_exchanges:
             declare_topic_exchange(channel, exchange)
 
     def _consume(self, connector: Connector, publisher: ConfirmingPublisher, group: str) -> None:
-        """Begin to consume.
-
-        Raises:
-            RabbitMqStartError: It cannot.
-        """
+        """Start the consumer, or raise ``RabbitMqStartError``."""
         topology = GroupTopology(
             group=group,
             bindings=self._bindings(),
@@ -199,23 +189,23 @@ class RabbitMqEventManager(BrokerEventManager):
         self._consumer = consumer
 
     def _bindings(self) -> list[Binding]:
-        """Return what this group wants, by the present and the former names of its events."""
+        """Return the bindings for the names and aliases of the subscribed events."""
         bindings: dict[Binding, None] = {}
         for name, event_type in self._names.items():
-            with contextlib.suppress(ConfigurationError):  # a former name may have no topic
+            with contextlib.suppress(ConfigurationError):  # an alias does not need a topic
                 for exchange in self._topics_of(name, event_type):
                     bindings[Binding(exchange, name)] = None
         return list(bindings)
 
 
 def _receipt_or_error(
-    message: OutgoingMessage, answer: Confirmation | SendError
+    message: OutgoingMessage, result: Confirmation | SendError
 ) -> Receipt | EventPublishError:
-    if isinstance(answer, Confirmation):
+    if isinstance(result, Confirmation):
         return Receipt(
-            f"delivery tag {answer.delivery_tag} on {answer.connection}, to exchange "
+            f"delivery tag {result.delivery_tag} on {result.connection}, to exchange "
             f"{message.exchange} with routing key {message.routing_key}"
         )
-    error = translated(answer, message.message_id, message.exchange)
-    error.__cause__ = answer
+    error = translated(result, message.message_id, message.exchange)
+    error.__cause__ = result
     return error

@@ -1,20 +1,14 @@
-"""Events as AMQP messages, and back: what goes into which property.
+"""Converts events to and from AMQP messages.
 
-body            the stored payload, byte for byte
-routing key     the event's type: what bindings choose by
-message_id      the event's id          type        the event's type
-timestamp       when it occurred        content_type    application/json
-headers         CloudEvents 1.0 in binary mode: cloudEvents_id, cloudEvents_type, …
-                and again as ce-id, ce-type, … for the official SDK's RabbitMQ binding
+::
 
-A message as py-amqp takes it, once it is known that AMQP can carry it.
-
-    OutgoingMessage ──▶ content: properties, headers, body
-                    ──▶ RefusedMessageError: a name is too long, the headers are larger than a
-                        frame, or a text is no Unicode
-
-The library checks none of that: RabbitMQ would close the connection over it, with everything
-that is under way.
+    body                 the stored payload, byte for byte
+    routing key, type    the event type
+    message_id           the event id
+    timestamp            the event's occurred_at
+    content_type         application/json
+    headers              CloudEvents 1.0 in binary mode: cloudEvents_id, cloudEvents_type, …
+                         and again as ce-id, ce-type, … for the official SDK's RabbitMQ binding
 """
 
 import datetime as dt
@@ -46,34 +40,44 @@ from pragmatic_ddd.application.events.wire_format import (
     TYPE,
 )
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_rabbitmq.errors import RefusedMessageError
+from pragmatic_ddd_rabbitmq.errors import RejectedMessageError
 from pragmatic_ddd_rabbitmq.transport import UNREADABLE
 
 PREFIX: Final = "cloudEvents_"  # of CloudEvents' attributes among the headers
 SUBSCRIBER_HEADER: Final = PREFIX + SUBSCRIBER
 
 JSON: Final = "application/json"
-LONGEST_NAME_BYTES: Final = 255  # of exchanges, queues, routing keys and message ids
+MAX_NAME_BYTES: Final = 255  # of exchanges, queues, routing keys and message ids
 
 Identity = tuple[str, str, str, object]
 
 _RESERVED: Final = "amq."
 
+SDK_PREFIX: Final = "ce-"  # of the official SDK's RabbitMQ binding
+
+_DELAY_QUEUE: Final = re.compile(r"-delay-[0-9]+$")
+_MILLISECONDS: Final = re.compile(r"-?[0-9]{1,13}")
+_EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+_PREFIXES: Final = (PREFIX, "cloudEvents:")  # the specification allows both
+_DELIVERY_COUNT: Final = "x-delivery-count"  # of quorum queues
+
+# The content type is an AMQP property, not a header.
+_HEADERS: Final = {name: PREFIX + name for name in ATTRIBUTES if name != DATACONTENTTYPE}
+_SDK_HEADERS: Final = {name: SDK_PREFIX + name for name in _HEADERS}
+# All headers must fit into one frame, so a long value is not sent twice.
+_MAX_COPIED_LENGTH: Final = 1024
+
+_PERSISTENT: Final = 2
+_FRAME_OVERHEAD_BYTES: Final = 8
+# Class, size of the body, property flags, length of the table, delivery mode, time.
+_FIXED_BYTES: Final = 12 + 2 + 4 + 1 + 8
+_LENGTH_BYTES: Final = 1  # the prefix of a short string
+_HEADER_BYTES: Final = _LENGTH_BYTES + 1 + 4  # length of the name, kind of value, its length
+
 
 @attrs.frozen(kw_only=True)
 class OutgoingMessage:
-    """A persistent message.
-
-    Attributes:
-        exchange: Where it goes.
-        routing_key: What bindings compare.
-        body: Its content.
-        message_id: The event's id.
-        type: The event's type.
-        headers: Names and values in text.
-        timestamp: When the event occurred, in seconds since 1970; ``None`` if it is not known.
-        content_type: What the body is.
-    """
+    """A persistent message to publish. ``timestamp`` is in Unix seconds."""
 
     exchange: str
     routing_key: str
@@ -86,49 +90,37 @@ class OutgoingMessage:
 
     @property
     def destination(self) -> tuple[str, str]:
-        """What decides whether it can be routed: exchange and routing key."""
+        """The exchange and routing key."""
         return self.exchange, self.routing_key
 
     @property
     def identity(self) -> Identity:
-        """What no other message under way has; each try of this one has the same.
-
-        Copies for several subscribers share the event's id.
-        """
+        """Identifies the message across retries. Delayed copies of one event differ in it."""
         return identity_of(self.exchange, self.routing_key, self.message_id, self.headers)
 
 
 def identity_of(
     exchange: str, routing_key: str, message_id: str, headers: Mapping[str, object]
 ) -> Identity:
-    """Return what tells a message from all others; see ``OutgoingMessage``."""
+    """See ``OutgoingMessage.identity``."""
     # A dead letter keeps the id that its producer chose, which need not be unique.
     copy = headers.get(DEAD_LETTER_AT) or headers.get(SUBSCRIBER_HEADER)
     return exchange, routing_key, message_id, copy
 
 
 def checked_exchange(name: str) -> str:
-    """Return a name that an exchange of ours may have; ``broker_rule`` of a topic resolver.
+    """Validate an exchange name and return it. Use this as a topic resolver's ``broker_rule``.
 
     Raises:
-        ValueError: It may not have it; names the rule.
+        ValueError: The name is invalid.
     """
     if not name or not name.isprintable() or name.startswith(_RESERVED):
         raise ValueError(
-            f"exchange {name!r}: printable text, not empty, that does not begin with {_RESERVED!r}"
+            f"exchange {name!r}: must be non-empty and printable, and not start with {_RESERVED!r}"
         )
-    if len(name.encode(errors="replace")) > LONGEST_NAME_BYTES:
-        raise ValueError(f"exchange {name!r}: at most {LONGEST_NAME_BYTES} bytes")
+    if len(name.encode(errors="replace")) > MAX_NAME_BYTES:
+        raise ValueError(f"exchange {name!r}: must be at most {MAX_NAME_BYTES} bytes")
     return name
-
-
-SDK_PREFIX: Final = "ce-"  # of the official SDK's RabbitMQ binding
-
-_DELAY_QUEUE: Final = re.compile(r"-delay-[0-9]+$")
-_MILLISECONDS: Final = re.compile(r"-?[0-9]{1,13}")
-_EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-_PREFIXES: Final = (PREFIX, "cloudEvents:")  # the specification allows both
-_DELIVERY_COUNT: Final = "x-delivery-count"  # of quorum queues
 
 
 @attrs.frozen(kw_only=True)
@@ -136,18 +128,18 @@ class ReceivedMessage:
     """A received message.
 
     Attributes:
-        queue: Where it came from.
-        session: Number of the consumer's connection; its tag means nothing on another one.
-        delivery_tag: Its number on that connection's channel.
-        is_first: Whether it was the first message of that connection.
-        exchange: Where it was published.
-        routing_key: With which key.
-        body: Its content.
-        headers: What came beside the body, as it came.
-        attributes: Those of CloudEvents, by their plain names, in text.
-        message_id: The property of that name; may be empty.
-        content_type: The same.
-        returns: How often it came back to the queue without being settled, if the queue counts.
+        queue: The queue that delivered it.
+        session: The number of the connection on which ``delivery_tag`` is valid.
+        delivery_tag: Its sequence number on the channel.
+        is_first: Whether it was the first message on that connection.
+        exchange: The exchange that it was published to.
+        routing_key: The routing key that it was published with.
+        body: The body.
+        headers: The headers, as received.
+        attributes: The CloudEvents attributes as strings, without their prefix.
+        message_id: The AMQP property, or an empty string.
+        content_type: The AMQP property, or an empty string.
+        returns: How often it was requeued. Only quorum queues count this.
     """
 
     queue: str
@@ -165,12 +157,12 @@ class ReceivedMessage:
 
     @property
     def unreadable(self) -> str:
-        """Why its properties, and with them its headers, cannot be read; empty if they can."""
+        """The error from decoding the properties and headers, or an empty string."""
         return text_of(self.headers.get(UNREADABLE, ""))
 
     @property
     def event_type(self) -> str:
-        """The attribute ``type``; empty where it has none."""
+        """The ``type`` attribute, or an empty string."""
         return self.attributes.get(TYPE, "")
 
     @property
@@ -187,15 +179,17 @@ class ReceivedMessage:
 
     @property
     def key(self) -> str:
-        """What identifies it over its tries in this process; copies share the event's id."""
-        said = self.attributes
-        if ID not in said:
+        """Identifies the message across attempts. Delayed copies of one event differ in it."""
+        attributes = self.attributes
+        if ID not in attributes:
             return f"{self.queue} {self.session} {self.delivery_tag}"
-        return f"{said[ID]} {said.get(SUBSCRIBER, '')} {said.get(CONSUMERGROUP, '')}"
+        return (
+            f"{attributes[ID]} {attributes.get(SUBSCRIBER, '')} {attributes.get(CONSUMERGROUP, '')}"
+        )
 
     @property
     def lane(self) -> str:
-        """What it is kept in order with: its aggregate; empty where it names none."""
+        """The aggregate id, or an empty string if the message has none."""
         return self.attributes.get(SUBJECT, "")
 
     def __str__(self) -> str:
@@ -204,14 +198,7 @@ class ReceivedMessage:
 
 
 def received(message: Any, *, queue: str, session: int, is_first: bool) -> ReceivedMessage:  # noqa: ANN401
-    """Return what the client's message says.
-
-    Args:
-        message: A message of py-amqp.
-        queue: Where it came from.
-        session: Number of the connection.
-        is_first: Whether it is the first message of that connection.
-    """
+    """Convert a py-amqp message."""
     properties = message.properties
     headers = {
         text_of(name): value
@@ -231,12 +218,12 @@ def received(message: Any, *, queue: str, session: int, is_first: bool) -> Recei
         attributes=_attributes(headers, content_type),
         message_id=str(properties.get("message_id", "")),
         content_type=content_type,
-        returns=_whole_number(headers.get(_DELIVERY_COUNT)),
+        returns=_integer(headers.get(_DELIVERY_COUNT)),
     )
 
 
 def text_of(value: object) -> str:
-    """Return a header's value as text, as CloudEvents writes values of its types."""
+    """Return a header value in its CloudEvents string form."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, dt.datetime):
@@ -263,15 +250,8 @@ def _attributes(headers: Mapping[str, object], content_type: str) -> dict[str, s
     return attributes
 
 
-def _whole_number(value: object) -> int:
+def _integer(value: object) -> int:
     return value if isinstance(value, int) else 0
-
-
-# The content type is a property of its own.
-_HEADERS: Final = {name: PREFIX + name for name in ATTRIBUTES if name != DATACONTENTTYPE}
-_SDK_HEADERS: Final = {name: SDK_PREFIX + name for name in _HEADERS}
-# All headers must fit into one frame, so a long value is not sent twice.
-_MAX_COPIED_LENGTH: Final = 1024
 
 
 def outgoing(
@@ -281,14 +261,7 @@ def outgoing(
     *,
     source: str = DEFAULT_SOURCE,
 ) -> OutgoingMessage:
-    """Return the AMQP message for an event.
-
-    Args:
-        message: The event as it was stored.
-        exchange: Where it goes.
-        addressee: Whom it is for.
-        source: Who sends it.
-    """
+    """Return the AMQP message for an event."""
     attributes = attributes_of(message, addressee, source=source)
     del attributes[DATACONTENTTYPE]
     headers = {}
@@ -308,11 +281,7 @@ def outgoing(
 
 
 def event_of(message: ReceivedMessage) -> ReceivedEvent:
-    """Return what a message says of the event in it.
-
-    Raises:
-        EventDeserializationError: An attribute does not say what it should.
-    """
+    """Parse a message's attributes, or raise ``EventDeserializationError``."""
     return received_event(
         message.attributes,
         message.body,
@@ -323,7 +292,7 @@ def event_of(message: ReceivedMessage) -> ReceivedEvent:
 
 
 def _seconds(time: str | None) -> int | None:
-    """Return what AMQP's timestamp can say: whole seconds since 1970."""
+    """Return the time in whole Unix seconds, or ``None`` if AMQP cannot represent it."""
     if time is None:
         return None
     try:
@@ -333,23 +302,14 @@ def _seconds(time: str | None) -> int | None:
     return seconds if seconds >= 0 else None
 
 
-_PERSISTENT: Final = 2
-_FRAME_OVERHEAD_BYTES: Final = 8
-# Class, size of the body, property flags, length of the table, delivery mode, time.
-_FIXED_BYTES: Final = 12 + 2 + 4 + 1 + 8
-_LENGTH_BYTES: Final = 1  # in front of a short text
-_HEADER_BYTES: Final = _LENGTH_BYTES + 1 + 4  # length of the name, kind of value, its length
+def publish_content(message: OutgoingMessage, *, frame_max_bytes: int) -> Any:  # noqa: ANN401  # py-amqp is untyped
+    """Validate a message and return it in py-amqp's form.
 
-
-def publish_content(message: OutgoingMessage, *, frame_max_bytes: int) -> Any:  # noqa: ANN401  # of a library without types
-    """Return the content of ``basic.publish``.
-
-    Args:
-        message: What is to be published.
-        frame_max_bytes: Largest frame that the broker takes, as it was negotiated.
+    py-amqp does not validate, and RabbitMQ would close the connection with all in-flight messages.
 
     Raises:
-        RefusedMessageError: It does not fit into AMQP; says what.
+        RejectedMessageError: A name is too long, the headers exceed one frame, or a string cannot
+            be encoded.
     """
     _short("exchange", message.exchange)
     _short("routing key", message.routing_key)
@@ -362,10 +322,10 @@ def publish_content(message: OutgoingMessage, *, frame_max_bytes: int) -> Any:  
         + _short("type", message.type)
         + sum(_header_name(name) + len(value) for name, value in headers.items())
     )
-    room = frame_max_bytes - _FRAME_OVERHEAD_BYTES
-    if size > room:
-        raise RefusedMessageError(
-            f"headers: {size} bytes with the properties, at most {room} fit into a frame"
+    capacity = frame_max_bytes - _FRAME_OVERHEAD_BYTES
+    if size > capacity:
+        raise RejectedMessageError(
+            f"headers: {size} bytes with the properties, at most {capacity} fit into a frame"
         )
     time = {} if message.timestamp is None else {"timestamp": message.timestamp}
     return amqp.Message(
@@ -379,23 +339,23 @@ def publish_content(message: OutgoingMessage, *, frame_max_bytes: int) -> Any:  
     )
 
 
-@functools.lru_cache(maxsize=256)  # there are few, again and again
+@functools.lru_cache(maxsize=256)  # the same few values recur
 def _short(what: str, text: str) -> int:
-    """Return how many bytes a short text takes."""
+    """Return the encoded size of a short string."""
     return _LENGTH_BYTES + len(_checked(what, text))
 
 
 @functools.lru_cache(maxsize=256)
 def _header_name(name: str) -> int:
-    """Return how many bytes a header takes beside its value."""
+    """Return the encoded size of a header, excluding its value."""
     return _HEADER_BYTES + len(_checked(f"name of header {name[:40]!r}", name))
 
 
 def _checked(what: str, text: str) -> bytes:
     encoded = _encoded(what, text)
-    if len(encoded) > LONGEST_NAME_BYTES:
-        raise RefusedMessageError(
-            f"{what}: {len(encoded)} bytes, at most {LONGEST_NAME_BYTES} can be sent"
+    if len(encoded) > MAX_NAME_BYTES:
+        raise RejectedMessageError(
+            f"{what}: {len(encoded)} bytes, at most {MAX_NAME_BYTES} can be sent"
         )
     return encoded
 
@@ -404,4 +364,4 @@ def _encoded(what: str, text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise RefusedMessageError(f"{what}: cannot be written in UTF-8") from error
+        raise RejectedMessageError(f"{what}: cannot be encoded as UTF-8") from error

@@ -1,15 +1,16 @@
-"""The exchanges and queues of a service: what it publishes to, and what its group consumes.
+"""The exchanges, queues and bindings of a service.
 
-    shop-events ──shop.order.paid──▶ warehouse ──┬──▶ warehouse-1 ──▶ one consumer at a time
-    topic exchange                   exchange    └──▶ warehouse-2 ──▶ one consumer at a time
+::
 
-    warehouse-dead-letter            exchange and queue: what was given up
-    warehouse-delay-60000            exchange and queue: what is to come 60 s later ──▶ warehouse
+    shop-events ──shop.order.paid──▶ warehouse ──┬──▶ warehouse-1 ──▶ one active consumer
+    topic exchange                   exchange    └──▶ warehouse-2 ──▶ one active consumer
 
-The group's exchange is bound by the types of the events that it subscribes to. With one queue it
-passes on everything; with several it divides by the aggregate's id (a plugin that comes with
-RabbitMQ). Each queue has one active consumer, whoever else waits for it: that is what keeps the
-order of an aggregate, side by side for different ones.
+    warehouse-dead-letter            exchange and queue for dead letters
+    warehouse-delay-60000            exchange and queue for delayed copies ──60 s──▶ warehouse
+
+The group's exchange is bound to the subscribed event types. With several queues, it partitions by
+aggregate id, using RabbitMQ's consistent-hash plugin. Each queue has a single active consumer,
+which preserves the order within an aggregate.
 """
 
 import datetime as dt
@@ -30,19 +31,19 @@ NO_DELIVERY_LIMIT: Final = 1_000_000_000
 _TOPIC: Final = "topic"
 _FANOUT: Final = "fanout"
 _CONSISTENT_HASH: Final = "x-consistent-hash"
-_ONE_SHARE: Final = "1"  # how much of the hash a queue gets, beside the other ones
+_QUEUE_WEIGHT: Final = "1"  # each queue's weight in the consistent hash
 _DEAD_LETTER: Final = "-dead-letter"
 _DELAY: Final = "-delay-"
 _MILLISECOND: Final = dt.timedelta(milliseconds=1)
 
 
 class TopologyMode(enum.StrEnum):
-    """Who makes exchanges, queues and bindings.
+    """How exchanges, queues and bindings are managed.
 
     Attributes:
-        DECLARE: This service; what is there already has to be the same.
-        CHECK: Somebody else; the start fails where something is missing. Bindings are not seen.
-        TRUST: Somebody else; nothing is looked at, and the broker may be away at the start.
+        DECLARE: Create them at startup. Existing ones must have the same arguments.
+        CHECK: Fail at startup if an exchange or queue is missing. Bindings cannot be checked.
+        TRUST: Assume that they exist. The broker need not be reachable at startup.
     """
 
     DECLARE = "declare"
@@ -52,12 +53,7 @@ class TopologyMode(enum.StrEnum):
 
 @attrs.frozen
 class Binding:
-    """Which events of an exchange a group wants.
-
-    Attributes:
-        exchange: The topic exchange.
-        routing_key: Type of the event.
-    """
+    """A subscription to one event type (the routing key) on a topic exchange."""
 
     exchange: str
     routing_key: str
@@ -65,14 +61,14 @@ class Binding:
 
 @attrs.frozen(kw_only=True)
 class GroupTopology:
-    """What a consumer group has of its own.
+    """The exchanges and queues of a consumer group.
 
     Attributes:
-        group: Its name, and that of its exchange.
-        bindings: What it wants.
-        queue_count: How many queues it has.
-        queue_type: What they are: ``quorum`` or ``classic``.
-        delay: After which delayed subscribers are called; zero for never.
+        group: The name of the group and its exchange.
+        bindings: The subscribed events.
+        queue_count: The number of queues.
+        queue_type: ``quorum`` or ``classic``.
+        delay: The delay for delayed subscribers. Zero means no delay queue.
     """
 
     group: str
@@ -88,35 +84,35 @@ class GroupTopology:
 
     @property
     def dead_letter(self) -> str:
-        """Name of the exchange and of the queue for what was given up."""
+        """The name of the dead-letter exchange and queue."""
         return self.group + _DEAD_LETTER
 
     @property
     def delayed(self) -> str | None:
-        """Name of the exchange and of the queue for what is to come later, if there is a delay.
+        """The name of the delay exchange and queue, if there is a delay.
 
-        The delay is part of it: a queue cannot change, and the one of a former delay goes on.
+        It includes the delay, because a queue's TTL is immutable. An old queue keeps draining.
         """
         milliseconds = self.delay // _MILLISECOND
         return f"{self.group}{_DELAY}{milliseconds}" if milliseconds else None
 
     @property
     def own_exchanges(self) -> frozenset[str]:
-        """Names of the exchanges that are no topic exchanges."""
+        """The names of the group's exchanges, which are not topic exchanges."""
         return frozenset({self.group, self.dead_letter, self.delayed or self.group})
 
     @property
-    def strays(self) -> list[str]:
-        """Names of queues that are there if the group had another number of them.
+    def unused_queues(self) -> list[str]:
+        """The names of queues that exist only if the group once had a different queue count.
 
-        The group's exchange would go on to send events there, and nobody would consume them.
+        The group's exchange would keep routing events to them, without a consumer.
         """
         if self.queue_count == 1:
             return [f"{self.group}-1"]
         return [self.group, f"{self.group}-{self.queue_count + 1}"]
 
     def declare(self, channel: AmqpChannel, *, lift_delivery_limit: bool = False) -> list[str]:
-        """Make what is missing.
+        """Declare the exchanges, queues and bindings.
 
         Args:
             channel: An open channel.
@@ -126,7 +122,7 @@ class GroupTopology:
             The existing queues whose limit could not be lifted: queue arguments are immutable.
 
         Raises:
-            amqp.AMQPError: It is not allowed, or something is there and is different.
+            amqp.AMQPError: A permission is missing, or an object exists with other arguments.
         """
         for exchange in dict.fromkeys(binding.exchange for binding in self.bindings):
             declare_topic_exchange(channel, exchange)
@@ -141,7 +137,7 @@ class GroupTopology:
         channel.exchange_declare(self.dead_letter, _FANOUT, durable=True, auto_delete=False)
         channel.queue_bind(self.dead_letter, self.dead_letter)
         for queue in self.queues:
-            channel.queue_bind(queue, self.group, routing_key=_ONE_SHARE)
+            channel.queue_bind(queue, self.group, routing_key=_QUEUE_WEIGHT)
         self._declare_delay(channel)
         for binding in self.bindings:
             channel.exchange_bind(
@@ -150,11 +146,7 @@ class GroupTopology:
         return limited
 
     def check(self, channel: AmqpChannel) -> None:
-        """Look whether everything is there.
-
-        Raises:
-            amqp.AMQPError: Something is missing.
-        """
+        """Raise ``amqp.AMQPError`` if an exchange or queue is missing."""
         delayed = [self.delayed] if self.delayed else []
         sources = dict.fromkeys(binding.exchange for binding in self.bindings)
         for exchange in (*sources, self.group, self.dead_letter, *delayed):
@@ -181,10 +173,16 @@ class GroupTopology:
     def _queue_arguments(self) -> dict[str, dict[str, object]]:
         queues: dict[str, dict[str, object]] = {self.dead_letter: {}}
         for queue in self.queues:
-            queues[queue] = {"x-single-active-consumer": True, **self._dying_to(self.dead_letter)}
+            queues[queue] = {
+                "x-single-active-consumer": True,
+                **self._dead_letter_to(self.dead_letter),
+            }
         if self.delayed is not None:
             milliseconds = self.delay // _MILLISECOND
-            queues[self.delayed] = {"x-message-ttl": milliseconds, **self._dying_to(self.group)}
+            queues[self.delayed] = {
+                "x-message-ttl": milliseconds,
+                **self._dead_letter_to(self.group),
+            }
         return queues
 
     def _declare_unlimited(
@@ -199,7 +197,7 @@ class GroupTopology:
         spare.close()
         return True
 
-    def _dying_to(self, exchange: str) -> dict[str, object]:
+    def _dead_letter_to(self, exchange: str) -> dict[str, object]:
         arguments: dict[str, object] = {"x-dead-letter-exchange": exchange}
         if self.queue_type == "quorum":
             arguments["x-dead-letter-strategy"] = "at-least-once"
@@ -212,14 +210,14 @@ class GroupTopology:
             auto_delete=False,
             arguments={
                 "x-queue-type": self.queue_type,
-                "x-overflow": "reject-publish",  # where a policy limits it: a no, not a loss
+                "x-overflow": "reject-publish",  # at a length limit, nack instead of dropping
                 **arguments,
             },
         )
 
 
 def declare_topic_exchange(channel: AmqpChannel, name: str) -> None:
-    """Make a topic exchange unless it is there, without waiting: if not, the channel is closed."""
+    """Declare a topic exchange without waiting. A failure closes the channel."""
     channel.exchange_declare(name, _TOPIC, durable=True, auto_delete=False, nowait=True)
 
 

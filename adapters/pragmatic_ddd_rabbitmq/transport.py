@@ -1,23 +1,8 @@
-"""The connection below py-amqp: frames out of and into a socket, without blocking unless asked to.
+"""A buffered, non-blocking transport for py-amqp, and the subclasses that use it.
 
-    py-amqp ──write──▶ outgoing bytes ──flush──▶ socket ──receive──▶ incoming bytes ──read_frame──▶
-
-py-amqp's own transport asks the system three times for each frame that it reads, once for each
-that it writes, and cannot wait for a socket and for something else. With this one hundreds of
-messages leave in one call; what cannot leave yet stays here, whole, so that a broker that stops
-reading costs no connection; and a wait ends at a deadline, or when another thread wakes it.
-
-A socket to the broker: connected to the first address that answers, encrypted where asked for.
-
-Afterwards it does not block; until then everything ends at a deadline, but the resolving of names.
-
-Properties of a message that py-amqp cannot read, replaced by the news of it.
-
-header frame    class, size of the body, properties ──▶ class, size of the body, one header: why
-
-Any client may publish them: a time in milliseconds where AMQP has seconds, a text that is not
-UTF-8. Their message would come again on each new connection, and end it again. With properties
-that can be read it is received like any other, and what is behind it comes, too.
+py-amqp's transport makes three system calls per frame read and one per frame written, and cannot be
+woken. This one sends hundreds of messages per call, buffers while the broker is not reading, and
+stops waiting at a deadline or when another thread wakes it.
 """
 
 import contextlib
@@ -37,27 +22,56 @@ from amqp.serialization import decode_properties_basic, dumps
 
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
 
+_PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
+_FRAME_HEAD: Final = struct.Struct(">BHI")  # type, channel, size
+_FRAME_END: Final = 0xCE
+_CHUNK_BYTES: Final = 256 * 1024
+_DISCARD: Final = struct.pack("ii", 1, 0)  # SO_LINGER: discard unsent data on close
+_WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+Frame = tuple[int, int, bytes]
+
+UNREADABLE: Final = "unreadable_properties"  # the header that holds the decoding error
+
+METHOD_FRAME: Final = 1
+HEADER_FRAME: Final = 2
+_DELIVER: Final = struct.pack(">HH", 60, 60)  # basic.deliver
+_TAG_AND_FLAG_BYTES: Final = 9  # delivery tag and redelivered
+_PROPERTIES_BEGIN: Final = 12  # behind the class and the size of the body
+_HEADERS_ALONE: Final = struct.pack(">H", 1 << 13)
+
+# The exceptions of py-amqp for undecodable bytes.
+DECODING_ERRORS: Final = (
+    ArithmeticError,
+    FrameSyntaxError,
+    LookupError,
+    OSError,
+    RecursionError,
+    ValueError,
+    struct.error,
+)
+
+_NEGOTIATED: Final = {
+    "connection.blocked": True,
+    "consumer_cancel_notify": True,
+    "authentication_failure_close": True,
+}
+
 
 def connected_socket(
     host: str, port: int, *, encryption: ssl.SSLContext | None, deadline: float
 ) -> socket.socket:
-    """Return a socket that does not block.
-
-    Args:
-        host: Name or address.
-        port: Where it listens.
-        encryption: For TLS; ``None`` for none.
-        deadline: Reading of the monotonic clock until which it has to be connected.
+    """Return a non-blocking socket to the first reachable address of the host.
 
     Raises:
-        OSError: It cannot be, or not until the deadline.
+        OSError: Connecting failed or missed the deadline, which does not limit DNS resolution.
     """
     plain = _plain_socket(host, port, deadline)
     if encryption is None:
         return plain
     encrypted = encryption.wrap_socket(plain, server_hostname=host, do_handshake_on_connect=False)
     try:
-        _shake_hands(encrypted, deadline)
+        _tls_handshake(encrypted, deadline)
     except BaseException:
         encrypted.close()
         raise
@@ -65,17 +79,10 @@ def connected_socket(
 
 
 def seconds_left(deadline: float) -> float:
-    """Return how long there is to wait.
-
-    Args:
-        deadline: Reading of the monotonic clock.
-
-    Raises:
-        TimeoutError: It has passed.
-    """
+    """Return the seconds until the deadline, or raise ``TimeoutError`` if it has passed."""
     left = deadline - time.monotonic()
     if left <= 0:
-        raise TimeoutError("no answer in time")
+        raise TimeoutError("timed out")
     return left
 
 
@@ -93,20 +100,20 @@ def _plain_socket(host: str, port: int, deadline: float) -> socket.socket:
 def _socket_to(
     family: int, kind: int, protocol: int, address: object, deadline: float
 ) -> socket.socket:
-    made = socket.socket(family, kind, protocol)
+    opened = socket.socket(family, kind, protocol)
     try:
-        made.settimeout(seconds_left(deadline))
-        made.connect(address)  # type: ignore[arg-type]  # as getaddrinfo gave it
-        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        made.settimeout(0)
+        opened.settimeout(seconds_left(deadline))
+        opened.connect(address)  # type: ignore[arg-type]  # as getaddrinfo gave it
+        opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        opened.settimeout(0)
     except BaseException:
-        made.close()
+        opened.close()
         raise
-    return made
+    return opened
 
 
-def _shake_hands(encrypted: ssl.SSLSocket, deadline: float) -> None:
+def _tls_handshake(encrypted: ssl.SSLSocket, deadline: float) -> None:
     while True:
         poll = select.poll()
         try:
@@ -120,30 +127,18 @@ def _shake_hands(encrypted: ssl.SSLSocket, deadline: float) -> None:
         poll.poll(seconds_left(deadline) * 1000)
 
 
-_PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
-_FRAME_HEAD: Final = struct.Struct(">BHI")  # type, channel, size
-_FRAME_END: Final = 0xCE
-_PIECE_BYTES: Final = 256 * 1024
-_DISCARD: Final = struct.pack("ii", 1, 0)  # SO_LINGER: what has not left is not to leave
-_NOTHING_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-
-Frame = tuple[int, int, bytes]
-
-
 @attrs.define(eq=False, kw_only=True)
 class FrameTransport:
-    """What py-amqp's ``Connection`` reads from and writes to.
-
-    One thread at a time may use it; beside it, others may ``wait`` and ``wake``.
+    """The transport of a py-amqp ``Connection``. Only ``wait`` and ``wake`` are thread-safe.
 
     Attributes:
-        host: Where the broker is.
-        port: Its port.
-        encryption: For TLS; ``None`` for none.
-        deadline: Reading of the monotonic clock until which ``connect`` and ``read_frame`` wait.
-        connected: Whether it can be used; py-amqp asks.
-        last_received: Reading of the monotonic clock when something came.
-        last_sent: The same, when something left.
+        host: The broker's host.
+        port: The broker's port.
+        encryption: The TLS context, if any.
+        deadline: The deadline of ``connect`` and ``read_frame``.
+        connected: Whether the socket is open. Read by py-amqp.
+        last_received: When data was last received, on the monotonic clock.
+        last_sent: When data was last sent, on the monotonic clock.
     """
 
     host: str
@@ -163,15 +158,15 @@ class FrameTransport:
 
     @property
     def unsent_bytes(self) -> int:
-        """How much has not left yet."""
+        """The size of the write buffer."""
         return len(self._outgoing)
 
     def connect(self) -> None:
-        """Connect, once, and begin the protocol.
+        """Connect and buffer the protocol header.
 
         Raises:
-            OSError: It cannot, not until the deadline, or not again: py-amqp would reconnect by
-                itself, to a channel that confirms nothing.
+            OSError: Connecting failed, or this is a second call. py-amqp would otherwise
+                reconnect automatically, without publisher confirms.
         """
         if self.last_received:
             raise OSError("the connection is closed")
@@ -187,39 +182,35 @@ class FrameTransport:
         self._outgoing += _PROTOCOL_HEADER
 
     def write(self, data: bytes | memoryview) -> None:
-        """Take bytes of whole frames; ``flush`` sends them.
-
-        Raises:
-            OSError: It is closed.
-        """
+        """Buffer whole frames for ``flush``, or raise ``OSError`` if the socket is closed."""
         if not self.connected:
             raise OSError("the connection is closed")
         self._outgoing += data
 
     def flush(self) -> None:
-        """Send what can leave now.
+        """Send as much buffered data as possible without blocking.
 
         Raises:
             OSError: The connection is lost.
         """
         while self._outgoing:
-            with memoryview(self._outgoing) as whole, whole[:_PIECE_BYTES] as piece:
+            with memoryview(self._outgoing) as whole, whole[:_CHUNK_BYTES] as piece:
                 try:
                     count = self._open_socket().send(piece)
-                except _NOTHING_NOW:
+                except _WOULD_BLOCK:
                     return
             del self._outgoing[:count]
             self.last_sent = time.monotonic()
 
     def receive(self) -> bool:
-        """Take what has come, and say whether something has.
+        """Read available data, and return whether there was any.
 
         Raises:
             OSError: The connection is lost, or the broker has closed it.
         """
         try:
-            piece = self._open_socket().recv(_PIECE_BYTES)
-        except _NOTHING_NOW:
+            piece = self._open_socket().recv(_CHUNK_BYTES)
+        except _WOULD_BLOCK:
             return False
         if not piece:
             raise OSError("RabbitMQ has closed the connection")
@@ -230,14 +221,14 @@ class FrameTransport:
         return True
 
     def has_frame(self) -> bool:
-        """Say whether ``read_frame`` would return at once."""
+        """Return whether a complete frame is buffered."""
         return self._frame_size() is not None
 
     def read_frame(self) -> Frame:
-        """Return the next frame: its type, its channel, its payload. Sends and waits for it.
+        """Flush, wait for the next frame, and return its type, channel and payload.
 
         Raises:
-            TimeoutError: None has come until the deadline.
+            TimeoutError: The deadline passed.
             OSError: The connection is lost.
         """
         while (size := self._frame_size()) is None:
@@ -249,16 +240,12 @@ class FrameTransport:
         end = begin + size
         payload = bytes(self._incoming[begin:end])
         if self._incoming[end] != _FRAME_END:
-            raise OSError("what has come is no AMQP")
+            raise OSError("received an invalid AMQP frame; check the host and port")
         self._start = end + 1
         return kind, channel, payload
 
     def wait(self, timeout: float) -> None:
-        """Wait until something can be received or sent, or somebody calls ``wake``.
-
-        Args:
-            timeout: How long, in seconds.
-        """
+        """Wait up to ``timeout`` seconds until the socket is ready or ``wake`` is called."""
         opened, wake_up = self._socket, self._wake_up
         if opened is None or wake_up is None or timeout <= 0:
             return
@@ -273,32 +260,32 @@ class FrameTransport:
                 pass
 
     def wake(self) -> None:
-        """Have a ``wait`` in another thread end."""
+        """Interrupt a ``wait`` in another thread."""
         if self._wake_up is not None:
-            with contextlib.suppress(OSError):  # full, so that it will wake, or closed
+            with contextlib.suppress(OSError):  # already signalled, or closed
                 self._wake_up[1].send(b"\0")
 
     @contextlib.contextmanager
     def having_timeout(self, _: float | None) -> Iterator[None]:
-        """Do nothing: py-amqp asks for it before each read, and here a deadline is set."""
+        """Do nothing. py-amqp calls this before each read, but ``deadline`` applies instead."""
         yield
 
     def close(self) -> None:
-        """Close it; py-amqp calls this once both sides have said goodbye."""
+        """Close the socket. py-amqp calls this after the closing handshake."""
         with contextlib.suppress(OSError):
             self.flush()
-        self._let_go()
+        self._close_sockets()
 
     def abort(self) -> None:
-        """Close it so that nothing more leaves: not even what the system has taken already."""
+        """Close the socket and discard unsent data, including the kernel's buffer."""
         self._outgoing = bytearray()  # not cleared: a signal handler may be in the midst of a send
         if self._socket is not None:
             with contextlib.suppress(OSError):
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _DISCARD)
-        self._let_go()
+        self._close_sockets()
 
     def _frame_size(self) -> int | None:
-        """Return the size of the next frame's payload, if the frame is there as a whole."""
+        """Return the size of the next frame's payload, if the frame is complete."""
         available = len(self._incoming) - self._start - _FRAME_HEAD.size - 1
         if available < 0:
             return None
@@ -310,7 +297,7 @@ class FrameTransport:
             raise OSError("the connection is closed")
         return self._socket
 
-    def _let_go(self) -> None:
+    def _close_sockets(self) -> None:
         self.connected = False
         self.wake()
         closed, self._socket = self._socket, None
@@ -321,32 +308,12 @@ class FrameTransport:
                     each.close()
 
 
-UNREADABLE: Final = "unreadable_properties"  # name of the header that says why
-
-METHOD_FRAME: Final = 1
-HEADER_FRAME: Final = 2
-_DELIVER: Final = struct.pack(">HH", 60, 60)  # basic.deliver
-_TAG_AND_FLAG_BYTES: Final = 9  # delivery tag and redelivered
-_PROPERTIES_BEGIN: Final = 12  # behind the class and the size of the body
-_HEADERS_ALONE: Final = struct.pack(">H", 1 << 13)
-
-# What py-amqp raises over bytes that it cannot read.
-DECODING_ERRORS: Final = (
-    ArithmeticError,
-    FrameSyntaxError,
-    LookupError,
-    OSError,
-    RecursionError,
-    ValueError,
-    struct.error,
-)
-
-
 def readable(payload: bytes) -> bytes | None:
-    """Return a header frame that can be read in place of one that cannot; ``None`` if it can.
+    """Return a replacement for an undecodable header frame, or ``None`` if it is valid.
 
-    Args:
-        payload: Of a frame of type ``HEADER_FRAME``.
+    Any client can publish such properties, for example a timestamp in milliseconds. The message
+    would break each new connection. Its replacement has one header, with the error, so that it can
+    be dead-lettered.
     """
     try:
         decode_properties_basic(payload, _PROPERTIES_BEGIN)
@@ -370,15 +337,8 @@ def with_readable_routing_key(payload: bytes) -> bytes:
     return payload[:key] + payload[key:].decode(errors="surrogateescape").encode(errors="replace")
 
 
-_NEGOTIATED: Final = {
-    "connection.blocked": True,
-    "consumer_cancel_notify": True,
-    "authentication_failure_close": True,
-}
-
-
 class AmqpChannel(amqp.Channel):  # type: ignore[misc]  # the library has no types
-    """A channel. Its messages keep their bytes, whatever encoding they claim."""
+    """A channel that does not decode message bodies."""
 
     def __init__(
         self, connection: "AmqpConnection", channel_id: int | None = None, **_: object
@@ -386,9 +346,9 @@ class AmqpChannel(amqp.Channel):  # type: ignore[misc]  # the library has no typ
         super().__init__(connection, channel_id, auto_decode=False)
 
     def publish(self, exchange: str, routing_key: str, content: amqp.Message) -> None:
-        """Write a message that comes back where no queue is bound for it; ``flush`` sends it.
+        """Buffer a message with the ``mandatory`` flag. ``flush`` sends it.
 
-        The library's own method would look for what has come, before each.
+        py-amqp's ``basic_publish`` would read from the socket before each message.
 
         Raises:
             OSError: The channel is closed.
@@ -401,16 +361,15 @@ class AmqpChannel(amqp.Channel):  # type: ignore[misc]  # the library has no typ
             raise OSError(str(error)) from error
 
     def _do_revive(self) -> None:
-        """Stay closed. A revived one confirms nothing, and nobody would know what was lost."""
+        """Stay closed. A reopened channel is not in confirm mode, so losses would be silent."""
 
 
 class AmqpConnection(amqp.Connection):  # type: ignore[misc]  # the library has no types
     """A connection over a ``FrameTransport``.
 
     Attributes:
-        reason_of_block: Why the broker takes no more messages; ``None`` while it takes them.
-        takes_since: Reading of the monotonic clock when it began to take them; infinity while
-            it does not.
+        blocked_reason: Why the broker has blocked publishing, or ``None``.
+        unblocked_at: When publishing was last unblocked, or infinity while it is blocked.
     """
 
     Channel = AmqpChannel
@@ -431,17 +390,17 @@ class AmqpConnection(amqp.Connection):  # type: ignore[misc]  # the library has 
             on_unblocked=self._unblock,
         )
         self.frame_transport = transport
-        self.reason_of_block: str | None = None
-        self.takes_since = 0.0
+        self.blocked_reason: str | None = None
+        self.unblocked_at = 0.0
 
     def Transport(self, *_: object, **__: object) -> FrameTransport:  # noqa: N802  # the library's
-        """Return what it reads from and writes to; the library asks for it once."""
+        """Return the transport. py-amqp calls this once."""
         return self.frame_transport
 
     def blocking_read(self, timeout: float | None = None) -> object:
-        """Take the next frame; return something true at the end of a method.
+        """Process one frame, and return a true value if it completes a method.
 
-        The transport's deadline ends it, whatever ``timeout`` says.
+        The transport's deadline applies instead of ``timeout``.
         """
         kind, channel, payload = self.frame_transport.read_frame()
         if kind == METHOD_FRAME:
@@ -455,9 +414,9 @@ class AmqpConnection(amqp.Connection):  # type: ignore[misc]  # the library has 
             return self.on_inbound_frame((kind, channel, replacement))
 
     def _block(self, reason: str) -> None:
-        self.reason_of_block = reason
-        self.takes_since = math.inf
+        self.blocked_reason = reason
+        self.unblocked_at = math.inf
 
     def _unblock(self) -> None:
-        self.reason_of_block = None
-        self.takes_since = time.monotonic()
+        self.blocked_reason = None
+        self.unblocked_at = time.monotonic()

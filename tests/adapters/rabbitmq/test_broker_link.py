@@ -25,7 +25,7 @@ def link() -> Iterator[BrokerLink]:
 def test_what_came_together_with_an_answer_is_seen_in_the_next_turn(link: BrokerLink) -> None:
     link.transport._incoming += _BLOCKED
 
-    link.turn()
+    link.poll()
 
-    assert link.reason_of_block is not None
+    assert link.blocked_reason is not None
     assert link.failure is None

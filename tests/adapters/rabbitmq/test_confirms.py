@@ -29,8 +29,8 @@ def test_each_message_has_its_own_confirmation() -> None:
 
     confirms.acked(2, False)
 
-    assert second.answer == Confirmation(2, "shop 1")
-    assert first.answer is None
+    assert second.result == Confirmation(2, "shop 1")
+    assert first.result is None
     assert len(confirms) == 1
 
 
@@ -40,7 +40,7 @@ def test_one_confirmation_may_be_for_all_up_to_it() -> None:
 
     confirms.acked(3, True)
 
-    answers = [publication.answer for publication in publications]
+    answers = [publication.result for publication in publications]
     assert answers == [*(Confirmation(tag, "shop 1") for tag in (1, 2, 3)), None]
 
 
@@ -51,9 +51,9 @@ def test_a_returned_message_is_not_confirmed_though_the_broker_confirms_it() -> 
     confirms.returned(second.identity, "NO_ROUTE")
     confirms.acked(2, True)
 
-    assert isinstance(first.answer, Confirmation)
-    assert isinstance(second.answer, UndeliverableError)
-    assert str(second.answer) == (
+    assert isinstance(first.result, Confirmation)
+    assert isinstance(second.result, UndeliverableError)
+    assert str(second.result) == (
         "returned, NO_ROUTE: no queue is bound to exchange 'shop-events' for routing key "
         "'shop.order.paid'; subscribe to it, or bind a queue"
     )
@@ -69,7 +69,7 @@ def test_a_return_is_forgotten_with_its_message() -> None:
 
     confirms.acked(2, False)
 
-    assert isinstance(again.answer, Confirmation)
+    assert isinstance(again.result, Confirmation)
 
 
 def test_no_is_no_confirmation() -> None:
@@ -79,7 +79,7 @@ def test_no_is_no_confirmation() -> None:
     confirms.nacked(2, True)
 
     for publication in (first, second):
-        assert isinstance(publication.answer, NotConfirmedError)
+        assert isinstance(publication.result, NotConfirmedError)
 
 
 def test_what_is_not_under_way_changes_nothing() -> None:
@@ -96,10 +96,10 @@ def test_the_next_try_finds_the_one_under_way() -> None:
     confirms = Confirms("shop 1")
     (first,) = _sent(confirms, 1)
 
-    assert confirms.earlier_try(_publication("event-0").identity) is first
-    assert confirms.earlier_try(_publication("event-1").identity) is None
+    assert confirms.earlier_attempt(_publication("event-0").identity) is first
+    assert confirms.earlier_attempt(_publication("event-1").identity) is None
     for_one = a_message(message_id="event-0", headers={"cloudEvents_subscriber": "mail"})
-    assert confirms.earlier_try(for_one.identity) is None
+    assert confirms.earlier_attempt(for_one.identity) is None
 
 
 def test_a_confirmation_that_comes_too_late_is_for_the_next_try_alone() -> None:
@@ -109,9 +109,9 @@ def test_a_confirmation_that_comes_too_late_is_for_the_next_try_alone() -> None:
 
     confirms.acked(2, True)
 
-    assert confirms.earlier_try(late.identity) is late
-    assert confirms.earlier_try(late.identity) is None
-    assert confirms.earlier_try(in_time.identity) is None
+    assert confirms.earlier_attempt(late.identity) is late
+    assert confirms.earlier_attempt(late.identity) is None
+    assert confirms.earlier_attempt(in_time.identity) is None
 
 
 def test_a_refusal_that_comes_too_late_is_forgotten() -> None:
@@ -121,13 +121,13 @@ def test_a_refusal_that_comes_too_late_is_forgotten() -> None:
 
     confirms.nacked(1, False)
 
-    assert confirms.earlier_try(late.identity) is None
+    assert confirms.earlier_attempt(late.identity) is None
 
 
 def test_late_confirmations_are_kept_for_a_while_and_not_without_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(confirms_module, "_MOST_LATE", 2)
+    monkeypatch.setattr(confirms_module, "_MAX_LATE_CONFIRMATIONS", 2)
     confirms = Confirms("shop 1")
     publications = _sent(confirms, 3)
     for publication in publications:
@@ -135,10 +135,10 @@ def test_late_confirmations_are_kept_for_a_while_and_not_without_end(
 
     confirms.acked(3, True)
 
-    kept = [confirms.earlier_try(each.identity) for each in publications[:2]]
+    kept = [confirms.earlier_attempt(each.identity) for each in publications[:2]]
     assert kept == [None, publications[1]]
     monkeypatch.setattr(confirms_module, "_LATE_SECONDS", 0.0)
-    assert confirms.earlier_try(publications[2].identity) is None
+    assert confirms.earlier_attempt(publications[2].identity) is None
 
 
 def test_who_waits_is_woken_by_the_last_answer() -> None:
@@ -160,11 +160,11 @@ def test_who_waits_is_woken_by_the_last_answer() -> None:
 
 def test_the_oldest_without_an_answer_says_since_when_answers_are_awaited() -> None:
     confirms = Confirms("shop 1")
-    assert confirms.waits_since() == math.inf
+    assert confirms.oldest_sent_at() == math.inf
     first, second = _sent(confirms, 2)
 
-    assert confirms.waits_since() == first.sent_at
+    assert confirms.oldest_sent_at() == first.sent_at
     confirms.acked(1, False)
-    assert confirms.waits_since() == second.sent_at
+    assert confirms.oldest_sent_at() == second.sent_at
     confirms.acked(2, False)
-    assert confirms.waits_since() == math.inf
+    assert confirms.oldest_sent_at() == math.inf

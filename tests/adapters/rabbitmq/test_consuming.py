@@ -46,15 +46,15 @@ class Warehouse:
     overlaps: list[str] = attrs.field(factory=list)
     failing: dict[tuple[str, int], int] = attrs.field(factory=dict)
     gates: dict[tuple[str, int], threading.Event] = attrs.field(factory=dict)
-    _in_hand: set[str] = attrs.field(factory=set)
+    _active: set[str] = attrs.field(factory=set)
     _lock: threading.Lock = attrs.field(factory=threading.Lock)
 
     def handle(self, event: OrderPaid) -> None:
         key = event.aggregate_id, event.total
         with self._lock:
-            if event.aggregate_id in self._in_hand:
+            if event.aggregate_id in self._active:
                 self.overlaps.append(f"{key}")
-            self._in_hand.add(event.aggregate_id)
+            self._active.add(event.aggregate_id)
             self.begun.append(key)
         try:
             if key in self.gates:
@@ -66,7 +66,7 @@ class Warehouse:
                 self.done.append(key)
         finally:
             with self._lock:
-                self._in_hand.discard(event.aggregate_id)
+                self._active.discard(event.aggregate_id)
 
     def numbers(self, of: str) -> list[int]:
         return [number for aggregate, number in self.done if aggregate == of]

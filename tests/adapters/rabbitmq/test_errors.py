@@ -15,11 +15,11 @@ from pragmatic_ddd_rabbitmq.errors import (
     LinkLostError,
     NotConfirmedError,
     NotConnectedError,
-    RefusedMessageError,
+    RejectedMessageError,
     SendError,
     UndeliverableError,
     link_lost,
-    refusal,
+    rejection,
     translated,
 )
 
@@ -27,7 +27,7 @@ from pragmatic_ddd_rabbitmq.errors import (
 @pytest.mark.parametrize(
     ("error", "expected", "retryable"),
     [
-        (RefusedMessageError("too large"), EventRejectedError, False),
+        (RejectedMessageError("too large"), EventRejectedError, False),
         (UndeliverableError("no queue"), EventPublishError, True),
         (NotConnectedError("away"), BrokerUnavailableError, True),
         (NotConfirmedError("no answer"), EventUnconfirmedError, True),
@@ -46,14 +46,17 @@ def test_each_error_of_sending_is_one_of_the_port(
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
-        (amqp.PreconditionFailed("message size 9 is larger than 8"), RefusedMessageError),
-        (amqp.ContentTooLarge("too large"), RefusedMessageError),
+        (amqp.PreconditionFailed("message size 9 is larger than 8"), RejectedMessageError),
+        (amqp.ContentTooLarge("too large"), RejectedMessageError),
         (amqp.NotFound("NOT_FOUND - no exchange"), UndeliverableError),
         (amqp.AccessRefused("ACCESS_REFUSED - write access"), UndeliverableError),
         (amqp.FrameError("FRAME_ERROR"), UndeliverableError),
         (amqp.InternalError("INTERNAL_ERROR"), NotConfirmedError),
         (amqp.PreconditionFailed("inequivalent arg 'type'", (40, 10)), UndeliverableError),
-        (amqp.PreconditionFailed("message size 9 is larger than 8", (60, 40)), RefusedMessageError),
+        (
+            amqp.PreconditionFailed("message size 9 is larger than 8", (60, 40)),
+            RejectedMessageError,
+        ),
         (amqp.ConnectionForced("CONNECTION_FORCED - shutdown"), NotConnectedError),
         (ConnectionResetError("reset by peer"), NotConnectedError),
         (TimeoutError(), NotConnectedError),
@@ -65,8 +68,8 @@ def test_what_closes_a_connection_says_something_of_the_message(
 ) -> None:
     lost = link_lost(error)
 
-    assert type(refusal(lost)) is expected
-    assert lost.is_a_refusal is (expected is not NotConnectedError)
+    assert type(rejection(lost)) is expected
+    assert lost.is_rejection is (expected is not NotConnectedError)
     assert str(lost)
 
 

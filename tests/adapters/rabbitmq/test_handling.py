@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.events import Failure, Redeliveries
-from pragmatic_ddd_rabbitmq.consumer import Handling, ReturnedTooOftenError
+from pragmatic_ddd_rabbitmq.consumer import MessageHandler, ReturnedTooOftenError
 from pragmatic_ddd_rabbitmq.errors import NotConfirmedError, NotConnectedError, UndeliverableError
 from pragmatic_ddd_rabbitmq.messages import ReceivedMessage
 
@@ -38,8 +38,8 @@ class _Desk:
         self.letters.append((message, failure.error, failure.attempts))
 
 
-def a_handling(desk: _Desk, *, max_attempts: int = 3) -> Handling:
-    return Handling(
+def a_handling(desk: _Desk, *, max_attempts: int = 3) -> MessageHandler:
+    return MessageHandler(
         handle=desk.handle,
         bury=desk.bury,
         is_final=lambda error: isinstance(error, _UselessError),
@@ -64,7 +64,7 @@ def a_received(*, returns: int = 0, is_first: bool = False) -> ReceivedMessage:
 def test_what_succeeds_is_done_with() -> None:
     desk = _Desk()
 
-    assert a_handling(desk).rest_after(a_received()) is None
+    assert a_handling(desk).attempt(a_received()) is None
     assert desk.tries == [False]
 
 
@@ -75,10 +75,10 @@ def test_what_fails_rests_longer_each_time_and_then_dies() -> None:
 
     rests = []
     for _ in range(2):
-        until = handling.rest_after(message)
+        until = handling.attempt(message)
         assert until is not None
         rests.append(until - time.monotonic())
-    assert handling.rest_after(message) is None
+    assert handling.attempt(message) is None
 
     assert 0 < rests[0] <= 0.1 < rests[1] <= 0.2
     assert desk.tries == [False, False, True]
@@ -89,7 +89,7 @@ def test_what_fails_rests_longer_each_time_and_then_dies() -> None:
 def test_what_no_try_can_mend_dies_at_once() -> None:
     desk = _Desk([_UselessError("broken")])
 
-    assert a_handling(desk).rest_after(a_received()) is None
+    assert a_handling(desk).attempt(a_received()) is None
     assert len(desk.letters) == 1
 
 
@@ -97,16 +97,16 @@ def test_what_no_try_can_mend_dies_at_once() -> None:
 def test_a_handler_cannot_end_its_thread(error: BaseException) -> None:
     desk = _Desk([error])
 
-    assert a_handling(desk).rest_after(a_received()) is not None
+    assert a_handling(desk).attempt(a_received()) is not None
 
 
 def test_a_dead_letter_that_cannot_be_sent_is_sent_later_and_handled_no_more() -> None:
     desk = _Desk([_UselessError("broken")], burying=[NotConnectedError("away")])
     handling = a_handling(desk)
 
-    assert handling.rest_after(a_received()) is not None
+    assert handling.attempt(a_received()) is not None
     assert not desk.letters
-    assert handling.rest_after(a_received()) is None
+    assert handling.attempt(a_received()) is None
     assert len(desk.letters) == 1
     assert len(desk.tries) == 1
 
@@ -119,8 +119,8 @@ def test_a_copy_for_later_that_is_not_sent_costs_no_try(error: Exception) -> Non
     handling = a_handling(desk, max_attempts=2)
 
     for _ in range(5):
-        assert handling.rest_after(a_received()) is not None
-    assert handling.rest_after(a_received()) is None
+        assert handling.attempt(a_received()) is not None
+    assert handling.attempt(a_received()) is None
     assert desk.tries == [False] * 6
     assert not desk.letters
 
@@ -128,9 +128,9 @@ def test_a_copy_for_later_that_is_not_sent_costs_no_try(error: Exception) -> Non
 def test_who_names_no_aggregate_is_handled_alone() -> None:
     handling = a_handling(_Desk())
 
-    assert handling.is_alone(attrs.evolve(a_received(), attributes={"id": "e-1"}))
-    assert not handling.is_alone(a_received())
-    assert handling.is_alone(a_received(returns=3))
+    assert handling.is_exclusive(attrs.evolve(a_received(), attributes={"id": "e-1"}))
+    assert not handling.is_exclusive(a_received())
+    assert handling.is_exclusive(a_received(returns=3))
 
 
 def test_who_came_back_too_often_has_a_last_try() -> None:
@@ -140,7 +140,7 @@ def test_who_came_back_too_often_has_a_last_try() -> None:
 
     assert not handling.is_suspect(a_received(returns=2))
     assert handling.is_suspect(message)
-    assert handling.rest_after(message) is None
+    assert handling.attempt(message) is None
     assert desk.tries == [True]
     assert len(desk.letters) == 1
 
@@ -148,7 +148,7 @@ def test_who_came_back_too_often_has_a_last_try() -> None:
 def test_who_comes_back_even_so_and_first_is_given_up_untried() -> None:
     desk = _Desk()
 
-    assert a_handling(desk).rest_after(a_received(returns=4, is_first=True)) is None
+    assert a_handling(desk).attempt(a_received(returns=4, is_first=True)) is None
     assert not desk.tries
     ((_, error, _),) = desk.letters
     assert isinstance(error, ReturnedTooOftenError)
@@ -158,7 +158,7 @@ def test_who_comes_back_even_so_and_first_is_given_up_untried() -> None:
 def test_who_came_back_with_it_has_its_try() -> None:
     desk = _Desk()
 
-    assert a_handling(desk).rest_after(a_received(returns=4, is_first=False)) is None
+    assert a_handling(desk).attempt(a_received(returns=4, is_first=False)) is None
     assert desk.tries == [True]
     assert not desk.letters
 
@@ -174,5 +174,5 @@ def test_whatever_goes_wrong_nothing_is_lost(
     monkeypatch.setattr(ReceivedMessage, "key", property(broken))
 
     with caplog.at_level(logging.ERROR):
-        assert a_handling(_Desk()).rest_after(a_received()) is not None
+        assert a_handling(_Desk()).attempt(a_received()) is not None
     assert "no key" in caplog.text

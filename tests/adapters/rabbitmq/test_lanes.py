@@ -24,7 +24,7 @@ def a_received(of: str, tag: int, *, returns: int = 0) -> ReceivedMessage:
 
 
 def some_lanes() -> Lanes:
-    return Lanes(is_alone=lambda message: message.returns > 0)
+    return Lanes(is_exclusive=lambda message: message.returns > 0)
 
 
 def taken(lanes: Lanes) -> ReceivedMessage:

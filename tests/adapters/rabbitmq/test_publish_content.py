@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from pragmatic_ddd_rabbitmq.errors import RefusedMessageError
+from pragmatic_ddd_rabbitmq.errors import RejectedMessageError
 from pragmatic_ddd_rabbitmq.messages import OutgoingMessage, publish_content
 from tests.adapters.rabbitmq.shop import a_message
 
@@ -51,7 +51,7 @@ def test_the_largest_headers_that_are_taken_fill_a_frame() -> None:
     largest = _content(a_message(message_id="e", headers={"a": "x" * room}, timestamp=1))
 
     assert head + len(largest._serialize_properties()) == _FRAME_MAX - 8
-    with pytest.raises(RefusedMessageError, match="fit into a frame"):
+    with pytest.raises(RejectedMessageError, match="fit into a frame"):
         _content(a_message(message_id="e", headers={"a": "x" * (room + 1)}, timestamp=1))
 
 
@@ -69,5 +69,5 @@ def test_the_largest_headers_that_are_taken_fill_a_frame() -> None:
     ],
 )
 def test_what_does_not_fit_into_amqp_is_refused(changes: dict[str, Any], rule: str) -> None:
-    with pytest.raises(RefusedMessageError, match=rule):
+    with pytest.raises(RejectedMessageError, match=rule):
         _content(a_message(**changes))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import attrs
 
-_PIECE_BYTES = 65_536
+_CHUNK_BYTES = 65_536
 _TIMEOUT_SECONDS = 5.0
 
 
@@ -84,7 +84,7 @@ def _pass_on(encrypted: ssl.SSLSocket, plain: socket.socket) -> None:
                 source, target = key.fileobj, key.data
                 assert isinstance(source, socket.socket)
                 while True:
-                    piece = source.recv(_PIECE_BYTES)
+                    piece = source.recv(_CHUNK_BYTES)
                     if not piece:
                         return
                     target.sendall(piece)
