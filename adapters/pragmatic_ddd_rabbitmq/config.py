@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import check_type, of_type, safe_repr
+from pragmatic_ddd.application.arguments import between, check_type, of_type, safe_repr
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.events import Durability
@@ -133,18 +133,10 @@ class RabbitMqConfig:
     topology: TopologyMode = attrs.field(
         default=TopologyMode.DECLARE, validator=of_type(TopologyMode)
     )
-    queues: int = attrs.field(
-        default=1, validator=[of_type(int), validators.ge(1), validators.le(256)]
-    )
-    prefetch: int = attrs.field(
-        default=64, validator=[of_type(int), validators.ge(1), validators.le(2000)]
-    )
-    consumer_threads: int = attrs.field(
-        default=8, validator=[of_type(int), validators.ge(1), validators.le(256)]
-    )
-    max_attempts: int = attrs.field(
-        default=16, validator=[of_type(int), validators.ge(1), validators.le(50)]
-    )
+    queues: int = attrs.field(default=1, validator=between(1, 256))
+    prefetch: int = attrs.field(default=64, validator=between(1, 2000))
+    consumer_threads: int = attrs.field(default=8, validator=between(1, 256))
+    max_attempts: int = attrs.field(default=16, validator=between(1, 50))
     retry_backoff_base: dt.timedelta = attrs.field(
         default=_SECOND,
         validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
@@ -153,40 +145,22 @@ class RabbitMqConfig:
         default=dt.timedelta(seconds=30),
         validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_BACKOFF)],
     )
-    delay: dt.timedelta = attrs.field(
-        default=_ZERO,
-        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(_MAX_DELAY)],
-    )
+    delay: dt.timedelta = attrs.field(default=_ZERO, validator=between(_ZERO, _MAX_DELAY))
     connect_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=3),
-        validator=[
-            of_type(dt.timedelta),
-            validators.ge(_MILLISECOND),
-            validators.le(_MAX_DURATION),
-        ],
+        default=dt.timedelta(seconds=3), validator=between(_MILLISECOND, _MAX_DURATION)
     )
     confirm_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=5),
-        validator=[
-            of_type(dt.timedelta),
-            validators.ge(_MILLISECOND),
-            validators.le(_MAX_DURATION),
-        ],
+        default=dt.timedelta(seconds=5), validator=between(_MILLISECOND, _MAX_DURATION)
     )
     heartbeat: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=10),
-        validator=[of_type(dt.timedelta), validators.ge(_SECOND), validators.le(_MAX_DURATION)],
+        default=dt.timedelta(seconds=10), validator=between(_SECOND, _MAX_DURATION)
     )
-    sends_side_by_side: int = attrs.field(
-        default=8, validator=[of_type(int), validators.ge(1), validators.le(64)]
-    )
+    sends_side_by_side: int = attrs.field(default=8, validator=between(1, 64))
     largest_body_bytes: int = attrs.field(
-        default=16 * 1024 * 1024,
-        validator=[of_type(int), validators.ge(1), validators.le(_MAX_MESSAGE_BYTES)],
+        default=16 * 1024 * 1024, validator=between(1, _MAX_MESSAGE_BYTES)
     )
     shutdown_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=10),
-        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(_MAX_DURATION)],
+        default=dt.timedelta(seconds=10), validator=between(_ZERO, _MAX_DURATION)
     )
 
     def __attrs_post_init__(self) -> None:

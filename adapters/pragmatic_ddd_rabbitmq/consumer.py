@@ -30,10 +30,8 @@ from pragmatic_ddd.application.events import (
     EventConsumption,
     Failure,
     Redeliveries,
-    is_final,
-    report_dead_letter,
-    report_failed_try,
 )
+from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
 from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
@@ -56,7 +54,6 @@ from pragmatic_ddd_rabbitmq.topology import NO_DELIVERY_LIMIT, GroupTopology, To
 
 _logger = logging.getLogger(__name__)
 
-Handle = Callable[[ReceivedMessage, bool], None]
 
 _ERROR_BACKOFF_SECONDS: Final = 1.0
 
@@ -97,104 +94,78 @@ class ReturnedTooOftenError(Exception):
 
 @attrs.define(eq=False, kw_only=True)
 class MessageHandler:
-    """Tries messages. Safe in many threads, for different aggregates.
+    """Adds poison message detection to ``RetryingHandler``. Thread-safe across aggregates.
 
-    A quorum queue counts how often a message came back, because who had it went away. One that
-    came back as often as it may be tried is *suspect*: it is handled beside no other one, and
-    for the last time. If it comes back even so, and first, it has ended its process, and is
-    given up untried. Those that came back with it are suspect, too, and have their try.
+    A quorum queue counts how often a message was requeued because its consumer disappeared. After
+    ``max_attempts`` requeues, the message is *suspect*: it gets one last attempt, with no other
+    handler running. If it is then redelivered as the first message, it must have crashed the
+    process and is dead-lettered without another attempt. Messages that were merely requeued along
+    with it still get their last attempt.
 
     Attributes:
-        handle: Calls the subscribers; its second argument says whether it is the last try.
-        bury: Publishes a dead letter, or raises.
-        is_final: Whether an error makes another try useless.
-        redeliveries: The failures of this process.
-        delivery_limit: How many returns the broker allows before it dead-letters a message.
+        retries: Handles, retries and dead-letters messages.
+        delivery_limit: The number of requeues after which the broker dead-letters a message.
     """
 
-    handle: Handle
-    bury: Callable[[ReceivedMessage, Failure], None]
-    is_final: Callable[[BaseException], bool]
-    redeliveries: Redeliveries
+    retries: RetryingHandler[ReceivedMessage]
     delivery_limit: int | None = None
 
     def is_exclusive(self, message: ReceivedMessage) -> bool:
-        """Say whether a message is to be handled beside no other one.
+        """Return whether no other message may be handled concurrently with this one.
 
-        One that does not name its aggregate may be of any; so it keeps its place among all.
+        A message without an aggregate id could belong to any aggregate.
         """
         return not message.lane or self.is_suspect(message)
 
     def is_suspect(self, message: ReceivedMessage) -> bool:
-        """Say whether a message came back too often to be handled beside others."""
+        """Return whether the message was requeued often enough to be a possible poison message."""
         return message.returns >= self._max_returns
 
     def attempt(self, message: ReceivedMessage) -> float | None:
-        """Try a message; return when it may be taken again, or ``None``: it is done with.
-
-        Never raises: what goes wrong is a failure of the message.
-        """
+        """Return when to retry the message, or ``None`` to acknowledge it. Never raises."""
         try:
-            return self._rest_after(message)
-        except (NotConnectedError, NotConfirmedError, UndeliverableError) as error:
-            _logger.warning("%s: its copy for later was not sent; it waits: %s", message, error)
-            return time.monotonic() + _ERROR_BACKOFF_SECONDS
+            self._fail_if_poison(message)
+            failure = self.retries.attempt(message, is_last=self.is_suspect(message))
+        except self.retries.transport_errors as error:
+            _logger.warning("%s: could not send its delayed copy; retrying: %s", message, error)
         except BaseException:
-            _logger.exception("%s: handling it failed", message)
-            return time.monotonic() + _ERROR_BACKOFF_SECONDS
+            _logger.exception("%s: unexpected error; retrying", message)
+        else:
+            return None if failure is None else failure.not_before
+        return time.monotonic() + _ERROR_BACKOFF_SECONDS
 
     @property
     def _max_returns(self) -> int:
         """Stay below the broker's limit, which would also hit the healthy prefetched messages."""
-        attempts = self.redeliveries.max_attempts
+        attempts = self.retries.redeliveries.max_attempts
         return attempts if self.delivery_limit is None else min(attempts, self.delivery_limit - 1)
 
-    def _rest_after(self, message: ReceivedMessage) -> float | None:
-        key = message.key
-        failure = self.redeliveries.given_up(key)
-        if failure is None:
-            failure = self._untried(message) or self._tried(message)
-        if failure is not None and not (failure.is_final and self._buried(message, failure)):
-            return failure.not_before
-        self.redeliveries.settled(key)
-        return None
+    def _fail_if_poison(self, message: ReceivedMessage) -> None:
+        redeliveries = self.retries.redeliveries
+        is_poison = message.is_first and message.returns > self._max_returns
+        if is_poison and redeliveries.given_up(message.key) is None:
+            redeliveries.failed(message.key, ReturnedTooOftenError(message.returns), is_final=True)
 
-    def _untried(self, message: ReceivedMessage) -> Failure | None:
-        """Return the failure of a message that ends its process."""
-        if not message.is_first or message.returns <= self._max_returns:
-            return None
-        error = ReturnedTooOftenError(message.returns)
-        return self.redeliveries.failed(message.key, error, is_final=True)
 
-    def _tried(self, message: ReceivedMessage) -> Failure | None:
-        is_last = self.is_suspect(message) or self.redeliveries.is_last_try(message.key)
-        try:
-            self.handle(message, is_last)
-        except (NotConnectedError, NotConfirmedError, UndeliverableError):
-            raise  # of a copy that is to come later: the broker's fault, and no try of the message
-        except BaseException as error:  # noqa: BLE001  # also of one that wants to end its thread
-            failure = self.redeliveries.failed(
-                message.key, error, is_final=is_last or self.is_final(error)
-            )
-            if not failure.is_final:
-                report_failed_try(_logger, message, failure, self.redeliveries)
-            return failure
-        return None
-
-    def _buried(self, message: ReceivedMessage, failure: Failure) -> bool:
-        """Make a dead letter of a message that is given up; say whether it is done."""
-        try:
-            self.bury(message, failure)
-        except Exception:
-            self.redeliveries.postpone(failure)
-            _logger.exception(
-                "%s failed for good and could not be made a dead letter; it blocks its aggregate, "
-                "and will be tried again",
-                message,
-            )
-            return False
-        report_dead_letter(_logger, message, failure)
-        return True
+def message_handler(
+    handle: Callable[[ReceivedMessage, bool], None],
+    dead_letter: Callable[[ReceivedMessage, Failure], None],
+    config: RabbitMqConfig,
+) -> MessageHandler:
+    """Create a ``MessageHandler`` with the configured retries."""
+    retries = RetryingHandler(
+        handle=handle,
+        dead_letter=dead_letter,
+        redeliveries=Redeliveries(
+            max_attempts=config.max_attempts,
+            first_pause=config.retry_backoff_base,
+            longest_pause=config.retry_backoff_cap,
+        ),
+        key=lambda message: message.key,
+        logger=_logger,
+        transport_errors=(NotConnectedError, NotConfirmedError, UndeliverableError),
+    )
+    return MessageHandler(retries=retries)
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -481,24 +452,15 @@ class GroupConsumer:
     def __attrs_post_init__(self) -> None:
         config = self.config
         self._preparation = GroupPreparation(topology=self.topology, mode=config.topology)
-        handling = MessageHandler(
-            handle=self._handle,
-            bury=DeadLetters(
-                exchange=self.topology.dead_letter, publish=self.publisher.publish_one
-            ).bury,
-            is_final=is_final,
-            redeliveries=Redeliveries(
-                max_attempts=config.max_attempts,
-                first_pause=config.retry_backoff_base,
-                longest_pause=config.retry_backoff_cap,
-            ),
+        dead_letters = DeadLetters(
+            exchange=self.topology.dead_letter, publish=self.publisher.publish_one
         )
         self._consumer = Consumer(
             group=self.topology.group,
             queues=self.topology.queues,
             connect=self.connector.connect,
             prepare=self._preparation.prepare,
-            handling=handling,
+            handling=message_handler(self._handle, dead_letters.send, config),
             prefetch=config.prefetch,
             threads=config.consumer_threads,
             connect_timeout=config.connect_timeout,

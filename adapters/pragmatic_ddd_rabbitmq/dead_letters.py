@@ -5,17 +5,14 @@ the exchange ``<group>`` redelivers it to this group only.
 """
 
 import contextlib
-import datetime as dt
 import math
-import re
-import traceback
 from collections.abc import Callable
 from typing import Final
 
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_AT
+from pragmatic_ddd.application.events.dead_letters import dead_letter_headers
 from pragmatic_ddd_rabbitmq.errors import RejectedMessageError
 from pragmatic_ddd_rabbitmq.messages import (
     JSON,
@@ -28,9 +25,6 @@ from pragmatic_ddd_rabbitmq.messages import (
 ORIGINAL_EXCHANGE: Final = "dead_letter_exchange"
 ORIGINAL_ROUTING_KEY: Final = "dead_letter_routing_key"
 ORIGINAL_QUEUE: Final = "dead_letter_queue"
-ATTEMPTS: Final = "dead_letter_attempts"
-ERROR: Final = "dead_letter_error"
-DIED_AT: Final = DEAD_LETTER_AT
 DROPPED_HEADERS: Final = "dead_letter_dropped_headers"
 
 # RabbitMQ routes by these two and rejects a message in which they are text.
@@ -39,9 +33,6 @@ _EVENT_PREFIXES: Final = ("cloudEvents", "ce-")
 _HEADER_OVERHEAD_BYTES: Final = 6
 _HEADER_BUDGETS_BYTES: Final = (math.inf, 120_000)  # the default frame is 128 KiB
 _SMALLEST_BUDGET_BYTES: Final = 1500  # the smallest frame is 4 KiB
-_LONGEST_ERROR: Final = 2000
-_SHORTEST_ERROR: Final = 200
-_UNPRINTABLE: Final = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
 
 
 @attrs.frozen(kw_only=True)
@@ -56,18 +47,22 @@ class DeadLetters:
     exchange: str
     publish: Callable[[OutgoingMessage], object]
 
-    def bury(self, message: ReceivedMessage, failure: Failure) -> None:
+    def send(self, message: ReceivedMessage, failure: Failure) -> None:
         """Publish a dead letter and wait for its confirmation, or raise a ``SendError``."""
         for header_bytes in _HEADER_BUDGETS_BYTES:
             with contextlib.suppress(RejectedMessageError):  # the headers must fit into one frame
-                self.publish(self._letter(message, failure, _LONGEST_ERROR, header_bytes))
+                self.publish(self._letter(message, failure, header_bytes))
                 return
-        self.publish(self._letter(message, failure, _SHORTEST_ERROR, _SMALLEST_BUDGET_BYTES))
+        self.publish(self._letter(message, failure, _SMALLEST_BUDGET_BYTES, short=True))
 
     def _letter(
-        self, message: ReceivedMessage, failure: Failure, longest_error: int, header_bytes: float
+        self,
+        message: ReceivedMessage,
+        failure: Failure,
+        header_bytes: float,
+        *,
+        short: bool = False,
     ) -> OutgoingMessage:
-        text = "".join(traceback.format_exception_only(failure.error)).strip()
         return OutgoingMessage(
             exchange=self.exchange,
             routing_key=message.routing_key,
@@ -80,9 +75,7 @@ class DeadLetters:
                 ORIGINAL_EXCHANGE: message.exchange,
                 ORIGINAL_ROUTING_KEY: message.routing_key,
                 ORIGINAL_QUEUE: message.queue,
-                ATTEMPTS: str(failure.attempts),
-                ERROR: _UNPRINTABLE.sub(" ", text)[:longest_error],
-                DIED_AT: dt.datetime.now(dt.UTC).isoformat(),
+                **dead_letter_headers(failure, short=short),
             },
         )
 

@@ -1,4 +1,4 @@
-"""One try of a message, and what follows."""
+"""Retries and poison message detection."""
 
 import datetime as dt
 import logging
@@ -8,14 +8,11 @@ from collections.abc import Callable
 import attrs
 import pytest
 
-from pragmatic_ddd.application.events import Failure, Redeliveries
-from pragmatic_ddd_rabbitmq.consumer import MessageHandler, ReturnedTooOftenError
+from pragmatic_ddd.application.events import Failure
+from pragmatic_ddd_rabbitmq import RabbitMqConfig
+from pragmatic_ddd_rabbitmq.consumer import MessageHandler, ReturnedTooOftenError, message_handler
 from pragmatic_ddd_rabbitmq.errors import NotConfirmedError, NotConnectedError, UndeliverableError
 from pragmatic_ddd_rabbitmq.messages import ReceivedMessage
-
-
-class _UselessError(Exception):
-    """Another try is useless."""
 
 
 @attrs.define(eq=False)
@@ -25,28 +22,23 @@ class _Desk:
     failures: list[BaseException] = attrs.field(factory=list)
     letters: list[tuple[ReceivedMessage, BaseException, int]] = attrs.field(factory=list)
     tries: list[bool] = attrs.field(factory=list)
-    burying: list[Exception] = attrs.field(factory=list)
 
     def handle(self, _: ReceivedMessage, is_last: bool) -> None:  # a callback
         self.tries.append(is_last)
         if self.failures:
             raise self.failures.pop(0)
 
-    def bury(self, message: ReceivedMessage, failure: Failure) -> None:
-        if self.burying:
-            raise self.burying.pop(0)
+    def dead_letter(self, message: ReceivedMessage, failure: Failure) -> None:
         self.letters.append((message, failure.error, failure.attempts))
 
 
 def a_handling(desk: _Desk, *, max_attempts: int = 3) -> MessageHandler:
-    return MessageHandler(
-        handle=desk.handle,
-        bury=desk.bury,
-        is_final=lambda error: isinstance(error, _UselessError),
-        redeliveries=Redeliveries(
-            max_attempts=max_attempts, first_pause=dt.timedelta(milliseconds=100)
-        ),
+    config = RabbitMqConfig(
+        url="amqp://127.0.0.1",
+        max_attempts=max_attempts,
+        retry_backoff_base=dt.timedelta(seconds=10),
     )
+    return message_handler(desk.handle, desk.dead_letter, config)
 
 
 def a_received(*, returns: int = 0, is_first: bool = False) -> ReceivedMessage:
@@ -80,35 +72,10 @@ def test_what_fails_rests_longer_each_time_and_then_dies() -> None:
         rests.append(until - time.monotonic())
     assert handling.attempt(message) is None
 
-    assert 0 < rests[0] <= 0.1 < rests[1] <= 0.2
+    assert 0 < rests[0] <= 10 < rests[1] <= 20
     assert desk.tries == [False, False, True]
     ((dead, error, attempts),) = desk.letters
     assert (dead, str(error), attempts) == (message, "three", 3)
-
-
-def test_what_no_try_can_mend_dies_at_once() -> None:
-    desk = _Desk([_UselessError("broken")])
-
-    assert a_handling(desk).attempt(a_received()) is None
-    assert len(desk.letters) == 1
-
-
-@pytest.mark.parametrize("error", [SystemExit(1), KeyboardInterrupt()])
-def test_a_handler_cannot_end_its_thread(error: BaseException) -> None:
-    desk = _Desk([error])
-
-    assert a_handling(desk).attempt(a_received()) is not None
-
-
-def test_a_dead_letter_that_cannot_be_sent_is_sent_later_and_handled_no_more() -> None:
-    desk = _Desk([_UselessError("broken")], burying=[NotConnectedError("away")])
-    handling = a_handling(desk)
-
-    assert handling.attempt(a_received()) is not None
-    assert not desk.letters
-    assert handling.attempt(a_received()) is None
-    assert len(desk.letters) == 1
-    assert len(desk.tries) == 1
 
 
 @pytest.mark.parametrize(
@@ -152,7 +119,7 @@ def test_who_comes_back_even_so_and_first_is_given_up_untried() -> None:
     assert not desk.tries
     ((_, error, _),) = desk.letters
     assert isinstance(error, ReturnedTooOftenError)
-    assert "came back 4 times" in str(error)
+    assert "requeued 4 times" in str(error)
 
 
 def test_who_came_back_with_it_has_its_try() -> None:
