@@ -170,8 +170,8 @@ class RabbitMqConfig:
         if hold > _MAX_TOTAL_BACKOFF:
             raise ValueError(
                 f"max_attempts = {self.max_attempts}: the backoffs add up to {hold}, but must not "
-                f"exceed {_MAX_TOTAL_BACKOFF}, because RabbitMQ closes a channel that holds a message "
-                f"for 30 minutes; lower max_attempts or retry_backoff_cap"
+                f"exceed {_MAX_TOTAL_BACKOFF}, because RabbitMQ closes the channel "
+                f"after 30 minutes; lower max_attempts or retry_backoff_cap"
             )
 
     @classmethod

@@ -203,7 +203,7 @@ class ConfirmingPublisher:
         return result
 
     def close(self, *, within: dt.timedelta) -> None:
-        """Reject new messages, wait up to ``within`` for other calls, and disconnect. Idempotent."""
+        """Reject new messages, wait for other calls, and disconnect. Idempotent."""
         deadline = time.monotonic() + within.total_seconds()
         with self._changed:
             if not self._shared.mark_closed():

@@ -83,7 +83,7 @@ def test_what_is_there_and_different_stops_the_start(space: Space) -> None:
     with a_consumer(space, durability="classic"):
         pass
 
-    with pytest.raises(RabbitMqStartError, match=r"PRECONDITION_FAILED.*is different") as caught:
+    with pytest.raises(RabbitMqStartError, match=r"PRECONDITION_FAILED.*different arguments") as caught:
         a_consumer(space, durability="quorum").__enter__()
     assert space.group in str(caught.value)
     assert caught.value.retryable
@@ -147,13 +147,13 @@ def test_another_number_of_queues_is_refused_as_long_as_the_old_ones_are_there(
     with a_consumer(space, queues=3):
         pass
     for queues in (1, 2):
-        with pytest.raises(RabbitMqStartError, match=r"another number of queues"):
+        with pytest.raises(RabbitMqStartError, match="would never be handled"):
             a_consumer(space, queues=queues).__enter__()
 
     space.client.delete([f"{space.group}-{number}" for number in (1, 2, 3)], [space.group])
     with a_consumer(space, queues=1):
         pass
-    with pytest.raises(RabbitMqStartError, match=r"another number of queues"):
+    with pytest.raises(RabbitMqStartError, match="would never be handled"):
         a_consumer(space, queues=3).__enter__()
 
 
@@ -171,7 +171,7 @@ def test_an_old_broker_is_refused_for_quorum_queues(monkeypatch: pytest.MonkeyPa
     preparation = GroupPreparation(topology=a_group("quorum"), mode=TopologyMode.DECLARE)
     link = a_link()
 
-    with pytest.raises(LinkLostError, match=r"3\.7\.28 has no quorum queues.*classic"):
+    with pytest.raises(LinkLostError, match=r"3\.7\.28; upgrade.*classic"):
         preparation.prepare(link, 0.0)
     assert link.failure is not None
 

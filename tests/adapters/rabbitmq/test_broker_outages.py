@@ -221,8 +221,8 @@ def test_a_broker_without_memory_or_disk_takes_nothing_and_gets_nothing_twice(
     first, second = a_stored_event(), a_stored_event()
     with shortage(own_broker):
         reasons = [str(fails_in_time(publisher, first)) for _ in range(4)]
-    assert "takes no messages now" in reasons[0]
-    assert all("takes no messages now" in reason for reason in reasons)
+    assert "has blocked publishing" in reasons[0]
+    assert all("has blocked publishing" in reason for reason in reasons)
 
     for message in (first, second):
         wait_until(lambda message=message: is_published(publisher, message), within=90)  # type: ignore[misc]

@@ -152,7 +152,7 @@ def test_what_keeps_failing_becomes_a_dead_letter_that_says_why(
     assert letter.headers["dead_letter_queue"] == space.group
     died_at = dt.datetime.fromisoformat(letter.headers["dead_letter_at"])
     assert abs(dt.datetime.now(dt.UTC) - died_at) < dt.timedelta(minutes=1)
-    assert "is a dead letter after 3 tries" in caplog.text
+    assert "was dead-lettered after 3 attempt(s)" in caplog.text
     assert warehouse.tries("order-1") == [1, 1, 1, 2]
 
 
@@ -241,7 +241,7 @@ def test_as_long_as_a_dead_letter_cannot_be_sent_its_event_stays(
 
     with caplog.at_level(logging.ERROR):
         publish(events, 1, 2)
-        wait_until(lambda: "could not be made a dead letter" in caplog.text)
+        wait_until(lambda: "could not be dead-lettered" in caplog.text)
     assert warehouse.numbers("order-1") == []
     space.client.exchange(letters, "fanout")
     space.client.bind(letters, letters)
@@ -319,7 +319,7 @@ def test_a_handler_that_does_not_end_keeps_no_shutdown(
         leaving.shutdown()
 
     assert time.monotonic() - begun < 3
-    assert "a handler is still at work" in caplog.text
+    assert "a handler is still running" in caplog.text
     second = Warehouse()
     a_member(members, space, second)
     wait_until(lambda: second.numbers("order-1") == [1, 2], lambda: second.done)
@@ -373,7 +373,7 @@ def test_a_deleted_queue_is_made_again(
     events = a_member(members, space, warehouse)
     with caplog.at_level(logging.WARNING):
         space.client.delete([space.group], [])
-        wait_until(lambda: "delivers queue" in caplog.text)
+        wait_until(lambda: "cancelled the consumer" in caplog.text)
 
     wait_until(lambda: space.client.has_queue(space.group))
 
@@ -464,7 +464,7 @@ def test_who_came_back_too_often_is_given_up_and_the_others_are_not(
     assert warehouse.begun == [("order-2", 2)]
     (letter,) = space.client.messages(f"{space.group}-dead-letter")
     assert letter.headers["cloudEvents_subject"] == "order-1"
-    assert "came back" in letter.headers["dead_letter_error"]
+    assert "possible poison message" in letter.headers["dead_letter_error"]
 
 
 def test_the_config_says_what_sent_means(space: Space) -> None:

@@ -19,7 +19,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode
-from pragmatic_ddd_rabbitmq import confirms as publishing_link
+from pragmatic_ddd_rabbitmq import confirms
 from pragmatic_ddd_rabbitmq.confirms import Call, PublishingLink, SharedLink
 from pragmatic_ddd_rabbitmq.transport import FrameTransport
 from tests import servers
@@ -431,7 +431,7 @@ def test_a_silent_broker_is_given_up_after_two_heartbeats(space: Space, gate: Tc
                     events.publish_stored(a_stored_event())
                 assert caught.value.retryable
                 reasons.append(str(caught.value))
-                return "does not answer" in reasons[-1]
+                return "did not respond" in reasons[-1]
 
             wait_until(is_given_up, lambda: reasons)
     assert "no confirmation within 0.3 s" in reasons[0]
@@ -479,7 +479,7 @@ def test_an_answer_that_never_comes_is_not_waited_for_for_ever(
     space: Space, gate: TcpGate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a new connection it is sent again, and nothing overtakes it."""
-    monkeypatch.setattr(publishing_link, "_LOST_AFTER_SECONDS", 1.0)
+    monkeypatch.setattr(confirms, "_LOST_AFTER_SECONDS", 1.0)
     space.keep_everything()
     first, second = a_stored_event(), a_stored_event()
     with an_event_manager(
@@ -491,7 +491,7 @@ def test_an_answer_that_never_comes_is_not_waited_for_for_ever(
         events.publish_stored(a_stored_event())
         with gate.silent():
             wait_until(
-                lambda: "does not answer" in str(events.publish_many([first])[0]),  # a new one
+                lambda: "did not respond" in str(events.publish_many([first])[0]),  # a new one
                 within=10,
             )
         for message in (first, second):
