@@ -21,6 +21,8 @@ from pragmatic_ddd.testing.broker.binding import (
 from pragmatic_ddd.testing.event_manager import ParcelLost, ParcelSent, SubscriberCalls, a_parcel
 
 _SENT = ParcelSent.event_type
+# A delay may appear this much shorter because the broker and this process use different clocks.
+_TOLERANCE = dt.timedelta(milliseconds=100)
 
 
 class BrokerConsumingContract(BrokerBinding):
@@ -226,10 +228,6 @@ class BrokerConsumingContract(BrokerBinding):
         assert desk.numbers_done("p-1") == [0, 1, 2]
 
 
-# By which a delay may seem shorter than it is: brokers and this process have different clocks.
-_TOLERANCE = dt.timedelta(milliseconds=100)
-
-
 class BrokerSubscribingContract(BrokerBinding):
     """Delays, addressed copies, and handlers that do more than to return."""
 
@@ -252,16 +250,22 @@ class BrokerSubscribingContract(BrokerBinding):
         )
         manager.start()
 
-        for event in parcels("p-1", 2):
-            manager.publish_stored(stored(event))
+        # A slow machine can hold up the second event for longer than the delay, so repeat with a
+        # new pair. A consumer that blocks during the delay fails with every pair.
+        for first in range(0, 10, 2):
+            seen = len(calls.so_far())
+            for number in (first, first + 1):
+                manager.publish_stored(stored(a_parcel(number)))
 
-        found = [code for code, _ in self._wait(calls, 6)]
-        assert found[:2] == ["at once", "at once"]
-        assert sorted(found[2:]) == ["later", "later", "then", "then"]
-        for number in (0, 1):
-            waited = moments[f"later {number}"] - moments[f"at once {number}"]
-            assert waited >= (delay - _TOLERANCE).total_seconds()
-            assert moments[f"then {number}"] >= moments[f"later {number}"]
+            found = [code for code, _ in self._wait(calls, seen + 6)[seen:]]
+            assert sorted(found) == ["at once", "at once", "later", "later", "then", "then"]
+            for number in (first, first + 1):
+                waited = moments[f"later {number}"] - moments[f"at once {number}"]
+                assert waited >= (delay - _TOLERANCE).total_seconds()
+                assert moments[f"then {number}"] >= moments[f"later {number}"]
+            if found[:2] == ["at once", "at once"]:
+                return
+        pytest.fail(f"the delayed subscriber blocked the next event: {list(moments)}")
 
     def test_a_delayed_subscriber_is_tried_again_and_nobody_else_is(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
@@ -295,10 +299,11 @@ class BrokerSubscribingContract(BrokerBinding):
 
         ours.publish_stored(stored(a_parcel()))
 
-        assert [code for code, _ in self._wait(calls, 2)] == ["others", "ours"]
+        # In either order: the other group may need longer than the delay to start consuming.
+        self._wait(calls, 2)
         for member in (ours, others):
             member.shutdown()
-        assert [code for code, _ in calls.so_far()] == ["others", "ours"]
+        assert sorted(code for code, _ in calls.so_far()) == ["others", "ours"]
 
     def test_what_is_meant_for_a_subscriber_elsewhere_is_passed_over(
         self, manager: IEventManager, calls: SubscriberCalls

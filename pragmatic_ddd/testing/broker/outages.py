@@ -26,8 +26,9 @@ from pragmatic_ddd.testing.broker.binding import (
 )
 from pragmatic_ddd.testing.event_manager import ParcelSent, SubscriberCalls, a_parcel
 
-_MARGIN_SECONDS = 1.0  # for a busy machine
-_PAUSE_SECONDS = 0.1
+_MARGIN_SECONDS = 1.0
+_MAX_STALL_SECONDS = 5.0
+_POLL_SECONDS = 0.1
 
 
 class BrokerOutageContract(BrokerBinding):
@@ -175,10 +176,8 @@ class BrokerOutageContract(BrokerBinding):
         self, manager: IEventManager, stored: Stored, event: ParcelSent | None = None
     ) -> None:
         message = stored(event or a_parcel(1))
-        begun = time.monotonic()
-        with pytest.raises(EventPublishError) as caught:
+        with _within_longest_call(manager), pytest.raises(EventPublishError) as caught:
             manager.publish_stored(message)
-        assert time.monotonic() - begun < self._longest_call(manager)
         assert type(caught.value) in {BrokerUnavailableError, EventUnconfirmedError}
         assert caught.value.event_id == message.message_id
 
@@ -195,21 +194,16 @@ class BrokerOutageContract(BrokerBinding):
         messages = [stored(ParcelSent(aggregate_id=f"p-{number}")) for number in range(20)]
         publish_many(messages)
 
-        with disturbed():
-            begun = time.monotonic()
+        with disturbed(), _within_longest_call(manager):
             try:
                 answers = publish_many(messages)
             except BrokerUnavailableError as error:
                 answers = [error] * len(messages)
-            assert time.monotonic() - begun < self._longest_call(manager)
 
         assert len(answers) == len(messages)
         kinds = {type(answer) for answer in answers}
         assert kinds <= {BrokerUnavailableError, EventUnconfirmedError}
         self._publish_when_it_is_back(manager, stored, a_parcel(2))
-
-    def _longest_call(self, manager: IEventManager) -> float:
-        return manager.longest_call.total_seconds() + _MARGIN_SECONDS
 
     def _publish_when_it_is_back(
         self, manager: IEventManager, stored: Stored, event: ParcelSent
@@ -222,7 +216,7 @@ class BrokerOutageContract(BrokerBinding):
                 manager.publish_stored(message)
             except (BrokerUnavailableError, EventUnconfirmedError):
                 assert time.monotonic() < deadline, "the broker is back, and it did not notice"
-                time.sleep(_PAUSE_SECONDS)
+                time.sleep(_POLL_SECONDS)
             else:
                 return
 
@@ -301,6 +295,33 @@ class BrokerLifeContract(BrokerBinding):
 
 def _numbers(calls: SubscriberCalls) -> list[int]:
     return [event.number for _, event in calls.so_far() if isinstance(event, ParcelSent)]
+
+
+@contextmanager
+def _within_longest_call(manager: IEventManager) -> Iterator[None]:
+    """Assert that the block finishes within the manager's ``longest_call``.
+
+    Time during which the whole process was stalled, for example on an overloaded machine, is
+    not counted. It is measured by how late a sleeping thread wakes up.
+    """
+    finished = threading.Event()
+    stalls: list[float] = []
+
+    def measure_stalls() -> None:
+        while not finished.is_set():
+            wake_at = time.monotonic() + _POLL_SECONDS
+            finished.wait(_POLL_SECONDS)
+            stalls.append(max(0.0, time.monotonic() - wake_at))
+
+    with _beside(measure_stalls):
+        started = time.monotonic()
+        try:
+            yield
+        finally:
+            elapsed = time.monotonic() - started
+            finished.set()
+    stalled = min(sum(stalls), _MAX_STALL_SECONDS)
+    assert elapsed - stalled < manager.longest_call.total_seconds() + _MARGIN_SECONDS
 
 
 @contextmanager

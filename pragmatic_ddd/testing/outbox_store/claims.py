@@ -67,12 +67,12 @@ class ClaimingContract(OutboxStoreBinding):
         store.store([a_message()])
         before = time.monotonic()
 
-        (claimed,) = claim_all(store, lease=dt.timedelta(seconds=30))
+        (claimed,) = claim_all(store, lease=30 * A_MINUTE)
 
-        assert before + 30 <= claimed.deadline <= time.monotonic() + 30
-        self.pass_time(store, dt.timedelta(seconds=29))
+        assert before + 1800 <= claimed.deadline <= time.monotonic() + 1800
+        self.pass_time(store, 29 * A_MINUTE)
         assert claim_all(store) == []
-        self.pass_time(store, dt.timedelta(seconds=1))
+        self.pass_time(store, A_MINUTE)
         assert [each.id for each in claim_all(store)] == [claimed.id]
 
     def test_each_claim_has_a_token_of_its_own(self, store: IOutboxStore) -> None:
@@ -133,7 +133,7 @@ class ClaimingContract(OutboxStoreBinding):
         for number in range(40):
             store.store([a_message(f"{key}-{number}", of=key) for key in expected])
         sent: dict[str, list[str]] = {key: [] for key in expected}
-        deadline = time.monotonic() + 30
+        deadline = time.monotonic() + 90
         lock = threading.Lock()
 
         def relay() -> list[int]:

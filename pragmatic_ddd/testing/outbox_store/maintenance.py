@@ -29,6 +29,7 @@ class TidyingContract(OutboxStoreBinding):
         store.store([a_message("m1")])
         store.mark_failed(failed(*claim_all(store)))
         store.store([a_message("m2", version=2), a_message("m3", of="2")])
+        self.pass_time(store, A_MINUTE)  # a new row would be parked for only a second
 
         assert store.tidy() == 1
         assert store.tidy() == 0
@@ -98,8 +99,9 @@ class TidyingContract(OutboxStoreBinding):
         store.store([a_message("dead"), a_message("tried", of="2")])
         dead, tried = claim_all(store)
         store.mark_failed(failed(dead))
-        store.retry_later(failed(tried))
+        store.retry_later(failed(tried, retry_in=2 * A_MINUTE))
         store.store([a_message("parked")])
+        self.pass_time(store, A_MINUTE)  # a new row would be parked for only a second
         assert store.tidy() == 1
         before = [row(store, name) for name in ("parked", "tried")]
 

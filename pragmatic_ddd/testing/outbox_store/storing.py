@@ -361,15 +361,18 @@ class SettlingContract(OutboxStoreBinding):
         self, store: IOutboxStore, *, counted: bool
     ) -> None:
         store.store([a_message("m1")])
+        failure = failed(
+            *claim_all(store), error="no route", counted=counted, retry_in=30 * A_MINUTE
+        )
 
-        assert store.retry_later(failed(*claim_all(store), error="no route", counted=counted)) == 1
+        assert store.retry_later(failure) == 1
 
         entry = row(store, "m1")
         assert (entry.status, entry.last_error) == (OutboxStatus.PENDING, "no route")
         assert (entry.attempts, entry.failures) == (int(counted), 1)
-        self.pass_time(store, dt.timedelta(seconds=59))
+        self.pass_time(store, 29.5 * A_MINUTE)
         assert claim_all(store) == []
-        self.pass_time(store, dt.timedelta(seconds=1))
+        self.pass_time(store, 0.5 * A_MINUTE)
         (claimed,) = claim_all(store)
         assert (claimed.attempts, claimed.failures) == (int(counted), 1)
         assert not claimed.taken_over
@@ -395,7 +398,9 @@ class SettlingContract(OutboxStoreBinding):
         assert store.claim([second.id], lease=A_MINUTE) == []
 
     @pytest.mark.parametrize(
-        "error", ["x" * 1_000_000, "a\0b\ud800c", "😀" * 300_000, "\0" * 10_000]
+        "error",
+        ["x" * 1_000_000, "a\0b\ud800c", "😀" * 300_000, "\0" * 10_000],
+        ids=["long", "surrogate", "emoji", "nul"],
     )
     def test_no_error_text_keeps_a_result_from_being_recorded(
         self, store: IOutboxStore, error: str
