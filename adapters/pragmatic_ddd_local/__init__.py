@@ -1,4 +1,4 @@
-"""In-memory and thread-pool adapters, for first steps and tests."""
+"""In-memory and thread-pool adapters for tests and prototypes."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_local.broadcast_messenger import Broadcast, InMemoryBroadcastMessenger

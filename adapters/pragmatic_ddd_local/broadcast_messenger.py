@@ -1,4 +1,4 @@
-"""A messenger that keeps a list, and calls who has subscribed in this process."""
+"""An in-memory broadcast messenger."""
 
 from collections.abc import Callable
 
@@ -17,10 +17,10 @@ Handler = Callable[[AggregateMessageEnvelope], object]
 
 @attrs.frozen
 class Broadcast:
-    """A message that was sent, and where to.
+    """A sent message and its topic.
 
     Attributes:
-        topic: The topic.
+        topic: The destination topic.
         envelope: The message.
     """
 
@@ -30,19 +30,20 @@ class Broadcast:
 
 @attrs.define(eq=False)
 class InMemoryBroadcastMessenger:
-    """Brings messages to handlers in this process, before ``send`` returns; for tests.
+    """A messenger for tests that calls in-process handlers before ``send`` returns.
 
-    If a handler fails, the others are called all the same, and sending fails.
+    If a handler fails, the remaining handlers are still called and ``send`` raises
+    ``BroadcastSendError``.
 
     Attributes:
-        sent: What was confirmed, in that order.
+        sent: The confirmed messages, in order.
     """
 
     sent: list[Broadcast] = attrs.field(factory=list, init=False)
     _handlers: dict[str, list[Handler]] = attrs.field(factory=dict, init=False)
 
     def subscribe(self, topic: str, handler: Handler) -> None:
-        """Have a handler called with each message to a topic: another system, played in a test."""
+        """Call ``handler`` for each message sent to ``topic``, to simulate an external system."""
         check_non_blank("topic", topic)
         if not callable(handler):
             raise TypeError(f"handler = {handler!r}: expected a function")
@@ -54,7 +55,7 @@ class InMemoryBroadcastMessenger:
         errors = [
             error
             for handler in self._handlers.get(topic, [])
-            if (error := _called(handler, envelope)) is not None
+            if (error := _try_call(handler, envelope)) is not None
         ]
         if errors:
             reason = "; ".join(f"{type(error).__name__}: {error}" for error in errors)
@@ -65,9 +66,9 @@ class InMemoryBroadcastMessenger:
         return Receipt(f"in-process: {topic}, {len(self.sent)}")
 
 
-def _called(handler: Handler, envelope: AggregateMessageEnvelope) -> Exception | None:
+def _try_call(handler: Handler, envelope: AggregateMessageEnvelope) -> Exception | None:
     try:
         synchronous_result("handler", handler(envelope))
-    except Exception as error:  # noqa: BLE001  # another system's outermost frame: see send
+    except Exception as error:  # noqa: BLE001  # send() reports it after calling all handlers
         return error
     return None

@@ -1,4 +1,4 @@
-"""When an event counts as delivered in process, and what is kept of it."""
+"""Turns the outcomes of in-process subscribers into a receipt or a publish error."""
 
 from collections.abc import Sequence
 
@@ -8,14 +8,14 @@ from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import Receipt
 
 TOPIC = "in-process"
-LONGEST_RECEIPT = 500
+_MAX_RECEIPT_LENGTH = 500
 
 
 def confirm(event_id: str, outcomes: Sequence[SubscriberOutcome]) -> None:
-    """Return if no subscriber failed.
+    """Check that no subscriber failed.
 
     Raises:
-        EventPublishError: At least one did; it names all of them.
+        EventPublishError: At least one subscriber failed. The message lists all failures.
     """
     failures = [each for each in outcomes if each.outcome is Outcome.FAILED]
     if failures:
@@ -23,5 +23,5 @@ def confirm(event_id: str, outcomes: Sequence[SubscriberOutcome]) -> None:
 
 
 def receipt_for(outcomes: Sequence[SubscriberOutcome]) -> Receipt:
-    """Return what the row keeps: who was called, and how it went."""
-    return Receipt(f"{TOPIC}: {summary(outcomes)}"[:LONGEST_RECEIPT])
+    """Return a receipt that lists each subscriber and its outcome."""
+    return Receipt(f"{TOPIC}: {summary(outcomes)}"[:_MAX_RECEIPT_LENGTH])

@@ -1,4 +1,4 @@
-"""Metrics that count in memory, for tests and for a look at a small program."""
+"""In-memory metrics for tests and small programs."""
 
 import threading
 from collections import Counter
@@ -12,10 +12,10 @@ _Labels = tuple[tuple[str, object], ...]
 
 @attrs.define(eq=False)
 class CountingMetrics:
-    """Counts every call; ``count`` reads.
+    """Counts every metrics call. Read the totals with ``count``.
 
     Attributes:
-        last_backlog: What was measured last; ``None`` before.
+        last_backlog: The most recently reported backlog, or ``None`` before the first report.
     """
 
     last_backlog: Backlog | None = attrs.field(default=None, init=False)
@@ -23,12 +23,12 @@ class CountingMetrics:
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     def count(self, name: str, **labels: object) -> int:
-        """Return how often something was counted.
+        """Return the total of a metric.
 
         Args:
-            name: A method of ``IEventMetrics``, such as ``published``.
-            labels: What its arguments must have been, such as ``path=PublishPath.EAGER``; those
-                that are left out may have been anything.
+            name: The name of an ``IEventMetrics`` method, such as ``published``.
+            labels: Argument values to filter by, such as ``path=PublishPath.EAGER``. Omitted
+                arguments match any value.
         """
         wanted = set(labels.items())
         with self._lock:

@@ -1,4 +1,4 @@
-"""An event manager that calls its subscribers in the publisher's thread, and keeps a list."""
+"""An event manager that calls subscribers in the publishing thread."""
 
 import datetime as dt
 from collections.abc import Callable, Mapping, Sequence
@@ -30,18 +30,18 @@ EventT = TypeVar("EventT", bound=DomainEvent)
 
 @attrs.define
 class InMemoryEventManager:
-    """Brings events to the subscribers of this process at once; for tests and first steps.
+    """Delivers events synchronously to in-process subscribers, for tests and prototypes.
 
-    Every subscriber of an event is called before ``publish`` returns, successors and delayed
-    ones too; if one fails, publishing fails. Behind an outbox the event then comes again, to
-    those that succeeded, too.
+    All subscribers, including dependent and delayed ones, are called before ``publish`` returns. If
+    one fails, publishing fails. An outbox then redelivers the event to all subscribers, including
+    those that succeeded.
 
     Attributes:
-        serializer: Reads stored messages.
-        metrics: What is counted.
-        longest_call: What the outbox may take as the bound of one call. Handlers set the real
-            one: this event manager cannot interrupt them.
-        published: The events whose publishing succeeded, in that order.
+        serializer: Deserializes stored messages.
+        metrics: Receives publish and consume metrics.
+        longest_call: The maximum call duration that the outbox may assume. It is not enforced,
+            because handlers cannot be interrupted.
+        published: The successfully published events, in order.
     """
 
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))

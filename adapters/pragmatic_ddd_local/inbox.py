@@ -1,10 +1,12 @@
-"""Inboxes in memory, for tests and first steps: what they remember ends with the process.
+"""In-memory inboxes and an inbox cache. Their state is lost when the process exits.
 
-inbox = InMemoryInbox(store.transactions)
-manager.register_subscriber("ship", OrderPaid, once(inbox, "ship", ship))
+For example::
 
-The handler is given the transactions: repositories and stores that were made with them take part
-in the one that is open.
+    inbox = InMemoryInbox(store.transactions)
+    manager.register_subscriber("ship", OrderPaid, once(inbox, "ship", ship))
+
+The handler receives the ``InMemoryTransactionOperations``. Repositories and stores created with
+that object join the handler's transaction.
 """
 
 import threading
@@ -24,15 +26,15 @@ from pragmatic_ddd_local.transactions import InMemoryTransactionOperations
 
 
 @attrs.define(eq=False)
-class Turns:
-    """Lets one thread at a time have each key; others wait until it has let go."""
+class _KeyedLock:
+    """A separate lock for each key."""
 
     _taken: set[Hashable] = attrs.field(factory=set, init=False)
     _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False, repr=False)
 
     @contextmanager
-    def of(self, key: Hashable) -> Iterator[None]:
-        """Have a key for as long as the context is open."""
+    def hold(self, key: Hashable) -> Iterator[None]:
+        """Hold the lock for ``key`` for the duration of the block."""
         with self._changed:
             self._changed.wait_for(lambda: key not in self._taken)
             self._taken.add(key)
@@ -49,23 +51,23 @@ Handler = Callable[[InMemoryTransactionOperations], object]
 
 @attrs.define(eq=False)
 class InMemoryInbox:
-    """Drops each event that comes again.
+    """An in-memory inbox that drops duplicate events by message id.
 
     Attributes:
-        transactions: Handlers work in one of these.
+        transactions: Runs each handler in a transaction.
     """
 
     transactions: InMemoryTransactionOperations = attrs.field(
         factory=InMemoryTransactionOperations, validator=of_type(InMemoryTransactionOperations)
     )
     _handled: set[tuple[str, str]] = attrs.field(factory=set, init=False, repr=False)
-    _turns: Turns = attrs.field(factory=Turns, init=False, repr=False)
+    _locks: _KeyedLock = attrs.field(factory=_KeyedLock, init=False, repr=False)
 
     def handle(
         self, arrival: Arrival, handler: Handler, *, past_gap: bool = False
     ) -> Handling | EventGap:
         key = arrival.subscriber, arrival.message_id
-        with self._turns.of(key):
+        with self._locks.hold(key):
             if key in self._handled:
                 return Handling.REPEATED
             _execute(self.transactions, handler)
@@ -75,12 +77,12 @@ class InMemoryInbox:
 
 @attrs.define(eq=False)
 class InMemoryWatermarkInbox:
-    """Drops what comes again, and what comes after a later event of its aggregate; sees gaps.
+    """An in-memory inbox that drops duplicate and late events and detects gaps.
 
-    A redriven dead letter that the watermark skipped is handled, once.
+    A redriven dead letter that the watermark skipped is handled once.
 
     Attributes:
-        transactions: Handlers work in one of these.
+        transactions: Runs each handler in a transaction.
     """
 
     transactions: InMemoryTransactionOperations = attrs.field(
@@ -92,14 +94,14 @@ class InMemoryWatermarkInbox:
     _last: dict[tuple[str, str, str], EventPlace] = attrs.field(
         factory=dict, init=False, repr=False
     )
-    _turns: Turns = attrs.field(factory=Turns, init=False, repr=False)
+    _locks: _KeyedLock = attrs.field(factory=_KeyedLock, init=False, repr=False)
 
     def handle(
         self, arrival: Arrival, handler: Handler, *, past_gap: bool = False
     ) -> Handling | EventGap:
         place = place_of(arrival)
         key = arrival.subscriber, arrival.aggregate_type, arrival.aggregate_id
-        with self._turns.of(key):
+        with self._locks.hold(key):
             last = self._last.get(key)
             verdict = verdict_on(arrival, last, past_gap=past_gap)
             if verdict is Verdict.REPEATED:
@@ -125,20 +127,23 @@ class InMemoryWatermarkInbox:
 
 def _execute(transactions: InMemoryTransactionOperations, handler: Handler) -> None:
     if transactions.is_active:
-        raise UnitOfWorkError("an inbox joins no open transaction: it marks what it has committed")
+        raise UnitOfWorkError(
+            "an inbox cannot join an open transaction, because it records an event only after "
+            "the commit: call it outside the transaction"
+        )
     transactions.execute(lambda: handler(transactions))
 
 
 @attrs.define(eq=False)
 class InMemoryInboxCache:
-    """Remembers the events that were noted or asked for last; forgets the others.
+    """A least-recently-used cache of handled events.
 
     Attributes:
-        most: How many it remembers.
+        most: The maximum number of entries.
 
     Raises:
-        TypeError: That is no whole number.
-        ValueError: It is below 1.
+        TypeError: ``most`` is not an integer.
+        ValueError: ``most`` is less than 1.
     """
 
     most: int = attrs.field(default=100_000)

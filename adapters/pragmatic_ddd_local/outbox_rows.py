@@ -1,4 +1,4 @@
-"""The rows of the outbox in memory, and which of them may be taken without overtaking any."""
+"""The rows of the in-memory outbox and the ordering rules for claiming them."""
 
 import datetime as dt
 from bisect import insort
@@ -10,21 +10,21 @@ import attrs
 
 from pragmatic_ddd.ports import Backlog, ClaimedMessage, OutboxEntry, OutboxMessage, OutboxStatus
 
-LONGEST_TEXT = 4000
-# What differs by less is no step of the clock, but a moment between two readings.
-_A_MOMENT = dt.timedelta(seconds=1)
+_MAX_TEXT_LENGTH = 4000
+# A smaller difference is ordinary time between two clock readings, not a clock change.
+_CLOCK_TOLERANCE = dt.timedelta(seconds=1)
 _DUE_STATES = frozenset({OutboxStatus.PENDING, OutboxStatus.PROCESSING})
-_ENDED_STATES = frozenset({OutboxStatus.SENT, OutboxStatus.SKIPPED})
+_FINAL_STATES = frozenset({OutboxStatus.SENT, OutboxStatus.SKIPPED})
 
 
 @attrs.define(kw_only=True, eq=False)
 class OutboxRow:
-    """A message and its state; see ``OutboxEntry``.
+    """A message and its delivery state. See ``OutboxEntry`` for the other fields.
 
     Attributes:
-        claim_token: Who may settle it; a SENT row keeps it.
-        lease: How long its present owner has it in all; zero without one.
-        claimed_at: When somebody was last given it.
+        claim_token: The claim that may record a result. A SENT row keeps its token.
+        lease: The full duration of the current lease, or zero if the row is unclaimed.
+        claimed_at: When the row was last claimed.
     """
 
     id: int
@@ -43,80 +43,80 @@ class OutboxRow:
 
     @property
     def is_open(self) -> bool:
-        """Whether it is still to be sent by itself: PENDING or PROCESSING."""
+        """Whether the row will be sent without operator action: PENDING or PROCESSING."""
         return self.status in _DUE_STATES
 
     @property
     def is_unsent(self) -> bool:
         """Whether its successors have to wait for it."""
-        return self.status not in _ENDED_STATES
+        return self.status not in _FINAL_STATES
 
     @property
     def is_free(self) -> bool:
-        """Whether it has no owner, was never tried and waits for nobody but its predecessors."""
+        """Whether the row is PENDING, unclaimed and has never failed."""
         return self.status is OutboxStatus.PENDING and not self.failures and not self.claim_token
 
     @property
-    def is_hindered(self) -> bool:
-        """Whether it hides its successors from every claim: owned, to be retried, or FAILED."""
+    def is_blocking(self) -> bool:
+        """Whether the row blocks its successors: it is claimed, awaiting a retry, or FAILED."""
         return self.is_unsent and not self.is_free
 
     @property
     def has_owner(self) -> bool:
-        """Whether somebody owns it; if it is due as well, its lease has lapsed."""
+        """Whether the row is claimed. If it is also due, its lease has expired."""
         return self.claim_token is not None
 
     @property
     def is_suspect(self) -> bool:
-        """Whether it may have killed its owner: it was tried before it was owned."""
+        """Whether the row may have crashed its sender: it is claimed and has earlier attempts."""
         return self.has_owner and self.attempts > 0
 
     def belongs_to(self, claim_token: str) -> bool:
-        """Tell whether the holder of that token may settle it."""
+        """Return whether the holder of the token may record a result."""
         return self.is_open and self.claim_token == claim_token
 
-    def give(self, claim_token: str, now: dt.datetime, lease: dt.timedelta) -> None:
-        """Let somebody claim it; a lease that has lapsed counts as an attempt."""
+    def claim(self, claim_token: str, now: dt.datetime, lease: dt.timedelta) -> None:
+        """Claim the row. Taking over an expired lease counts as an attempt."""
         if self.claim_token is not None:
             self.attempts += 1
         self.status = OutboxStatus.PROCESSING
         self.own(claim_token, now, lease)
 
     def own(self, claim_token: str, now: dt.datetime, lease: dt.timedelta) -> None:
-        """Let somebody have it until the lease is over."""
+        """Start a lease without changing the status."""
         self.claim_token = claim_token
         self.lease = lease
         self.claimed_at = now
         self.due_at = now + lease
 
-    def give_back(self, due_at: dt.datetime) -> None:
-        """Take its owner away."""
+    def release(self, due_at: dt.datetime) -> None:
+        """Remove the claim and make the row PENDING."""
         self.status = OutboxStatus.PENDING
         self.claim_token = None
         self.lease = dt.timedelta()
         self.due_at = due_at
 
     def is_ahead_of(self, now: dt.datetime) -> bool:
-        """Tell whether it was stored, or given to its owner, later than now."""
-        latest = now + _A_MOMENT
-        was_given_later = self.claimed_at is not None and self.claimed_at > latest
-        return was_given_later or (self.is_free and self.created_at > latest)
+        """Return whether the row's creation or claim time is in the future."""
+        latest = now + _CLOCK_TOLERANCE
+        was_claimed_later = self.claimed_at is not None and self.claimed_at > latest
+        return was_claimed_later or (self.is_free and self.created_at > latest)
 
-    def bring_back(self, now: dt.datetime) -> None:
-        """Have it due at once, or after the lease of its owner, who may live."""
+    def reschedule(self, now: dt.datetime) -> None:
+        """Make the row due now, or after a full lease if claimed: its owner may still be alive."""
         self.due_at = now + self.lease
         self.claimed_at = now if self.claim_token is not None else None
         self.created_at = min(self.created_at, now)
 
-    def note_failure(self, error: str, *, counted: bool) -> None:
-        """Count a send that failed."""
+    def record_failure(self, error: str, *, counted: bool) -> None:
+        """Record a failed send."""
         self.attempts += counted
         self.failures += 1
         self.last_error = storable(error)
 
     def claimed(self, deadline: float, *, taken_over: bool = False) -> ClaimedMessage:
-        """Return what its owner gets."""
-        assert self.claim_token is not None  # noqa: S101  # it has just been given
+        """Return the row as a ``ClaimedMessage`` for its owner."""
+        assert self.claim_token is not None  # noqa: S101  # it was just claimed
         return ClaimedMessage(
             id=self.id,
             message=self.message,
@@ -128,7 +128,7 @@ class OutboxRow:
         )
 
     def entry(self) -> OutboxEntry:
-        """Return what people see."""
+        """Return a read-only snapshot of the row."""
         return OutboxEntry(
             id=self.id,
             message=self.message,
@@ -144,9 +144,9 @@ class OutboxRow:
 
 
 def storable(text: str) -> str:
-    """Return the text as every database can hold it: short, without NUL and half characters."""
+    """Escape NUL and lone surrogates and truncate the text, as a database would require."""
     clean = text.replace("\0", "\\0").encode("utf-8", "backslashreplace").decode()
-    return clean[:LONGEST_TEXT]
+    return clean[:_MAX_TEXT_LENGTH]
 
 
 def _id(row: OutboxRow) -> int:
@@ -155,7 +155,7 @@ def _id(row: OutboxRow) -> int:
 
 @attrs.define(eq=False)
 class OutboxRows:
-    """Committed rows by id, by message and by aggregate. Its user holds the lock."""
+    """Committed rows, indexed by id, message and aggregate. The caller must hold the lock."""
 
     _by_id: dict[int, OutboxRow] = attrs.field(factory=dict, init=False)
     _by_message: dict[str, OutboxRow] = attrs.field(factory=dict, init=False)
@@ -167,7 +167,7 @@ class OutboxRows:
         return iter(self._by_id.values())
 
     def add(self, row: OutboxRow) -> None:
-        """Add a committed row; its id may be smaller than others': ids are given at the INSERT."""
+        """Add a committed row. Ids are assigned on insert, so they may arrive out of order."""
         self._by_id[row.id] = row
         self._by_message[row.message.message_id] = row
         insort(self._unsent[row.message.aggregate], row, key=_id)
@@ -177,7 +177,7 @@ class OutboxRows:
         return self._by_id.get(row_id)
 
     def find_message(self, message_id: str) -> OutboxRow | None:
-        """Return a row by its message."""
+        """Return a row by its message id."""
         return self._by_message.get(message_id)
 
     def unsent_of(self, aggregate: tuple[str, str]) -> list[OutboxRow]:
@@ -185,7 +185,7 @@ class OutboxRows:
         return list(self._unsent.get(aggregate, ()))
 
     def changed(self, row: OutboxRow) -> None:
-        """Note that a row has ended, or that one that had ended is unsent again."""
+        """Update the index of unsent rows after a status change."""
         lane = self._unsent[row.message.aggregate]
         if row.is_unsent and row not in lane:
             insort(lane, row, key=_id)
@@ -195,7 +195,7 @@ class OutboxRows:
             del self._unsent[row.message.aggregate]
 
     def remove(self, row: OutboxRow) -> None:
-        """Forget a row that has ended."""
+        """Delete a SENT or SKIPPED row."""
         del self._by_id[row.id]
         del self._by_message[row.message.message_id]
 
@@ -210,7 +210,7 @@ class OutboxRows:
         return sorted(due, key=lambda row: (row.due_at, row.id))
 
     def backlog(self, now: dt.datetime) -> Backlog:
-        """Return what is not yet sent, in numbers."""
+        """Return statistics for the unsent rows."""
         rows = list(self.unsent())
         oldest = min((row.created_at for row in rows if row.is_open), default=now)
         return Backlog(
@@ -220,26 +220,26 @@ class OutboxRows:
             oldest_unsent_age=max(now - oldest, dt.timedelta()),
         )
 
-    def takeable(
+    def claimable(
         self, wanted: Iterable[OutboxRow], limit: int, confirmed_token: str | None = None
     ) -> list[OutboxRow]:
-        """Return those of the wanted rows that can overtake none, at most ``limit``.
+        """Return up to ``limit`` of the wanted rows that can be claimed without reordering.
 
-        A row is taken only right after all older unsent rows of its aggregate, none of which
-        hides it. Rows whose lease has lapsed come apart from others, and alone from the second
-        time on. Rows with the confirmed token count as SENT.
+        A row is selected only after all older unsent rows of its aggregate, and only if none of
+        them is blocking. Rows with an expired lease are not mixed with other rows, and are returned
+        alone if they have earlier attempts. Rows with ``confirmed_token`` count as SENT.
         """
         taken: list[OutboxRow] = []
-        places = _Places(self._unsent, confirmed_token)
+        cursors = _Cursors(self._unsent, confirmed_token)
         passed_over: set[OutboxRow] = set()
         for row in wanted:
-            if not self._is_next(row, places):
+            if not self._is_next(row, cursors):
                 passed_over.add(row)
             elif row.is_suspect:
                 if not taken:
                     return [row]
             elif not taken or row.has_owner == taken[0].has_owner:
-                self._take_with_successors(row, passed_over, places, taken)
+                self._take_with_successors(row, passed_over, cursors, taken)
             if len(taken) >= limit:
                 return taken[:limit]
         return taken
@@ -248,44 +248,47 @@ class OutboxRows:
         self,
         row: OutboxRow,
         passed_over: set[OutboxRow],
-        places: "_Places",
+        cursors: "_Cursors",
         taken: list[OutboxRow],
     ) -> None:
-        """Take a row, and those after it that were met before it: they were due earlier."""
+        """Select a row and the successors that were passed over because they were due earlier."""
         lane = self._unsent[row.message.aggregate]
-        for each in lane[places.next_of(row.message.aggregate) :]:
+        for each in lane[cursors.next_of(row.message.aggregate) :]:
             was_met = each is row or each in passed_over
-            if not was_met or each.has_owner != row.has_owner or not self._is_next(each, places):
+            if not was_met or each.has_owner != row.has_owner or not self._is_next(each, cursors):
                 break
             taken.append(each)
-            places.advance(row.message.aggregate)
+            cursors.advance(row.message.aggregate)
 
-    def _is_next(self, row: OutboxRow, places: "_Places") -> bool:
+    def _is_next(self, row: OutboxRow, cursors: "_Cursors") -> bool:
         lane = self._unsent[row.message.aggregate]
-        place, first = places.next_of(row.message.aggregate), places.first_of(row.message.aggregate)
-        is_hidden = place > first and lane[first].is_hindered
-        return not is_hidden and place < len(lane) and lane[place] is row
+        index, first = (
+            cursors.next_of(row.message.aggregate),
+            cursors.first_of(row.message.aggregate),
+        )
+        is_blocked = index > first and lane[first].is_blocking
+        return not is_blocked and index < len(lane) and lane[index] is row
 
 
 @attrs.define(eq=False)
 class StagedRows:
-    """Rows of a transaction that has not yet ended."""
+    """The rows inserted by an open transaction."""
 
     committed: OutboxRows
     rows: list[OutboxRow] = attrs.field(factory=list, init=False)
 
     def apply(self) -> None:
-        """Add them: the transaction was committed."""
+        """Add the rows to the committed rows."""
         for row in self.rows:
             self.committed.add(row)
 
     def undo(self) -> None:
-        """Nothing is to be taken back: nobody has seen these rows. Their ids stay unused."""
+        """Do nothing, because the rows were never visible. Their ids are not reused."""
 
 
 @attrs.define(eq=False)
-class _Places:
-    """How far each aggregate's unsent rows are taken, those that count as SENT apart."""
+class _Cursors:
+    """The progress of one claim through the unsent rows of each aggregate."""
 
     _unsent: Mapping[tuple[str, str], Sequence[OutboxRow]]
     _confirmed_token: str | None
@@ -293,18 +296,18 @@ class _Places:
     _next: dict[tuple[str, str], int] = attrs.field(factory=dict, init=False)
 
     def first_of(self, aggregate: tuple[str, str]) -> int:
-        """Return the place of the first row that does not count as SENT."""
+        """Return the index of the first row that does not count as SENT."""
         if aggregate not in self._first:
             confirmed = takewhile(self._is_confirmed, self._unsent[aggregate])
             self._first[aggregate] = sum(1 for _ in confirmed)
         return self._first[aggregate]
 
     def next_of(self, aggregate: tuple[str, str]) -> int:
-        """Return the place of the first row that is not taken."""
+        """Return the index of the first row that has not been selected."""
         return self._next.get(aggregate, self.first_of(aggregate))
 
     def advance(self, aggregate: tuple[str, str]) -> None:
-        """Note that the next row is taken."""
+        """Mark the next row as selected."""
         self._next[aggregate] = self.next_of(aggregate) + 1
 
     def _is_confirmed(self, row: OutboxRow) -> bool:

@@ -1,4 +1,4 @@
-"""The outbox in memory: the same state machine and order rules as on a database."""
+"""An in-memory outbox store with the same states and ordering rules as the database store."""
 
 import datetime as dt
 import itertools
@@ -34,12 +34,12 @@ from pragmatic_ddd.ports.outbox import batch_cutoff
 from pragmatic_ddd_local.outbox_rows import OutboxRow, OutboxRows, StagedRows, storable
 from pragmatic_ddd_local.transactions import InMemoryTransactionOperations
 
-LONGEST_PARKING = dt.timedelta(hours=1)
-_SHORTEST_PARKING = dt.timedelta(seconds=1)
+_MAX_POSTPONEMENT = dt.timedelta(hours=1)
+_MIN_POSTPONEMENT = dt.timedelta(seconds=1)
 
 
-def bring_back(rows: OutboxRows, now: dt.datetime, horizon: dt.timedelta) -> int:
-    """Have rows due again that a clock has put into the future; return how many."""
+def _reschedule_stranded(rows: OutboxRows, now: dt.datetime, horizon: dt.timedelta) -> int:
+    """Reschedule rows that a clock change left in the future, and return their number."""
     latest = now + horizon
     stranded = [
         row
@@ -47,23 +47,23 @@ def bring_back(rows: OutboxRows, now: dt.datetime, horizon: dt.timedelta) -> int
         if row.is_open and row.due_at > now and (row.due_at > latest or row.is_ahead_of(now))
     ]
     for row in stranded:
-        row.bring_back(now)
+        row.reschedule(now)
     return len(stranded)
 
 
-def park(rows: OutboxRows, now: dt.datetime) -> int:
-    """Put off due rows that wait behind a dead letter; return how many."""
+def _postpone_blocked(rows: OutboxRows, now: dt.datetime) -> int:
+    """Postpone due rows that a dead letter blocks, and return their number."""
     moved = 0
     for row in rows.due(now):
         if row.is_free and _waits_behind_a_dead_letter(rows, row):
-            waited = max(now - row.created_at, _SHORTEST_PARKING)
-            row.due_at = now + min(waited, LONGEST_PARKING)
+            waited = max(now - row.created_at, _MIN_POSTPONEMENT)
+            row.due_at = now + min(waited, _MAX_POSTPONEMENT)
             moved += 1
     return moved
 
 
-def wake(rows: OutboxRows, aggregate: tuple[str, str], now: dt.datetime) -> None:
-    """Have the free rows of an aggregate due: what they waited behind no longer blocks them."""
+def _wake_successors(rows: OutboxRows, aggregate: tuple[str, str], now: dt.datetime) -> None:
+    """Make an aggregate's postponed rows due after their blocking row is replayed or skipped."""
     for row in rows.unsent_of(aggregate):
         if row.is_free:
             row.due_at = min(row.due_at, now)
@@ -78,32 +78,32 @@ _DEAD = frozenset({OutboxStatus.FAILED})
 _DEAD_OR_SKIPPED = frozenset({OutboxStatus.FAILED, OutboxStatus.SKIPPED})
 
 
-def dead_letters(rows: OutboxRows, *, after_id: int) -> list[OutboxRow]:
-    """Return them in order, from behind an id."""
+def _dead_letters(rows: OutboxRows, *, after_id: int) -> list[OutboxRow]:
+    """Return the dead letters after ``after_id``, ordered by id."""
     failed = [
         row for row in rows.unsent() if row.status is OutboxStatus.FAILED and row.id > after_id
     ]
     return sorted(failed, key=lambda row: row.id)
 
 
-def replay(
+def _replay(
     rows: OutboxRows, message_ids: Sequence[str], now: dt.datetime, *, also_skipped: bool
 ) -> int:
-    """Have them due as if they were new, and what waits behind them; return how many."""
+    """Reset dead letters, make them and their successors due, and return the number reset."""
     found = _in_states(rows, message_ids, _DEAD_OR_SKIPPED if also_skipped else _DEAD)
     for row in found:
         row.attempts = row.failures = 0
         row.sent_at = None
-        row.give_back(now)
+        row.release(now)
         rows.changed(row)
-        wake(rows, row.message.aggregate, now)
+        _wake_successors(rows, row.message.aggregate, now)
     return len(found)
 
 
-def skip(
+def _skip(
     rows: OutboxRows, message_ids: Sequence[str], now: dt.datetime, *, by: str, reason: str
 ) -> int:
-    """Have them never sent, and what waits behind them due; return how many."""
+    """Mark dead letters SKIPPED, make their successors due, and return the number skipped."""
     found = _in_states(rows, message_ids, _DEAD)
     for row in found:
         row.status = OutboxStatus.SKIPPED
@@ -111,7 +111,7 @@ def skip(
         failure = row.last_error or "no error"
         row.last_error = storable(f"skipped by {by}: {reason}; it had failed: {failure}")
         rows.changed(row)
-        wake(rows, row.message.aggregate, now)
+        _wake_successors(rows, row.message.aggregate, now)
     return len(found)
 
 
@@ -122,17 +122,17 @@ def _in_states(
     return [row for row in found if row is not None and row.status in states]
 
 
-_LONGEST_RECEIPT = 500
+_MAX_RECEIPT_LENGTH = 500
 
 
 @attrs.define(eq=False)
 class InMemoryOutboxStore:
-    """Keeps messages as long as the process lives: for tests and first steps.
+    """An outbox store for tests and prototypes. Messages are lost when the process exits.
 
     Attributes:
-        clock: The store's clock.
-        transactions: What ``store`` takes part in.
-        monotonic: The clock of deadlines, in seconds.
+        clock: The clock for leases, retries and ages.
+        transactions: Runs the transactions that ``store`` joins.
+        monotonic: The clock for claim deadlines, in seconds.
     """
 
     clock: IClock = attrs.field(factory=SystemClock, validator=implements(IClock))
@@ -142,7 +142,7 @@ class InMemoryOutboxStore:
     monotonic: Callable[[], float] = attrs.field(default=time.monotonic, kw_only=True)
     _rows: OutboxRows = attrs.field(factory=OutboxRows, init=False, repr=False)
     _ids: "itertools.count[int]" = attrs.field(factory=lambda: itertools.count(1), init=False)
-    _horizon: dt.timedelta = attrs.field(default=LONGEST_PARKING, init=False)
+    _horizon: dt.timedelta = attrs.field(default=_MAX_POSTPONEMENT, init=False)
 
     def store(
         self, messages: Sequence[OutboxMessage], *, reservation: Reservation | None = None
@@ -153,7 +153,7 @@ class InMemoryOutboxStore:
 
     @property
     def settles_beside_claims(self) -> bool:
-        return False  # there is one lock
+        return False  # claims and result writes share one lock
 
     def claim_pending(
         self, *, batch_size: int, lease: dt.timedelta, confirmed_token: str | None = None
@@ -161,15 +161,15 @@ class InMemoryOutboxStore:
         check_count("batch_size", batch_size)
         with self.transactions.lock:
             due = self._rows.due(self.clock.now())
-            taken = self._rows.takeable(due, batch_size, confirmed_token)
+            taken = self._rows.claimable(due, batch_size, confirmed_token)
             cutoff = batch_cutoff(len(row.message.payload) for row in taken)
-            return self._give(taken[:cutoff], lease)
+            return self._claim_rows(taken[:cutoff], lease)
 
     def claim(self, ids: Sequence[int], *, lease: dt.timedelta) -> list[ClaimedMessage]:
         with self.transactions.lock:
             found = [self._rows.find(row_id) for row_id in sorted(set(ids))]
             free = [row for row in found if row is not None and row.is_free]
-            return self._give(self._rows.takeable(free, max(1, len(free))), lease)
+            return self._claim_rows(self._rows.claimable(free, max(1, len(free))), lease)
 
     def unclaimed(self, ids: Sequence[int]) -> set[int]:
         with self.transactions.lock:
@@ -184,7 +184,7 @@ class InMemoryOutboxStore:
         with self.transactions.lock:
             owned = [row for each in claimed if (row := self._owned(each)) is not None]
             for row in owned:
-                row.give_back(self.clock.now())
+                row.release(self.clock.now())
             return len(owned)
 
     def retry_later(self, failed: Sequence[FailedTry]) -> int:
@@ -198,7 +198,9 @@ class InMemoryOutboxStore:
     def tidy(self) -> int:
         with self.transactions.lock:
             now = self.clock.now()
-            return bring_back(self._rows, now, self._horizon) + park(self._rows, now)
+            return _reschedule_stranded(self._rows, now, self._horizon) + _postpone_blocked(
+                self._rows, now
+            )
 
     def next_due_in(self) -> dt.timedelta | None:
         with self.transactions.lock:
@@ -216,7 +218,7 @@ class InMemoryOutboxStore:
         check_count("limit", limit)
         check_type("after_id", after_id, int)
         with self.transactions.lock:
-            return [row.entry() for row in dead_letters(self._rows, after_id=after_id)[:limit]]
+            return [row.entry() for row in _dead_letters(self._rows, after_id=after_id)[:limit]]
 
     def find(self, message_id: str) -> OutboxEntry | None:
         check_type("message_id", message_id, str)
@@ -232,14 +234,14 @@ class InMemoryOutboxStore:
     def replay(self, message_ids: Sequence[str], *, out_of_order: bool = False) -> int:
         ids = checked_ids("message_ids", message_ids)
         with self.transactions.lock:
-            return replay(self._rows, ids, self.clock.now(), also_skipped=out_of_order)
+            return _replay(self._rows, ids, self.clock.now(), also_skipped=out_of_order)
 
     def skip(self, message_ids: Sequence[str], *, by: str, reason: str) -> int:
         ids = checked_ids("message_ids", message_ids)
         check_non_blank("by", by)
         check_non_blank("reason", reason)
         with self.transactions.lock:
-            return skip(self._rows, ids, self.clock.now(), by=by, reason=reason)
+            return _skip(self._rows, ids, self.clock.now(), by=by, reason=reason)
 
     def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
         check_type("older_than", older_than, dt.timedelta)
@@ -266,7 +268,7 @@ class InMemoryOutboxStore:
         seen = {row.message.message_id for row in self._uncommitted()}
         for message in messages:
             if message.message_id in seen or self._rows.find_message(message.message_id):
-                raise OutboxStoreError(f"message {message.message_id} is stored already")
+                raise OutboxStoreError(f"message {message.message_id} is already stored")
             seen.add(message.message_id)
 
     def _insert(
@@ -279,14 +281,14 @@ class InMemoryOutboxStore:
         now = self.clock.now()
         row = OutboxRow(id=next(self._ids), message=message, created_at=now, due_at=now)
         claim = None
-        if reservation is not None and self._may_be_born_owned(message, reservation):
+        if reservation is not None and self._can_claim_on_insert(message, reservation):
             row.own(reservation.claim_token, now, reservation.grace)
             self._horizon = max(self._horizon, reservation.grace)
             claim = row.claimed(begun + reservation.grace.total_seconds())
         staged.rows.append(row)
         return StoredMessage(id=row.id, message=message, claim=claim)
 
-    def _may_be_born_owned(self, message: OutboxMessage, reservation: Reservation) -> bool:
+    def _can_claim_on_insert(self, message: OutboxMessage, reservation: Reservation) -> bool:
         older = [*self._rows.unsent_of(message.aggregate)]
         older += [row for row in self._uncommitted() if row.message.aggregate == message.aggregate]
         return message.aggregate_version is not None and all(
@@ -299,7 +301,7 @@ class InMemoryOutboxStore:
         staged = [transaction.peek(self) for transaction in transactions]
         return [row for each in staged if isinstance(each, StagedRows) for row in each.rows]
 
-    def _give(self, rows: Sequence[OutboxRow], lease: dt.timedelta) -> list[ClaimedMessage]:
+    def _claim_rows(self, rows: Sequence[OutboxRow], lease: dt.timedelta) -> list[ClaimedMessage]:
         token = secrets.token_hex(16)
         deadline = self.monotonic() + lease.total_seconds()
         now = self.clock.now()
@@ -307,7 +309,7 @@ class InMemoryOutboxStore:
         claims = []
         for row in rows:
             was_owned = row.claim_token is not None
-            row.give(token, now, lease)
+            row.claim(token, now, lease)
             claims.append(row.claimed(deadline, taken_over=was_owned))
         return claims
 
@@ -322,7 +324,7 @@ class InMemoryOutboxStore:
         if row.is_open:
             row.status = OutboxStatus.SENT
             row.sent_at = self.clock.now()
-            row.receipt = storable(delivered.receipt)[:_LONGEST_RECEIPT]
+            row.receipt = storable(delivered.receipt)[:_MAX_RECEIPT_LENGTH]
             self._rows.changed(row)
         return row.status is OutboxStatus.SENT
 
@@ -330,8 +332,8 @@ class InMemoryOutboxStore:
         row = self._owned(failed.claimed)
         if row is None:
             return False
-        row.note_failure(failed.error, counted=failed.counted)
-        row.give_back(self.clock.now() + failed.retry_in)
+        row.record_failure(failed.error, counted=failed.counted)
+        row.release(self.clock.now() + failed.retry_in)
         row.status = status
         self._horizon = max(self._horizon, failed.retry_in)
         return True

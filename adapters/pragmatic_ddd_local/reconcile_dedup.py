@@ -1,4 +1,4 @@
-"""Which views were compared lately, in the memory of one process."""
+"""In-memory deduplication of read model reconciliation."""
 
 import datetime as dt
 import threading
@@ -12,17 +12,17 @@ from pragmatic_ddd.ports import IClock
 
 @attrs.define(eq=False)
 class InMemoryReconcileDedup:
-    """Lets each view be compared once in a while, in this process.
+    """Allows each view to be reconciled once per time window in this process.
 
-    Holds one entry for each view compared within the window, and none for longer.
+    It keeps one entry for each view reconciled within the window and discards older entries.
 
     Attributes:
-        window: For how long a view that was compared is left alone.
-        clock: Tells the time; one that steps back lets views be compared sooner.
+        window: The minimum time between two reconciliations of a view.
+        clock: The time source. If it moves backwards, views may be reconciled sooner.
 
     Raises:
-        TypeError: Something else was given than is asked for.
-        ValueError: The window is not above zero.
+        TypeError: An argument has the wrong type.
+        ValueError: ``window`` is not positive.
     """
 
     window: dt.timedelta = attrs.field(validator=of_type(dt.timedelta))
@@ -34,7 +34,7 @@ class InMemoryReconcileDedup:
 
     def __attrs_post_init__(self) -> None:
         if self.window <= dt.timedelta():
-            raise ValueError(f"window = {self.window!r}: above zero")
+            raise ValueError(f"window = {self.window!r}: must be positive")
 
     def begin(self, read_model: str, aggregate_id: object) -> bool:
         now, key = self.clock.now(), (read_model, aggregate_id)
@@ -50,7 +50,7 @@ class InMemoryReconcileDedup:
             self._begun.pop((read_model, aggregate_id), None)
 
     def _drop_old(self, now: dt.datetime) -> None:
-        """Drop from the oldest on; they stand in the order in which they were begun."""
+        """Drop expired entries, relying on insertion order to find the oldest first."""
         while self._begun:
             oldest = next(iter(self._begun))
             if dt.timedelta() <= now - self._begun[oldest] < self.window:

@@ -1,4 +1,4 @@
-"""Aggregates of one type in memory, copied on their way in and out."""
+"""An in-memory repository."""
 
 import copy
 from typing import Generic, TypeVar
@@ -17,15 +17,15 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
 @attrs.define(eq=False)
 class InMemoryRepository(Generic[AggregateT]):
-    """Keeps the fields of aggregates of one type.
+    """Stores aggregates of one type in memory.
 
-    What is found is a copy, and what is saved is copied: a change is seen by others only once
-    it was saved and committed. While one transaction has saved an aggregate, another one that
-    saves it fails at once: a database would let it wait, and then fail it if the first commits.
+    Aggregates are copied when loaded and saved, so a change becomes visible only after it is saved
+    and committed. Saving an aggregate that another open transaction has saved raises
+    ``ConcurrencyError`` immediately. A database would wait, and fail only if the other commits.
 
     Attributes:
-        aggregate_type: The class of the aggregates.
-        transactions: What ``save`` takes part in.
+        aggregate_type: The aggregate class.
+        transactions: Runs the transactions that writes join.
     """
 
     aggregate_type: type[AggregateT]
@@ -40,7 +40,7 @@ class InMemoryRepository(Generic[AggregateT]):
     def insert(self, aggregate: AggregateT) -> None:
         self._check_type(aggregate)
         if not aggregate.is_new:
-            raise UnitOfWorkError(f"{self._named(aggregate)} is stored already: update() it")
+            raise UnitOfWorkError(f"{self._describe(aggregate)} is already stored: use update()")
         self.transactions.execute(lambda: self._save(aggregate))
 
     def update(self, aggregate: AggregateT) -> None:
@@ -90,13 +90,13 @@ class InMemoryRepository(Generic[AggregateT]):
     def _check_loaded(self, aggregate: AggregateT) -> None:
         self._check_type(aggregate)
         if aggregate.is_new:
-            raise UnitOfWorkError(f"{self._named(aggregate)} is new: insert() it first")
+            raise UnitOfWorkError(f"{self._describe(aggregate)} is new: insert() it first")
 
     def _check_type(self, aggregate: AggregateT) -> None:
         check_type("aggregate", aggregate, self.aggregate_type)
 
     def _check_version(self, aggregate: AggregateT) -> None:
-        key, name = id_of(aggregate), self._named(aggregate)
+        key, name = id_of(aggregate), self._describe(aggregate)
         for other in self.transactions.others():
             if key in self._staged_in(other):
                 raise ConcurrencyError(f"another transaction is changing {name}")
@@ -104,11 +104,11 @@ class InMemoryRepository(Generic[AggregateT]):
         version = 0 if stored is None else stored.version
         if version != aggregate.version:
             raise ConcurrencyError(
-                f"{name} is stored in version {version}, not {aggregate.version}"
+                f"{name} is stored at version {version}, not {aggregate.version}: reload and retry"
             )
 
     def _seen(self, key: object) -> AggregateT | None:
-        """What this thread sees: what its transaction has written, else what is committed."""
+        """Return the aggregate as written by the current transaction, or else as committed."""
         staged = self._staged_in(self.transactions.current)
         return staged[key] if key in staged else self._stored.get(key)
 
@@ -118,13 +118,13 @@ class InMemoryRepository(Generic[AggregateT]):
         staged = None if transaction is None else transaction.peek(self)
         return staged.writes if isinstance(staged, _StagedAggregates) else {}
 
-    def _named(self, aggregate: AggregateT) -> str:
+    def _describe(self, aggregate: AggregateT) -> str:
         return f"{self.aggregate_type.__name__} {id_of(aggregate)!r}"
 
 
 @attrs.define(eq=False)
 class _StagedAggregates(Generic[AggregateT]):
-    """What one transaction has written, by id; ``None`` where it has removed an aggregate."""
+    """One transaction's writes, by aggregate id. ``None`` marks a removal."""
 
     stored: dict[object, AggregateT]
     writes: dict[object, AggregateT | None] = attrs.field(factory=dict, init=False)
@@ -151,7 +151,7 @@ class _StagedAggregates(Generic[AggregateT]):
 
 
 def _copy(aggregate: AggregateT) -> AggregateT:
-    """Return a copy of its state; what it holds for a unit of work, as its events, is none."""
+    """Copy an aggregate, excluding unit of work state such as collected events."""
     copied = object.__new__(type(aggregate))
     state = {name: value for name, value in vars(aggregate).items() if name not in WORK_UNIT_STATE}
     vars(copied).update(copy.deepcopy(state))

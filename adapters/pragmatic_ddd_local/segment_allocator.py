@@ -1,4 +1,4 @@
-"""Sequences of ids in memory."""
+"""In-memory id sequences."""
 
 import os
 import threading
@@ -17,12 +17,13 @@ from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
 
 @attrs.define(eq=False)
 class InMemorySegmentAllocator:
-    """Reserves segments for the threads of one process.
+    """Allocates id segments to the threads of one process.
 
-    A forked child is refused: it would have the numbers of its parent once more.
+    Allocating in a forked child raises ``IdAllocationError``, because the child would repeat its
+    parent's ids.
 
     Attributes:
-        first_ids: The sequences, each with the id that it begins with.
+        first_ids: The first id of each sequence, by sequence name.
     """
 
     first_ids: Mapping[str, int] = attrs.field(validator=of_type(Mapping))
@@ -41,12 +42,13 @@ class InMemorySegmentAllocator:
         check_count("size", size)
         if os.getpid() != self._process:
             raise IdAllocationError(
-                sequence, "sequences in memory end with a fork: keep them in a database"
+                sequence,
+                "in-memory sequences cannot be used after a fork: use a database allocator",
             )
         with self._lock:
             first = self._next_ids.get(sequence)
             if first is None:
-                raise UnknownIdSequenceError(sequence, f"there is only {list(self._next_ids)}")
+                raise UnknownIdSequenceError(sequence, f"known sequences: {list(self._next_ids)}")
             if size > MAX_ID - first + 1:
                 raise IdSequenceExhaustedError(sequence, f"{first} + {size} > {MAX_ID}")
             self._next_ids[sequence] = first + size

@@ -1,20 +1,4 @@
-"""An event manager with threads of its own: one process, no broker.
-
-    publish         all subscribers on workers; each is called again if it fails, then given up
-    publish_stored  root subscribers in the caller's thread, once: the outbox repeats; then
-                    successors and delayed ones on workers, as above
-
-What waits in a queue or for its delay is in memory only: it is lost with the process. Behind an
-outbox that concerns successors and delayed subscribers, never the root ones.
-
-Calls of subscribers on a pool: each is repeated if it fails, then given up.
-
-    go_on ──▶ call ──succeeded──▶ go_on, to what depends on it
-               ▲ └────failed────▶ pause ──┐
-               └──────────────────────────┘
-
-What has failed for the last time is told, and what depends on it is not called.
-"""
+"""An event manager that runs subscribers on a thread pool, without a broker."""
 
 import datetime as dt
 import logging
@@ -62,18 +46,18 @@ _ZERO = dt.timedelta()
 
 @attrs.frozen(kw_only=True)
 class LocalEventManagerConfig:
-    """Threads, queue, retries and delays of a ``ThreadPoolEventManager``.
+    """Settings for a ``ThreadPoolEventManager``.
 
     Attributes:
-        workers: Threads that call subscribers, ``event.local.workers``.
-        queue_size: Calls that may wait for a worker; beyond that, whoever publishes makes the
-            call itself.
-        retries: How often a subscriber that failed on a worker is called again.
-        retry_delay: Pause before each of these calls.
-        delay: When a subscriber with ``DELAYED`` delivery is called, counted from the event.
-        longest_call: What the outbox may take as the bound of publishing one stored message:
-            of all its root subscribers together. Handlers must keep it; nothing can stop them.
-        shutdown_timeout: How long ``shutdown`` waits for what is queued, delayed or under way.
+        workers: The number of threads that call subscribers (``event.local.workers``).
+        queue_size: The number of calls that can wait for a worker. When the queue is full, the
+            publishing thread makes the call.
+        retries: The number of retries for a subscriber that fails on a worker.
+        retry_delay: The backoff before each retry.
+        delay: The delay before a subscriber with ``DELAYED`` delivery is called.
+        longest_call: The maximum time that the outbox may assume for all root subscribers of one
+            stored message. Handlers must stay within it, because they cannot be interrupted.
+        shutdown_timeout: How long ``shutdown`` waits for queued, delayed and running calls.
     """
 
     workers: int = attrs.field(default=4, validator=[of_type(int), validators.ge(1)])
@@ -94,24 +78,19 @@ class LocalEventManagerConfig:
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:
-        """Return the configuration from the keys ``event.local.*``.
+        """Read the configuration from the ``event.local.*`` keys.
 
         Raises:
-            ConfigurationError: One or more settings are wrong; every one is named.
+            ConfigurationError: One or more settings are invalid. The error lists all of them.
         """
         return bind(cls, source, prefix="event.local")
 
 
 @attrs.frozen(kw_only=True, eq=False)
-class PooledCalls:
-    """Brings events to those subscribers whose time has come.
+class _PooledCalls:
+    """Runs subscribers on the pool in dependency order, with retries.
 
-    Attributes:
-        dispatcher: Calls.
-        registry: Knows who is not called after one that was given up.
-        pool: Where calls are made.
-        scheduler: Where delayed and repeated calls wait.
-        config: Retries and delays.
+    When a subscriber's retries are exhausted, the error is logged and its dependents are skipped.
     """
 
     dispatcher: Dispatcher
@@ -120,8 +99,8 @@ class PooledCalls:
     scheduler: DelayScheduler
     config: LocalEventManagerConfig
 
-    def go_on(self, course: Course, event: DomainEvent) -> int:
-        """Have everybody called whose time has come; return how many."""
+    def schedule_ready(self, course: Course, event: DomainEvent) -> int:
+        """Schedule the subscribers whose dependencies are met, and return their number."""
         ready = course.ready()
         for subscriber in ready:
             if subscriber.delivery is Delivery.DELAYED:
@@ -131,7 +110,7 @@ class PooledCalls:
         return len(ready)
 
     def postpone(self, course: Course, subscriber: Subscriber, event: DomainEvent) -> None:
-        """Have a delayed subscriber called when its time has come."""
+        """Schedule a subscriber to run after the configured delay."""
         self.scheduler.postpone(self._job(course, subscriber, event, repeats=0), self.config.delay)
 
     def _job(
@@ -148,18 +127,18 @@ class PooledCalls:
         is_last = repeats >= self.config.retries
         outcome = self.dispatcher.call(subscriber, event, final=is_last)
         if outcome.outcome is Outcome.FAILED and not is_last:
-            self._call_again(course, outcome, event, repeats + 1)
+            self._retry(course, outcome, event, repeats + 1)
             return
         course.record(outcome)
         if outcome.outcome is Outcome.FAILED:
             self._report(outcome, event)
-        self.go_on(course, event)
+        self.schedule_ready(course, event)
 
-    def _call_again(
+    def _retry(
         self, course: Course, failed: SubscriberOutcome, event: DomainEvent, repeats: int
     ) -> None:
         _logger.warning(
-            "event %s (%s): subscriber %s failed and is called again in %s: %s",
+            "event %s (%s): subscriber %s failed, retrying in %s: %s",
             event.event_id,
             event.event_type,
             failed.subscriber.code,
@@ -171,33 +150,39 @@ class PooledCalls:
 
     def _report(self, failed: SubscriberOutcome, event: DomainEvent) -> None:
         code = failed.subscriber.code
-        held_back = self.registry.followers(event.event_type, code)
+        dependents = self.registry.followers(event.event_type, code)
         _logger.error(
-            "event %s (%s): subscriber %s failed %d times and is given up; not called after it: %s",
+            "event %s (%s): subscriber %s failed %d times, retries exhausted; "
+            "skipped dependents: %s",
             event.event_id,
             event.event_type,
             code,
             self.config.retries + 1,
-            ", ".join(sorted(held_back)) or "nobody",
+            ", ".join(sorted(dependents)) or "none",
             exc_info=failed.error,
         )
 
 
-_MOMENT = dt.timedelta(milliseconds=100)
+_SHORT_JOIN_TIMEOUT = dt.timedelta(milliseconds=100)
 
 
 @attrs.define(eq=False)
 class ThreadPoolEventManager:
-    """Brings events to the subscribers of this process, on a bounded pool.
+    """Delivers events to in-process subscribers on a bounded thread pool.
 
-    Order is kept among the root subscribers of stored messages of one aggregate, because their
-    publishers never overlap. It belongs to the process that started it: in a forked child it
-    refuses to publish.
+    ``publish`` runs all subscribers on the pool and retries failures. ``publish_stored`` calls the
+    immediate root subscribers once in the calling thread, leaving their retries to the outbox, and
+    then runs dependent and delayed subscribers on the pool. Queued and delayed calls are held in
+    memory and are lost if the process crashes.
+
+    Immediate root subscribers receive the stored messages of an aggregate in order, because the
+    outbox never publishes them concurrently. Publishing from a child forked after ``start`` raises
+    ``BrokerUnavailableError``.
 
     Attributes:
-        serializer: Reads stored messages.
-        config: Threads, queue, retries and delays.
-        metrics: What is counted.
+        serializer: Deserializes stored messages.
+        config: The pool, retry and delay settings.
+        metrics: Receives publish and consume metrics.
     """
 
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
@@ -210,14 +195,14 @@ class ThreadPoolEventManager:
     _dispatcher: Dispatcher = attrs.field(init=False)
     _pool: WorkerPool = attrs.field(init=False)
     _scheduler: DelayScheduler = attrs.field(init=False)
-    _calls: PooledCalls = attrs.field(init=False)
+    _calls: _PooledCalls = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         self._lifecycle = Lifecycle(type(self).__name__)
         self._dispatcher = Dispatcher(self._registry, self.metrics)
         self._pool = WorkerPool("events", self.config.workers, self.config.queue_size)
         self._scheduler = DelayScheduler("events-delay", self._pool)
-        self._calls = PooledCalls(
+        self._calls = _PooledCalls(
             dispatcher=self._dispatcher,
             registry=self._registry,
             pool=self._pool,
@@ -240,7 +225,9 @@ class ThreadPoolEventManager:
         event = snapshot_of(event)
         course = self._dispatcher.begin(event, subscriber=subscriber, only_this=only_this)
         self.metrics.published(event.event_type, PublishPath.DIRECT)
-        return Receipt(f"{TOPIC}: handed to {self._calls.go_on(course, event)} subscribers")
+        return Receipt(
+            f"{TOPIC}: handed to {self._calls.schedule_ready(course, event)} subscribers"
+        )
 
     def publish_all(self, events: Sequence[DomainEvent]) -> list[Receipt]:
         return [self.publish(event) for event in events]
@@ -266,7 +253,7 @@ class ThreadPoolEventManager:
         for root in roots:
             if root.delivery is Delivery.DELAYED:
                 self._calls.postpone(course, root, event)
-        self._calls.go_on(course, event)
+        self._calls.schedule_ready(course, event)
         return receipt_for(outcomes)
 
     def register_subscriber(
@@ -299,17 +286,17 @@ class ThreadPoolEventManager:
         if self._lifecycle.start():
             self._pool.start()
             self._scheduler.start()
-            call_at_exit(self.shutdown)  # drains it, without keeping it alive until then
+            call_at_exit(self.shutdown)  # drains the pool at exit; holds only a weak reference
 
     def shutdown(self) -> None:
         if not self._lifecycle.shut_down():
             return
-        self._scheduler.hurry()
+        self._scheduler.skip_delays()
         self._pool.wait_until_idle(self.config.shutdown_timeout)
         self._scheduler.close()
         left = self._pool.close()
         for ending in (self._scheduler, self._pool):
-            ending.join(_MOMENT if left else self.config.shutdown_timeout)
+            ending.join(_SHORT_JOIN_TIMEOUT if left else self.config.shutdown_timeout)
         if left:
             _logger.error(
                 "event manager shut down with %d calls not finished: %s",
@@ -318,7 +305,7 @@ class ThreadPoolEventManager:
             )
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
-        """Wait until every call is made, delayed and repeated ones too; tell whether it is."""
+        """Wait for all calls, including delayed calls and retries. Return false on timeout."""
         check_type("timeout", timeout, dt.timedelta)
         return self._pool.wait_until_idle(timeout)
 

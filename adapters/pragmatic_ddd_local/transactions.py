@@ -1,4 +1,4 @@
-"""Local transactions in memory: what is staged becomes visible at the commit, all of it at once."""
+"""In-memory transactions whose staged writes become visible atomically on commit."""
 
 import threading
 from abc import abstractmethod
@@ -17,15 +17,15 @@ StagedT = TypeVar("StagedT", bound="IStaged")
 
 
 class IStaged(Protocol):
-    """What one participant, a store or a repository, has written in one open transaction."""
+    """The writes of one participant (a store or a repository) in an open transaction."""
 
     @abstractmethod
     def apply(self) -> None:
-        """Make it visible to everybody; cannot fail."""
+        """Make the writes visible. Must not fail."""
 
     @abstractmethod
     def undo(self) -> None:
-        """Take back what was changed outside of this object; cannot fail."""
+        """Revert changes made outside this object. Must not fail."""
 
 
 @attrs.define(eq=False)
@@ -40,7 +40,7 @@ class InMemoryTransaction:
     _staged: dict[object, IStaged] = attrs.field(factory=dict, init=False)
 
     def staged_for(self, participant: object, make: Callable[[], StagedT]) -> StagedT:
-        """Return what a participant has staged, made at its first write."""
+        """Return a participant's staged writes, calling ``make`` on first use."""
         if participant not in self._staged:
             self._staged[participant] = make()
         return cast("StagedT", self._staged[participant])  # made by the same participant
@@ -50,35 +50,35 @@ class InMemoryTransaction:
         return self._staged.get(participant)
 
     def apply(self) -> None:
-        """Make everything visible."""
+        """Make all staged writes visible."""
         for staged in self._staged.values():
             staged.apply()
 
     def undo(self) -> None:
-        """Take everything back."""
+        """Roll back all staged writes."""
         for staged in reversed(self._staged.values()):
             staged.undo()
 
 
 @attrs.define(eq=False)
 class InMemoryTransactionOperations:
-    """Transactions over the stores and repositories that were made with it.
+    """Runs transactions across the in-memory stores and repositories created with it.
 
-    Transactions of different threads run side by side. What one has staged nobody else sees
-    before its commit.
+    Transactions in different threads run concurrently and cannot see each other's uncommitted
+    writes.
 
     Attributes:
-        lock: Held by participants while they read or change what everybody sees.
+        lock: Held by participants while they read or change shared state.
     """
 
     lock: threading.RLock = attrs.field(factory=threading.RLock, init=False, repr=False)
-    _of_thread: threading.local = attrs.field(factory=threading.local, init=False, repr=False)
+    _local: threading.local = attrs.field(factory=threading.local, init=False, repr=False)
     _open: list[InMemoryTransaction] = attrs.field(factory=list, init=False)
 
     @property
     def current(self) -> InMemoryTransaction | None:
         """The transaction that this thread has open."""
-        return getattr(self._of_thread, "transaction", None)
+        return getattr(self._local, "transaction", None)
 
     @property
     def is_active(self) -> bool:
@@ -102,7 +102,7 @@ class InMemoryTransactionOperations:
         transaction = InMemoryTransaction()
         with self.lock:
             self._open.append(transaction)
-        self._of_thread.transaction = transaction
+        self._local.transaction = transaction
         try:
             result = synchronous_result("work", work())
             self._commit(transaction)
@@ -111,7 +111,7 @@ class InMemoryTransactionOperations:
                 transaction.undo()
             raise
         finally:
-            self._of_thread.transaction = None
+            self._local.transaction = None
             with self.lock:
                 self._open.remove(transaction)
         return result
@@ -119,7 +119,7 @@ class InMemoryTransactionOperations:
     def _commit(self, transaction: InMemoryTransaction) -> None:
         if transaction.is_doomed:
             raise UnitOfWorkError(
-                "a part of this transaction failed: it can only be rolled back, and was"
+                "the transaction was rolled back because a nested operation failed"
             )
         with self.lock:
             transaction.apply()

@@ -1,4 +1,4 @@
-"""A bounded pool of workers that knows every job it has taken on, queued or postponed."""
+"""A bounded worker pool that tracks unfinished jobs, and a scheduler for delayed jobs."""
 
 import datetime as dt
 import heapq
@@ -16,11 +16,11 @@ _logger = logging.getLogger(__name__)
 
 @attrs.frozen(eq=False)
 class Job:
-    """One call to make.
+    """A call to run on the pool.
 
     Attributes:
-        description: For people, should it be left undone.
-        run: Makes the call.
+        description: Identifies the job in log messages.
+        run: The function to call.
     """
 
     description: str
@@ -29,12 +29,12 @@ class Job:
 
 @attrs.define(eq=False)
 class WorkerPool:
-    """Threads that make calls. Full or closed, it lets whoever brings a job make the call.
+    """A pool of worker threads. If it is full or closed, the submitting thread runs the job.
 
     Attributes:
-        name: First part of the threads' names.
-        workers: How many threads.
-        queue_size: How many jobs may wait.
+        name: The prefix of the thread names.
+        workers: The number of threads.
+        queue_size: The maximum number of waiting jobs.
     """
 
     name: str
@@ -53,7 +53,7 @@ class WorkerPool:
         self._advanced = threading.Condition(self._lock)
 
     def start(self) -> None:
-        """Start the threads; they do not keep the interpreter alive."""
+        """Start the workers as daemon threads."""
         for number in range(self.workers):
             name = f"{self.name}-{number}"
             thread = threading.Thread(target=self._work, name=name, daemon=True)
@@ -61,22 +61,22 @@ class WorkerPool:
             self._threads.append(thread)
 
     def expect(self, job: Job) -> None:
-        """Note a job that will be submitted later: the pool is not idle before it is done."""
+        """Track a job that will be submitted later, so that the pool does not appear idle."""
         with self._lock:
             self._unfinished.add(job)
 
     def submit(self, job: Job) -> None:
-        """Have a job done by a worker; by this thread where the queue has no room for it."""
+        """Queue a job, or run it in this thread if the pool is full or closed."""
         with self._lock:
             self._unfinished.add(job)
-            has_room = not self._is_closed and len(self._queue) < self.queue_size
-            if has_room:
+            has_capacity = not self._is_closed and len(self._queue) < self.queue_size
+            if has_capacity:
                 self._enqueue(job)
-        if not has_room:
+        if not has_capacity:
             self._do(job)
 
     def hand_over(self, job: Job) -> None:
-        """Have a job done by a worker, waiting for room; for a thread that must not do it."""
+        """Queue a job, waiting for capacity. The job never runs in this thread."""
         with self._lock:
             self._unfinished.add(job)
             while not self._is_closed and len(self._queue) >= self.queue_size:
@@ -85,14 +85,14 @@ class WorkerPool:
                 self._enqueue(job)
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
-        """Wait until every job is done; return whether that was reached in time."""
+        """Wait until every job has finished. Return false on timeout."""
         with self._lock:
             return self._advanced.wait_for(
                 lambda: not self._unfinished, max(0.0, timeout.total_seconds())
             )
 
     def close(self) -> list[Job]:
-        """Begin no more jobs; return those that are not finished."""
+        """Stop starting queued jobs and return the unfinished ones."""
         with self._lock:
             self._is_closed = True
             self._queue.clear()
@@ -101,7 +101,7 @@ class WorkerPool:
             return list(self._unfinished)
 
     def join(self, timeout: dt.timedelta) -> None:
-        """Wait until the threads have ended, at most that long: a handler may hang."""
+        """Wait for the workers to exit, with a timeout because a handler may hang."""
         deadline = time.monotonic() + timeout.total_seconds()
         for thread in self._threads:
             if thread is not threading.current_thread():
@@ -116,7 +116,7 @@ class WorkerPool:
             try:
                 self._do(job)
             except BaseException:  # the thread's outermost frame: a handler may call sys.exit()
-                _logger.exception("%s tried to end its worker and is given up", job.description)
+                _logger.exception("%s aborted and will not be retried", job.description)
 
     def _next(self) -> Job | None:
         with self._lock:
@@ -138,12 +138,12 @@ class WorkerPool:
 
 @attrs.define(eq=False)
 class DelayScheduler:
-    """Postpones jobs. It makes no calls itself, so a slow one delays no other.
+    """Submits jobs to a pool after a delay. It never runs them, so a slow job cannot block it.
 
     Attributes:
-        name: The thread's name.
-        pool: Who does the jobs.
-        monotonic: Seconds on a clock that never steps back.
+        name: The thread name.
+        pool: The pool that runs the jobs.
+        monotonic: A monotonic clock, in seconds.
     """
 
     name: str
@@ -152,41 +152,41 @@ class DelayScheduler:
     _heap: list[tuple[float, int, Job]] = attrs.field(factory=list, init=False)
     _numbers: "itertools.count[int]" = attrs.field(factory=itertools.count, init=False)
     _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False)
-    _is_hurrying: bool = attrs.field(default=False, init=False)
+    _skips_delays: bool = attrs.field(default=False, init=False)
     _is_closed: bool = attrs.field(default=False, init=False)
     _thread: threading.Thread | None = attrs.field(default=None, init=False)
 
     def start(self) -> None:
-        """Start the thread; it does not keep the interpreter alive."""
+        """Start the scheduler as a daemon thread."""
         thread = threading.Thread(target=self._run, name=self.name, daemon=True)
         thread.start()
         self._thread = thread
 
     def postpone(self, job: Job, delay: dt.timedelta) -> None:
-        """Have a job done after a delay; at once while the event manager shuts down."""
+        """Submit a job after a delay, or immediately during shutdown."""
         self.pool.expect(job)
         with self._changed:
-            if not self._is_hurrying:
+            if not self._skips_delays:
                 due = self.monotonic() + delay.total_seconds()
                 heapq.heappush(self._heap, (due, next(self._numbers), job))
                 self._changed.notify()
                 return
         self.pool.submit(job)
 
-    def hurry(self) -> None:
-        """Have everything done now, and from now on at once."""
+    def skip_delays(self) -> None:
+        """Submit all waiting and future jobs without delay."""
         with self._changed:
-            self._is_hurrying = True
+            self._skips_delays = True
             self._changed.notify()
 
     def close(self) -> None:
-        """End the thread; what it still holds is not done."""
+        """Stop the thread without submitting the remaining jobs."""
         with self._changed:
-            self._is_hurrying = self._is_closed = True
+            self._skips_delays = self._is_closed = True
             self._changed.notify()
 
     def join(self, timeout: dt.timedelta) -> None:
-        """Wait until the thread has ended, at most that long."""
+        """Wait up to ``timeout`` for the thread to exit."""
         if self._thread is not None:
             self._thread.join(timeout.total_seconds())
 
@@ -198,7 +198,7 @@ class DelayScheduler:
         with self._changed:
             while not self._is_closed:
                 wait = self._heap[0][0] - self.monotonic() if self._heap else None
-                if wait is not None and (wait <= 0 or self._is_hurrying):
+                if wait is not None and (wait <= 0 or self._skips_delays):
                     return heapq.heappop(self._heap)[2]
                 self._changed.wait(wait)
         return None

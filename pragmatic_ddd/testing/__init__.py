@@ -1,4 +1,8 @@
-"""Contract suites, one for each port: subclass one, give it a fixture, run pytest."""
+"""Contract test suites for the ports, and test doubles for applications.
+
+To test an adapter, subclass the suite of its port, provide the fixtures and run pytest. Where a
+suite checks an error message, it also accepts the wording that earlier releases required.
+"""
 
 from pragmatic_ddd import _moved_modules
 

@@ -1,4 +1,17 @@
-"""Contract of ``IBroadcastMessenger``: subclass it, provide the fixtures, run pytest."""
+"""Contract suite for ``IBroadcastMessenger``.
+
+Provide two fixtures::
+
+    class TestMyMessenger(BroadcastMessengerContract):
+        @pytest.fixture
+        def messenger(self) -> IBroadcastMessenger: ...
+
+        @pytest.fixture
+        def received(self) -> Callable[[str, int], list[AggregateMessageEnvelope]]: ...
+
+``received(topic, count)`` waits for ``count`` messages and returns all messages that have arrived
+on the topic, in order.
+"""
 
 import datetime as dt
 from collections.abc import Callable
@@ -11,7 +24,7 @@ from pragmatic_ddd.ports import AggregateMessageEnvelope, IBroadcastMessenger, R
 
 
 def an_envelope(aggregate_id: str = "order-1", *, version: int = 1) -> AggregateMessageEnvelope:
-    """Return a message that differs from all others by its id."""
+    """Return an envelope with a unique message id."""
     return AggregateMessageEnvelope(
         message_id=uuid7_text(),
         message_type="shop.order-paid",
@@ -27,16 +40,15 @@ def an_envelope(aggregate_id: str = "order-1", *, version: int = 1) -> Aggregate
 
 
 class BroadcastMessengerContract:
-    """What every messenger promises. Needs two fixtures.
+    """Tests that messages arrive intact, in order and on the right topic.
 
-    ``messenger`` is the messenger; ``received(topic, count)`` waits for that many messages to a
-    topic, and returns all that have come there, in order. Where topics outlive a test, a third
-    one, ``destinations``, names two that are new.
+    Provide ``messenger`` and ``received``. If topics outlive a test, also override the
+    ``destinations`` fixture to return two new topic names.
     """
 
     @pytest.fixture
     def destinations(self) -> tuple[str, str]:
-        """Where messages go."""
+        """Return the names of two empty topics."""
         return "shop-orders", "shop-payments"
 
     def test_a_message_arrives_as_it_was_sent(
@@ -50,7 +62,7 @@ class BroadcastMessengerContract:
         for envelope in sent:
             assert isinstance(messenger.send(destinations[0], envelope), Receipt)
 
-        arrived = received(destinations[0], 2)  # of two aggregates: in either order
+        arrived = received(destinations[0], 2)  # different aggregates, so in any order
         assert sorted(arrived, key=lambda envelope: envelope.aggregate_id) == sent
 
     def test_messages_of_one_aggregate_arrive_in_order(

@@ -1,4 +1,4 @@
-"""A clock that stands still until a test moves it."""
+"""A manually controlled clock for tests."""
 
 import datetime as dt
 
@@ -9,10 +9,10 @@ _START = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.UTC)
 
 @attrs.define(eq=False)
 class SettableClock:
-    """Tells what it was set to.
+    """A clock that moves only when it is set or advanced.
 
     Attributes:
-        time: The present instant, with a time zone; set it as you like, backwards, too.
+        time: The current time, which must have a time zone. It can also be set backwards.
     """
 
     time: dt.datetime = attrs.field(default=_START)
@@ -20,12 +20,12 @@ class SettableClock:
     @time.validator
     def _check_zone(self, _: object, value: dt.datetime) -> None:
         if value.utcoffset() is None:
-            raise ValueError(f"{value!r}: an instant has a time zone")
+            raise ValueError(f"time must have a time zone, got {value!r}")
 
     def now(self) -> dt.datetime:
-        """Return the present instant, in UTC."""
+        """Return the current time in UTC."""
         return self.time.astimezone(dt.UTC)
 
     def advance(self, by: dt.timedelta) -> None:
-        """Move it; a negative duration steps back."""
+        """Move the clock forwards, or backwards if the duration is negative."""
         self.time += by

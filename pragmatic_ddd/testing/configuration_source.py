@@ -1,8 +1,10 @@
-"""Contract of ``IConfigurationSource``: subclass it, provide a fixture, run pytest.
+"""Contract suite for ``IConfigurationSource``.
 
-class TestMine(ConfigurationSourceContract):
-    @pytest.fixture
-    def source(self) -> IConfigurationSource: ...
+Provide a source that contains ``SETTINGS`` as strings and no other keys under ``shop``::
+
+    class TestMySource(ConfigurationSourceContract):
+        @pytest.fixture
+        def source(self) -> IConfigurationSource: ...
 """
 
 from abc import abstractmethod
@@ -20,12 +22,12 @@ SETTINGS = {
 
 
 class ConfigurationSourceContract:
-    """What every source promises: what is set comes back, and nothing else does."""
+    """Tests that exactly the configured keys are found. Provide the ``source`` fixture."""
 
     @pytest.fixture
     @abstractmethod
     def source(self) -> IConfigurationSource:
-        """Return a source that has ``SETTINGS``, as text, and nothing below ``shop`` beside."""
+        """Return a source with ``SETTINGS`` as strings and no other keys under ``shop``."""
 
     def test_what_is_set_comes_back(self, source: IConfigurationSource) -> None:
         assert {key: source.get(key) for key in SETTINGS} == SETTINGS
@@ -47,13 +49,13 @@ class ConfigurationSourceContract:
     ) -> None:
         keys = getattr(source, "keys", None)
         if keys is None:
-            pytest.skip("this source lists no keys")
+            pytest.skip("this source does not implement keys()")
 
         assert sorted(keys()) == sorted(SETTINGS)
 
     def test_it_says_where_a_setting_stands(self, source: IConfigurationSource) -> None:
         origin = getattr(source, "origin", None)
         if origin is None:
-            pytest.skip("this source does not say where settings stand")
+            pytest.skip("this source does not implement origin()")
 
         assert all(isinstance(origin(key), str) for key in SETTINGS)

@@ -1,13 +1,15 @@
-"""Contract of ``IEventManager``: subclass it, provide two fixtures, run pytest.
+"""Contract suite for ``IEventManager``.
 
-    class TestMine(EventManagerContract):
+Register ``CONTRACT_EVENTS`` with the serializer and provide two fixtures::
+
+    class TestMyManager(EventManagerContract):
         @pytest.fixture
-        def manager(self) -> IEventManager: ...            # new, not started; shut it down after
+        def manager(self) -> IEventManager: ...  # not started; shut it down after the test
 
         @pytest.fixture
         def stored(self) -> Callable[[DomainEvent], OutboxMessage]: ...
 
-``stored`` encodes as the application does. Register ``CONTRACT_EVENTS`` with the serializer.
+``stored`` returns a function that encodes an event as the application does.
 """
 
 import datetime as dt
@@ -46,20 +48,20 @@ class SubscriberCalls:
     _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False)
 
     def add(self, code: str, event: DomainEvent) -> None:
-        """Record one."""
+        """Record a call."""
         with self._changed:
             self._calls.append((code, event))
             self._changed.notify_all()
 
     def wait_for(self, count: int, timeout_seconds: float) -> list[tuple[str, DomainEvent]]:
-        """Return all calls once there are that many.
+        """Wait until there are at least ``count`` calls and return all of them.
 
         Raises:
-            AssertionError: There are fewer by then.
+            AssertionError: The timeout expired.
         """
         with self._changed:
             if not self._changed.wait_for(lambda: len(self._calls) >= count, timeout_seconds):
-                raise AssertionError(f"{count} calls expected, got {self._calls}")
+                raise AssertionError(f"expected {count} calls, got {self._calls}")
             return list(self._calls)
 
     def so_far(self) -> list[tuple[str, DomainEvent]]:
@@ -85,25 +87,19 @@ CONTRACT_EVENTS = (ParcelSent, ParcelLost)
 
 
 def a_parcel(number: int = 0) -> ParcelSent:
-    """Return an event that is equal to no other."""
+    """Return a new event of aggregate ``p-1`` with a unique event id."""
     return ParcelSent(aggregate_id="p-1", number=number)
 
 
 class EventManagerBinding:
-    """Says what the event manager can do, and how its subscribers are watched.
-
-    Attributes:
-        works_in_process: Whether publishing a stored message means that the root subscribers
-            of this process have succeeded; otherwise a broker has it, and consumers come later.
-        patience: How long a subscriber may take to be called.
-    """
+    """Shared settings and helpers. ``EventManagerContract`` documents the attributes."""
 
     works_in_process: ClassVar[bool] = True
     patience: ClassVar[dt.timedelta] = dt.timedelta(seconds=10)
 
     @pytest.fixture
     def calls(self) -> SubscriberCalls:
-        """What the subscribers of a test were called with."""
+        """Return a recorder for subscriber calls."""
         return SubscriberCalls()
 
     def _subscribe(
@@ -130,7 +126,7 @@ class EventManagerBinding:
 
 
 class EventPublishingContract(EventManagerBinding):
-    """Who is called with what is published, and what becomes of failures."""
+    """Tests which subscribers receive a published event and how failures are reported."""
 
     def test_a_stored_message_reaches_each_subscriber(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
@@ -243,7 +239,7 @@ class EventPublishingContract(EventManagerBinding):
     def test_a_failed_root_subscriber_fails_the_publishing(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
-        self._only_in_process("the broker has it, whatever consumers do")
+        self._only_in_process("publishing succeeds regardless of the consumers")
         self._subscribe_failing(manager, "stock", "out of shelves")
         self._subscribe(manager, calls, "mail", depends_on=["stock"])
         manager.start()
@@ -260,7 +256,7 @@ class EventPublishingContract(EventManagerBinding):
     def test_a_failed_subscriber_keeps_no_other_from_being_called(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
-        self._only_in_process("consumers fail in their own time")
+        self._only_in_process("consumers fail asynchronously")
         self._subscribe_failing(manager, "stock", "out of shelves")
         self._subscribe(manager, calls, "mail")
         manager.start()
@@ -273,7 +269,7 @@ class EventPublishingContract(EventManagerBinding):
     def test_a_message_of_an_unknown_event_may_succeed_later(
         self, manager: IEventManager, stored: Stored
     ) -> None:
-        self._only_in_process("a broker takes what it does not know")
+        self._only_in_process("a broker accepts unknown event types")
         manager.start()
 
         with pytest.raises(UnknownEventTypeError):
@@ -298,7 +294,7 @@ class EventPublishingContract(EventManagerBinding):
 
 
 class EventSubscribingContract(EventManagerBinding):
-    """When a subscriber is called, and which ones are refused."""
+    """Tests subscriber conditions, dependencies and invalid registrations."""
 
     def test_a_condition_decides_for_each_event(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
@@ -403,7 +399,7 @@ class EventSubscribingContract(EventManagerBinding):
         async def handle(event: ParcelSent) -> None: ...
 
         with pytest.raises(SubscriptionError, match=r"async|await"):
-            manager.register_subscriber("stock", ParcelSent, handle)  # type: ignore[arg-type]  # the mistake
+            manager.register_subscriber("stock", ParcelSent, handle)  # type: ignore[arg-type]  # deliberately invalid
 
     def test_subscribers_and_their_dependencies_can_be_listed(
         self, manager: IEventManager, calls: SubscriberCalls
@@ -419,18 +415,18 @@ class EventSubscribingContract(EventManagerBinding):
 
 
 class EventManagerLifeContract(EventManagerBinding):
-    """It works between its start and its shutdown, and leaves nothing undone."""
+    """Tests startup and shutdown."""
 
     def test_nothing_is_published_before_the_start_or_after_the_shutdown(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "stock")
-        self._refuses(manager, stored)
+        self._assert_cannot_publish(manager, stored)
 
         manager.start()
         manager.shutdown()
 
-        self._refuses(manager, stored)
+        self._assert_cannot_publish(manager, stored)
         assert calls.so_far() == []
 
     def test_starting_and_shutting_down_twice_does_nothing_more(
@@ -464,7 +460,7 @@ class EventManagerLifeContract(EventManagerBinding):
         assert manager.longest_call > dt.timedelta()
         assert manager.side_by_side >= 1
 
-    def _refuses(self, manager: IEventManager, stored: Stored) -> None:
+    def _assert_cannot_publish(self, manager: IEventManager, stored: Stored) -> None:
         with pytest.raises(EventPublishError):
             manager.publish(a_parcel())
         with pytest.raises(EventPublishError):
@@ -474,10 +470,10 @@ class EventManagerLifeContract(EventManagerBinding):
 class EventManagerContract(
     EventPublishingContract, EventSubscribingContract, EventManagerLifeContract
 ):
-    """What every event manager promises: publishing, subscribing, its start and its shutdown.
+    """Tests publishing, subscribing, startup and shutdown. Provide ``manager`` and ``stored``.
 
     Attributes:
-        works_in_process: Whether publishing a stored message means that the root subscribers
-            of this process have succeeded; otherwise a broker has it, and consumers come later.
-        patience: How long a subscriber may take to be called.
+        works_in_process: Whether ``publish_stored`` returns only after the root subscribers in this
+            process have succeeded. Set it to false if messages go through a broker.
+        patience: The maximum wait for a subscriber to be called.
     """

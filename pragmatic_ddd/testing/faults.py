@@ -1,12 +1,14 @@
-"""Fault injection: a publisher of stored messages whose outcomes a test writes in advance.
+"""Fault injection: a publisher of stored messages with scripted outcomes.
+
+For example::
 
     publisher = ScriptedPublisher()
-    publisher.next(fails("no answer"), confirms)          # the next two messages
-    publisher.on("m-7", unavailable(), unavailable())     # two tries of that message
-    with publisher.always(unavailable()):                 # an outage
+    publisher.next(fails("timeout"), confirms)  # the next two messages
+    publisher.on("m-7", unavailable(), unavailable())  # two attempts for this message
+    with publisher.always(unavailable()):  # an outage
         ...
 
-Whatever is not in the script is confirmed, by the wrapped publisher if there is one.
+Messages without a scripted outcome are confirmed, by the wrapped publisher if there is one.
 """
 
 import datetime as dt
@@ -26,38 +28,38 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd.ports import IStoredEventPublisher, OutboxMessage, Receipt
 
-# Gets the message and what would confirm it; returns a receipt, or raises an error.
+# Receives the message and a function that delivers it. Returns a receipt or raises an error.
 Step = Callable[[OutboxMessage, Callable[[], Receipt]], Receipt]
 TOPIC = "scripted"
 
 
 def confirms(_: OutboxMessage, confirm: Callable[[], Receipt]) -> Receipt:
-    """Confirm it."""
+    """Deliver and confirm the message."""
     return confirm()
 
 
 def fails(reason: str = "no answer") -> Step:
-    """Fail: it was not delivered, and this message is to blame."""
+    """Raise ``EventPublishError``: a failure attributed to this message."""
     return _raising(EventPublishError, reason)
 
 
 def goes_unconfirmed(reason: str = "no answer") -> Step:
-    """Fail without knowing whether the message or the broker is to blame; it was not delivered."""
+    """Raise ``EventUnconfirmedError`` without delivering: a failure with an unknown cause."""
     return _raising(EventUnconfirmedError, reason)
 
 
 def unavailable(reason: str = "connection refused") -> Step:
-    """Fail: the broker cannot be reached."""
+    """Raise ``BrokerUnavailableError``: the broker is unreachable."""
     return _raising(BrokerUnavailableError, reason)
 
 
 def rejects(reason: str = "too large") -> Step:
-    """Fail for good: the message is refused."""
+    """Raise ``EventRejectedError``: the message is permanently rejected."""
     return _raising(EventRejectedError, reason)
 
 
 def raises(error: Exception) -> Step:
-    """Break the port's contract: raise something else."""
+    """Violate the port's contract by raising an arbitrary exception."""
 
     def step(_: OutboxMessage, __: Callable[[], Receipt]) -> Receipt:
         raise error
@@ -66,12 +68,12 @@ def raises(error: Exception) -> Step:
 
 
 def returns(value: object) -> Step:
-    """Break the port's contract: return something else than a receipt, such as a coroutine."""
+    """Violate the port's contract by returning an arbitrary value, such as a coroutine."""
     return lambda _, __: cast("Receipt", value)
 
 
 def loses_the_answer(reason: str = "connection reset") -> Step:
-    """Deliver it, and fail all the same: a duplicate is on its way."""
+    """Deliver the message but lose the acknowledgement, so that a retry creates a duplicate."""
 
     def step(message: OutboxMessage, confirm: Callable[[], Receipt]) -> Receipt:
         confirm()
@@ -81,22 +83,22 @@ def loses_the_answer(reason: str = "connection reset") -> Step:
 
 
 def waits_for(gate: threading.Event, timeout: dt.timedelta = dt.timedelta(seconds=30)) -> Step:
-    """Hang until a test opens the gate; then confirm."""
+    """Block until ``gate`` is set, then confirm the message."""
 
     def step(message: OutboxMessage, confirm: Callable[[], Receipt]) -> Receipt:
         if not gate.wait(timeout.total_seconds()):
-            raise AssertionError(f"nobody let message {message.message_id} go")
+            raise AssertionError(f"gate for message {message.message_id} was not set in {timeout}")
         return confirm()
 
     return step
 
 
 def takes(duration: dt.timedelta, pass_time: Callable[[dt.timedelta], object]) -> Step:
-    """Take that long, by the test's own clock, and confirm.
+    """Advance the test's clock, then confirm the message.
 
     Args:
-        duration: How long.
-        pass_time: Lets the time go by, such as ``SettableClock.advance``.
+        duration: The simulated duration of the send.
+        pass_time: Advances the clock, for example ``SettableClock.advance``.
     """
 
     def step(_: OutboxMessage, confirm: Callable[[], Receipt]) -> Receipt:
@@ -108,14 +110,14 @@ def takes(duration: dt.timedelta, pass_time: Callable[[dt.timedelta], object]) -
 
 @attrs.define(eq=False)
 class ScriptedPublisher:
-    """Publishes as the script says. Safe to use from many threads.
+    """A thread-safe publisher that follows a script.
 
     Attributes:
-        inner: Who confirms; where ``None``, a receipt is made up.
-        longest_call: What it claims to be the bound of one call.
-        side_by_side: How many calls it claims to be worth making at once.
-        tried: Every message that it was given, in order.
-        delivered: Every message that was confirmed, in order, whatever the caller was told.
+        inner: The publisher that delivers messages. If ``None``, receipts are generated.
+        longest_call: The maximum call duration that this publisher reports.
+        side_by_side: The number of concurrent calls that this publisher reports as useful.
+        tried: Every message passed to ``publish_stored``, in order.
+        delivered: Every delivered message, in order, even if the caller received an error.
     """
 
     inner: IStoredEventPublisher | None = None
@@ -131,18 +133,18 @@ class ScriptedPublisher:
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     def next(self, *steps: Step) -> None:
-        """Script the next messages that have no script of their own."""
+        """Script the next calls. Steps added with ``on`` take precedence."""
         with self._lock:
             self._next.extend(steps)
 
     def on(self, message_id: str, *steps: Step) -> None:
-        """Script the next tries of one message."""
+        """Script the next attempts for one message."""
         with self._lock:
             self._by_message[message_id].extend(steps)
 
     @contextmanager
     def always(self, step: Step) -> Iterator[None]:
-        """Do the same with whatever has no script, as long as the block runs."""
+        """Use ``step`` for all unscripted calls for the duration of the block."""
         before, self._always = self._always, step
         try:
             yield
@@ -155,7 +157,7 @@ class ScriptedPublisher:
             return [message.message_id for message in self.delivered]
 
     def publish_stored(self, message: OutboxMessage) -> Receipt:
-        """Do what the script says."""
+        """Run the next scripted step for the message."""
         with self._lock:
             self.tried.append(message)
             step = self._step_for(message.message_id)
@@ -168,8 +170,8 @@ class ScriptedPublisher:
         return self._always
 
     def _confirm(self, message: OutboxMessage) -> Receipt:
-        made_up = Receipt(f"{TOPIC}: {message.message_id}")
-        receipt = made_up if self.inner is None else self.inner.publish_stored(message)
+        generated = Receipt(f"{TOPIC}: {message.message_id}")
+        receipt = generated if self.inner is None else self.inner.publish_stored(message)
         with self._lock:
             self.delivered.append(message)
         return receipt

@@ -1,11 +1,11 @@
-"""Contract of ``IFeatureToggle``: subclass it, provide a fixture, run pytest.
+"""Contract suite for ``IFeatureToggle``.
 
-    class TestMine(FeatureToggleContract):
+Provide a toggle with exactly three features, named by the constants ``OFF``, ``ON`` and ``HALF``.
+``HALF`` must be rolled out to half of the subjects::
+
+    class TestMyToggle(FeatureToggleContract):
         @pytest.fixture
         def toggle(self) -> IFeatureToggle: ...
-
-The features of the toggle are ``OFF``, ``ON``, and ``HALF``, which is being rolled out to half of
-the subjects.
 """
 
 from abc import abstractmethod
@@ -23,12 +23,12 @@ _SUBJECTS = [f"user-{number}" for number in range(200)]
 
 
 class FeatureToggleContract:
-    """What every toggle promises: one answer for one subject, and none for a misspelt feature."""
+    """Tests states, stable rollouts and unknown features. Provide the ``toggle`` fixture."""
 
     @pytest.fixture
     @abstractmethod
     def toggle(self) -> IFeatureToggle:
-        """Return a toggle that knows ``OFF``, ``ON`` and ``HALF``, and no other feature."""
+        """Return a toggle with exactly the features ``OFF``, ``ON`` and ``HALF``."""
 
     def test_it_says_how_far_a_feature_is(self, toggle: IFeatureToggle) -> None:
         states = [toggle.state_of(feature) for feature in (OFF, HALF, ON)]
@@ -51,11 +51,11 @@ class FeatureToggleContract:
         assert toggle.is_enabled(HALF) is False
 
     def test_one_subject_gets_the_same_answer_in_every_thread(self, toggle: IFeatureToggle) -> None:
-        def answers(_: int) -> list[bool]:
+        def results(_: int) -> list[bool]:
             return [toggle.is_enabled(HALF, subject_id=each) for each in _SUBJECTS]
 
         with ThreadPoolExecutor(4) as pool:
-            first, *others = pool.map(answers, range(8))
+            first, *others = pool.map(results, range(8))
 
         assert all(each == first for each in others)
 
@@ -68,4 +68,4 @@ class FeatureToggleContract:
     @pytest.mark.parametrize("feature", [OFF, HALF, ON])
     def test_an_id_that_is_no_text_is_refused(self, toggle: IFeatureToggle, feature: str) -> None:
         with pytest.raises(TypeError, match="subject_id = 7"):
-            toggle.is_enabled(feature, subject_id=7)  # type: ignore[arg-type]  # the point
+            toggle.is_enabled(feature, subject_id=7)  # type: ignore[arg-type]  # deliberately invalid

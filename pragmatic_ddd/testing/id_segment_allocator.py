@@ -1,11 +1,12 @@
-"""Contract of ``IIdSegmentAllocator``: subclass it, provide a fixture, run pytest.
+"""Contract suite for ``IIdSegmentAllocator``.
 
-    class TestMine(IdSegmentAllocatorContract):
+Provide an allocator with a new sequence for each entry of ``FIRST_IDS``::
+
+    class TestMyAllocator(IdSegmentAllocatorContract):
         @pytest.fixture
         def allocator(self) -> IIdSegmentAllocator: ...
 
-The sequences of the allocator are ``SEQUENCE``, which begins at 1, ``OTHER_SEQUENCE``, which
-begins at 500, and ``NEARLY_ENDED``, which has the two ids ``MAX_ID - 1`` and ``MAX_ID``.
+``SEQUENCE`` starts at 1, ``OTHER_SEQUENCE`` at 500 and ``NEARLY_ENDED`` at ``MAX_ID - 1``.
 """
 
 from abc import abstractmethod
@@ -27,12 +28,12 @@ FIRST_IDS = {SEQUENCE: 1, OTHER_SEQUENCE: 500, NEARLY_ENDED: MAX_ID - 1}
 
 
 class IdSegmentAllocatorContract:
-    """What every allocator promises: no id twice, none left out, and clear refusals."""
+    """Tests that ids are never repeated or skipped. Provide the ``allocator`` fixture."""
 
     @pytest.fixture
     @abstractmethod
     def allocator(self) -> IIdSegmentAllocator:
-        """Return an allocator of new sequences, ``FIRST_IDS``."""
+        """Return an allocator with a new sequence for each entry of ``FIRST_IDS``."""
 
     def test_a_sequence_begins_where_it_was_told_to(self, allocator: IIdSegmentAllocator) -> None:
         assert allocator.allocate(SEQUENCE, size=10) == IdSegment(SEQUENCE, 1, 10)
@@ -46,7 +47,7 @@ class IdSegmentAllocatorContract:
         segments = [allocator.allocate(SEQUENCE, size=size) for size in sizes]
 
         assert [each.size for each in segments] == sizes
-        assert _flaws(segments, first=1) == []
+        assert _gaps_and_overlaps(segments, first=1) == []
 
     def test_sequences_do_not_know_each_other(self, allocator: IIdSegmentAllocator) -> None:
         allocator.allocate(SEQUENCE, size=100)
@@ -63,13 +64,13 @@ class IdSegmentAllocatorContract:
             segments = [each for some in pool.map(allocate_some, range(8)) for each in some]
 
         assert len(segments) == 40
-        assert _flaws(segments, first=1) == []
+        assert _gaps_and_overlaps(segments, first=1) == []
 
     def test_an_unknown_sequence_is_named(self, allocator: IIdSegmentAllocator) -> None:
-        with pytest.raises(UnknownIdSequenceError, match=r"'test\.sequense'") as refusal:
+        with pytest.raises(UnknownIdSequenceError, match=r"'test\.sequense'") as caught:
             allocator.allocate("test.sequense", size=1)
 
-        assert not refusal.value.retryable
+        assert not caught.value.retryable
 
     @pytest.mark.parametrize("name", [SEQUENCE.upper(), f"{SEQUENCE} ", f" {SEQUENCE}"])
     def test_a_name_is_taken_literally(self, allocator: IIdSegmentAllocator, name: str) -> None:
@@ -88,7 +89,7 @@ class IdSegmentAllocatorContract:
         self, allocator: IIdSegmentAllocator, size: object
     ) -> None:
         with pytest.raises(TypeError, match="size = "):
-            allocator.allocate(SEQUENCE, size=size)  # type: ignore[arg-type]  # the point
+            allocator.allocate(SEQUENCE, size=size)  # type: ignore[arg-type]  # deliberately invalid
 
     @pytest.mark.parametrize("name", ["", "  "])
     def test_a_blank_name_is_refused(self, allocator: IIdSegmentAllocator, name: str) -> None:
@@ -96,13 +97,13 @@ class IdSegmentAllocatorContract:
             allocator.allocate(name, size=1)
 
     def test_a_sequence_has_an_end(self, allocator: IIdSegmentAllocator) -> None:
-        with pytest.raises(IdSequenceExhaustedError, match=NEARLY_ENDED) as refusal:
+        with pytest.raises(IdSequenceExhaustedError, match=NEARLY_ENDED) as caught:
             allocator.allocate(NEARLY_ENDED, size=3)
         last_two = allocator.allocate(NEARLY_ENDED, size=2)
         with pytest.raises(IdAllocationError):
             allocator.allocate(NEARLY_ENDED, size=1)
 
-        assert not refusal.value.retryable
+        assert not caught.value.retryable
         assert (last_two.first, last_two.last) == (MAX_ID - 1, MAX_ID)
 
     def test_nobody_waits_for_a_caller_who_has_nothing_open(
@@ -111,11 +112,11 @@ class IdSegmentAllocatorContract:
         assert allocator.would_wait_for_caller() is False
 
 
-def _flaws(segments: list[IdSegment], *, first: int) -> list[str]:
-    """Return where segments meet, or leave something out."""
+def _gaps_and_overlaps(segments: list[IdSegment], *, first: int) -> list[str]:
+    """Describe the gaps and overlaps between the segments."""
     expected, flaws = first, []
     for segment in sorted(segments, key=lambda each: each.first):
         if segment.first != expected:
-            flaws.append(f"{expected} was to come, and not {segment}")
+            flaws.append(f"expected a segment starting at {expected}, got {segment}")
         expected = segment.last + 1
     return flaws

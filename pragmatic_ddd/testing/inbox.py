@@ -1,10 +1,12 @@
-"""Contract of ``IInbox``: subclass it, provide a fixture, run pytest.
+"""Contract suite for ``IInbox``.
 
-    class TestMine(InboxContract):
+Provide an empty inbox and storage for the handlers' effects::
+
+    class TestMyInbox(InboxContract):
         @pytest.fixture
         def ground(self) -> IInboxUnderTest: ...
 
-An inbox that goes by places binds ``WatermarkInboxContract`` of ``watermark_inbox`` instead.
+For an inbox that tracks sequence positions, use ``WatermarkInboxContract`` instead.
 """
 
 import threading
@@ -22,11 +24,11 @@ SUBSCRIBER = "contract.subscriber"
 
 
 class IInboxUnderTest(Protocol):
-    """An empty inbox, and a place for effects in the database to which handlers write."""
+    """An empty inbox, and storage for effects in the database that handlers write to."""
 
     @abstractmethod
     def inbox(self) -> IInbox[Any]:
-        """Return an inbox; each call another object, with the memory of the others."""
+        """Return an inbox. Each call may return a new object, but all must share their state."""
 
     @abstractmethod
     def write(self, work: object, effect: str) -> None:
@@ -47,7 +49,7 @@ def an_arrival(
     subscriber: str = SUBSCRIBER,
     aggregate_type: str = "contract.order",
 ) -> Arrival:
-    """Return an event as it comes to a subscriber: by default the first one of its aggregate."""
+    """Return an arriving event, by default the first of its aggregate."""
     place = EventPlace(epoch=epoch, version=version, index=index)
     return Arrival(
         subscriber=subscriber,
@@ -60,23 +62,23 @@ def an_arrival(
 
 
 def a_place(version: int, index: int = 0, *, epoch: int = 0) -> EventPlace:
-    """Return a place."""
+    """Return a sequence position."""
     return EventPlace(epoch=epoch, version=version, index=index)
 
 
-_PATIENCE_SECONDS = 30
+_TIMEOUT_SECONDS = 30
 
 
 class HandlerFailedError(Exception):
-    """What a handler raises in the middle of its work."""
+    """Simulates a failure inside a handler."""
 
 
 class InboxContract:
-    """What every inbox promises.
+    """Tests that each event takes effect exactly once. Provide the ``ground`` fixture.
 
     Attributes:
-        handlers_overlap: Whether handlers of different events may be at work at the same time; a
-            database with a single writer has the second one wait.
+        handlers_overlap: Whether handlers of different events can run concurrently. Set it to false
+            for a single-writer database.
     """
 
     handlers_overlap: ClassVar[bool] = True
@@ -84,21 +86,21 @@ class InboxContract:
     @pytest.fixture
     @abstractmethod
     def ground(self) -> IInboxUnderTest:
-        """Return an empty inbox with its ground."""
+        """Return an empty inbox and storage for effects."""
 
     def test_an_event_is_handled_and_its_effect_is_there(self, ground: IInboxUnderTest) -> None:
-        answer = ground.inbox().handle(an_arrival(), lambda work: ground.write(work, "shipped"))
+        result = ground.inbox().handle(an_arrival(), lambda work: ground.write(work, "shipped"))
 
-        assert answer is Handling.HANDLED
+        assert result is Handling.HANDLED
         assert ground.effects() == ["shipped"]
 
     def test_an_event_that_comes_again_is_dropped(self, ground: IInboxUnderTest) -> None:
-        answers = [
+        results = [
             ground.inbox().handle(an_arrival(), lambda work: ground.write(work, "shipped"))
             for _ in range(3)
         ]
 
-        assert answers == [Handling.HANDLED, Handling.REPEATED, Handling.REPEATED]
+        assert results == [Handling.HANDLED, Handling.REPEATED, Handling.REPEATED]
         assert ground.effects() == ["shipped"]
 
     def test_a_handler_is_not_called_for_what_was_handled(self, ground: IInboxUnderTest) -> None:
@@ -109,8 +111,8 @@ class InboxContract:
     def test_each_subscriber_has_a_memory_of_its_own(self, ground: IInboxUnderTest) -> None:
         names = ["ship", "Ship", "ship.", "sh\u00edp"]
         for name in names:
-            answer = ground.inbox().handle(an_arrival(subscriber=name), _writer(ground, name))
-            assert answer is Handling.HANDLED
+            result = ground.inbox().handle(an_arrival(subscriber=name), _writer(ground, name))
+            assert result is Handling.HANDLED
 
         assert ground.effects() == names
 
@@ -129,8 +131,8 @@ class InboxContract:
             ground.inbox().handle(an_arrival(), fail)
 
         assert ground.effects() == []
-        answer = ground.inbox().handle(an_arrival(), lambda work: ground.write(work, "whole"))
-        assert answer is Handling.HANDLED
+        result = ground.inbox().handle(an_arrival(), lambda work: ground.write(work, "whole"))
+        assert result is Handling.HANDLED
         assert ground.effects() == ["whole"]
 
     def test_a_handler_that_is_interrupted_leaves_neither_effect_nor_mark(
@@ -152,17 +154,17 @@ class InboxContract:
         def handle(work: object) -> None:
             calls.append(threading.get_ident())
             is_inside.set()
-            assert may_end.wait(_PATIENCE_SECONDS)
+            assert may_end.wait(_TIMEOUT_SECONDS)
             ground.write(work, "shipped")
 
         with ThreadPoolExecutor(2) as pool:
             first = pool.submit(ground.inbox().handle, an_arrival(), handle)
-            assert is_inside.wait(_PATIENCE_SECONDS)
+            assert is_inside.wait(_TIMEOUT_SECONDS)
             second = pool.submit(ground.inbox().handle, an_arrival(), handle)
             may_end.set()
 
-            assert first.result(_PATIENCE_SECONDS) is Handling.HANDLED
-            assert second.result(_PATIENCE_SECONDS) is Handling.REPEATED
+            assert first.result(_TIMEOUT_SECONDS) is Handling.HANDLED
+            assert second.result(_TIMEOUT_SECONDS) is Handling.REPEATED
         assert len(calls) == 1
         assert ground.effects() == ["shipped"]
 
@@ -174,20 +176,20 @@ class InboxContract:
         def fail(work: object) -> None:
             ground.write(work, "half")
             is_inside.set()
-            assert may_end.wait(_PATIENCE_SECONDS)
+            assert may_end.wait(_TIMEOUT_SECONDS)
             raise HandlerFailedError
 
         with ThreadPoolExecutor(2) as pool:
             first = pool.submit(ground.inbox().handle, an_arrival(), fail)
-            assert is_inside.wait(_PATIENCE_SECONDS)
+            assert is_inside.wait(_TIMEOUT_SECONDS)
             second = pool.submit(
                 ground.inbox().handle, an_arrival(), lambda work: ground.write(work, "whole")
             )
             may_end.set()
 
             with pytest.raises(HandlerFailedError):
-                first.result(_PATIENCE_SECONDS)
-            assert second.result(_PATIENCE_SECONDS) is Handling.HANDLED
+                first.result(_TIMEOUT_SECONDS)
+            assert second.result(_TIMEOUT_SECONDS) is Handling.HANDLED
         assert ground.effects() == ["whole"]
 
     def test_many_deliveries_by_many_threads_have_each_effect_once(
@@ -203,19 +205,19 @@ class InboxContract:
             ]
 
         with ThreadPoolExecutor(4) as pool:
-            answers = [one for some in pool.map(deliver_all, (0, 0, 3, 6)) for one in some]
+            results = [one for some in pool.map(deliver_all, (0, 0, 3, 6)) for one in some]
 
-        assert answers.count(Handling.HANDLED) == len(names)
-        assert answers.count(Handling.REPEATED) == 3 * len(names)
+        assert results.count(Handling.HANDLED) == len(names)
+        assert results.count(Handling.REPEATED) == 3 * len(names)
         assert sorted(ground.effects()) == sorted(names)
 
     def test_an_event_does_not_wait_for_another_one(self, ground: IInboxUnderTest) -> None:
         if not self.handlers_overlap:
-            pytest.skip("one handler at a time")
+            pytest.skip("this inbox does not run handlers concurrently")
         both_are_inside = threading.Barrier(2)
 
         def meet(work: object) -> None:
-            both_are_inside.wait(_PATIENCE_SECONDS)
+            both_are_inside.wait(_TIMEOUT_SECONDS)
             ground.write(work, "met")
 
         with ThreadPoolExecutor(2) as pool:
@@ -223,7 +225,7 @@ class InboxContract:
                 pool.submit(ground.inbox().handle, an_arrival(of=of), meet) for of in ("1", "2")
             ]
 
-            assert [one.result(_PATIENCE_SECONDS) for one in calls] == [Handling.HANDLED] * 2
+            assert [one.result(_TIMEOUT_SECONDS) for one in calls] == [Handling.HANDLED] * 2
 
 
 def _do_nothing(_: object) -> None: ...

@@ -1,8 +1,10 @@
-"""Contract of ``IInboxCache``: subclass it, provide a fixture, run pytest.
+"""Contract suite for ``IInboxCache``.
 
-class TestMine(InboxCacheContract):
-    @pytest.fixture
-    def cache(self) -> IInboxCache: ...
+Provide an empty cache::
+
+    class TestMyCache(InboxCacheContract):
+        @pytest.fixture
+        def cache(self) -> IInboxCache: ...
 """
 
 from abc import abstractmethod
@@ -13,12 +15,12 @@ from pragmatic_ddd.ports.inbox import IInboxCache
 
 
 class InboxCacheContract:
-    """What every cache promises: it knows nothing but what it was told."""
+    """Tests that the cache reports only recorded events. Provide the ``cache`` fixture."""
 
     @pytest.fixture
     @abstractmethod
     def cache(self) -> IInboxCache:
-        """Return a cache that knows nothing."""
+        """Return an empty cache."""
 
     def test_it_knows_nothing_at_first(self, cache: IInboxCache) -> None:
         assert not cache.is_known("ship", "1")

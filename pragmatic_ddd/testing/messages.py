@@ -1,4 +1,4 @@
-"""Messages for tests, with every field that a test does not care about filled in."""
+"""Factories for outbox messages and results, with defaults suitable for tests."""
 
 import datetime as dt
 
@@ -35,12 +35,12 @@ def a_message(
 
 
 def a_reservation(grace: dt.timedelta = A_MINUTE) -> Reservation:
-    """Return a reservation with a token of its own."""
+    """Return a reservation with a unique claim token."""
     return Reservation(claim_token=uuid7_text(), grace=grace)
 
 
 def delivered(*claimed: ClaimedMessage, receipt: str = "receipt") -> list[Delivered]:
-    """Return claimed messages as confirmed."""
+    """Return a successful result for each claimed message."""
     return [Delivered(claimed=each, receipt=receipt) for each in claimed]
 
 
@@ -50,7 +50,7 @@ def failed(
     counted: bool = True,
     retry_in: dt.timedelta = A_MINUTE,
 ) -> list[FailedTry]:
-    """Return claimed messages as failed."""
+    """Return a failed result for each claimed message."""
     return [
         FailedTry(claimed=each, error=error, counted=counted, retry_in=retry_in) for each in claimed
     ]

@@ -1,4 +1,11 @@
-"""Contract of ``IEventMetrics``: subclass it, provide a ``metrics`` fixture, run pytest."""
+"""Contract suite for ``IEventMetrics``.
+
+Provide one fixture::
+
+    class TestMyMetrics(MetricsContract):
+        @pytest.fixture
+        def metrics(self) -> IEventMetrics: ...
+"""
 
 import datetime as dt
 from collections.abc import Callable
@@ -33,16 +40,16 @@ _CALLS: dict[str, Callable[[IEventMetrics, str], list[None]]] = {
 
 
 class MetricsContract:
-    """What every implementation promises: it counts whatever comes, and never gets in the way."""
+    """Tests that recording never raises and is thread-safe. Provide the ``metrics`` fixture."""
 
     @pytest.mark.parametrize("name", _NAMES)
     @pytest.mark.parametrize("call", _CALLS.values(), ids=_CALLS)
     def test_counting_never_raises(
         self, metrics: IEventMetrics, call: Callable[[IEventMetrics, str], list[None]], name: str
     ) -> None:
-        answers = call(metrics, name) + call(metrics, name)
+        results = call(metrics, name) + call(metrics, name)
 
-        assert set(answers) == {None}
+        assert set(results) == {None}
 
     def test_many_threads_may_count_at_once(self, metrics: IEventMetrics) -> None:
         def count_everything(number: int) -> None:

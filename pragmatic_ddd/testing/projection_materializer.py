@@ -1,11 +1,15 @@
-"""Contract of ``IProjectionMaterializer``: subclass it, provide the fixtures, run pytest.
+"""Contract suite for ``IProjectionMaterializer``.
 
-class TestMine(ProjectionMaterializerContract):
-    @pytest.fixture
-    def materializer(self) -> IProjectionMaterializer[ListedOrder]: ...
+Provide a materializer for an empty read model of ``ListedOrder`` views::
 
-    @pytest.fixture
-    def text_of(self) -> Callable[[str], str | None]: ...
+    class TestMyMaterializer(ProjectionMaterializerContract):
+        @pytest.fixture
+        def materializer(self) -> IProjectionMaterializer[ListedOrder]: ...
+
+        @pytest.fixture
+        def text_of(self) -> Callable[[str], str | None]: ...
+
+``text_of(order_id)`` returns the ``text`` of the stored view, or ``None`` if there is no view.
 """
 
 from abc import abstractmethod
@@ -32,7 +36,7 @@ class ListedOrder:
 
 
 class ProjectionMaterializerContract:
-    """What every materializer promises: the latest version stays, in whatever order they come."""
+    """Tests that the highest version always wins. Provide ``materializer`` and ``text_of``."""
 
     @pytest.fixture
     @abstractmethod
@@ -42,7 +46,7 @@ class ProjectionMaterializerContract:
     @pytest.fixture
     @abstractmethod
     def text_of(self) -> Callable[[str], str | None]:
-        """Return what says which text the view of an order has; ``None``: there is no view."""
+        """Return a function that reads the text of an order's view, or ``None`` if it is absent."""
 
     def test_the_latest_version_stays_in_whatever_order_they_come(
         self,
@@ -111,4 +115,4 @@ class ProjectionMaterializerContract:
         self, materializer: IProjectionMaterializer[ListedOrder]
     ) -> None:
         with pytest.raises(TypeError):
-            materializer.materialize("o1", version=1)  # type: ignore[arg-type]  # the point
+            materializer.materialize("o1", version=1)  # type: ignore[arg-type]  # deliberately invalid

@@ -1,17 +1,19 @@
-"""Contract of ``IReadModelResynchronizer``: subclass it, provide the fixtures, run pytest.
+"""Contract suite for ``IReadModelResynchronizer``.
 
-class TestMine(ReadModelResynchronizerContract):
-    @pytest.fixture
-    def resynchronizer(self) -> IReadModelResynchronizer: ...
+Start each test with no aggregates and an empty read model, and provide four fixtures::
 
-    @pytest.fixture
-    def views(self) -> IReadModelVersionResolver: ...
+    class TestMyResynchronizer(ReadModelResynchronizerContract):
+        @pytest.fixture
+        def resynchronizer(self) -> IReadModelResynchronizer: ...
 
-    @pytest.fixture
-    def aggregates(self) -> IUnheardAggregates: ...
+        @pytest.fixture
+        def views(self) -> IReadModelVersionResolver: ...  # reads committed views
 
-    @pytest.fixture
-    def write_view(self) -> Callable[[str, int], object]: ...
+        @pytest.fixture
+        def aggregates(self) -> IUnheardAggregates: ...
+
+        @pytest.fixture
+        def write_view(self) -> Callable[[str, int], object]: ...  # (aggregate id, version)
 """
 
 from abc import abstractmethod
@@ -24,19 +26,22 @@ from pragmatic_ddd.ports.projections import IReadModelResynchronizer, IReadModel
 
 
 class IUnheardAggregates(Protocol):
-    """Changes aggregates of the read model, which does not hear of it."""
+    """Changes aggregates without updating the read model."""
 
     @abstractmethod
     def save(self, aggregate_id: str) -> int:
-        """Store a new aggregate, or change it where it is there; return its version."""
+        """Create the aggregate, or change it if it exists, and return its version."""
 
     @abstractmethod
     def delete(self, aggregate_id: str) -> None:
-        """Delete an aggregate that is there."""
+        """Delete an existing aggregate."""
 
 
 class ReadModelResynchronizerContract:
-    """What every resynchronizer promises: afterwards the view is of the aggregate as it is now."""
+    """Tests that a resynchronized view matches the current state of its aggregate.
+
+    Provide ``resynchronizer``, ``views``, ``aggregates`` and ``write_view``.
+    """
 
     @pytest.fixture
     @abstractmethod
@@ -46,17 +51,17 @@ class ReadModelResynchronizerContract:
     @pytest.fixture
     @abstractmethod
     def views(self) -> IReadModelVersionResolver:
-        """Return what tells which views are committed, and of which versions."""
+        """Return a resolver for the versions of committed views."""
 
     @pytest.fixture
     @abstractmethod
     def aggregates(self) -> IUnheardAggregates:
-        """Return what stores aggregates."""
+        """Return an object that changes aggregates without updating the read model."""
 
     @pytest.fixture
     @abstractmethod
     def write_view(self) -> Callable[[str, int], object]:
-        """Return what writes a view of a version, as a backup or a bug may leave it."""
+        """Return a function that writes a view at any version, as a restore or a bug might."""
 
     def test_a_view_that_is_missing_is_written(
         self,

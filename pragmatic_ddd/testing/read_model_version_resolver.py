@@ -1,14 +1,16 @@
-"""Contract of ``IReadModelVersionResolver``: subclass it, provide the fixtures, run pytest.
+"""Contract suite for ``IReadModelVersionResolver``.
 
-class TestMine(ReadModelVersionResolverContract):
-    @pytest.fixture
-    def views(self) -> IReadModelVersionResolver: ...
+Start each test with an empty read model, and provide three fixtures::
 
-    @pytest.fixture
-    def write_view(self) -> Callable[[str, int], object]: ...
+    class TestMyResolver(ReadModelVersionResolverContract):
+        @pytest.fixture
+        def views(self) -> IReadModelVersionResolver: ...
 
-    @pytest.fixture
-    def remove_view(self) -> Callable[[str], object]: ...
+        @pytest.fixture
+        def write_view(self) -> Callable[[str, int], object]: ...  # (aggregate id, version)
+
+        @pytest.fixture
+        def remove_view(self) -> Callable[[str], object]: ...  # (aggregate id)
 """
 
 from abc import abstractmethod
@@ -20,7 +22,7 @@ from pragmatic_ddd.ports.projections import IReadModelVersionResolver
 
 
 class ReadModelVersionResolverContract:
-    """What every resolver promises: it tells the version of the view that is there now."""
+    """Tests version lookups. Provide ``views``, ``write_view`` and ``remove_view``."""
 
     @pytest.fixture
     @abstractmethod
@@ -30,12 +32,12 @@ class ReadModelVersionResolverContract:
     @pytest.fixture
     @abstractmethod
     def write_view(self) -> Callable[[str, int], object]:
-        """Return what writes the view of an aggregate, by its id, as it is in a version."""
+        """Return a function that writes a view, given an aggregate id and a version."""
 
     @pytest.fixture
     @abstractmethod
     def remove_view(self) -> Callable[[str], object]:
-        """Return what removes the view of an aggregate."""
+        """Return a function that removes a view, given an aggregate id."""
 
     def test_where_there_is_no_view_there_is_no_version(
         self, views: IReadModelVersionResolver

@@ -1,8 +1,10 @@
-"""Contract of ``IReconcileDedup``: subclass it, provide a fixture, run pytest.
+"""Contract suite for ``IReconcileDedup``.
 
-class TestMine(ReconcileDedupContract):
-    @pytest.fixture
-    def dedup(self) -> IReconcileDedup: ...
+Provide an empty instance whose deduplication window is longer than a minute::
+
+    class TestMyDedup(ReconcileDedupContract):
+        @pytest.fixture
+        def dedup(self) -> IReconcileDedup: ...
 """
 
 from abc import abstractmethod
@@ -14,28 +16,28 @@ import pytest
 from pragmatic_ddd.ports.projections import IReconcileDedup
 
 _CALLERS = 8
-_PATIENCE_SECONDS = 30.0
+_TIMEOUT_SECONDS = 30.0
 
 
 class ReconcileDedupContract:
-    """What every deduplication promises: of many who would compare a view, one does."""
+    """Tests that only one caller may reconcile each view. Provide the ``dedup`` fixture."""
 
     @pytest.fixture
     @abstractmethod
     def dedup(self) -> IReconcileDedup:
-        """Return one for which nothing was begun, and a minute ago is lately."""
+        """Return an empty instance whose window is longer than a minute."""
 
     def test_of_callers_at_the_same_time_one_hears_yes(self, dedup: IReconcileDedup) -> None:
         start = Barrier(_CALLERS)
 
         def ask(_: int) -> bool:
-            start.wait(_PATIENCE_SECONDS)
+            start.wait(_TIMEOUT_SECONDS)
             return dedup.begin("orders", "o1")
 
         with ThreadPoolExecutor(_CALLERS) as pool:
-            answers = list(pool.map(ask, range(_CALLERS)))
+            results = list(pool.map(ask, range(_CALLERS)))
 
-        assert sorted(answers) == [False] * (_CALLERS - 1) + [True]
+        assert sorted(results) == [False] * (_CALLERS - 1) + [True]
 
     def test_who_comes_later_hears_no(self, dedup: IReconcileDedup) -> None:
         assert [dedup.begin("orders", "o1") for _ in range(3)] == [True, False, False]

@@ -1,12 +1,13 @@
-"""Contract of ``IRepository``: subclass it, provide one fixture, run pytest.
+"""Contract suite for ``IRepository``.
 
-    class TestMine(RepositoryContract):
+Start each test with no stored ``Wallet`` aggregates, and provide one fixture::
+
+    class TestMyRepository(RepositoryContract):
         @pytest.fixture
         def in_transaction(self) -> InTransaction: ...
 
-``in_transaction(work)`` runs ``work(repository)`` in a transaction of its own, commits it and
-returns what ``work`` returns; where that raises, it rolls back and lets the error out. There are
-no wallets at first.
+``in_transaction(work)`` calls ``work(repository)`` in a new transaction, commits and returns the
+result. If ``work`` raises an exception, it rolls back and re-raises.
 """
 
 import threading
@@ -24,14 +25,14 @@ __all__ = ["InTransaction", "RepositoryContract", "Wallet"]
 
 
 class Wallet(AggregateRoot, name="contract.wallet"):
-    """What the contract stores: an id, two amounts, their sum, a version."""
+    """The aggregate that the suite stores. It has an id, two amounts, their sum and a version."""
 
     coins: int = 0
     notes: int = 0
     total: int = 0
 
     def trigger_data_sync_hook(self) -> None:
-        """Keep the sum that is stored beside its parts."""
+        """Recompute the stored total."""
         self.total = self.coins + self.notes
 
 
@@ -39,7 +40,7 @@ Wallets = IRepository[Wallet]
 
 
 class InTransaction(Protocol):
-    """Runs work with a repository in a transaction of its own."""
+    """Calls a function with a repository in a new transaction."""
 
     def __call__(self, work: Callable[[Wallets], T], /) -> T: ...
 
@@ -61,27 +62,27 @@ class WalletsBinding:
 
 
 def insert_wallet(wallet: Wallet) -> Callable[[Wallets], None]:
-    """Return the work that inserts a wallet."""
+    """Return a function that inserts a wallet."""
     return lambda wallets: wallets.insert(wallet)
 
 
 def save_wallet(wallet: Wallet) -> Callable[[Wallets], None]:
-    """Return the work that saves a wallet."""
+    """Return a function that saves a wallet."""
     return lambda wallets: wallets.save(wallet)
 
 
 def update_wallet(wallet: Wallet) -> Callable[[Wallets], None]:
-    """Return the work that updates a wallet."""
+    """Return a function that updates a wallet."""
     return lambda wallets: wallets.update(wallet)
 
 
 def remove_wallet(wallet: Wallet) -> Callable[[Wallets], None]:
-    """Return the work that removes a wallet."""
+    """Return a function that removes a wallet."""
     return lambda wallets: wallets.remove(wallet)
 
 
 def found_wallet(in_transaction: InTransaction, wallet_id: str) -> Wallet:
-    """Return an instance of its own each time: each is found in a transaction of its own."""
+    """Load a wallet in a new transaction, so that each call returns a separate instance."""
     found = in_transaction(lambda wallets: wallets.find_by_id(wallet_id))
     assert found is not None
     return found
@@ -100,9 +101,9 @@ class RepositoryLocking(WalletsBinding):
 
         for write, late in zip((save_wallet, update_wallet, remove_wallet), late_ones, strict=True):
             late.coins = 2
-            with pytest.raises(ConcurrencyError) as refused:
+            with pytest.raises(ConcurrencyError) as caught:
                 in_transaction(write(late))
-            assert refused.value.retryable
+            assert caught.value.retryable
 
         found = found_wallet(in_transaction, "w1")
         assert (found.coins, found.version) == (1, 2)
@@ -148,11 +149,15 @@ class RepositoryLocking(WalletsBinding):
 
 
 class PickpocketError(Exception):
-    """Something that goes wrong in the middle."""
+    """Simulates a failure inside a transaction."""
 
 
 class RepositoryContract(RepositoryLocking):
-    """What every repository promises. Set ``wallet_type`` where yours cannot store ``Wallet``."""
+    """Tests reads, writes, rollbacks and optimistic locking. Provide ``in_transaction``.
+
+    Attributes:
+        wallet_type: ``Wallet``, or a subclass that your adapter can store. Ids are strings.
+    """
 
     def test_a_saved_aggregate_is_found_with_its_values(
         self, in_transaction: InTransaction
@@ -312,7 +317,7 @@ class RepositoryContract(RepositoryLocking):
         for one in wrong:
             for write in (insert_wallet, save_wallet, update_wallet, remove_wallet):
                 with pytest.raises(TypeError, match=r"aggregate = .*: (expected|give) a "):
-                    in_transaction(write(one))  # type: ignore[arg-type]  # that is the point
+                    in_transaction(write(one))  # type: ignore[arg-type]  # deliberately invalid
 
 
 class _Purse(AggregateRoot, name="contract.purse"):

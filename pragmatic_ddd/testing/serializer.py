@@ -1,10 +1,11 @@
-"""Contract of ``IEventSerializer``: subclass it, provide a ``serializer`` fixture, run pytest.
+"""Contract suite for ``IEventSerializer``.
 
-    class TestMine(EventSerializerContract):
+Provide a serializer with ``CONTRACT_EVENTS`` registered, and with ``signed_from_version_1`` as the
+upcaster for version 1 of ``ContractSigned``::
+
+    class TestMySerializer(EventSerializerContract):
         @pytest.fixture
         def serializer(self) -> IEventSerializer: ...
-
-It knows ``CONTRACT_EVENTS`` and, from version 1 of ``ContractSigned``, ``signed_from_version_1``.
 """
 
 import dataclasses
@@ -44,27 +45,27 @@ __all__ = [
 
 
 class Currency(enum.Enum):
-    """An enum with text."""
+    """An enum with string values."""
 
     EUR = "eur"
     JPY = "jpy"
 
 
 class Size(enum.IntEnum):
-    """An enum with numbers."""
+    """An enum that subclasses ``int``."""
 
     SMALL = 1
     LARGE = 2
 
 
 class Colour(enum.StrEnum):
-    """An enum that is text."""
+    """An enum that subclasses ``str``."""
 
     RED = "red"
 
 
 class Rate(enum.Enum):
-    """An enum with numbers that are no JSON numbers."""
+    """An enum whose values are not JSON types."""
 
     REDUCED = Decimal("0.070")
     FULL = Decimal("0.190")
@@ -88,7 +89,7 @@ class Line:
 
 @attrs.frozen
 class ServiceLine(Line):
-    """A value object that is more than its base class."""
+    """A value object subclass with an additional field."""
 
     hours: int = 0
 
@@ -110,7 +111,7 @@ class Transfer:
 
 @attrs.frozen
 class Folder:
-    """A value object that holds its own kind."""
+    """A recursive value object."""
 
     name: str
     folders: "tuple[Folder, ...]" = ()
@@ -155,7 +156,7 @@ class ValuesRecorded(DomainEvent, name="contract.values.recorded"):
 class ContractSigned(
     DomainEvent, name="contract.signed", version=2, aliases=("contract.accepted",)
 ):
-    """An event with a past: it had another name, and ``signer`` was ``by``."""
+    """A renamed event whose ``signer`` field was called ``by`` in version 1."""
 
     signer: str
     pages: int = 1
@@ -168,7 +169,7 @@ class NeverRegistered(DomainEvent, name="contract.never_registered"):
 
 
 def signed_from_version_1(raw: dict[str, Any]) -> dict[str, Any]:
-    """Bring a payload of ``ContractSigned`` from version 1 to version 2."""
+    """Upcast a ``ContractSigned`` payload from version 1 to version 2."""
     raw["signer"] = raw.pop("by")
     return raw
 
@@ -250,7 +251,7 @@ REFUSALS: list[tuple[str, object, str]] = [
     ("decimal", Decimal("NaN"), "decimal"),
     ("decimal", Decimal("-Infinity"), "decimal"),
     ("decimal", 1.5, "decimal"),
-    ("instant", dt.datetime(2026, 1, 2), "instant"),  # noqa: DTZ001  # this is what is refused
+    ("instant", dt.datetime(2026, 1, 2), "instant"),  # noqa: DTZ001  # deliberately naive
     ("day", dt.datetime(2026, 1, 2, tzinfo=dt.UTC), "day"),
     ("uuid", str(_ID), "uuid"),
     ("data", bytearray(b"x"), "data"),
@@ -266,7 +267,7 @@ REFUSALS: list[tuple[str, object, str]] = [
     ("pair", (1, "x", 2), "pair"),
     ("pair", (1, "\udfff"), "pair[1]"),
     ("numbers", [1], "numbers"),
-    ("by_text", {"a": Money(1)}, "by_text['a'].amount"),  # type: ignore[arg-type]  # the mistake
+    ("by_text", {"a": Money(1)}, "by_text['a'].amount"),  # type: ignore[arg-type]  # deliberately invalid
     ("by_enum", {Currency.EUR: [Decimal(1), Decimal("sNaN")]}, "by_enum["),
     ("payment", Money(Decimal(1)), "payment"),
     ("payments", [Card("\ud83d")], "payments[0].number"),
@@ -275,7 +276,7 @@ REFUSALS: list[tuple[str, object, str]] = [
 
 
 def shape(value: object) -> object:
-    """Return types and exact forms in depth: what ``==`` overlooks, such as 1.0 and 1.00."""
+    """Return nested types and exact forms, exposing differences that ``==`` ignores (1.0, 1.00)."""
     if attrs.has(type(value)) or dataclasses.is_dataclass(value):
         return type(value), [shape(each) for each in _parts(value)]
     if isinstance(value, dict):
@@ -291,7 +292,7 @@ def shape(value: object) -> object:
 
 def _parts(value: object) -> list[object]:
     kind = type(value)
-    fields = attrs.fields(kind) if attrs.has(kind) else dataclasses.fields(value)  # type: ignore[arg-type]  # one or the other
+    fields = attrs.fields(kind) if attrs.has(kind) else dataclasses.fields(value)  # type: ignore[arg-type]  # attrs class or dataclass
     return [getattr(value, field.name) for field in fields]
 
 
@@ -299,10 +300,10 @@ Alteration = Callable[[dict[str, Any]], object]
 
 
 class EventSerializerContract:
-    """What every serializer promises: values come back equal and of their type, or are refused.
+    """Tests that values round-trip exactly or are rejected. Provide the ``serializer`` fixture.
 
     Attributes:
-        keeps_field_paths: Whether errors name the field with its whole path.
+        keeps_field_paths: Whether errors report the full path of the invalid field.
     """
 
     keeps_field_paths: ClassVar[bool] = True
@@ -326,7 +327,7 @@ class EventSerializerContract:
         payload = serializer.serialize(self._event(field, value))
 
         assert b"\0" not in payload
-        assert isinstance(json.loads(payload, parse_constant=_refuse_constant), dict)
+        assert isinstance(json.loads(payload, parse_constant=_reject_constant), dict)
 
     @pytest.mark.parametrize(("field", "value", "path"), REFUSALS)
     def test_a_value_that_would_not_come_back_is_refused(
@@ -334,12 +335,12 @@ class EventSerializerContract:
     ) -> None:
         event = self._event(field, value)
 
-        with pytest.raises(EventSerializationError) as refusal:
+        with pytest.raises(EventSerializationError) as caught:
             serializer.serialize(event)
 
-        assert refusal.value.event_type == "contract.values.recorded"
+        assert caught.value.event_type == "contract.values.recorded"
         if self.keeps_field_paths:
-            assert refusal.value.field.startswith(path)
+            assert caught.value.field.startswith(path)
 
     def test_what_every_event_carries_comes_back(self, serializer: IEventSerializer) -> None:
         event = ContractSigned(aggregate_id="c-1", signer="Ada", operation_code="sign", pages=3)
@@ -352,7 +353,7 @@ class EventSerializerContract:
         numbers = range(1, 100)
         event = self._event("uuids", frozenset(UUID(int=number) for number in numbers))
         other = frozenset(UUID(int=number) for number in reversed(numbers))
-        same = attrs.evolve(event, uuids=other)  # type: ignore[misc]  # its base made it attrs
+        same = attrs.evolve(event, uuids=other)  # type: ignore[misc]  # DomainEvent applies attrs
 
         assert serializer.serialize(event) == serializer.serialize(same)
 
@@ -368,7 +369,7 @@ class EventSerializerContract:
 
     def test_it_knows_what_it_can_read_if_it_can_tell(self, serializer: IEventSerializer) -> None:
         if not isinstance(serializer, IEventTypeCatalogue):
-            pytest.skip("it does not say beforehand what it can read")
+            pytest.skip("this serializer does not implement IEventTypeCatalogue")
         for event_type in (ContractSigned, ValuesRecorded):
             for name in (event_type.event_type, *event_type.event_aliases):
                 assert serializer.knows(name)
@@ -413,9 +414,9 @@ class EventSerializerContract:
     def test_a_missing_field_without_a_default_is_named(self, serializer: IEventSerializer) -> None:
         broken = self._altered(serializer, self._signed(), lambda raw: raw.pop("signer"))
 
-        with pytest.raises(EventDeserializationError) as refusal:
+        with pytest.raises(EventDeserializationError) as caught:
             self._read(serializer, broken, "contract.signed", 2)
-        assert refusal.value.field == "signer"
+        assert caught.value.field == "signer"
 
     @pytest.mark.parametrize(
         "payload", [b"", b"{", b"[]", b"null", b'"x"', b"{}", b"\xff\xfe", b'{"aggregate_id": 1}']
@@ -423,9 +424,9 @@ class EventSerializerContract:
     def test_what_is_not_the_event_is_refused(
         self, serializer: IEventSerializer, payload: bytes
     ) -> None:
-        with pytest.raises(EventDeserializationError) as refusal:
+        with pytest.raises(EventDeserializationError) as caught:
             self._read(serializer, payload)
-        assert refusal.value.event_type == "contract.values.recorded"
+        assert caught.value.event_type == "contract.values.recorded"
 
     @pytest.mark.parametrize(
         ("field", "raw"),
@@ -456,9 +457,9 @@ class EventSerializerContract:
         event = self._event("truth", True)  # noqa: FBT003  # the value of that field
         broken = self._altered(serializer, event, lambda found: found.update({field: raw}))
 
-        with pytest.raises(EventDeserializationError) as refusal:
+        with pytest.raises(EventDeserializationError) as caught:
             self._read(serializer, broken)
-        assert refusal.value.field.startswith(field)
+        assert caught.value.field.startswith(field)
 
     def _event(self, field: str, value: object) -> ValuesRecorded:
         fields: dict[str, Any] = {field: value}
@@ -484,5 +485,5 @@ class EventSerializerContract:
         return json.dumps(raw).encode()
 
 
-def _refuse_constant(name: str) -> object:
+def _reject_constant(name: str) -> object:
     raise AssertionError(f"{name} is not JSON")

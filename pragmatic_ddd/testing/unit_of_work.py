@@ -1,13 +1,15 @@
-"""Contract of ``IUnitOfWork``: subclass it, provide two fixtures, run pytest.
+"""Contract suite for ``IUnitOfWork``.
 
-    class TestMine(UnitOfWorkContract):
+Provide a unit of work factory and a function that returns the outbox messages in order::
+
+    class TestMyUnitOfWork(UnitOfWorkContract):
         @pytest.fixture
         def units_of_work(self) -> Callable[[], IUnitOfWork]: ...
 
         @pytest.fixture
         def stored_messages(self) -> Callable[[], Sequence[OutboxMessage]]: ...
 
-The outbox is empty at first, and there are no accounts.
+Each test must start with an empty outbox and no stored ``Account`` aggregates.
 """
 
 from collections.abc import Callable, Sequence
@@ -43,28 +45,28 @@ class AccountOpened(DomainEvent, name="contract.account.opened"):
 
 
 class MoneyDeposited(DomainEvent, name="contract.account.money_deposited"):
-    """Money came in."""
+    """Money was deposited."""
 
     amount: int
 
 
 class RateQuoted(DomainEvent, name="contract.account.rate_quoted"):
-    """A customer asked for a rate; the account stays as it is."""
+    """A rate was quoted, without changing the account."""
 
     rate: float
 
 
 class Account(AggregateRoot, name="contract.account"):
-    """What the contract stores: an id, a balance, a version."""
+    """The aggregate that the suite stores. It has an id, a balance and a version."""
 
     balance: int = 0
 
     def open(self) -> None:
-        """Open it."""
+        """Open the account."""
         self.collect_event(AccountOpened(aggregate_id=str(self.id)))
 
     def deposit(self, amount: int) -> None:
-        """Put money in."""
+        """Add ``amount`` to the balance."""
         self.balance += amount
         self.collect_event(MoneyDeposited(aggregate_id=str(self.id), amount=amount))
 
@@ -74,10 +76,10 @@ class Account(AggregateRoot, name="contract.account"):
 
 
 class AccountRules(BrokenRuleRegistry):
-    """What must hold for an account."""
+    """The business rules of an account."""
 
     OVERDRAWN = MessageCode("contract.account.overdrawn", "{balance} is below zero")
-    ODD = MessageCode("contract.account.odd", "a balance is even")
+    ODD = MessageCode("contract.account.odd", "the balance must be even")
 
 
 ACCOUNT_RULES = EntityRule[Account](
@@ -91,23 +93,23 @@ ACCOUNT_RULES = EntityRule[Account](
 
 
 class AccountClosedError(DomainError):
-    """Logic refuses."""
+    """Raised by domain logic to reject an operation."""
 
 
 def deposit_4(account: Account) -> None:
-    """Logic that changes an account and raises an event."""
+    """Change the account and raise an event."""
     account.deposit(4)
 
 
 def deposit_and_note(account: Account) -> None:
-    """Logic that leaves a trace of each kind, a broken rule among them."""
+    """Record an operation, a change, an event and a broken rule."""
     account.record_operation("contract.account.deposit")
     account.deposit(4)
     account.add_broken_rule(AccountRules.ODD)
 
 
 def refuse(account: Account) -> None:
-    """Logic that has changed something when it refuses."""
+    """Change the account, then raise ``AccountClosedError``."""
     account.deposit(1)
     account.add_broken_rule(AccountRules.ODD)
     raise AccountClosedError(account.id)
@@ -156,8 +158,8 @@ class UnitOfWorkRegistering:
             work.register(account, rule=ACCOUNT_RULES, logic=deposit_4)
             work.commit()
 
-        places = [(one.aggregate_version, one.event_index) for one in stored_messages()]
-        assert places == [(1, 0), (2, 0), (2, 1)]
+        positions = [(one.aggregate_version, one.event_index) for one in stored_messages()]
+        assert positions == [(1, 0), (2, 0), (2, 1)]
         assert self._balance(units_of_work, "a1") == 8
 
     def test_all_broken_rules_of_all_aggregates_keep_everything_from_being_stored(
@@ -170,13 +172,13 @@ class UnitOfWorkRegistering:
             work.register(
                 self._new_account("a2"), rule=ACCOUNT_RULES, logic=lambda one: one.deposit(1)
             )
-            with pytest.raises(BrokenRuleAggregateError) as refused:
+            with pytest.raises(BrokenRuleAggregateError) as caught:
                 work.commit()
 
             assert len(account.triggered_events) == 0
-        codes = [error.code.removeprefix("contract.account.") for error in refused.value]
+        codes = [error.code.removeprefix("contract.account.") for error in caught.value]
         assert codes == ["overdrawn", "odd", "odd"]
-        assert refused.value.errors[0].parameters == {"balance": -3}
+        assert caught.value.errors[0].parameters == {"balance": -3}
         assert len(stored_messages()) == 1
         assert self._balance(units_of_work, "a1") == 0
 
@@ -197,7 +199,7 @@ class UnitOfWorkRegistering:
         with units_of_work() as work:
             work.register(self._new_account("a1"), logic=deposit_and_note)
             work.register(self._new_account("a2"), rule=stops, logic=lambda one: one.deposit(-3))
-            with pytest.raises(BrokenRuleError, match="a balance is even"):
+            with pytest.raises(BrokenRuleError, match="the balance must be even"):
                 work.commit()
 
     def test_rules_that_stop_at_the_first_and_hold_keep_nothing_from_being_told(
@@ -207,10 +209,10 @@ class UnitOfWorkRegistering:
             work.register(self._new_account("a1"), logic=deposit_and_note)
             work.register(self._new_account("a2"), rule=EntityRule[Account](fail_fast=True))
             work.register(self._new_account("a3"), logic=deposit_and_note)
-            with pytest.raises(BrokenRuleAggregateError) as refused:
+            with pytest.raises(BrokenRuleAggregateError) as caught:
                 work.commit()
 
-        assert len(refused.value.errors) == 2
+        assert len(caught.value.errors) == 2
 
     def test_a_broken_rule_that_an_aggregate_has_noted_is_refused_once(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
@@ -246,7 +248,7 @@ class UnitOfWorkRegistering:
             loaded = work.get(self.account_type, "a1")
             loaded.deposit(1)
             loaded.add_broken_rule(AccountRules.ODD)
-            with pytest.raises(BrokenRuleAggregateError, match="a balance is even"):
+            with pytest.raises(BrokenRuleAggregateError, match="the balance must be even"):
                 work.commit()
             assert loaded.broken_rules == ()
 
@@ -473,7 +475,7 @@ class UnitOfWorkTrying(UnitOfWorkRegistering):
 
 
 class CustomerLeftError(Exception):
-    """Something that goes wrong in the middle."""
+    """Simulates a failure inside a unit of work."""
 
 
 class UnitOfWorkEnding(UnitOfWorkTrying):
@@ -608,7 +610,7 @@ class UnitOfWorkEnding(UnitOfWorkTrying):
 
     def _skip_unless_encoding(self) -> None:
         if not self.encodes_events:
-            pytest.skip("this unit of work encodes no events before its commit")
+            pytest.skip("this unit of work does not encode events before the commit")
 
     def _deposit_and_fail(self, units_of_work: UnitsOfWork, account_id: str) -> None:
         with units_of_work() as work:
@@ -630,8 +632,8 @@ class UnitOfWorkRemoving(UnitOfWorkEnding):
             work.remove(account)
             work.commit()
 
-        places = [(one.aggregate_version, one.event_index) for one in stored_messages()]
-        assert places == [(1, 0), (2, 0), (2, 1)]
+        positions = [(one.aggregate_version, one.event_index) for one in stored_messages()]
+        assert positions == [(1, 0), (2, 0), (2, 1)]
         with units_of_work() as work, pytest.raises(AggregateNotFoundError):
             work.get(self.account_type, "a1")
 
@@ -671,14 +673,17 @@ class UnitOfWorkRemoving(UnitOfWorkEnding):
 
 
 class UnitOfWorkContract(UnitOfWorkRemoving):
-    """What every unit of work promises.
+    """Tests commits, rollbacks, rules, dry runs and removal.
 
-    Set ``units_overlap`` or ``encodes_events`` to False where yours does not; the tests that need
-    it are skipped, with the reason.
+    Provide the ``units_of_work`` and ``stored_messages`` fixtures. Set a flag to false to skip the
+    tests that require that capability.
 
     Attributes:
-        units_overlap: Whether two units of work may be open in one thread; a store with a
-            single writer has the second one wait.
+        account_type: ``Account``, or a subclass that your adapter can store. Ids are strings.
+        encodes_events: Whether an event that cannot be serialized fails the commit. Set it to false
+            if events are published after the commit.
+        units_overlap: Whether one thread can have two units of work open. Set it to false for a
+            single-writer store, where the second would wait for the first.
     """
 
     units_overlap: ClassVar[bool] = True
@@ -712,8 +717,8 @@ class UnitOfWorkContract(UnitOfWorkRemoving):
                     account.deposit(amount)
                 work.commit()
 
-        places = [(one.aggregate_version, one.event_index) for one in stored_messages()]
-        assert places == [(1, 0), (2, 0), (2, 1), (3, 0)]
+        positions = [(one.aggregate_version, one.event_index) for one in stored_messages()]
+        assert positions == [(1, 0), (2, 0), (2, 1), (3, 0)]
         assert self._balance(units_of_work, "a1") == 18
 
     def test_an_event_without_a_change_raises_the_version_too(
@@ -756,12 +761,12 @@ class UnitOfWorkContract(UnitOfWorkRemoving):
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         with units_of_work() as work:
-            with pytest.raises(AggregateNotFoundError) as refused:
+            with pytest.raises(AggregateNotFoundError) as caught:
                 work.get(self.account_type, "a1")
             work.add(self._new_account("a1"))
             work.commit()
 
-        assert (refused.value.aggregate_name, refused.value.aggregate_id) == (
+        assert (caught.value.aggregate_name, caught.value.aggregate_id) == (
             "contract.account",
             "a1",
         )
@@ -772,7 +777,7 @@ class UnitOfWorkContract(UnitOfWorkRemoving):
     ) -> None:
         self._open_account(units_of_work, "a1")
         swapped: Any = "a1"
-        no_aggregates: Any = object
+        not_an_aggregate: Any = object
         with units_of_work() as work:
             with pytest.raises(
                 TypeError, match=r"aggregate_type = 'a1': (expected a subclass|give a class)"
@@ -782,7 +787,7 @@ class UnitOfWorkContract(UnitOfWorkRemoving):
                 TypeError,
                 match=r"aggregate_type = <class object>: (expected a subclass|give a class)",
             ):
-                work.get(no_aggregates, "a1")
+                work.get(not_an_aggregate, "a1")
             with pytest.raises(
                 TypeError, match=r"aggregate = 'a1': (expected|give) an AggregateRoot"
             ):

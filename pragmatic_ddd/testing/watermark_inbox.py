@@ -1,8 +1,10 @@
-"""Contract of inboxes that keep the last place of each aggregate: subclass it, provide a fixture.
+"""Contract suite for inboxes that store the last sequence position of each aggregate.
 
-class TestMine(WatermarkInboxContract):
-@pytest.fixture
-def ground(self) -> IInboxUnderTest: ...
+Provide the same fixture as for ``InboxContract``::
+
+    class TestMyInbox(WatermarkInboxContract):
+        @pytest.fixture
+        def ground(self) -> IInboxUnderTest: ...
 """
 
 import threading
@@ -21,11 +23,11 @@ from pragmatic_ddd.testing.inbox import (
     an_arrival,
 )
 
-_PATIENCE_SECONDS = 30
+_TIMEOUT_SECONDS = 30
 
 
 class WatermarkInboxContract(InboxContract):
-    """What such an inbox promises beyond ``InboxContract``."""
+    """Adds ordering and gap detection tests to ``InboxContract``. Provide ``ground``."""
 
     def test_events_are_handled_in_their_order(self, ground: IInboxUnderTest) -> None:
         history = _history(4)
@@ -45,9 +47,9 @@ class WatermarkInboxContract(InboxContract):
         first, _, third = _history(3)
         _handle(ground, first)
 
-        answer = _handle(ground, third)
+        result = _handle(ground, third)
 
-        assert answer == EventGap(arrival=third, last=a_place(1))
+        assert result == EventGap(arrival=third, last=a_place(1))
         assert ground.effects() == ["1.0"]
 
     def test_what_has_met_a_gap_is_handled_once_that_is_filled(
@@ -160,23 +162,23 @@ class WatermarkInboxContract(InboxContract):
     def test_an_event_without_a_place_is_refused(self, ground: IInboxUnderTest) -> None:
         unplaced = attrs.evolve(
             an_arrival(),
-            aggregate_type="",  # as where it was published without an outbox
+            aggregate_type="",  # as if it were published without an outbox
             place=None,
             previous=None,
             unplaced_because="it was recorded",
         )
 
-        with pytest.raises(UnplacedEventError, match="it was recorded") as refusal:
+        with pytest.raises(UnplacedEventError, match="it was recorded") as caught:
             _handle(ground, unplaced)
 
-        assert not refusal.value.retryable
+        assert not caught.value.retryable
         assert ground.effects() == []
 
     @pytest.mark.parametrize("handled", [0, 1])
     def test_an_event_never_passes_the_one_before_it(
         self, ground: IInboxUnderTest, handled: int
     ) -> None:
-        """While one is at work, the next one waits for it, or is told to come again."""
+        """While an event is being handled, its successor must wait or be retried."""
         history = _history(handled + 2)
         for one in history[:handled]:
             _handle(ground, one)
@@ -185,7 +187,7 @@ class WatermarkInboxContract(InboxContract):
 
         def linger(work: object) -> None:
             is_inside.set()
-            assert may_end.wait(_PATIENCE_SECONDS)
+            assert may_end.wait(_TIMEOUT_SECONDS)
             ground.write(work, str(before.place))
 
         def deliver_after() -> object:
@@ -196,14 +198,14 @@ class WatermarkInboxContract(InboxContract):
 
         with ThreadPoolExecutor(2) as pool:
             first = pool.submit(ground.inbox().handle, before, linger)
-            assert is_inside.wait(_PATIENCE_SECONDS)
+            assert is_inside.wait(_TIMEOUT_SECONDS)
             second = pool.submit(deliver_after)
             may_end.set()
-            assert first.result(_PATIENCE_SECONDS) is Handling.HANDLED
-            answer = second.result(_PATIENCE_SECONDS)
+            assert first.result(_TIMEOUT_SECONDS) is Handling.HANDLED
+            result = second.result(_TIMEOUT_SECONDS)
 
-        if answer is not Handling.HANDLED:
-            assert isinstance(answer, EventGap | ConcurrencyError)
+        if result is not Handling.HANDLED:
+            assert isinstance(result, EventGap | ConcurrencyError)
             assert _handle(ground, after) is Handling.HANDLED
         assert ground.effects() == [str(one.place) for one in history]
 
@@ -224,7 +226,7 @@ class WatermarkInboxContract(InboxContract):
 
 
 def _history(length: int) -> list[Arrival]:
-    """Return the events of one aggregate, one for each version, each knowing the one before it."""
+    """Return one event per version of an aggregate, each linked to its predecessor."""
     first = an_arrival()
     later = [an_arrival(version, previous=a_place(version - 1)) for version in range(2, length + 1)]
     return [first, *later]

@@ -1,4 +1,4 @@
-"""The read model of the contracts, in a table on each database."""
+"""A read model table on each database, for the projection contract suites."""
 
 import secrets
 from collections.abc import Iterator

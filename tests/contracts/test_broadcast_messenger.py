@@ -1,4 +1,4 @@
-"""The contract of messengers, over every implementation."""
+"""Runs the broadcast messenger contract on the in-memory messenger."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Every source of settings does what the contract says."""
+"""Runs the configuration source contract on every source."""
 
 import json
 from pathlib import Path
@@ -46,7 +46,7 @@ class TestLayered(ConfigurationSourceContract):
 
 
 class _Bare:
-    """Has what the port asks for, and no more."""
+    """Implements only the required method of the port."""
 
     def get(self, key: str) -> object:
         return SETTINGS.get(key)

@@ -1,4 +1,4 @@
-"""The event manager contract, over every event manager."""
+"""Runs the event manager contract on the in-process managers."""
 
 import datetime as dt
 from collections.abc import Callable, Iterator
@@ -48,6 +48,6 @@ class TestThreadPool(EventManagerContract):
 
 
 class TestThreadPoolWithoutRoom(TestThreadPool):
-    """One worker and one place in the queue: most calls are made by whoever publishes."""
+    """With one worker and a queue of one, the publishing thread makes most calls."""
 
     config = LocalEventManagerConfig(workers=1, queue_size=1, delay=dt.timedelta(milliseconds=5))

@@ -1,4 +1,4 @@
-"""Every feature toggle does what the contract says."""
+"""Runs the feature toggle contract on the configurable toggle."""
 
 import pytest
 

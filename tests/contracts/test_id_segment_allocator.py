@@ -1,4 +1,4 @@
-"""Every segment allocator does what the contract says."""
+"""Runs the segment allocator contract in memory and on each database."""
 
 import secrets
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Every inbox does what the contract says: in memory, on each database, and behind a cache."""
+"""Runs the inbox contracts in memory, on each database and behind a cache."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path

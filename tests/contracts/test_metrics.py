@@ -1,4 +1,4 @@
-"""The metrics contract, over every implementation."""
+"""Runs the metrics contract on every implementation."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Every outbox store does what the contract says."""
+"""Runs the outbox store contract in memory and on each database."""
 
 import datetime as dt
 from collections.abc import Iterator
@@ -102,7 +102,7 @@ class TestPostgreSql(SqlAlchemyBinding):
 
 @pytest.mark.service("postgresql")
 class TestPostgreSqlSerializable(SqlAlchemyBinding):
-    """The application's isolation level is its own; nothing is born owned at this one."""
+    """The application chooses the isolation level. At this one, no row is claimed on insert."""
 
     reserves = False
 

@@ -1,4 +1,4 @@
-"""Every materializer does what the contract says."""
+"""Runs the projection materializer contract on each database."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""What repairs read models does what the contract says: the order service's list of orders."""
+"""Runs the resynchronizer contract on the order list of the example service."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -26,7 +26,7 @@ _TEACUP = OrderedItem(sku="teacup", quantity=1, unit_price=Money.of("12.50 EUR")
 
 @attrs.frozen
 class StoredOrders:
-    """Orders in sessions without an outbox, so that nobody hears of them."""
+    """Stores orders without an outbox, so that the read model is not updated."""
 
     engine: sa.Engine
 
@@ -48,7 +48,7 @@ class StoredOrders:
 
 @attrs.frozen
 class ListedOrders:
-    """The rows of the list, each in a transaction of its own."""
+    """Reads and writes the order list, using a new transaction for each call."""
 
     engine: sa.Engine
 

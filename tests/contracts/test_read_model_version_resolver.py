@@ -1,4 +1,4 @@
-"""Every resolver of the versions of views does what the contract says."""
+"""Runs the version resolver contract on each database."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Every deduplication of reconciling does what the contract says."""
+"""Runs the reconciliation deduplication contract in memory."""
 
 import datetime as dt
 

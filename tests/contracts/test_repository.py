@@ -1,4 +1,4 @@
-"""The repository's contract: in memory, and on SQLAlchemy and each database."""
+"""Runs the repository contract in memory and on each database."""
 
 import uuid
 from collections.abc import Callable, Iterator

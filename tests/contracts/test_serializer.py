@@ -1,4 +1,4 @@
-"""The serializer contract, over every serializer."""
+"""Runs the serializer contract on the orjson serializer."""
 
 import pytest
 
@@ -14,7 +14,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 
 @pytest.fixture(scope="module")
 def orjson_serializer() -> OrjsonEventSerializer:
-    """One for all tests: the converter of a large event takes a moment to make."""
+    """Shared by all tests, because building the converter for a large event is slow."""
     registry = EventTypeRegistry(*CONTRACT_EVENTS)
     registry.register_upcaster(ContractSigned, 1, signed_from_version_1)
     return OrjsonEventSerializer(registry)

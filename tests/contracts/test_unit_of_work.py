@@ -1,4 +1,4 @@
-"""The unit of work's contract: over repositories, and on SQLAlchemy and each database."""
+"""Runs the unit of work contract in memory and on each database."""
 
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -86,7 +86,7 @@ class RecordingPublisher:
 
 
 class TestWithoutAnOutbox(UnitOfWorkContract):
-    """What counts as stored here is what was published."""
+    """Treats the published events as the stored messages."""
 
     encodes_events = False
 

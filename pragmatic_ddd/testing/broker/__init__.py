@@ -1,15 +1,16 @@
-"""Contract of an event manager over a broker: subclass it, bind it to the real broker, run pytest.
+"""Contract suite for event managers that use a message broker.
 
-    class TestMine(EventManagerContract, BrokerContract):
-        @pytest.fixture
-        def broker(self) -> Iterator[IBrokerUnderTest]: ...    # a topic and a group of its own
-        @pytest.fixture
-        def stored(self) -> Callable[[DomainEvent], OutboxMessage]: ...
-        @pytest.fixture
-        def outbox(self) -> Iterator[ContractOutbox]: ...
+Run it against a real broker, together with ``EventManagerContract``::
 
-It comes beside ``EventManagerContract``, which every event manager passes; one binding serves
-both. What the broker cannot do is said by the class attributes of ``BrokerBinding``.
+    class TestMyBroker(EventManagerContract, BrokerContract):
+        @pytest.fixture
+        def broker(self) -> Iterator[IBrokerUnderTest]: ...  # a new topic and group per test
+
+        @pytest.fixture
+        def stored(self) -> Callable[[DomainEvent], OutboxMessage]: ...  # encodes an event
+
+        @pytest.fixture
+        def outbox(self) -> Iterator[ContractOutbox]: ...  # an empty outbox and a relay
 """
 
 from pragmatic_ddd.testing.broker.binding import (
@@ -51,4 +52,8 @@ class BrokerContract(
     BrokerLifeContract,
     BrokerOutageContract,
 ):
-    """What every event manager over a broker promises, tried on a real broker."""
+    """Tests publishing, ordering, retries, dead letters, shutdown and outages.
+
+    Provide the ``broker``, ``stored`` and ``outbox`` fixtures, and describe the broker's
+    capabilities with the class attributes of ``BrokerBinding``.
+    """

@@ -1,9 +1,4 @@
-"""What a broker has to provide for its contract: a topic, a group, and ways to disturb it.
-
-event managers ──▶ a topic that no other test uses ──▶ event managers of one group
-                        ▲               │
-  send_foreign: what is no event        └──▶ messages: read without an event manager
-"""
+"""The fixtures and settings that bind the broker suite to a broker, and its test doubles."""
 
 import datetime as dt
 import threading
@@ -33,85 +28,87 @@ from pragmatic_ddd.testing.event_manager import EventManagerBinding, ParcelSent,
 
 @attrs.define(eq=False)
 class ToldMetrics(IEventMetrics):
-    """Keeps each call as a tuple: the name of what was counted, then its labels."""
+    """Records each metrics call as a tuple of the method name and its labels."""
 
-    _told: list[tuple[object, ...]] = attrs.field(factory=list, init=False)
+    _calls: list[tuple[object, ...]] = attrs.field(factory=list, init=False)
     _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False)
 
     def so_far(self, name: str) -> list[tuple[object, ...]]:
-        """Return the labels of all calls of one name, in order."""
+        """Return the labels of every call to the method ``name``, in order."""
         with self._changed:
-            return self._of(name)
+            return self._labels_of(name)
 
     def wait_for(self, name: str, count: int, timeout_seconds: float) -> list[tuple[object, ...]]:
-        """Return the same, once there are that many.
+        """Wait for ``count`` calls to the method ``name`` and return their labels.
 
         Raises:
-            AssertionError: There are fewer by then.
+            AssertionError: The timeout expired.
         """
         with self._changed:
-            if not self._changed.wait_for(lambda: len(self._of(name)) >= count, timeout_seconds):
-                raise AssertionError(f"{count} of {name} expected, told was {self._told}")
-            return self._of(name)
+            if not self._changed.wait_for(
+                lambda: len(self._labels_of(name)) >= count, timeout_seconds
+            ):
+                raise AssertionError(f"expected {count} calls to {name}, got {self._calls}")
+            return self._labels_of(name)
 
     def published(self, event_type: str, path: PublishPath) -> None:
-        """Keep it."""
-        self._tell("published", event_type, path)
+        """Record the call."""
+        self._record("published", event_type, path)
 
     def publish_failed(self, event_type: str, path: PublishPath, *, counted: bool) -> None:
-        """Keep it."""
-        self._tell("publish_failed", event_type, path, counted)
+        """Record the call."""
+        self._record("publish_failed", event_type, path, counted)
 
     def dead_lettered(self, event_type: str) -> None:
-        """Keep it."""
-        self._tell("dead_lettered", event_type)
+        """Record the call."""
+        self._record("dead_lettered", event_type)
 
     def left_to_relay(self, count: int) -> None:
-        """Keep it."""
-        self._tell("left_to_relay", count)
+        """Record the call."""
+        self._record("left_to_relay", count)
 
     def lease_lost(self, path: PublishPath, count: int) -> None:
-        """Keep it."""
-        self._tell("lease_lost", path, count)
+        """Record the call."""
+        self._record("lease_lost", path, count)
 
     def consumed(self, event_type: str, subscriber: str) -> None:
-        """Keep it."""
-        self._tell("consumed", event_type, subscriber)
+        """Record the call."""
+        self._record("consumed", event_type, subscriber)
 
     def consume_failed(self, event_type: str, subscriber: str, *, final: bool) -> None:
-        """Keep it."""
-        self._tell("consume_failed", event_type, subscriber, final)
+        """Record the call."""
+        self._record("consume_failed", event_type, subscriber, final)
 
     def relay_failed(self) -> None:
-        """Keep it."""
-        self._tell("relay_failed")
+        """Record the call."""
+        self._record("relay_failed")
 
     def backlog(self, backlog: Backlog) -> None:
-        """Keep it."""
-        self._tell("backlog", backlog)
+        """Record the call."""
+        self._record("backlog", backlog)
 
-    def _tell(self, *what: object) -> None:
+    def _record(self, *what: object) -> None:
         with self._changed:
-            self._told.append(what)
+            self._calls.append(what)
             self._changed.notify_all()
 
-    def _of(self, name: str) -> list[tuple[object, ...]]:
-        return [labels[1:] for labels in self._told if labels[0] == name]
+    def _labels_of(self, name: str) -> list[tuple[object, ...]]:
+        return [labels[1:] for labels in self._calls if labels[0] == name]
 
 
 Stored = Callable[[DomainEvent], OutboxMessage]
 
-_GLANCE_SECONDS = 0.02
+_POLL_SECONDS = 0.02
 
 
 @attrs.frozen(kw_only=True)
 class BrokerMessage:
-    """A message as any client of the broker reads it.
+    """A message as read by a plain client of the broker.
 
     Attributes:
-        attributes: Its CloudEvents attributes by their plain names (``id``, ``type``,
-            ``subject``, ``aggregateversion`` …): without the prefix that they have on this broker.
-        body: Its content.
+        attributes: The CloudEvents attributes (``id``, ``type``, ``subject`` and so on), without
+            the broker-specific prefix.
+        body: The message body.
     """
 
     attributes: Mapping[str, str]
@@ -121,19 +118,19 @@ class BrokerMessage:
 class IBrokerUnderTest(Protocol):
     """A real broker, with a topic and a consumer group that no other test uses.
 
-    The topic exists already, where topics have to be made. What was made is taken down after the
-    test by the fixture that returns this, event managers first.
+    The ``broker`` fixture creates the topic if the broker requires it. After the test, the fixture
+    shuts down the event managers and then deletes the resources it created.
     """
 
     @property
     @abstractmethod
     def topic(self) -> str:
-        """Where the event managers publish to, and consume from."""
+        """The topic that the event managers publish to and consume from."""
 
     @property
     @abstractmethod
     def group(self) -> str:
-        """Which consumer group the event managers belong to."""
+        """The consumer group of the event managers."""
 
     @abstractmethod
     def manager(
@@ -143,65 +140,64 @@ class IBrokerUnderTest(Protocol):
         group: str | None = None,
         metrics: IEventMetrics | None = None,
     ) -> IEventManager:
-        """Return a new event manager, not started; each call makes another member of the group.
+        """Return a new, unstarted event manager. Each call creates another consumer in the group.
 
-        Its settings: ``attempts`` tries and ``delay`` as the binding says, pauses of about 100 ms
-        between tries, at most 2 s for handlers at its shutdown. Its serializer knows
-        ``CONTRACT_EVENTS``.
+        Configure it with the binding's ``attempts`` and ``delay``, a retry backoff of about 100 ms,
+        a shutdown timeout of 2 s, and a serializer that can read ``CONTRACT_EVENTS``.
 
         Args:
-            topic: Topic of all events, where it is not that of the test.
-            group: Consumer group, where it is not that of the test.
-            metrics: What it tells what it counts.
+            topic: The topic for all events. Defaults to the test's topic.
+            group: The consumer group. Defaults to the test's group.
+            metrics: Receives the event manager's metrics.
         """
 
     @abstractmethod
     def messages(self, topic: str | None = None) -> Sequence[BrokerMessage]:
-        """Return what lies on a topic now, oldest first within each aggregate; consumes nothing.
+        """Return a topic's messages, oldest first within each aggregate, without consuming them.
 
         Args:
-            topic: Which one, where it is not that of the test.
+            topic: The topic to read. Defaults to the test's topic.
         """
 
     @abstractmethod
     def dead_letters(self) -> Sequence[BrokerMessage]:
-        """Return the dead letters of the test's group; empty where there is none yet."""
+        """Return the dead letters of the test's group, if any."""
 
     @abstractmethod
     def send_foreign(self, body: bytes, attributes: Mapping[str, str]) -> None:
-        """Put a message on the test's topic as a stranger's client would.
+        """Send a message to the test's topic as a third-party client would.
 
-        It must lie where the events of aggregate ``p-1`` lie, if the broker has partitions: what
-        is published after it comes after it.
+        If the broker has partitions, use the partition of aggregate ``p-1``, so that events
+        published afterwards are consumed after this message.
 
         Args:
-            body: Its content.
-            attributes: By their plain names, as in ``BrokerMessage``; possibly none.
+            body: The message body.
+            attributes: Unprefixed attributes, as in ``BrokerMessage``. May be empty.
         """
 
     @abstractmethod
     def outage(self) -> AbstractContextManager[None]:
-        """Be out of reach of the event managers as long as the block runs.
+        """Make the broker unreachable for the duration of the block.
 
-        Connections are cut and new ones refused; what lies on topics stays. Not called where
-        the binding says that it ``can_be_cut_off`` not.
+        Close existing connections and refuse new ones, but keep stored messages. Not called if
+        ``can_be_cut_off`` is false.
         """
 
     @abstractmethod
     def silence(self) -> AbstractContextManager[None]:
-        """Answer nothing as long as the block runs, though connections stay open.
+        """Keep connections open but send no responses for the duration of the block.
 
-        Not called where the binding says that it ``can_be_silenced`` not.
+        Not called if ``can_be_silenced`` is false.
         """
 
 
 @attrs.frozen(kw_only=True)
 class ContractOutbox:
-    """An outbox with a relay, for what a broker means to its rows.
+    """An outbox and a relay, used to test how the broker's responses affect outbox rows.
 
     Attributes:
-        store: An empty outbox.
-        relay_once: Runs one round of a relay that publishes through what it is given.
+        store: An empty outbox store.
+        relay_once: Runs one relay cycle with the given publisher.
     """
 
     store: IOutboxStore
@@ -209,24 +205,26 @@ class ContractOutbox:
 
 
 class BrokerBinding(EventManagerBinding):
-    """Says what the broker can do, and provides it with three fixtures.
+    """The fixtures and broker capabilities that all parts of the broker suite use.
+
+    Optionally override the ``unauthorised`` fixture to return an unstarted event manager that can
+    authenticate but cannot write to the test's topic.
 
     Attributes:
-        patience: How long anything may take to arrive, or to go on after an outage.
-        attempts: How often its event managers try an event before it is a dead letter; at
-            least 2.
-        delay: After which its event managers call delayed subscribers; ``None``: they have no
-            delayed delivery.
-        largest_body_bytes: A larger body is refused for good; ``None``: none that could be tried.
-        misnamed_topic: A name that no topic of this broker can have; ``None``: any will do.
-        error_of_missing_topic: What publishing to a topic that does not exist raises; ``None``:
-            it comes into being.
-        error_of_unauthorised: What publishing raises for who may not write.
-        keeps_for_new_groups: Whether a group that is new gets what was published before.
-        hands_over: Whether what a shut down event manager has left goes to the next member at
-            once; else when its process ends.
-        can_be_cut_off: Whether ``outage`` works.
-        can_be_silenced: Whether ``silence`` works.
+        patience: The maximum wait for a delivery or for recovery from an outage.
+        attempts: The number of attempts before an event is dead-lettered. At least 2.
+        delay: The delay of delayed subscribers, or ``None`` if they are not supported.
+        largest_body_bytes: The size above which a body is permanently rejected, or ``None`` if
+            there is no limit that a test can reach.
+        misnamed_topic: An invalid topic name, or ``None`` if every name is valid.
+        error_of_missing_topic: The exception raised when publishing to a missing topic, or ``None``
+            if topics are created automatically.
+        error_of_unauthorised: The exception raised when publishing without write permission.
+        keeps_for_new_groups: Whether a new consumer group receives earlier messages.
+        hands_over: Whether a consumer's remaining messages are reassigned when it shuts down,
+            rather than when its process exits.
+        can_be_cut_off: Whether ``outage`` is supported.
+        can_be_silenced: Whether ``silence`` is supported.
     """
 
     works_in_process: ClassVar[bool] = False
@@ -245,12 +243,12 @@ class BrokerBinding(EventManagerBinding):
     @pytest.fixture
     @abstractmethod
     def broker(self) -> IBrokerUnderTest:
-        """Return the broker; it is made anew for each test."""
+        """Return the broker, with a new topic and group for each test."""
 
     @pytest.fixture
     @abstractmethod
     def stored(self) -> Stored:
-        """Return what encodes an event as the application does."""
+        """Return a function that encodes an event as the application does."""
 
     @pytest.fixture
     @abstractmethod
@@ -259,36 +257,36 @@ class BrokerBinding(EventManagerBinding):
 
     @pytest.fixture
     def manager(self, broker: IBrokerUnderTest) -> IEventManager:
-        """Return an event manager that is not started, as ``EventManagerContract`` asks for."""
+        """Return an unstarted event manager, as required by ``EventManagerContract``."""
         return broker.manager()
 
     @pytest.fixture
     def unauthorised(self) -> IEventManager | None:
-        """Return an event manager on the test's topic that may log in and not write.
+        """Return an unstarted event manager that can authenticate but cannot write to the topic.
 
-        It is not started. ``None``: the broker asks nobody who he is.
+        The default, ``None``, skips the authorization tests.
         """
         return None
 
     @pytest.fixture
     def metrics(self) -> ToldMetrics:
-        """What an event manager was told to count."""
+        """Return a metrics recorder."""
         return ToldMetrics()
 
     @property
     def _seconds(self) -> float:
         return self.patience.total_seconds()
 
-    def _wait_until(self, is_so: Callable[[], bool], shown: Callable[[], object]) -> None:
-        """Wait for something that nobody tells; fail with what is shown in place of it."""
+    def _wait_until(self, condition: Callable[[], bool], describe: Callable[[], object]) -> None:
+        """Poll the condition until it holds. On timeout, fail with the result of ``describe``."""
         deadline = time.monotonic() + self._seconds
-        while not is_so():
-            assert time.monotonic() < deadline, f"not in time: {shown()}"
-            time.sleep(_GLANCE_SECONDS)
+        while not condition():
+            assert time.monotonic() < deadline, f"timed out; last state: {describe()}"
+            time.sleep(_POLL_SECONDS)
 
-    def _only_where_members_hand_over(self) -> None:
+    def _require_handover(self) -> None:
         if not self.hands_over:
-            pytest.skip("a member keeps its share until its process ends")
+            pytest.skip("a consumer keeps its assignment until its process exits")
 
 
 def parcels(of: str, count: int) -> list[ParcelSent]:
@@ -297,62 +295,62 @@ def parcels(of: str, count: int) -> list[ParcelSent]:
 
 
 class OutOfShelvesError(Exception):
-    """What the desk raises when it is told to fail."""
+    """Raised by ``ParcelDesk`` to simulate a handler failure."""
 
 
 @attrs.define(eq=False)
 class ParcelDesk:
-    """Handles parcels. Give its ``handle`` to ``register_subscriber``; safe in many threads.
+    """A thread-safe subscriber that can fail on demand. Register its ``handle`` method.
 
     Attributes:
-        tried: Every call, in order, by the aggregate's id.
-        done: Every call that did not fail, in the order in which they ended.
-        overlaps: Aggregates two of whose events were in hand at the same time.
+        tried: Every call in order, labelled with the aggregate id.
+        done: The successful calls, in order of completion.
+        overlaps: The ids of aggregates that had two events handled concurrently.
     """
 
     tried: SubscriberCalls = attrs.field(factory=SubscriberCalls, init=False)
     done: SubscriberCalls = attrs.field(factory=SubscriberCalls, init=False)
     overlaps: set[str] = attrs.field(factory=set, init=False)
     _to_fail: Counter[tuple[str, int]] = attrs.field(factory=Counter, init=False)
-    _in_hand: Counter[str] = attrs.field(factory=Counter, init=False)
+    _in_flight: Counter[str] = attrs.field(factory=Counter, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def fail(self, event: ParcelSent, *, times: int) -> None:
-        """Have the next calls with an event fail."""
+        """Make the next ``times`` calls for this event fail."""
         with self._lock:
             self._to_fail[_key(event)] = times
 
     def handle(self, event: ParcelSent) -> None:
-        """Take one in hand.
+        """Handle an event and record the call.
 
         Raises:
-            OutOfShelvesError: It was told to fail.
+            OutOfShelvesError: A failure was requested with ``fail``.
         """
         self._take(event.aggregate_id)
         try:
             self.tried.add(event.aggregate_id, event)
-            if self._is_to_fail(event):
+            if self._should_fail(event):
                 raise OutOfShelvesError(f"no shelf for {event.aggregate_id}-{event.number}")
             self.done.add(event.aggregate_id, event)
         finally:
             with self._lock:
-                self._in_hand[event.aggregate_id] -= 1
+                self._in_flight[event.aggregate_id] -= 1
 
     def numbers_tried(self, of: str) -> list[int]:
-        """Return the numbers of an aggregate's parcels, a number for each call."""
+        """Return the parcel number of every call for aggregate ``of``."""
         return _numbers(self.tried.so_far(), of)
 
     def numbers_done(self, of: str) -> list[int]:
-        """Return the numbers of an aggregate's parcels, a number for each success."""
+        """Return the parcel number of every successful call for aggregate ``of``."""
         return _numbers(self.done.so_far(), of)
 
     def _take(self, aggregate_id: str) -> None:
         with self._lock:
-            self._in_hand[aggregate_id] += 1
-            if self._in_hand[aggregate_id] > 1:
+            self._in_flight[aggregate_id] += 1
+            if self._in_flight[aggregate_id] > 1:
                 self.overlaps.add(aggregate_id)
 
-    def _is_to_fail(self, event: ParcelSent) -> bool:
+    def _should_fail(self, event: ParcelSent) -> bool:
         with self._lock:
             left = self._to_fail[_key(event)]
             self._to_fail[_key(event)] = max(0, left - 1)
@@ -360,7 +358,7 @@ class ParcelDesk:
 
 
 def first_times(numbers: list[int]) -> list[int]:
-    """Return the numbers without those that came before: duplicates are allowed to come late."""
+    """Return the first occurrence of each number, because duplicates may arrive late."""
     return list(dict.fromkeys(numbers))
 
 
@@ -372,17 +370,17 @@ def _numbers(calls: list[tuple[str, DomainEvent]], of: str) -> list[int]:
     return [event.number for code, event in calls if code == of and isinstance(event, ParcelSent)]
 
 
-_LONGEST_SECONDS = 120.0  # by then a test has failed that did not let it go
+_MAX_BLOCK_SECONDS = 120.0  # frees a handler that a failed test never released
 
 
 @attrs.define(eq=False)
 class SlowDesk:
-    """Has an event in hand until the test lets it go. Give its ``handle`` to a registry.
+    """A subscriber that blocks until the test releases it. Register its ``handle`` method.
 
     Attributes:
-        begun: Every call.
-        done: Every call that has ended.
-        go_on: Set it to let go of what is in hand, and of all that comes.
+        begun: The calls that have started.
+        done: The calls that have finished.
+        go_on: Set this event to release current and future calls.
     """
 
     begun: SubscriberCalls = attrs.field(factory=SubscriberCalls, init=False)
@@ -390,7 +388,7 @@ class SlowDesk:
     go_on: threading.Event = attrs.field(factory=threading.Event, init=False)
 
     def handle(self, event: ParcelSent) -> None:
-        """Take an event in hand."""
+        """Record the call and block until ``go_on`` is set."""
         self.begun.add("slow", event)
-        self.go_on.wait(_LONGEST_SECONDS)
+        self.go_on.wait(_MAX_BLOCK_SECONDS)
         self.done.add("slow", event)

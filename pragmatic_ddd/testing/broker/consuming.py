@@ -1,4 +1,4 @@
-"""Contract of a broker's event manager, the part that consumes: tried again, then a dead letter."""
+"""Broker contract tests for consuming: retries, dead letters, delays and ordering."""
 
 import datetime as dt
 import time
@@ -26,7 +26,7 @@ _TOLERANCE = dt.timedelta(milliseconds=100)
 
 
 class BrokerConsumingContract(BrokerBinding):
-    """What becomes of an event that fails, of one that cannot be read, and of what is no event."""
+    """Tests consumer groups and the handling of failing, unreadable and foreign messages."""
 
     def test_an_event_is_tried_again_until_it_succeeds(
         self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
@@ -106,7 +106,7 @@ class BrokerConsumingContract(BrokerBinding):
     def test_an_event_of_a_newer_version_is_tried_again(
         self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
     ) -> None:
-        """While a deploy is under way another member may know it."""
+        """During a deployment, another consumer may already support the new version."""
         desk = ParcelDesk()
         manager = broker.manager(metrics=metrics)
         manager.register_subscriber("desk", ParcelSent, desk.handle)
@@ -165,7 +165,7 @@ class BrokerConsumingContract(BrokerBinding):
         assert letter.body == b"{}"
 
     def test_a_duplicate_is_handled_again(self, manager: IEventManager, stored: Stored) -> None:
-        """At least once: what drops duplicates is the consumer's inbox, by the event's id."""
+        """Delivery is at least once. Dropping duplicates by event id is the inbox's job."""
         desk = ParcelDesk()
         manager.register_subscriber("desk", ParcelSent, desk.handle)
         manager.start()
@@ -180,9 +180,9 @@ class BrokerConsumingContract(BrokerBinding):
     def test_each_group_has_every_event(self, broker: IBrokerUnderTest, stored: Stored) -> None:
         desks = [ParcelDesk(), ParcelDesk()]
         ours, others = broker.manager(), broker.manager(group=f"{broker.group}-other")
-        for member, desk in zip((ours, others), desks, strict=True):
-            member.register_subscriber("desk", ParcelSent, desk.handle)
-            member.start()
+        for consumer, desk in zip((ours, others), desks, strict=True):
+            consumer.register_subscriber("desk", ParcelSent, desk.handle)
+            consumer.start()
 
         for event in parcels("p-1", 5):
             ours.publish_stored(stored(event))
@@ -193,27 +193,27 @@ class BrokerConsumingContract(BrokerBinding):
 
     def test_a_group_shares_the_events(self, broker: IBrokerUnderTest, stored: Stored) -> None:
         desks = [ParcelDesk(), ParcelDesk()]
-        members = [broker.manager(), broker.manager()]
-        for member, desk in zip(members, desks, strict=True):
-            member.register_subscriber("desk", ParcelSent, desk.handle)
-            member.start()
+        consumers = [broker.manager(), broker.manager()]
+        for consumer, desk in zip(consumers, desks, strict=True):
+            consumer.register_subscriber("desk", ParcelSent, desk.handle)
+            consumer.start()
         events = [ParcelSent(aggregate_id=f"p-{number}") for number in range(40)]
 
         for event in events:
-            members[0].publish_stored(stored(event))
+            consumers[0].publish_stored(stored(event))
 
         def handled() -> list[set[str]]:
             return [{of for of, _ in desk.done.so_far()} for desk in desks]
 
         self._wait_until(lambda: len(set().union(*handled())) == 40, handled)
-        # A rebalance may bring some to both, but not most of them.
+        # A rebalance may deliver some events to both consumers, but not most of them.
         assert len(set.intersection(*handled())) < 30
 
     def test_what_was_published_before_the_group_came_is_there_for_it(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         if not self.keeps_for_new_groups:
-            pytest.skip("this broker has nothing for a group that comes later")
+            pytest.skip("this broker does not retain messages for new consumer groups")
         publisher = broker.manager()
         publisher.start()
         for event in parcels("p-1", 3):
@@ -229,7 +229,7 @@ class BrokerConsumingContract(BrokerBinding):
 
 
 class BrokerSubscribingContract(BrokerBinding):
-    """Delays, addressed copies, and handlers that do more than to return."""
+    """Tests delayed delivery, messages for one subscriber, conditions and publishing handlers."""
 
     def test_a_delayed_subscriber_is_called_later_and_blocks_nobody(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
@@ -294,15 +294,15 @@ class BrokerSubscribingContract(BrokerBinding):
             "desk", ParcelSent, lambda event: calls.add("ours", event), delivery=Delivery.DELAYED
         )
         others.register_subscriber("desk", ParcelSent, lambda event: calls.add("others", event))
-        for member in (ours, others):
-            member.start()
+        for consumer in (ours, others):
+            consumer.start()
 
         ours.publish_stored(stored(a_parcel()))
 
         # In either order: the other group may need longer than the delay to start consuming.
         self._wait(calls, 2)
-        for member in (ours, others):
-            member.shutdown()
+        for consumer in (ours, others):
+            consumer.shutdown()
         assert sorted(code for code, _ in calls.so_far()) == ["others", "ours"]
 
     def test_what_is_meant_for_a_subscriber_elsewhere_is_passed_over(
@@ -337,7 +337,7 @@ class BrokerSubscribingContract(BrokerBinding):
     ) -> None:
         asked: list[int] = []
 
-        def answer_the_second_time(event: ParcelSent) -> bool:
+        def fail_once(event: ParcelSent) -> bool:
             asked.append(event.number)
             if len(asked) == 1:
                 raise LookupError("no answer yet")
@@ -347,7 +347,7 @@ class BrokerSubscribingContract(BrokerBinding):
             "desk",
             ParcelSent,
             lambda event: calls.add("desk", event),
-            condition=answer_the_second_time,
+            condition=fail_once,
         )
         manager.start()
 
@@ -358,21 +358,20 @@ class BrokerSubscribingContract(BrokerBinding):
 
     def _delay(self) -> dt.timedelta:
         if self.delay is None:
-            pytest.skip("these event managers have no delayed delivery")
+            pytest.skip("this event manager does not support delayed delivery")
         return self.delay
 
 
 class BrokerOrderContract(BrokerBinding):
-    """No event of an aggregate is handled before an older one of it, or beside it.
+    """Tests that the events of an aggregate are handled in order and never concurrently.
 
-    After a member of the group has come or gone an event may be handled once more, so that only
-    the first time of each counts.
+    An event may be redelivered when a consumer joins or leaves, so only its first delivery counts.
     """
 
     def test_the_events_of_an_aggregate_arrive_in_order(
         self, manager: IEventManager, stored: Stored
     ) -> None:
-        """From four threads, of which no two publish events of the same aggregate."""
+        """Four threads publish, each for a different set of aggregates."""
         desk = self._desk(manager)
         manager.start()
         shares = [[f"p-{number}" for number in range(first, 12, 4)] for first in range(4)]
@@ -425,7 +424,7 @@ class BrokerOrderContract(BrokerBinding):
     def test_order_survives_members_that_come_and_go(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
-        self._only_where_members_hand_over()
+        self._require_handover()
         desk = ParcelDesk()
         aggregates = [f"p-{number}" for number in range(8)]
         events = {of: parcels(of, 30) for of in aggregates}
@@ -460,14 +459,14 @@ class BrokerOrderContract(BrokerBinding):
     ) -> None:
         desk = ParcelDesk()
         events = {of: parcels(of, 5) for of in ("p-1", "p-2", "p-3", "p-4")}
-        members = [broker.manager(), broker.manager()]
-        for member in members:
-            member.register_subscriber("desk", ParcelSent, desk.handle)
-            member.start()
+        consumers = [broker.manager(), broker.manager()]
+        for consumer in consumers:
+            consumer.register_subscriber("desk", ParcelSent, desk.handle)
+            consumer.start()
         for each in events.values():
             desk.fail(each[0], times=self.attempts - 1)
 
-        self._publish_in_turns(members[0], stored, events.values())
+        self._publish_in_turns(consumers[0], stored, events.values())
 
         self._wait_until(
             lambda: all(len(first_times(desk.numbers_done(of))) == 5 for of in events),

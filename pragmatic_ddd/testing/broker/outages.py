@@ -1,4 +1,4 @@
-"""Contract of a broker's event manager, the part about a broker that is away or silent."""
+"""Broker contract tests for outages, unresponsive brokers and consumer shutdown."""
 
 import threading
 import time
@@ -32,48 +32,48 @@ _POLL_SECONDS = 0.1
 
 
 class BrokerOutageContract(BrokerBinding):
-    """Nobody waits for a broker without end, and all goes on by itself when it is back."""
+    """Tests that calls time out during an outage and that recovery is automatic."""
 
     def test_publishing_fails_in_time_while_the_broker_is_away(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
-        self._only_where_it_can_be_cut_off()
+        self._require_outage()
         manager.start()
         manager.publish_stored(stored(a_parcel(0)))
 
         with broker.outage():
             self._fails_in_time(manager, stored)
 
-        self._publish_when_it_is_back(manager, stored, a_parcel(2))
+        self._publish_until_confirmed(manager, stored, a_parcel(2))
 
     def test_publishing_fails_in_time_while_the_broker_is_silent(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
-        self._only_where_it_can_be_silenced()
+        self._require_silence()
         manager.start()
         manager.publish_stored(stored(a_parcel(0)))
 
         with broker.silence():
             self._fails_in_time(manager, stored)
 
-        self._publish_when_it_is_back(manager, stored, a_parcel(2))
+        self._publish_until_confirmed(manager, stored, a_parcel(2))
 
     def test_many_messages_fail_in_time_while_the_broker_is_away(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
-        self._only_where_it_can_be_cut_off()
+        self._require_outage()
         self._many_fail_in_time(manager, stored, broker.outage)
 
     def test_many_messages_fail_in_time_while_the_broker_is_silent(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
-        self._only_where_it_can_be_silenced()
+        self._require_silence()
         self._many_fail_in_time(manager, stored, broker.silence)
 
     def test_consuming_goes_on_by_itself_when_the_broker_is_back(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
-        self._only_where_it_can_be_cut_off()
+        self._require_outage()
         desk = ParcelDesk()
         manager.register_subscriber("desk", ParcelSent, desk.handle)
         manager.start()
@@ -83,8 +83,8 @@ class BrokerOutageContract(BrokerBinding):
 
         with broker.outage():
             self._fails_in_time(manager, stored, second)
-        self._publish_when_it_is_back(manager, stored, second)
-        self._publish_when_it_is_back(manager, stored, third)
+        self._publish_until_confirmed(manager, stored, second)
+        self._publish_until_confirmed(manager, stored, third)
 
         self._wait_until(
             lambda: first_times(desk.numbers_done("p-1")) == [0, 1, 2],
@@ -94,8 +94,8 @@ class BrokerOutageContract(BrokerBinding):
     def test_what_was_in_hand_in_an_outage_is_settled_after_it(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
-        """An event may be handled twice: its acknowledgement fell into the outage."""
-        self._only_where_it_can_be_cut_off()
+        """An event may be handled twice if its acknowledgement is lost in the outage."""
+        self._require_outage()
         slow = SlowDesk()
         manager.register_subscriber("desk", ParcelSent, slow.handle)
         manager.start()
@@ -121,7 +121,7 @@ class BrokerOutageContract(BrokerBinding):
         stored: Stored,
         outbox: ContractOutbox,
     ) -> None:
-        self._only_where_it_can_be_cut_off()
+        self._require_outage()
         manager.start()
         manager.publish_stored(stored(a_parcel(0)))
         message = stored(a_parcel(1))
@@ -145,22 +145,22 @@ class BrokerOutageContract(BrokerBinding):
     def test_one_that_cannot_start_may_be_started_again(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
-        """Whether it starts without a broker is its own affair; in the end it works."""
-        self._only_where_it_can_be_cut_off()
+        """Starting during an outage may succeed or fail, but the manager must work afterwards."""
+        self._require_outage()
         desk = ParcelDesk()
         manager.register_subscriber("desk", ParcelSent, desk.handle)
         with broker.outage():
             started = self._starts(manager)
 
-        self._wait_until(lambda: started or self._starts(manager), lambda: "it does not start")
-        self._publish_when_it_is_back(manager, stored, a_parcel(1))
+        self._wait_until(lambda: started or self._starts(manager), lambda: "not started")
+        self._publish_until_confirmed(manager, stored, a_parcel(1))
 
         desk.done.wait_for(1, self._seconds)
 
     def test_a_shutdown_ends_while_the_broker_is_away(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
-        self._only_where_it_can_be_cut_off()
+        self._require_outage()
         desk = ParcelDesk()
         manager.register_subscriber("desk", ParcelSent, desk.handle)
         manager.start()
@@ -189,33 +189,33 @@ class BrokerOutageContract(BrokerBinding):
     ) -> None:
         publish_many = getattr(manager, "publish_many", None)
         if publish_many is None:
-            pytest.skip("this event manager publishes one by one")
+            pytest.skip("this event manager does not support pipelined batches")
         manager.start()
         messages = [stored(ParcelSent(aggregate_id=f"p-{number}")) for number in range(20)]
         publish_many(messages)
 
         with disturbed(), _within_longest_call(manager):
             try:
-                answers = publish_many(messages)
+                results = publish_many(messages)
             except BrokerUnavailableError as error:
-                answers = [error] * len(messages)
+                results = [error] * len(messages)
 
-        assert len(answers) == len(messages)
-        kinds = {type(answer) for answer in answers}
+        assert len(results) == len(messages)
+        kinds = {type(result) for result in results}
         assert kinds <= {BrokerUnavailableError, EventUnconfirmedError}
-        self._publish_when_it_is_back(manager, stored, a_parcel(2))
+        self._publish_until_confirmed(manager, stored, a_parcel(2))
 
-    def _publish_when_it_is_back(
+    def _publish_until_confirmed(
         self, manager: IEventManager, stored: Stored, event: ParcelSent
     ) -> None:
-        """Publish as an outbox does: the same message again, until it is confirmed."""
+        """Resend the same message until it is confirmed, as the outbox does."""
         message = stored(event)
         deadline = time.monotonic() + self._seconds
         while True:
             try:
                 manager.publish_stored(message)
             except (BrokerUnavailableError, EventUnconfirmedError):
-                assert time.monotonic() < deadline, "the broker is back, and it did not notice"
+                assert time.monotonic() < deadline, "publishing did not recover after the outage"
                 time.sleep(_POLL_SECONDS)
             else:
                 return
@@ -229,17 +229,17 @@ class BrokerOutageContract(BrokerBinding):
             return False
         return True
 
-    def _only_where_it_can_be_cut_off(self) -> None:
+    def _require_outage(self) -> None:
         if not self.can_be_cut_off:
-            pytest.skip("this broker cannot be cut off from one test alone")
+            pytest.skip("this binding cannot simulate an outage")
 
-    def _only_where_it_can_be_silenced(self) -> None:
+    def _require_silence(self) -> None:
         if not self.can_be_silenced:
-            pytest.skip("this broker cannot be silenced for one test alone")
+            pytest.skip("this binding cannot simulate an unresponsive broker")
 
 
 class BrokerLifeContract(BrokerBinding):
-    """Nothing is lost when an event manager ends, and its successor goes on."""
+    """Tests that a shutdown loses no events and that another consumer takes over."""
 
     def test_a_shutdown_waits_for_the_handler_at_work_and_leaves_the_rest(
         self, broker: IBrokerUnderTest, stored: Stored
@@ -252,14 +252,14 @@ class BrokerLifeContract(BrokerBinding):
             leaving.publish_stored(stored(event))
         slow.begun.wait_for(1, self._seconds)
 
-        with _beside(leaving.shutdown):
+        with _in_background(leaving.shutdown):
             slow.go_on.set()
 
         done = _numbers(slow.done)
         assert done[:1] == [0]
         assert _numbers(slow.begun) == done
-        self._only_where_members_hand_over()
-        self._joined(broker, desk)
+        self._require_handover()
+        self._start_consumer(broker, desk)
         rest = list(range(len(done), 20))
         desk.done.wait_for(len(rest), self._seconds)
         assert desk.numbers_tried("p-1") == rest
@@ -267,7 +267,7 @@ class BrokerLifeContract(BrokerBinding):
     def test_what_a_shutdown_could_not_wait_for_comes_again(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
-        self._only_where_members_hand_over()
+        self._require_handover()
         slow, desk = SlowDesk(), ParcelDesk()
         leaving = broker.manager()
         leaving.register_subscriber("desk", ParcelSent, slow.handle)
@@ -279,18 +279,18 @@ class BrokerLifeContract(BrokerBinding):
 
             leaving.shutdown()
 
-            self._joined(broker, desk)
+            self._start_consumer(broker, desk)
             desk.done.wait_for(2, self._seconds)
         finally:
             slow.go_on.set()
         assert first_times(desk.numbers_done("p-1")) == [0, 1]
 
-    def _joined(self, broker: IBrokerUnderTest, desk: ParcelDesk) -> IEventManager:
-        """Return another member of the group, at work."""
-        member = broker.manager()
-        member.register_subscriber("desk", ParcelSent, desk.handle)
-        member.start()
-        return member
+    def _start_consumer(self, broker: IBrokerUnderTest, desk: ParcelDesk) -> IEventManager:
+        """Start and return another consumer in the group."""
+        consumer = broker.manager()
+        consumer.register_subscriber("desk", ParcelSent, desk.handle)
+        consumer.start()
+        return consumer
 
 
 def _numbers(calls: SubscriberCalls) -> list[int]:
@@ -313,7 +313,7 @@ def _within_longest_call(manager: IEventManager) -> Iterator[None]:
             finished.wait(_POLL_SECONDS)
             stalls.append(max(0.0, time.monotonic() - wake_at))
 
-    with _beside(measure_stalls):
+    with _in_background(measure_stalls):
         started = time.monotonic()
         try:
             yield
@@ -325,8 +325,8 @@ def _within_longest_call(manager: IEventManager) -> Iterator[None]:
 
 
 @contextmanager
-def _beside(work: Callable[[], object]) -> Iterator[None]:
-    """Do something in another thread while the block runs, and wait for its end."""
+def _in_background(work: Callable[[], object]) -> Iterator[None]:
+    """Run ``work`` in another thread during the block, then wait for it to finish."""
     thread = threading.Thread(target=work)
     thread.start()
     try:

@@ -1,4 +1,4 @@
-"""Contract of a broker's event manager, the part that publishes: confirmed, or a clear error."""
+"""Broker contract tests for publishing: confirmations, limits and permissions."""
 
 import attrs
 import pytest
@@ -28,13 +28,13 @@ from pragmatic_ddd.testing.event_manager import ParcelSent, a_parcel
 
 
 class BrokerPublishingContract(BrokerBinding):
-    """What lies on the broker after a receipt, and which errors say that nothing does."""
+    """Tests that confirmed messages are stored intact and that failures are classified."""
 
     def test_a_confirmed_message_lies_on_its_topic_as_it_was_stored(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         manager.start()
-        message = _placed(stored(a_parcel(7)))
+        message = _with_position_and_headers(stored(a_parcel(7)))
 
         receipt = manager.publish_stored(message)
 
@@ -111,7 +111,7 @@ class BrokerPublishingContract(BrokerBinding):
         manager.publish_stored(message)
 
         first, second = broker.messages()
-        assert _what_matters(first) == _what_matters(second)
+        assert _content(first) == _content(second)
 
     def test_direct_publishing_is_counted(
         self, broker: IBrokerUnderTest, metrics: ToldMetrics
@@ -133,10 +133,10 @@ class BrokerPublishingContract(BrokerBinding):
         manager.start()
         messages = [stored(ParcelSent(aggregate_id=f"p-{number}")) for number in range(100)]
 
-        answers = publisher.publish_many(messages)
+        results = publisher.publish_many(messages)
 
-        assert [type(answer) for answer in answers] == [Receipt] * 100
-        assert len(set(answers)) == 100
+        assert [type(result) for result in results] == [Receipt] * 100
+        assert len(set(results)) == 100
         sent = {message.message_id for message in messages}
         assert {found.attributes["id"] for found in broker.messages()} == sent
 
@@ -148,13 +148,13 @@ class BrokerPublishingContract(BrokerBinding):
         messages = [stored(ParcelSent(aggregate_id=f"p-{number}")) for number in range(5)]
         messages[2] = attrs.evolve(messages[2], payload=self._too_large())
 
-        answers = publisher.publish_many(messages)
+        results = publisher.publish_many(messages)
 
-        kinds = [type(answer) for answer in answers]
+        kinds = [type(result) for result in results]
         assert kinds == [Receipt, Receipt, EventRejectedError, Receipt, Receipt]
-        refused = answers[2]
-        assert isinstance(refused, EventRejectedError)
-        assert refused.event_id == messages[2].message_id
+        rejected = results[2]
+        assert isinstance(rejected, EventRejectedError)
+        assert rejected.event_id == messages[2].message_id
         assert len(broker.messages()) == 4
 
     def test_a_body_that_is_too_large_is_refused_for_good(
@@ -185,9 +185,9 @@ class BrokerPublishingContract(BrokerBinding):
     def test_a_topic_that_no_broker_can_have_kills_no_event(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
-        """A setting is wrong, not the event: it may be published once that is mended."""
+        """The configuration is at fault, so the event can be published once it is fixed."""
         if self.misnamed_topic is None:
-            pytest.skip("any name is a topic here")
+            pytest.skip("this broker accepts every topic name")
         manager = broker.manager(topic=self.misnamed_topic)
         manager.start()
 
@@ -225,18 +225,18 @@ class BrokerPublishingContract(BrokerBinding):
 
     def _pipelined(self, manager: IEventManager) -> IPipelinedEventPublisher:
         if not callable(getattr(manager, "publish_many", None)):
-            pytest.skip("this event manager publishes one by one")
-        return manager  # type: ignore[return-value]  # it has what the port adds
+            pytest.skip("this event manager does not support pipelined batches")
+        return manager  # type: ignore[return-value]  # publish_many was checked above
 
     def _too_large(self) -> bytes:
         if self.largest_body_bytes is None:
-            pytest.skip("no body that a test could send is too large")
+            pytest.skip("this binding declares no body size limit")
         head, tail = b'{"note": "', b'"}'
         filling = self.largest_body_bytes + 1 - len(head) - len(tail)
         return head + b"x" * filling + tail
 
 
-def _placed(message: OutboxMessage) -> OutboxMessage:
+def _with_position_and_headers(message: OutboxMessage) -> OutboxMessage:
     headers = {
         "correlation-id": "c-1",
         "traceparent": "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
@@ -244,12 +244,12 @@ def _placed(message: OutboxMessage) -> OutboxMessage:
     return attrs.evolve(message, aggregate_version=3, event_index=1, headers=headers)
 
 
-def _what_matters(message: BrokerMessage) -> tuple[bytes, dict[str, str]]:
+def _content(message: BrokerMessage) -> tuple[bytes, dict[str, str]]:
     return message.body, dict(message.attributes)
 
 
 class BrokerRefusingContract(BrokerBinding):
-    """A right that is missing is no fault of the event: it may be published once that is mended."""
+    """Tests that a missing write permission is retryable, since the event itself is valid."""
 
     def test_who_may_not_write_is_told_so(
         self, unauthorised: IEventManager | None, broker: IBrokerUnderTest, stored: Stored
@@ -273,13 +273,13 @@ class BrokerRefusingContract(BrokerBinding):
         stored: Stored,
         outbox: ContractOutbox,
     ) -> None:
-        without_right = self._unauthorised(unauthorised)
-        without_right.start()
+        without_permission = self._unauthorised(unauthorised)
+        without_permission.start()
         manager.start()
         message = stored(a_parcel())
         outbox.store.store([message])
 
-        outbox.relay_once(without_right)
+        outbox.relay_once(without_permission)
 
         entry = outbox.store.find(message.message_id)
         assert entry is not None
@@ -295,5 +295,5 @@ class BrokerRefusingContract(BrokerBinding):
 
     def _unauthorised(self, manager: IEventManager | None) -> IEventManager:
         if manager is None:
-            pytest.skip("nobody is refused here")
+            pytest.skip("this binding provides no unauthorised event manager")
         return manager

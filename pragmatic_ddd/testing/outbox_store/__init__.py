@@ -1,14 +1,18 @@
-"""Contract of ``IOutboxStore``: subclass it, provide four things, run pytest.
+"""Contract suite for ``IOutboxStore``.
 
-    class TestMine(OutboxStoreContract):
+Provide one fixture and two methods::
+
+    class TestMyStore(OutboxStoreContract):
         @pytest.fixture
-        def store(self) -> IOutboxStore: ...                # empty
+        def store(self) -> IOutboxStore: ...  # empty
 
-        def pass_time(self, store, duration) -> None: ...   # no test sleeps
+        def pass_time(self, store, duration) -> None: ...
+
         def transactions(self, store) -> ITransactionOperations: ...
 
-Set ``claims_concurrently`` or ``reserves`` to False where the store cannot; the tests that
-need it are skipped, with the reason.
+``pass_time`` ages all rows by ``duration``, so that no test has to sleep. A negative duration
+simulates a clock that moves backwards. ``transactions`` returns the object that runs the
+transactions that the store joins.
 """
 
 from pragmatic_ddd.testing.outbox_store.claims import (
@@ -46,4 +50,12 @@ class OutboxStoreContract(
     DeadLetterContract,
     OperatingContract,
 ):
-    """What every outbox store does: storing, claiming, order, settling, and what operators need."""
+    """Tests storing, claiming, ordering, recording results and maintenance.
+
+    Provide ``store``, ``pass_time`` and ``transactions``. Set an attribute to false to skip the
+    tests that require that capability.
+
+    Attributes:
+        claims_concurrently: Whether several threads can claim rows concurrently.
+        reserves: Whether rows can be claimed on insert.
+    """

@@ -1,4 +1,4 @@
-"""What a store has to provide for the outbox contract."""
+"""The fixture and methods that bind the outbox store suite to a store."""
 
 import datetime as dt
 from abc import abstractmethod
@@ -13,12 +13,7 @@ from pragmatic_ddd.testing.messages import A_MINUTE
 
 
 class OutboxStoreBinding:
-    """Provides an empty store, its time and its transactions.
-
-    Attributes:
-        claims_concurrently: Whether threads may claim at the same time.
-        reserves: Whether rows may be born owned.
-    """
+    """Shared settings and hooks. ``OutboxStoreContract`` documents the attributes."""
 
     claims_concurrently: ClassVar[bool] = True
     reserves: ClassVar[bool] = True
@@ -30,20 +25,20 @@ class OutboxStoreBinding:
 
     @abstractmethod
     def pass_time(self, store: IOutboxStore, duration: dt.timedelta) -> None:
-        """Have all that is stored grow older by ``duration``; negative: the clock steps back."""
+        """Age all rows by ``duration``. A negative value moves the clock backwards."""
 
     @abstractmethod
     def transactions(self, store: IOutboxStore) -> ITransactionOperations:
-        """Return what runs the transactions that ``store.store`` takes part in."""
+        """Return the object that runs the transactions that ``store.store`` joins."""
 
 
 def claim_all(store: IOutboxStore, lease: dt.timedelta = A_MINUTE) -> list[ClaimedMessage]:
-    """Claim everything that can be claimed at once."""
+    """Claim every row that a single call can claim."""
     return store.claim_pending(batch_size=1000, lease=lease)
 
 
 def row(store: IOutboxStore, message_id: str) -> OutboxEntry:
-    """Return a row that must be there."""
+    """Return the row of a message, failing the test if it does not exist."""
     entry = store.find(message_id)
     assert entry is not None, f"{message_id} is not stored"
     return entry

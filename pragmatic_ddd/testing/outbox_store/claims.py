@@ -1,4 +1,4 @@
-"""Contract of ``IOutboxStore``, the part that claims: never twice."""
+"""Outbox store contract tests for claims, lease expiry and ordering."""
 
 import datetime as dt
 import threading
@@ -24,7 +24,7 @@ _CLAIMERS = 4
 
 
 class ClaimingContract(OutboxStoreBinding):
-    """Two callers never hold the same message, however many there are."""
+    """Tests that a message is never claimed by two callers at the same time."""
 
     def test_nothing_is_claimed_from_an_empty_store(self, store: IOutboxStore) -> None:
         assert claim_all(store) == []
@@ -151,7 +151,7 @@ class ClaimingContract(OutboxStoreBinding):
 
     def _needs_concurrency(self) -> None:
         if not self.claims_concurrently:
-            pytest.skip("this store has one claimer at a time")
+            pytest.skip("this store does not support concurrent claims")
 
 
 def _in_threads(work: Callable[[], list[int]]) -> list[int]:
@@ -161,7 +161,7 @@ def _in_threads(work: Callable[[], list[int]]) -> list[int]:
 
 
 class LapsingContract(OutboxStoreBinding):
-    """How every outbox store hands out what a former holder has let lapse."""
+    """Tests how rows are taken over after their lease expires."""
 
     def test_lapsed_leases_count_an_attempt_and_come_together(self, store: IOutboxStore) -> None:
         store.store([a_message("m1", of="1"), a_message("m2", of="2")])
@@ -169,10 +169,10 @@ class LapsingContract(OutboxStoreBinding):
         self.pass_time(store, A_MINUTE)
         store.store([a_message("m3", of="3")])
 
-        lapsed, new, none = [claim_all(store) for _ in range(3)]
+        expired, new, none = [claim_all(store) for _ in range(3)]
 
-        assert message_ids(lapsed) == ["m1", "m2"]
-        assert [(each.taken_over, each.attempts) for each in lapsed] == [(True, 1), (True, 1)]
+        assert message_ids(expired) == ["m1", "m2"]
+        assert [(each.taken_over, each.attempts) for each in expired] == [(True, 1), (True, 1)]
         assert message_ids(new) == ["m3"]
         assert (new[0].taken_over, new[0].attempts) == (False, 0)
         assert none == []
@@ -226,9 +226,9 @@ class LapsingContract(OutboxStoreBinding):
         claimed = store.claim_pending(batch_size=10, lease=A_MINUTE)
         assert message_ids(claimed) == ["m1"]
         store.mark_sent(delivered(*claimed))
-        (lapsed,) = store.claim_pending(batch_size=10, lease=A_MINUTE)
-        assert lapsed.message.message_id == "m2"
-        assert lapsed.taken_over
+        (expired,) = store.claim_pending(batch_size=10, lease=A_MINUTE)
+        assert expired.message.message_id == "m2"
+        assert expired.taken_over
 
     def test_a_message_that_kills_its_process_counts_up(self, store: IOutboxStore) -> None:
         store.store([a_message()])
@@ -241,7 +241,7 @@ class LapsingContract(OutboxStoreBinding):
 
 
 class OrderingContract(OutboxStoreBinding):
-    """What is unsent, and not taken by the same call, hides its successors from every claim."""
+    """Tests that an unsent row blocks its successors unless the same call claims it."""
 
     def test_messages_of_one_aggregate_come_in_order(self, store: IOutboxStore) -> None:
         names = [f"m{number}" for number in range(30)]
@@ -318,7 +318,7 @@ class OrderingContract(OutboxStoreBinding):
 
     def test_a_reserved_message_hides_its_successors(self, store: IOutboxStore) -> None:
         if not self.reserves:
-            pytest.skip("no row is born owned here")
+            pytest.skip("this store does not claim rows on insert")
         (first,) = store.store([a_message("m1")], reservation=a_reservation())
         (second,) = store.store([a_message("m2", version=2)])
 

@@ -1,4 +1,4 @@
-"""Contract of ``IOutboxStore``, the part about tidying: parked rows, clocks that step back."""
+"""Outbox store contract tests for rescheduling, dead letters, the backlog and purging."""
 
 import datetime as dt
 from typing import Any
@@ -23,7 +23,7 @@ _TOLERANCE = dt.timedelta(seconds=20)
 
 
 class TidyingContract(OutboxStoreBinding):
-    """What every outbox store moves out of the way, and what it brings back."""
+    """Tests rescheduling of rows behind a dead letter and after the clock moves backwards."""
 
     def test_newcomers_behind_a_dead_letter_are_parked(self, store: IOutboxStore) -> None:
         store.store([a_message("m1")])
@@ -133,7 +133,7 @@ class TidyingContract(OutboxStoreBinding):
 
 
 class DeadLetterContract(OutboxStoreBinding):
-    """A person finds dead letters, and decides whether they are sent again or never."""
+    """Tests listing, replaying and skipping dead letters."""
 
     def test_dead_letters_are_listed_page_by_page(self, store: IOutboxStore) -> None:
         stored = store.store([a_message(of=str(number)) for number in range(5)])
@@ -261,11 +261,11 @@ class DeadLetterContract(OutboxStoreBinding):
             store.list_failed(after_id=text)
 
 
-_ROUNDING = dt.timedelta(milliseconds=1)  # of databases that compute with floating point
+_ROUNDING = dt.timedelta(milliseconds=1)  # some databases compute times in floating point
 
 
 class OperatingContract(OutboxStoreBinding):
-    """What waits is known, and the table stays small."""
+    """Tests backlog statistics, the next due time and purging."""
 
     def test_an_empty_store_has_no_backlog(self, store: IOutboxStore) -> None:
         assert store.backlog() == Backlog(

@@ -1,4 +1,4 @@
-"""Contract of ``IOutboxStore``, the part that stores."""
+"""Outbox store contract tests for storing messages and recording results."""
 
 import datetime as dt
 import time
@@ -38,11 +38,11 @@ _AWKWARD_PAYLOADS = (
 
 
 class CallerError(Exception):
-    """Something went wrong in the caller's transaction."""
+    """Simulates a failure in the caller's transaction."""
 
 
 class StoringContract(OutboxStoreBinding):
-    """Storing takes part in the caller's transaction and changes nothing of a message."""
+    """Tests that storing joins the caller's transaction and preserves every field."""
 
     def test_messages_are_stored_in_the_given_order(self, store: IOutboxStore) -> None:
         messages = [a_message(f"m{number}", of=str(number % 3)) for number in range(20)]
@@ -222,7 +222,7 @@ class StoringContract(OutboxStoreBinding):
 
     def _needs_reservations(self) -> None:
         if not self.reserves:
-            pytest.skip("no row is born owned here")
+            pytest.skip("this store does not claim rows on insert")
 
 
 Verb = Callable[[IOutboxStore, ClaimedMessage], int]
@@ -237,7 +237,7 @@ every_verb = pytest.mark.parametrize("verb", _VERBS.values(), ids=_VERBS.keys())
 
 
 class SettlingContract(OutboxStoreBinding):
-    """A result changes a row only for the claim that owns it."""
+    """Tests recording results, including fencing: only the current claim can update a row."""
 
     def test_a_confirmed_message_is_sent(self, store: IOutboxStore) -> None:
         store.store([a_message("m1")])

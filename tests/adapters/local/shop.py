@@ -1,4 +1,4 @@
-"""What the tests of the local adapter sell."""
+"""The aggregate, event and helpers shared by the local adapter tests."""
 
 import datetime as dt
 from collections.abc import Callable

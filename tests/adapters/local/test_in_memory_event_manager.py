@@ -68,11 +68,11 @@ def test_several_failures_are_all_named() -> None:
 
     with (
         manager,
-        pytest.raises(EventPublishError, match=r"mail: .*away; stock: .*empty") as refusal,
+        pytest.raises(EventPublishError, match=r"mail: .*away; stock: .*empty") as caught,
     ):
         manager.publish(a_payment())
 
-    assert isinstance(refusal.value.__cause__, ExceptionGroup)
+    assert isinstance(caught.value.__cause__, ExceptionGroup)
 
 
 def test_publishing_without_an_outbox_is_counted() -> None:

@@ -1,4 +1,4 @@
-"""What only the outbox in memory does; the rest is in its contract."""
+"""Behaviour of the in-memory outbox store that the contract suite does not cover."""
 
 import datetime as dt
 import threading

@@ -31,7 +31,7 @@ def test_a_clock_that_steps_back_blocks_nothing_for_long() -> None:
 
 def test_a_window_that_is_none_is_refused() -> None:
     make: Callable[..., object] = InMemoryReconcileDedup
-    with pytest.raises(ValueError, match=r"^window = datetime.timedelta\(0\): above zero$"):
+    with pytest.raises(ValueError, match=r"^window = datetime.timedelta\(0\): must be positive$"):
         make(dt.timedelta())
     with pytest.raises(TypeError, match=r"^window = 60: expected a timedelta$"):
         make(60)

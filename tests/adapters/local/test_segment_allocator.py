@@ -1,4 +1,4 @@
-"""Sequences in memory, and where they end."""
+"""Fork detection and argument validation of the in-memory segment allocator."""
 
 import os
 
@@ -17,7 +17,7 @@ def test_a_forked_child_is_refused_instead_of_repeating_its_parent() -> None:
         try:
             allocator.allocate("test", size=1)
         except IdAllocationError as error:
-            os._exit(7 if "with a fork" in str(error) else 1)
+            os._exit(7 if "after a fork" in str(error) else 1)
         os._exit(0)
 
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7

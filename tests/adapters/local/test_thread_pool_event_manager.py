@@ -92,7 +92,7 @@ def test_a_subscriber_that_always_fails_is_given_up_with_one_error(
     [error] = errors(caplog)
     assert event.event_id in error
     assert "mail failed 4 times" in error
-    assert "not called after it: log" in error
+    assert "skipped dependents: log" in error
     assert "LookupError: away" in caplog.text
     assert metrics.count("consume_failed", subscriber="mail", final=True) == 1
     assert metrics.count("consumed", subscriber="log") == 0
@@ -315,9 +315,9 @@ def test_settings_are_bound_and_checked() -> None:
     assert config.delay == dt.timedelta(minutes=2)
 
     wrong = {"event.local.workers": "0", "event.local.retry-delay": "soon"}
-    with pytest.raises(ConfigurationError) as refusal:
+    with pytest.raises(ConfigurationError) as caught:
         LocalEventManagerConfig.bind(MappingConfigurationSource(wrong))
-    assert len(refusal.value.problems) == 2
+    assert len(caught.value.problems) == 2
 
 
 def test_the_defaults_are_those_of_the_documentation() -> None:

@@ -89,12 +89,12 @@ def test_closing_names_what_is_not_finished() -> None:
         gate.wait(10)
 
     never: list[str] = []
-    pool.submit(Job("under way", block))
+    pool.submit(Job("running", block))
     assert started.wait(10)
     pool.submit(Job("queued", lambda: never.append("done")))
 
     assert not pool.wait_until_idle(dt.timedelta())
-    assert {job.description for job in pool.close()} == {"under way", "queued"}
+    assert {job.description for job in pool.close()} == {"running", "queued"}
     gate.set()
     pool.join(A_WHILE)
     assert never == []
@@ -141,7 +141,7 @@ def test_jobs_are_due_in_the_order_of_their_times() -> None:
         pool.wait_until_idle(dt.timedelta(milliseconds=1))
 
     assert done == [10, 10, 20]
-    scheduler.hurry()
+    scheduler.skip_delays()
     assert pool.wait_until_idle(A_WHILE)
     assert done == [10, 10, 20, 30]
     scheduler.close()
@@ -157,7 +157,7 @@ def test_in_a_hurry_nothing_waits() -> None:
     done: list[str] = []
 
     scheduler.postpone(Job("early", lambda: done.append("early")), AN_HOUR)
-    scheduler.hurry()
+    scheduler.skip_delays()
     scheduler.postpone(Job("late", lambda: done.append("late")), AN_HOUR)
 
     assert pool.wait_until_idle(A_WHILE)
