@@ -24,6 +24,8 @@ from pragmatic_ddd.ports import Arrival, EventGap, EventPlace, Handling
 from pragmatic_ddd.ports.event_place import BEFORE_ALL
 from pragmatic_ddd_local.transactions import InMemoryTransactionOperations
 
+Handler = Callable[[InMemoryTransactionOperations], object]
+
 
 @attrs.define(eq=False)
 class _KeyedLock:
@@ -44,9 +46,6 @@ class _KeyedLock:
             with self._changed:
                 self._taken.discard(key)
                 self._changed.notify_all()
-
-
-Handler = Callable[[InMemoryTransactionOperations], object]
 
 
 @attrs.define(eq=False)
@@ -125,15 +124,6 @@ class InMemoryWatermarkInbox:
         return Handling.HANDLED
 
 
-def _execute(transactions: InMemoryTransactionOperations, handler: Handler) -> None:
-    if transactions.is_active:
-        raise UnitOfWorkError(
-            "an inbox cannot join an open transaction, because it records an event only after "
-            "the commit: call it outside the transaction"
-        )
-    transactions.execute(lambda: handler(transactions))
-
-
 @attrs.define(eq=False)
 class InMemoryInboxCache:
     """A least-recently-used cache of handled events.
@@ -170,3 +160,12 @@ class InMemoryInboxCache:
             self._known.move_to_end((subscriber, message_id))
             while len(self._known) > self.most:
                 self._known.popitem(last=False)
+
+
+def _execute(transactions: InMemoryTransactionOperations, handler: Handler) -> None:
+    if transactions.is_active:
+        raise UnitOfWorkError(
+            "an inbox cannot join an open transaction, because it records an event only after "
+            "the commit: call it outside the transaction"
+        )
+    transactions.execute(lambda: handler(transactions))

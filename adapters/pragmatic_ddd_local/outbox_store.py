@@ -36,93 +36,9 @@ from pragmatic_ddd_local.transactions import InMemoryTransactionOperations
 
 _MAX_POSTPONEMENT = dt.timedelta(hours=1)
 _MIN_POSTPONEMENT = dt.timedelta(seconds=1)
-
-
-def _reschedule_stranded(rows: OutboxRows, now: dt.datetime, horizon: dt.timedelta) -> int:
-    """Reschedule rows that a clock change left in the future, and return their number."""
-    latest = now + horizon
-    stranded = [
-        row
-        for row in rows.unsent()
-        if row.is_open and row.due_at > now and (row.due_at > latest or row.is_ahead_of(now))
-    ]
-    for row in stranded:
-        row.reschedule(now)
-    return len(stranded)
-
-
-def _postpone_blocked(rows: OutboxRows, now: dt.datetime) -> int:
-    """Postpone due rows that a dead letter blocks, and return their number."""
-    moved = 0
-    for row in rows.due(now):
-        if row.is_free and _waits_behind_a_dead_letter(rows, row):
-            waited = max(now - row.created_at, _MIN_POSTPONEMENT)
-            row.due_at = now + min(waited, _MAX_POSTPONEMENT)
-            moved += 1
-    return moved
-
-
-def _wake_successors(rows: OutboxRows, aggregate: tuple[str, str], now: dt.datetime) -> None:
-    """Make an aggregate's postponed rows due after their blocking row is replayed or skipped."""
-    for row in rows.unsent_of(aggregate):
-        if row.is_free:
-            row.due_at = min(row.due_at, now)
-
-
-def _waits_behind_a_dead_letter(rows: OutboxRows, row: OutboxRow) -> bool:
-    lane = rows.unsent_of(row.message.aggregate)
-    return any(each.status is OutboxStatus.FAILED and each.id < row.id for each in lane)
-
-
+_MAX_RECEIPT_LENGTH = 500
 _DEAD = frozenset({OutboxStatus.FAILED})
 _DEAD_OR_SKIPPED = frozenset({OutboxStatus.FAILED, OutboxStatus.SKIPPED})
-
-
-def _dead_letters(rows: OutboxRows, *, after_id: int) -> list[OutboxRow]:
-    """Return the dead letters after ``after_id``, ordered by id."""
-    failed = [
-        row for row in rows.unsent() if row.status is OutboxStatus.FAILED and row.id > after_id
-    ]
-    return sorted(failed, key=lambda row: row.id)
-
-
-def _replay(
-    rows: OutboxRows, message_ids: Sequence[str], now: dt.datetime, *, also_skipped: bool
-) -> int:
-    """Reset dead letters, make them and their successors due, and return the number reset."""
-    found = _in_states(rows, message_ids, _DEAD_OR_SKIPPED if also_skipped else _DEAD)
-    for row in found:
-        row.attempts = row.failures = 0
-        row.sent_at = None
-        row.release(now)
-        rows.changed(row)
-        _wake_successors(rows, row.message.aggregate, now)
-    return len(found)
-
-
-def _skip(
-    rows: OutboxRows, message_ids: Sequence[str], now: dt.datetime, *, by: str, reason: str
-) -> int:
-    """Mark dead letters SKIPPED, make their successors due, and return the number skipped."""
-    found = _in_states(rows, message_ids, _DEAD)
-    for row in found:
-        row.status = OutboxStatus.SKIPPED
-        row.sent_at = now
-        failure = row.last_error or "no error"
-        row.last_error = storable(f"skipped by {by}: {reason}; it had failed: {failure}")
-        rows.changed(row)
-        _wake_successors(rows, row.message.aggregate, now)
-    return len(found)
-
-
-def _in_states(
-    rows: OutboxRows, message_ids: Sequence[str], states: frozenset[OutboxStatus]
-) -> list[OutboxRow]:
-    found = [rows.find_message(message_id) for message_id in dict.fromkeys(message_ids)]
-    return [row for row in found if row is not None and row.status in states]
-
-
-_MAX_RECEIPT_LENGTH = 500
 
 
 @attrs.define(eq=False)
@@ -337,3 +253,83 @@ class InMemoryOutboxStore:
         row.status = status
         self._horizon = max(self._horizon, failed.retry_in)
         return True
+
+
+def _reschedule_stranded(rows: OutboxRows, now: dt.datetime, horizon: dt.timedelta) -> int:
+    """Reschedule rows that a clock change left in the future, and return their number."""
+    latest = now + horizon
+    stranded = [
+        row
+        for row in rows.unsent()
+        if row.is_open and row.due_at > now and (row.due_at > latest or row.is_ahead_of(now))
+    ]
+    for row in stranded:
+        row.reschedule(now)
+    return len(stranded)
+
+
+def _postpone_blocked(rows: OutboxRows, now: dt.datetime) -> int:
+    """Postpone due rows that a dead letter blocks, and return their number."""
+    moved = 0
+    for row in rows.due(now):
+        if row.is_free and _waits_behind_a_dead_letter(rows, row):
+            waited = max(now - row.created_at, _MIN_POSTPONEMENT)
+            row.due_at = now + min(waited, _MAX_POSTPONEMENT)
+            moved += 1
+    return moved
+
+
+def _wake_successors(rows: OutboxRows, aggregate: tuple[str, str], now: dt.datetime) -> None:
+    """Make an aggregate's postponed rows due after their blocking row is replayed or skipped."""
+    for row in rows.unsent_of(aggregate):
+        if row.is_free:
+            row.due_at = min(row.due_at, now)
+
+
+def _waits_behind_a_dead_letter(rows: OutboxRows, row: OutboxRow) -> bool:
+    lane = rows.unsent_of(row.message.aggregate)
+    return any(each.status is OutboxStatus.FAILED and each.id < row.id for each in lane)
+
+
+def _dead_letters(rows: OutboxRows, *, after_id: int) -> list[OutboxRow]:
+    """Return the dead letters after ``after_id``, ordered by id."""
+    failed = [
+        row for row in rows.unsent() if row.status is OutboxStatus.FAILED and row.id > after_id
+    ]
+    return sorted(failed, key=lambda row: row.id)
+
+
+def _replay(
+    rows: OutboxRows, message_ids: Sequence[str], now: dt.datetime, *, also_skipped: bool
+) -> int:
+    """Reset dead letters, make them and their successors due, and return the number reset."""
+    found = _in_states(rows, message_ids, _DEAD_OR_SKIPPED if also_skipped else _DEAD)
+    for row in found:
+        row.attempts = row.failures = 0
+        row.sent_at = None
+        row.release(now)
+        rows.changed(row)
+        _wake_successors(rows, row.message.aggregate, now)
+    return len(found)
+
+
+def _skip(
+    rows: OutboxRows, message_ids: Sequence[str], now: dt.datetime, *, by: str, reason: str
+) -> int:
+    """Mark dead letters SKIPPED, make their successors due, and return the number skipped."""
+    found = _in_states(rows, message_ids, _DEAD)
+    for row in found:
+        row.status = OutboxStatus.SKIPPED
+        row.sent_at = now
+        failure = row.last_error or "no error"
+        row.last_error = storable(f"skipped by {by}: {reason}; it had failed: {failure}")
+        rows.changed(row)
+        _wake_successors(rows, row.message.aggregate, now)
+    return len(found)
+
+
+def _in_states(
+    rows: OutboxRows, message_ids: Sequence[str], states: frozenset[OutboxStatus]
+) -> list[OutboxRow]:
+    found = [rows.find_message(message_id) for message_id in dict.fromkeys(message_ids)]
+    return [row for row in found if row is not None and row.status in states]

@@ -42,6 +42,7 @@ _logger = logging.getLogger(__name__)
 EventT = TypeVar("EventT", bound=DomainEvent)
 
 _ZERO = dt.timedelta()
+_SHORT_JOIN_TIMEOUT = dt.timedelta(milliseconds=100)
 
 
 @attrs.frozen(kw_only=True)
@@ -161,9 +162,6 @@ class _PooledCalls:
             ", ".join(sorted(dependents)) or "none",
             exc_info=failed.error,
         )
-
-
-_SHORT_JOIN_TIMEOUT = dt.timedelta(milliseconds=100)
 
 
 @attrs.define(eq=False)

@@ -38,6 +38,7 @@ __all__ = [
     "Stored",
     "a_parcel",
 ]
+Stored = Callable[[DomainEvent], OutboxMessage]
 
 
 @attrs.define(eq=False)
@@ -68,9 +69,6 @@ class SubscriberCalls:
         """Return all calls up to now."""
         with self._changed:
             return list(self._calls)
-
-
-Stored = Callable[[DomainEvent], OutboxMessage]
 
 
 class ParcelSent(DomainEvent, name="contract.parcel.sent"):

@@ -21,6 +21,7 @@ from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.inbox import Arrival, Handling, IInbox
 
 SUBSCRIBER = "contract.subscriber"
+_TIMEOUT_SECONDS = 30
 
 
 class IInboxUnderTest(Protocol):
@@ -64,9 +65,6 @@ def an_arrival(
 def a_place(version: int, index: int = 0, *, epoch: int = 0) -> EventPlace:
     """Return a sequence position."""
     return EventPlace(epoch=epoch, version=version, index=index)
-
-
-_TIMEOUT_SECONDS = 30
 
 
 class HandlerFailedError(Exception):

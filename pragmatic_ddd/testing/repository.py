@@ -45,20 +45,8 @@ class InTransaction(Protocol):
     def __call__(self, work: Callable[[Wallets], T], /) -> T: ...
 
 
-class WalletsBinding:
-    """Says what is stored.
-
-    Attributes:
-        wallet_type: ``Wallet``, or a class derived from it that your adapter can store; its ids
-            are text.
-    """
-
-    wallet_type: ClassVar[type[Wallet]] = Wallet
-
-    def _stored(self, in_transaction: InTransaction, wallet_id: str = "w1") -> Wallet:
-        wallet = self.wallet_type(id=wallet_id, coins=3)
-        in_transaction(lambda wallets: wallets.save(wallet))
-        return wallet
+class PickpocketError(Exception):
+    """Simulates a failure inside a transaction."""
 
 
 def insert_wallet(wallet: Wallet) -> Callable[[Wallets], None]:
@@ -88,76 +76,14 @@ def found_wallet(in_transaction: InTransaction, wallet_id: str) -> Wallet:
     return found
 
 
-class RepositoryLocking(WalletsBinding):
-    """What every repository promises of an aggregate that somebody else has changed."""
-
-    def test_who_loaded_an_older_version_writes_nothing(
-        self, in_transaction: InTransaction
-    ) -> None:
-        self._stored(in_transaction)
-        fast, *late_ones = (found_wallet(in_transaction, "w1") for _ in range(4))
-        fast.coins = 1
-        in_transaction(lambda wallets: wallets.save(fast))
-
-        for write, late in zip((save_wallet, update_wallet, remove_wallet), late_ones, strict=True):
-            late.coins = 2
-            with pytest.raises(ConcurrencyError) as caught:
-                in_transaction(write(late))
-            assert caught.value.retryable
-
-        found = found_wallet(in_transaction, "w1")
-        assert (found.coins, found.version) == (1, 2)
-
-    def test_what_others_removed_is_neither_updated_nor_removed(
-        self, in_transaction: InTransaction
-    ) -> None:
-        self._stored(in_transaction)
-        first, *late_ones = (found_wallet(in_transaction, "w1") for _ in range(4))
-        in_transaction(remove_wallet(first))
-
-        for write, late in zip((save_wallet, update_wallet, remove_wallet), late_ones, strict=True):
-            with pytest.raises(ConcurrencyError):
-                in_transaction(write(late))
-
-        assert not in_transaction(lambda wallets: wallets.exists_by_id("w1"))
-
-    def test_of_many_who_save_the_same_version_one_wins(
-        self, in_transaction: InTransaction
-    ) -> None:
-        self._stored(in_transaction)
-        racers = [found_wallet(in_transaction, "w1") for _ in range(4)]
-        start, outcomes = threading.Barrier(len(racers)), list[bool]()
-
-        def race(number: int) -> None:
-            racers[number].coins = number
-            start.wait()
-            try:
-                in_transaction(save_wallet(racers[number]))
-            except ConcurrencyError:
-                outcomes.append(False)
-            else:
-                outcomes.append(True)
-
-        threads = [threading.Thread(target=race, args=(one,)) for one in range(len(racers))]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-
-        assert sorted(outcomes) == [False, False, False, True]
-        assert found_wallet(in_transaction, "w1").version == 2
-
-
-class PickpocketError(Exception):
-    """Simulates a failure inside a transaction."""
-
-
-class RepositoryContract(RepositoryLocking):
+class RepositoryContract:
     """Tests reads, writes, rollbacks and optimistic locking. Provide ``in_transaction``.
 
     Attributes:
         wallet_type: ``Wallet``, or a subclass that your adapter can store. Ids are strings.
     """
+
+    wallet_type: ClassVar[type[Wallet]] = Wallet
 
     def test_a_saved_aggregate_is_found_with_its_values(
         self, in_transaction: InTransaction
@@ -318,6 +244,67 @@ class RepositoryContract(RepositoryLocking):
             for write in (insert_wallet, save_wallet, update_wallet, remove_wallet):
                 with pytest.raises(TypeError, match=r"aggregate = .*: (expected|give) a "):
                     in_transaction(write(one))  # type: ignore[arg-type]  # deliberately invalid
+
+    def test_who_loaded_an_older_version_writes_nothing(
+        self, in_transaction: InTransaction
+    ) -> None:
+        self._stored(in_transaction)
+        fast, *late_ones = (found_wallet(in_transaction, "w1") for _ in range(4))
+        fast.coins = 1
+        in_transaction(lambda wallets: wallets.save(fast))
+
+        for write, late in zip((save_wallet, update_wallet, remove_wallet), late_ones, strict=True):
+            late.coins = 2
+            with pytest.raises(ConcurrencyError) as caught:
+                in_transaction(write(late))
+            assert caught.value.retryable
+
+        found = found_wallet(in_transaction, "w1")
+        assert (found.coins, found.version) == (1, 2)
+
+    def test_what_others_removed_is_neither_updated_nor_removed(
+        self, in_transaction: InTransaction
+    ) -> None:
+        self._stored(in_transaction)
+        first, *late_ones = (found_wallet(in_transaction, "w1") for _ in range(4))
+        in_transaction(remove_wallet(first))
+
+        for write, late in zip((save_wallet, update_wallet, remove_wallet), late_ones, strict=True):
+            with pytest.raises(ConcurrencyError):
+                in_transaction(write(late))
+
+        assert not in_transaction(lambda wallets: wallets.exists_by_id("w1"))
+
+    def test_of_many_who_save_the_same_version_one_wins(
+        self, in_transaction: InTransaction
+    ) -> None:
+        self._stored(in_transaction)
+        racers = [found_wallet(in_transaction, "w1") for _ in range(4)]
+        start, outcomes = threading.Barrier(len(racers)), list[bool]()
+
+        def race(number: int) -> None:
+            racers[number].coins = number
+            start.wait()
+            try:
+                in_transaction(save_wallet(racers[number]))
+            except ConcurrencyError:
+                outcomes.append(False)
+            else:
+                outcomes.append(True)
+
+        threads = [threading.Thread(target=race, args=(one,)) for one in range(len(racers))]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+        assert sorted(outcomes) == [False, False, False, True]
+        assert found_wallet(in_transaction, "w1").version == 2
+
+    def _stored(self, in_transaction: InTransaction, wallet_id: str = "w1") -> Wallet:
+        wallet = self.wallet_type(id=wallet_id, coins=3)
+        in_transaction(lambda wallets: wallets.save(wallet))
+        return wallet
 
 
 class _Purse(AggregateRoot, name="contract.purse"):

@@ -42,6 +42,10 @@ __all__ = [
     "shape",
     "signed_from_version_1",
 ]
+Alteration = Callable[[dict[str, Any]], object]
+_ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")
+_ODD_TEXT = 'a\x00b \x1f \u2028 \ufffe é \N{GRINNING FACE} \U0002a6d6 "quoted" back\\slash\r\n'
+_KYOTO = dt.timezone(dt.timedelta(hours=9))
 
 
 class Currency(enum.Enum):
@@ -176,11 +180,6 @@ def signed_from_version_1(raw: dict[str, Any]) -> dict[str, Any]:
 
 CONTRACT_EVENTS = (ValuesRecorded, ContractSigned)
 
-
-_ID = UUID("01890a5d-ac96-774b-bcce-b302099a8057")
-_ODD_TEXT = 'a\x00b \x1f \u2028 \ufffe é \N{GRINNING FACE} \U0002a6d6 "quoted" back\\slash\r\n'
-_KYOTO = dt.timezone(dt.timedelta(hours=9))
-
 ROUND_TRIPS: list[tuple[str, object]] = [
     ("text", ""),
     ("text", _ODD_TEXT),
@@ -294,9 +293,6 @@ def _parts(value: object) -> list[object]:
     kind = type(value)
     fields = attrs.fields(kind) if attrs.has(kind) else dataclasses.fields(value)  # type: ignore[arg-type]  # attrs class or dataclass
     return [getattr(value, field.name) for field in fields]
-
-
-Alteration = Callable[[dict[str, Any]], object]
 
 
 class EventSerializerContract:

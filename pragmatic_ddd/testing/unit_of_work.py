@@ -96,6 +96,10 @@ class AccountClosedError(DomainError):
     """Raised by domain logic to reject an operation."""
 
 
+class CustomerLeftError(Exception):
+    """Simulates a failure inside a unit of work."""
+
+
 def deposit_4(account: Account) -> None:
     """Change the account and raise an event."""
     account.deposit(4)
@@ -115,15 +119,292 @@ def refuse(account: Account) -> None:
     raise AccountClosedError(account.id)
 
 
-class UnitOfWorkRegistering:
-    """What every unit of work promises of registered work.
+class UnitOfWorkContract:
+    """Tests commits, rollbacks, rules, dry runs and removal.
+
+    Provide the ``units_of_work`` and ``stored_messages`` fixtures. Set a flag to false to skip the
+    tests that require that capability.
 
     Attributes:
-        account_type: ``Account``, or a class derived from it that your adapter can store; its
-            ids are text.
+        account_type: ``Account``, or a subclass that your adapter can store. Ids are strings.
+        encodes_events: Whether an event that cannot be serialized fails the commit. Set it to false
+            if events are published after the commit.
+        units_overlap: Whether one thread can have two units of work open. Set it to false for a
+            single-writer store, where the second would wait for the first.
     """
 
+    units_overlap: ClassVar[bool] = True
+    encodes_events: ClassVar[bool] = True
     account_type: ClassVar[type[Account]] = Account
+
+    def test_a_commit_stores_the_aggregate_and_its_events(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._open_account(units_of_work, "a1")
+
+        [message] = stored_messages()
+        assert (message.aggregate_type, message.aggregate_id) == ("contract.account", "a1")
+        assert message.event_type == "contract.account.opened"
+        assert self._balance(units_of_work, "a1") == 0
+
+    def test_committed_events_leave_their_aggregate(self, units_of_work: UnitsOfWork) -> None:
+        account = self._new_account("a1")
+        with units_of_work() as work:
+            work.add(account)
+            work.commit()
+
+            assert len(account.triggered_events) == 0
+
+    def test_events_of_one_change_share_its_version_and_are_numbered(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._open_account(units_of_work, "a1")
+        for amounts in [(5, 6), (7,)]:
+            with units_of_work() as work:
+                account = work.get(self.account_type, "a1")
+                for amount in amounts:
+                    account.deposit(amount)
+                work.commit()
+
+        positions = [(one.aggregate_version, one.event_index) for one in stored_messages()]
+        assert positions == [(1, 0), (2, 0), (2, 1), (3, 0)]
+        assert self._balance(units_of_work, "a1") == 18
+
+    def test_an_event_without_a_change_raises_the_version_too(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._open_account(units_of_work, "a1")
+        for _ in range(2):
+            with units_of_work() as work:
+                work.get(self.account_type, "a1").quote(0.5)
+                work.commit()
+
+        assert [one.aggregate_version for one in stored_messages()] == [1, 2, 3]
+
+    def test_a_change_without_an_event_is_stored_of_a_loaded_aggregate_that_is_added(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._open_account(units_of_work, "a1")
+        with units_of_work() as work:
+            account = work.get(self.account_type, "a1")
+            account.balance = 7
+            work.add(account)
+            work.commit()
+
+        assert self._balance(units_of_work, "a1") == 7
+        assert len(stored_messages()) == 1
+
+    def test_the_data_sync_hook_is_called_before_an_aggregate_is_stored(
+        self, units_of_work: UnitsOfWork, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(self.account_type, "trigger_data_sync_hook", _round_up)
+        self._open_account(units_of_work, "a1")
+        assert self._balance(units_of_work, "a1") == 10
+        with units_of_work() as work:
+            work.get(self.account_type, "a1").deposit(5)
+            work.commit()
+
+        assert self._balance(units_of_work, "a1") == 20
+
+    def test_an_unknown_aggregate_is_an_error_after_which_the_work_goes_on(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        with units_of_work() as work:
+            with pytest.raises(AggregateNotFoundError) as caught:
+                work.get(self.account_type, "a1")
+            work.add(self._new_account("a1"))
+            work.commit()
+
+        assert (caught.value.aggregate_name, caught.value.aggregate_id) == (
+            "contract.account",
+            "a1",
+        )
+        assert len(stored_messages()) == 1
+
+    def test_what_is_no_aggregate_is_refused_and_the_work_goes_on(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._open_account(units_of_work, "a1")
+        swapped: Any = "a1"
+        not_an_aggregate: Any = object
+        with units_of_work() as work:
+            with pytest.raises(
+                TypeError, match=r"aggregate_type = 'a1': (expected a subclass|give a class)"
+            ):
+                work.get(swapped, self.account_type)
+            with pytest.raises(
+                TypeError,
+                match=r"aggregate_type = <class object>: (expected a subclass|give a class)",
+            ):
+                work.get(not_an_aggregate, "a1")
+            with pytest.raises(
+                TypeError, match=r"aggregate = 'a1': (expected|give) an AggregateRoot"
+            ):
+                work.add(swapped)
+            work.get(self.account_type, "a1").deposit(5)
+            work.commit()
+
+        assert len(stored_messages()) == 2
+
+    def test_an_aggregate_is_the_same_instance_each_time(self, units_of_work: UnitsOfWork) -> None:
+        self._open_account(units_of_work, "a1")
+        with units_of_work() as work:
+            account = work.get(self.account_type, "a1")
+
+            assert work.get(self.account_type, "a1") is account
+
+    def test_an_aggregate_that_was_added_is_found_before_it_is_stored(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        account = self._new_account("a1")
+        with units_of_work() as work:
+            work.add(account)
+            assert work.get(self.account_type, "a1") is account
+            work.rollback()
+
+            assert len(account.triggered_events) == 1
+        assert stored_messages() == []
+
+    @pytest.mark.parametrize("removes", [False, True])
+    def test_who_comes_second_is_told_and_stores_or_removes_nothing(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages, *, removes: bool
+    ) -> None:
+        if not self.units_overlap:
+            pytest.skip("this store has one writer: the second unit of work waits for the first")
+        self._open_account(units_of_work, "a1")
+        with units_of_work() as second:
+            late = second.get(self.account_type, "a1")
+            with units_of_work() as first:
+                first.get(self.account_type, "a1").deposit(1)
+                first.commit()
+            late.deposit(10)
+            if removes:
+                second.remove(late)
+            with pytest.raises(ConcurrencyError):
+                second.commit()
+
+        assert [one.aggregate_version for one in stored_messages()] == [1, 2]
+        assert self._balance(units_of_work, "a1") == 1
+
+    def test_without_a_commit_nothing_is_stored(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._open_account(units_of_work, "a1")
+        with units_of_work() as work:
+            work.get(self.account_type, "a1").deposit(5)
+            work.add(self._new_account("a2"))
+
+        assert len(stored_messages()) == 1
+        assert self._balance(units_of_work, "a1") == 0
+        with units_of_work() as work, pytest.raises(AggregateNotFoundError):
+            work.get(self.account_type, "a2")
+
+    def test_an_exception_rolls_back_and_is_not_hidden(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._open_account(units_of_work, "a1")
+        with pytest.raises(CustomerLeftError):
+            self._deposit_and_fail(units_of_work, "a1")
+
+        assert len(stored_messages()) == 1
+        assert self._balance(units_of_work, "a1") == 0
+
+    def test_a_rollback_drops_the_events_of_a_loaded_aggregate(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._open_account(units_of_work, "a1")
+        with units_of_work() as work:
+            account = work.get(self.account_type, "a1")
+            account.deposit(5)
+            work.rollback()
+
+            assert len(account.triggered_events) == 0
+        assert len(stored_messages()) == 1
+
+    def test_a_new_aggregate_survives_a_rollback_and_is_stored_once(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        account = self._new_account("a1")
+        with units_of_work() as work:
+            work.add(account)
+            work.rollback()
+        with units_of_work() as work:
+            work.add(account)
+            work.commit()
+
+        assert [one.event_type for one in stored_messages()] == ["contract.account.opened"]
+
+    def test_a_new_aggregate_survives_a_failed_commit_and_is_stored_once(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._skip_unless_encoding()
+        account, unlucky = self._new_account("a1"), self._new_account("a2")
+        unlucky.quote(float("nan"))
+        with units_of_work() as work:
+            work.add(account)
+            work.add(unlucky)
+            with pytest.raises(EventSerializationError):
+                work.commit()
+        assert stored_messages() == []
+
+        assert account.is_new
+        with units_of_work() as work:
+            work.add(account)
+            work.commit()
+
+        [message] = stored_messages()
+        assert (message.aggregate_id, message.aggregate_version) == ("a1", 1)
+
+    def test_an_event_that_cannot_be_written_keeps_its_change_from_being_stored(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        self._skip_unless_encoding()
+        self._open_account(units_of_work, "a1")
+        with units_of_work() as work:
+            account = work.get(self.account_type, "a1")
+            account.deposit(5)
+            account.quote(float("nan"))
+            with pytest.raises(EventSerializationError):
+                work.commit()
+
+            assert len(account.triggered_events) == 0
+        assert len(stored_messages()) == 1
+        assert self._balance(units_of_work, "a1") == 0
+
+    @pytest.mark.parametrize(("ending", "stored"), [("commit", 1), ("rollback", 0)])
+    def test_a_commit_after_the_end_is_refused(
+        self,
+        units_of_work: UnitsOfWork,
+        stored_messages: StoredMessages,
+        ending: str,
+        stored: int,
+    ) -> None:
+        with units_of_work() as work:
+            work.add(self._new_account("a1"))
+            getattr(work, ending)()
+            with pytest.raises(UnitOfWorkError):
+                work.commit()
+
+        assert len(stored_messages()) == stored
+
+    def test_a_commit_after_the_end_of_the_block_is_refused(
+        self, units_of_work: UnitsOfWork
+    ) -> None:
+        with units_of_work() as work:
+            pass
+        with pytest.raises(UnitOfWorkError):
+            work.commit()
+
+    def test_a_rollback_after_the_commit_changes_nothing(
+        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
+    ) -> None:
+        with units_of_work() as work:
+            work.add(self._new_account("a1"))
+            work.commit()
+            work.rollback()
+
+        assert len(stored_messages()) == 1
+        assert self._balance(units_of_work, "a1") == 0
 
     def test_registered_work_is_done_checked_and_stored(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
@@ -333,24 +614,6 @@ class UnitOfWorkRegistering:
 
         assert len(stored_messages()) == 1
 
-    def _new_account(self, account_id: str) -> Account:
-        account = self.account_type(id=account_id)
-        account.open()
-        return account
-
-    def _open_account(self, units_of_work: UnitsOfWork, account_id: str) -> None:
-        with units_of_work() as work:
-            work.add(self._new_account(account_id))
-            work.commit()
-
-    def _balance(self, units_of_work: UnitsOfWork, account_id: str) -> int:
-        with units_of_work() as work:
-            return work.get(self.account_type, account_id).balance
-
-
-class UnitOfWorkTrying(UnitOfWorkRegistering):
-    """What every unit of work promises of a dry run."""
-
     def test_a_dry_run_reports_broken_rules_and_stores_nothing(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
@@ -473,154 +736,6 @@ class UnitOfWorkTrying(UnitOfWorkRegistering):
             with pytest.raises(UnitOfWorkError):
                 work.try_commit()
 
-
-class CustomerLeftError(Exception):
-    """Simulates a failure inside a unit of work."""
-
-
-class UnitOfWorkEnding(UnitOfWorkTrying):
-    """What every unit of work promises of what is not committed.
-
-    Attributes:
-        encodes_events: Whether an event that cannot be written keeps a commit from happening; not
-            so where events are published after it.
-    """
-
-    encodes_events: ClassVar[bool] = True
-
-    def test_without_a_commit_nothing_is_stored(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._open_account(units_of_work, "a1")
-        with units_of_work() as work:
-            work.get(self.account_type, "a1").deposit(5)
-            work.add(self._new_account("a2"))
-
-        assert len(stored_messages()) == 1
-        assert self._balance(units_of_work, "a1") == 0
-        with units_of_work() as work, pytest.raises(AggregateNotFoundError):
-            work.get(self.account_type, "a2")
-
-    def test_an_exception_rolls_back_and_is_not_hidden(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._open_account(units_of_work, "a1")
-        with pytest.raises(CustomerLeftError):
-            self._deposit_and_fail(units_of_work, "a1")
-
-        assert len(stored_messages()) == 1
-        assert self._balance(units_of_work, "a1") == 0
-
-    def test_a_rollback_drops_the_events_of_a_loaded_aggregate(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._open_account(units_of_work, "a1")
-        with units_of_work() as work:
-            account = work.get(self.account_type, "a1")
-            account.deposit(5)
-            work.rollback()
-
-            assert len(account.triggered_events) == 0
-        assert len(stored_messages()) == 1
-
-    def test_a_new_aggregate_survives_a_rollback_and_is_stored_once(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        account = self._new_account("a1")
-        with units_of_work() as work:
-            work.add(account)
-            work.rollback()
-        with units_of_work() as work:
-            work.add(account)
-            work.commit()
-
-        assert [one.event_type for one in stored_messages()] == ["contract.account.opened"]
-
-    def test_a_new_aggregate_survives_a_failed_commit_and_is_stored_once(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._skip_unless_encoding()
-        account, unlucky = self._new_account("a1"), self._new_account("a2")
-        unlucky.quote(float("nan"))
-        with units_of_work() as work:
-            work.add(account)
-            work.add(unlucky)
-            with pytest.raises(EventSerializationError):
-                work.commit()
-        assert stored_messages() == []
-
-        assert account.is_new
-        with units_of_work() as work:
-            work.add(account)
-            work.commit()
-
-        [message] = stored_messages()
-        assert (message.aggregate_id, message.aggregate_version) == ("a1", 1)
-
-    def test_an_event_that_cannot_be_written_keeps_its_change_from_being_stored(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._skip_unless_encoding()
-        self._open_account(units_of_work, "a1")
-        with units_of_work() as work:
-            account = work.get(self.account_type, "a1")
-            account.deposit(5)
-            account.quote(float("nan"))
-            with pytest.raises(EventSerializationError):
-                work.commit()
-
-            assert len(account.triggered_events) == 0
-        assert len(stored_messages()) == 1
-        assert self._balance(units_of_work, "a1") == 0
-
-    @pytest.mark.parametrize(("ending", "stored"), [("commit", 1), ("rollback", 0)])
-    def test_a_commit_after_the_end_is_refused(
-        self,
-        units_of_work: UnitsOfWork,
-        stored_messages: StoredMessages,
-        ending: str,
-        stored: int,
-    ) -> None:
-        with units_of_work() as work:
-            work.add(self._new_account("a1"))
-            getattr(work, ending)()
-            with pytest.raises(UnitOfWorkError):
-                work.commit()
-
-        assert len(stored_messages()) == stored
-
-    def test_a_commit_after_the_end_of_the_block_is_refused(
-        self, units_of_work: UnitsOfWork
-    ) -> None:
-        with units_of_work() as work:
-            pass
-        with pytest.raises(UnitOfWorkError):
-            work.commit()
-
-    def test_a_rollback_after_the_commit_changes_nothing(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        with units_of_work() as work:
-            work.add(self._new_account("a1"))
-            work.commit()
-            work.rollback()
-
-        assert len(stored_messages()) == 1
-        assert self._balance(units_of_work, "a1") == 0
-
-    def _skip_unless_encoding(self) -> None:
-        if not self.encodes_events:
-            pytest.skip("this unit of work does not encode events before the commit")
-
-    def _deposit_and_fail(self, units_of_work: UnitsOfWork, account_id: str) -> None:
-        with units_of_work() as work:
-            work.get(self.account_type, account_id).deposit(5)
-            raise CustomerLeftError
-
-
-class UnitOfWorkRemoving(UnitOfWorkEnding):
-    """What every unit of work promises of an aggregate that is removed."""
-
     def test_a_removed_aggregate_is_gone_and_its_events_are_stored_with_a_version_of_their_own(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
@@ -671,171 +786,28 @@ class UnitOfWorkRemoving(UnitOfWorkEnding):
 
         assert len(stored_messages()) == 1
 
+    def _skip_unless_encoding(self) -> None:
+        if not self.encodes_events:
+            pytest.skip("this unit of work does not encode events before the commit")
 
-class UnitOfWorkContract(UnitOfWorkRemoving):
-    """Tests commits, rollbacks, rules, dry runs and removal.
-
-    Provide the ``units_of_work`` and ``stored_messages`` fixtures. Set a flag to false to skip the
-    tests that require that capability.
-
-    Attributes:
-        account_type: ``Account``, or a subclass that your adapter can store. Ids are strings.
-        encodes_events: Whether an event that cannot be serialized fails the commit. Set it to false
-            if events are published after the commit.
-        units_overlap: Whether one thread can have two units of work open. Set it to false for a
-            single-writer store, where the second would wait for the first.
-    """
-
-    units_overlap: ClassVar[bool] = True
-
-    def test_a_commit_stores_the_aggregate_and_its_events(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._open_account(units_of_work, "a1")
-
-        [message] = stored_messages()
-        assert (message.aggregate_type, message.aggregate_id) == ("contract.account", "a1")
-        assert message.event_type == "contract.account.opened"
-        assert self._balance(units_of_work, "a1") == 0
-
-    def test_committed_events_leave_their_aggregate(self, units_of_work: UnitsOfWork) -> None:
-        account = self._new_account("a1")
+    def _deposit_and_fail(self, units_of_work: UnitsOfWork, account_id: str) -> None:
         with units_of_work() as work:
-            work.add(account)
+            work.get(self.account_type, account_id).deposit(5)
+            raise CustomerLeftError
+
+    def _new_account(self, account_id: str) -> Account:
+        account = self.account_type(id=account_id)
+        account.open()
+        return account
+
+    def _open_account(self, units_of_work: UnitsOfWork, account_id: str) -> None:
+        with units_of_work() as work:
+            work.add(self._new_account(account_id))
             work.commit()
 
-            assert len(account.triggered_events) == 0
-
-    def test_events_of_one_change_share_its_version_and_are_numbered(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._open_account(units_of_work, "a1")
-        for amounts in [(5, 6), (7,)]:
-            with units_of_work() as work:
-                account = work.get(self.account_type, "a1")
-                for amount in amounts:
-                    account.deposit(amount)
-                work.commit()
-
-        positions = [(one.aggregate_version, one.event_index) for one in stored_messages()]
-        assert positions == [(1, 0), (2, 0), (2, 1), (3, 0)]
-        assert self._balance(units_of_work, "a1") == 18
-
-    def test_an_event_without_a_change_raises_the_version_too(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._open_account(units_of_work, "a1")
-        for _ in range(2):
-            with units_of_work() as work:
-                work.get(self.account_type, "a1").quote(0.5)
-                work.commit()
-
-        assert [one.aggregate_version for one in stored_messages()] == [1, 2, 3]
-
-    def test_a_change_without_an_event_is_stored_of_a_loaded_aggregate_that_is_added(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._open_account(units_of_work, "a1")
+    def _balance(self, units_of_work: UnitsOfWork, account_id: str) -> int:
         with units_of_work() as work:
-            account = work.get(self.account_type, "a1")
-            account.balance = 7
-            work.add(account)
-            work.commit()
-
-        assert self._balance(units_of_work, "a1") == 7
-        assert len(stored_messages()) == 1
-
-    def test_the_data_sync_hook_is_called_before_an_aggregate_is_stored(
-        self, units_of_work: UnitsOfWork, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr(self.account_type, "trigger_data_sync_hook", _round_up)
-        self._open_account(units_of_work, "a1")
-        assert self._balance(units_of_work, "a1") == 10
-        with units_of_work() as work:
-            work.get(self.account_type, "a1").deposit(5)
-            work.commit()
-
-        assert self._balance(units_of_work, "a1") == 20
-
-    def test_an_unknown_aggregate_is_an_error_after_which_the_work_goes_on(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        with units_of_work() as work:
-            with pytest.raises(AggregateNotFoundError) as caught:
-                work.get(self.account_type, "a1")
-            work.add(self._new_account("a1"))
-            work.commit()
-
-        assert (caught.value.aggregate_name, caught.value.aggregate_id) == (
-            "contract.account",
-            "a1",
-        )
-        assert len(stored_messages()) == 1
-
-    def test_what_is_no_aggregate_is_refused_and_the_work_goes_on(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        self._open_account(units_of_work, "a1")
-        swapped: Any = "a1"
-        not_an_aggregate: Any = object
-        with units_of_work() as work:
-            with pytest.raises(
-                TypeError, match=r"aggregate_type = 'a1': (expected a subclass|give a class)"
-            ):
-                work.get(swapped, self.account_type)
-            with pytest.raises(
-                TypeError,
-                match=r"aggregate_type = <class object>: (expected a subclass|give a class)",
-            ):
-                work.get(not_an_aggregate, "a1")
-            with pytest.raises(
-                TypeError, match=r"aggregate = 'a1': (expected|give) an AggregateRoot"
-            ):
-                work.add(swapped)
-            work.get(self.account_type, "a1").deposit(5)
-            work.commit()
-
-        assert len(stored_messages()) == 2
-
-    def test_an_aggregate_is_the_same_instance_each_time(self, units_of_work: UnitsOfWork) -> None:
-        self._open_account(units_of_work, "a1")
-        with units_of_work() as work:
-            account = work.get(self.account_type, "a1")
-
-            assert work.get(self.account_type, "a1") is account
-
-    def test_an_aggregate_that_was_added_is_found_before_it_is_stored(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
-    ) -> None:
-        account = self._new_account("a1")
-        with units_of_work() as work:
-            work.add(account)
-            assert work.get(self.account_type, "a1") is account
-            work.rollback()
-
-            assert len(account.triggered_events) == 1
-        assert stored_messages() == []
-
-    @pytest.mark.parametrize("removes", [False, True])
-    def test_who_comes_second_is_told_and_stores_or_removes_nothing(
-        self, units_of_work: UnitsOfWork, stored_messages: StoredMessages, *, removes: bool
-    ) -> None:
-        if not self.units_overlap:
-            pytest.skip("this store has one writer: the second unit of work waits for the first")
-        self._open_account(units_of_work, "a1")
-        with units_of_work() as second:
-            late = second.get(self.account_type, "a1")
-            with units_of_work() as first:
-                first.get(self.account_type, "a1").deposit(1)
-                first.commit()
-            late.deposit(10)
-            if removes:
-                second.remove(late)
-            with pytest.raises(ConcurrencyError):
-                second.commit()
-
-        assert [one.aggregate_version for one in stored_messages()] == [1, 2]
-        assert self._balance(units_of_work, "a1") == 1
+            return work.get(self.account_type, account_id).balance
 
 
 def _round_up(account: Account) -> None:

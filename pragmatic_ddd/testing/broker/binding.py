@@ -25,80 +25,9 @@ from pragmatic_ddd.ports import (
 )
 from pragmatic_ddd.testing.event_manager import EventManagerBinding, ParcelSent, SubscriberCalls
 
-
-@attrs.define(eq=False)
-class ToldMetrics(IEventMetrics):
-    """Records each metrics call as a tuple of the method name and its labels."""
-
-    _calls: list[tuple[object, ...]] = attrs.field(factory=list, init=False)
-    _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False)
-
-    def so_far(self, name: str) -> list[tuple[object, ...]]:
-        """Return the labels of every call to the method ``name``, in order."""
-        with self._changed:
-            return self._labels_of(name)
-
-    def wait_for(self, name: str, count: int, timeout_seconds: float) -> list[tuple[object, ...]]:
-        """Wait for ``count`` calls to the method ``name`` and return their labels.
-
-        Raises:
-            AssertionError: The timeout expired.
-        """
-        with self._changed:
-            if not self._changed.wait_for(
-                lambda: len(self._labels_of(name)) >= count, timeout_seconds
-            ):
-                raise AssertionError(f"expected {count} calls to {name}, got {self._calls}")
-            return self._labels_of(name)
-
-    def published(self, event_type: str, path: PublishPath) -> None:
-        """Record the call."""
-        self._record("published", event_type, path)
-
-    def publish_failed(self, event_type: str, path: PublishPath, *, counted: bool) -> None:
-        """Record the call."""
-        self._record("publish_failed", event_type, path, counted)
-
-    def dead_lettered(self, event_type: str) -> None:
-        """Record the call."""
-        self._record("dead_lettered", event_type)
-
-    def left_to_relay(self, count: int) -> None:
-        """Record the call."""
-        self._record("left_to_relay", count)
-
-    def lease_lost(self, path: PublishPath, count: int) -> None:
-        """Record the call."""
-        self._record("lease_lost", path, count)
-
-    def consumed(self, event_type: str, subscriber: str) -> None:
-        """Record the call."""
-        self._record("consumed", event_type, subscriber)
-
-    def consume_failed(self, event_type: str, subscriber: str, *, final: bool) -> None:
-        """Record the call."""
-        self._record("consume_failed", event_type, subscriber, final)
-
-    def relay_failed(self) -> None:
-        """Record the call."""
-        self._record("relay_failed")
-
-    def backlog(self, backlog: Backlog) -> None:
-        """Record the call."""
-        self._record("backlog", backlog)
-
-    def _record(self, *what: object) -> None:
-        with self._changed:
-            self._calls.append(what)
-            self._changed.notify_all()
-
-    def _labels_of(self, name: str) -> list[tuple[object, ...]]:
-        return [labels[1:] for labels in self._calls if labels[0] == name]
-
-
 Stored = Callable[[DomainEvent], OutboxMessage]
-
 _POLL_SECONDS = 0.02
+_MAX_BLOCK_SECONDS = 120.0  # frees a handler that a failed test never released
 
 
 @attrs.frozen(kw_only=True)
@@ -204,6 +133,76 @@ class ContractOutbox:
     relay_once: Callable[[IStoredEventPublisher], object]
 
 
+@attrs.define(eq=False)
+class ToldMetrics(IEventMetrics):
+    """Records each metrics call as a tuple of the method name and its labels."""
+
+    _calls: list[tuple[object, ...]] = attrs.field(factory=list, init=False)
+    _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False)
+
+    def so_far(self, name: str) -> list[tuple[object, ...]]:
+        """Return the labels of every call to the method ``name``, in order."""
+        with self._changed:
+            return self._labels_of(name)
+
+    def wait_for(self, name: str, count: int, timeout_seconds: float) -> list[tuple[object, ...]]:
+        """Wait for ``count`` calls to the method ``name`` and return their labels.
+
+        Raises:
+            AssertionError: The timeout expired.
+        """
+        with self._changed:
+            if not self._changed.wait_for(
+                lambda: len(self._labels_of(name)) >= count, timeout_seconds
+            ):
+                raise AssertionError(f"expected {count} calls to {name}, got {self._calls}")
+            return self._labels_of(name)
+
+    def published(self, event_type: str, path: PublishPath) -> None:
+        """Record the call."""
+        self._record("published", event_type, path)
+
+    def publish_failed(self, event_type: str, path: PublishPath, *, counted: bool) -> None:
+        """Record the call."""
+        self._record("publish_failed", event_type, path, counted)
+
+    def dead_lettered(self, event_type: str) -> None:
+        """Record the call."""
+        self._record("dead_lettered", event_type)
+
+    def left_to_relay(self, count: int) -> None:
+        """Record the call."""
+        self._record("left_to_relay", count)
+
+    def lease_lost(self, path: PublishPath, count: int) -> None:
+        """Record the call."""
+        self._record("lease_lost", path, count)
+
+    def consumed(self, event_type: str, subscriber: str) -> None:
+        """Record the call."""
+        self._record("consumed", event_type, subscriber)
+
+    def consume_failed(self, event_type: str, subscriber: str, *, final: bool) -> None:
+        """Record the call."""
+        self._record("consume_failed", event_type, subscriber, final)
+
+    def relay_failed(self) -> None:
+        """Record the call."""
+        self._record("relay_failed")
+
+    def backlog(self, backlog: Backlog) -> None:
+        """Record the call."""
+        self._record("backlog", backlog)
+
+    def _record(self, *what: object) -> None:
+        with self._changed:
+            self._calls.append(what)
+            self._changed.notify_all()
+
+    def _labels_of(self, name: str) -> list[tuple[object, ...]]:
+        return [labels[1:] for labels in self._calls if labels[0] == name]
+
+
 class BrokerBinding(EventManagerBinding):
     """The fixtures and broker capabilities that all parts of the broker suite use.
 
@@ -289,11 +288,6 @@ class BrokerBinding(EventManagerBinding):
             pytest.skip("a consumer keeps its assignment until its process exits")
 
 
-def parcels(of: str, count: int) -> list[ParcelSent]:
-    """Return events of one aggregate, numbered from 0."""
-    return [ParcelSent(aggregate_id=of, number=number) for number in range(count)]
-
-
 class OutOfShelvesError(Exception):
     """Raised by ``ParcelDesk`` to simulate a handler failure."""
 
@@ -357,22 +351,6 @@ class ParcelDesk:
         return left > 0
 
 
-def first_times(numbers: list[int]) -> list[int]:
-    """Return the first occurrence of each number, because duplicates may arrive late."""
-    return list(dict.fromkeys(numbers))
-
-
-def _key(event: ParcelSent) -> tuple[str, int]:
-    return event.aggregate_id, event.number
-
-
-def _numbers(calls: list[tuple[str, DomainEvent]], of: str) -> list[int]:
-    return [event.number for code, event in calls if code == of and isinstance(event, ParcelSent)]
-
-
-_MAX_BLOCK_SECONDS = 120.0  # frees a handler that a failed test never released
-
-
 @attrs.define(eq=False)
 class SlowDesk:
     """A subscriber that blocks until the test releases it. Register its ``handle`` method.
@@ -392,3 +370,21 @@ class SlowDesk:
         self.begun.add("slow", event)
         self.go_on.wait(_MAX_BLOCK_SECONDS)
         self.done.add("slow", event)
+
+
+def parcels(of: str, count: int) -> list[ParcelSent]:
+    """Return events of one aggregate, numbered from 0."""
+    return [ParcelSent(aggregate_id=of, number=number) for number in range(count)]
+
+
+def first_times(numbers: list[int]) -> list[int]:
+    """Return the first occurrence of each number, because duplicates may arrive late."""
+    return list(dict.fromkeys(numbers))
+
+
+def _key(event: ParcelSent) -> tuple[str, int]:
+    return event.aggregate_id, event.number
+
+
+def _numbers(calls: list[tuple[str, DomainEvent]], of: str) -> list[int]:
+    return [event.number for code, event in calls if code == of and isinstance(event, ParcelSent)]

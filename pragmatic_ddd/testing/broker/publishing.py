@@ -236,18 +236,6 @@ class BrokerPublishingContract(BrokerBinding):
         return head + b"x" * filling + tail
 
 
-def _with_position_and_headers(message: OutboxMessage) -> OutboxMessage:
-    headers = {
-        "correlation-id": "c-1",
-        "traceparent": "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
-    }
-    return attrs.evolve(message, aggregate_version=3, event_index=1, headers=headers)
-
-
-def _content(message: BrokerMessage) -> tuple[bytes, dict[str, str]]:
-    return message.body, dict(message.attributes)
-
-
 class BrokerRefusingContract(BrokerBinding):
     """Tests that a missing write permission is retryable, since the event itself is valid."""
 
@@ -297,3 +285,15 @@ class BrokerRefusingContract(BrokerBinding):
         if manager is None:
             pytest.skip("this binding provides no unauthorised event manager")
         return manager
+
+
+def _with_position_and_headers(message: OutboxMessage) -> OutboxMessage:
+    headers = {
+        "correlation-id": "c-1",
+        "traceparent": "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
+    }
+    return attrs.evolve(message, aggregate_version=3, event_index=1, headers=headers)
+
+
+def _content(message: BrokerMessage) -> tuple[bytes, dict[str, str]]:
+    return message.body, dict(message.attributes)

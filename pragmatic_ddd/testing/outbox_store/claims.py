@@ -154,12 +154,6 @@ class ClaimingContract(OutboxStoreBinding):
             pytest.skip("this store does not support concurrent claims")
 
 
-def _in_threads(work: Callable[[], list[int]]) -> list[int]:
-    with ThreadPoolExecutor(_CLAIMERS) as pool:
-        futures = [pool.submit(work) for _ in range(_CLAIMERS)]
-        return [result for future in futures for result in future.result()]
-
-
 class LapsingContract(OutboxStoreBinding):
     """Tests how rows are taken over after their lease expires."""
 
@@ -369,3 +363,9 @@ class OrderingContract(OutboxStoreBinding):
             claimed += batch
             store.mark_sent(delivered(*batch))
         assert message_ids(claimed) == ["m0", "m1", "m2", "m3"]
+
+
+def _in_threads(work: Callable[[], list[int]]) -> list[int]:
+    with ThreadPoolExecutor(_CLAIMERS) as pool:
+        futures = [pool.submit(work) for _ in range(_CLAIMERS)]
+        return [result for future in futures for result in future.result()]

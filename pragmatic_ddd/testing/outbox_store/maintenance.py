@@ -20,6 +20,7 @@ from pragmatic_ddd.testing.outbox_store.binding import OutboxStoreBinding, claim
 _DAY = dt.timedelta(days=1)
 _HALF_AN_HOUR = dt.timedelta(minutes=30)
 _TOLERANCE = dt.timedelta(seconds=20)
+_ROUNDING = dt.timedelta(milliseconds=1)  # some databases compute times in floating point
 
 
 class TidyingContract(OutboxStoreBinding):
@@ -259,9 +260,6 @@ class DeadLetterContract(OutboxStoreBinding):
             store.list_failed(limit=text)
         with pytest.raises(TypeError, match=r"after_id = '5': (expected|give) an int"):
             store.list_failed(after_id=text)
-
-
-_ROUNDING = dt.timedelta(milliseconds=1)  # some databases compute times in floating point
 
 
 class OperatingContract(OutboxStoreBinding):

@@ -35,6 +35,14 @@ _AWKWARD_PAYLOADS = (
     r'"\u0000 \ud800 \\ \" \/ \n %s %(x)s %% :name ? $1 {outbox}"',
     "\"'' `` -- /* ; \t \u2028 \N{BYTE ORDER MARK}\"",
 )
+Verb = Callable[[IOutboxStore, ClaimedMessage], int]
+_VERBS: dict[str, Verb] = {
+    "mark_sent": lambda store, claimed: store.mark_sent(delivered(claimed)),
+    "release": lambda store, claimed: store.release([claimed]),
+    "retry_later": lambda store, claimed: store.retry_later(failed(claimed)),
+    "mark_failed": lambda store, claimed: store.mark_failed(failed(claimed)),
+}
+every_verb = pytest.mark.parametrize("verb", _VERBS.values(), ids=_VERBS.keys())
 
 
 class CallerError(Exception):
@@ -223,17 +231,6 @@ class StoringContract(OutboxStoreBinding):
     def _needs_reservations(self) -> None:
         if not self.reserves:
             pytest.skip("this store does not claim rows on insert")
-
-
-Verb = Callable[[IOutboxStore, ClaimedMessage], int]
-
-_VERBS: dict[str, Verb] = {
-    "mark_sent": lambda store, claimed: store.mark_sent(delivered(claimed)),
-    "release": lambda store, claimed: store.release([claimed]),
-    "retry_later": lambda store, claimed: store.retry_later(failed(claimed)),
-    "mark_failed": lambda store, claimed: store.mark_failed(failed(claimed)),
-}
-every_verb = pytest.mark.parametrize("verb", _VERBS.values(), ids=_VERBS.keys())
 
 
 class SettlingContract(OutboxStoreBinding):
