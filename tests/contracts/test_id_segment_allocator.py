@@ -2,8 +2,6 @@
 
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
@@ -21,39 +19,38 @@ class TestInMemory(IdSegmentAllocatorContract):
         return InMemorySegmentAllocator(FIRST_IDS)
 
 
-@contextmanager
-def _allocator(engine: sa.Engine) -> Iterator[SqlAlchemySegmentAllocator]:
-    metadata = sa.MetaData()
-    table = id_segment_table(metadata, f"id_segment_{secrets.token_hex(6)}")
-    metadata.create_all(engine)
-    allocator = SqlAlchemySegmentAllocator(engine, table)
-    for sequence, first in FIRST_IDS.items():
-        allocator.create(sequence, first=first)
-    try:
-        yield allocator
-    finally:
-        metadata.drop_all(engine)
-        engine.dispose()
+@pytest.fixture(
+    scope="module",
+    params=[
+        "sqlite",
+        pytest.param("postgresql READ COMMITTED", marks=pytest.mark.service("postgresql")),
+        pytest.param("postgresql SERIALIZABLE", marks=pytest.mark.service("postgresql")),
+        pytest.param("mariadb READ COMMITTED", marks=pytest.mark.service("mariadb")),
+        pytest.param("mariadb REPEATABLE READ", marks=pytest.mark.service("mariadb")),
+    ],
+)
+def database(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[sa.Engine, sa.Table]]:
+    name, _, level = request.param.partition(" ")
+    if name == "sqlite":
+        engine = sqlite_engine(tmp_path_factory.mktemp("segments"))
+    else:
+        engine = postgresql_engine(level) if name == "postgresql" else mariadb_engine(level)
+    table = id_segment_table(sa.MetaData(), f"id_segment_{secrets.token_hex(6)}")
+    table.create(engine)
+    yield engine, table
+    table.drop(engine)
+    engine.dispose()
 
 
-class TestSqlite(IdSegmentAllocatorContract):
+class TestSqlAlchemy(IdSegmentAllocatorContract):
     @pytest.fixture
-    def allocator(self, tmp_path: Path) -> Iterator[IIdSegmentAllocator]:
-        with _allocator(sqlite_engine(tmp_path)) as allocator:
-            yield allocator
-
-
-@pytest.mark.service("postgresql")
-class TestPostgreSql(IdSegmentAllocatorContract):
-    @pytest.fixture(params=["READ COMMITTED", "SERIALIZABLE"])
-    def allocator(self, request: pytest.FixtureRequest) -> Iterator[IIdSegmentAllocator]:
-        with _allocator(postgresql_engine(request.param)) as allocator:
-            yield allocator
-
-
-@pytest.mark.service("mariadb")
-class TestMariaDb(IdSegmentAllocatorContract):
-    @pytest.fixture(params=["READ COMMITTED", "REPEATABLE READ"])
-    def allocator(self, request: pytest.FixtureRequest) -> Iterator[IIdSegmentAllocator]:
-        with _allocator(mariadb_engine(request.param)) as allocator:
-            yield allocator
+    def allocator(self, database: tuple[sa.Engine, sa.Table]) -> IIdSegmentAllocator:
+        engine, table = database
+        with engine.begin() as connection:
+            connection.execute(sa.delete(table))
+        allocator = SqlAlchemySegmentAllocator(engine, table)
+        for sequence, first in FIRST_IDS.items():
+            allocator.create(sequence, first=first)
+        return allocator

@@ -132,19 +132,31 @@ class Database:
         return [entry.message for entry in entries if entry is not None]
 
 
+@pytest.fixture(scope="class")
+def tables(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[sa.Engine]:
+    """Create the tables once per test class, and return their engine."""
+    engine = request.cls.engine(tmp_path_factory.mktemp("accounts"))
+    _metadata.create_all(engine)
+    yield engine
+    _metadata.drop_all(engine)
+    engine.dispose()
+
+
 class OnSqlAlchemy(UnitOfWorkContract):
     account_type = StoredAccount
 
-    @pytest.fixture
-    def engine(self) -> sa.Engine:
+    @staticmethod
+    def engine(folder: Path) -> sa.Engine:
         raise NotImplementedError
 
     @pytest.fixture
-    def database(self, engine: sa.Engine) -> Iterator[Database]:
-        _metadata.create_all(engine)
-        yield Database(engine, SqlAlchemyOutboxStore(engine, _outbox_message))
-        _metadata.drop_all(engine)
-        engine.dispose()
+    def database(self, tables: sa.Engine) -> Database:
+        with tables.begin() as connection:
+            for table in _metadata.sorted_tables:
+                connection.execute(sa.delete(table))
+        return Database(tables, SqlAlchemyOutboxStore(tables, _outbox_message))
 
     @pytest.fixture
     def units_of_work(self, database: Database) -> Callable[[], IUnitOfWork]:
@@ -158,20 +170,20 @@ class OnSqlAlchemy(UnitOfWorkContract):
 class TestSqlite(OnSqlAlchemy):
     units_overlap = False
 
-    @pytest.fixture
-    def engine(self, tmp_path: Path) -> sa.Engine:
-        return create_sqlite_engine(tmp_path / "accounts.db")
+    @staticmethod
+    def engine(folder: Path) -> sa.Engine:
+        return create_sqlite_engine(folder / "accounts.db")
 
 
 @pytest.mark.service("postgresql")
 class TestPostgreSql(OnSqlAlchemy):
-    @pytest.fixture
-    def engine(self) -> sa.Engine:
+    @staticmethod
+    def engine(folder: Path) -> sa.Engine:
         return sa.create_engine(servers.postgresql_url())
 
 
 @pytest.mark.service("mariadb")
 class TestMariaDb(OnSqlAlchemy):
-    @pytest.fixture
-    def engine(self) -> sa.Engine:
+    @staticmethod
+    def engine(folder: Path) -> sa.Engine:
         return sa.create_engine(servers.mariadb_url())
