@@ -96,10 +96,10 @@ def _bound(kind: "sa.types.TypeEngine[Any]", value: object, dialect: str = "sqli
         (_CENTS, Decimal("1E+999999"), "has more than 5 digits"),
         (_CENTS, Decimal("1" * 5000), "has more than 5 digits"),
         (ExactDecimalType(20, 0), 10**18, "exceeds SQLite's limit of 18 digits"),
-        (_NOTES, "a text", "a column of Note: 'a text' is of type str, not Note"),
-        (_NOTES, Note(7), "text: 7 is of type int, not str"),  # type: ignore[arg-type]  # the point
-        (_NOTES, Note("\ud800"), "text: .* has half of a surrogate pair"),
-        (_NOTES, Note("", math.inf), "weight: inf is no number"),
+        (_NOTES, "a text", "a column of Note: expected Note, got str 'a text'"),
+        (_NOTES, Note(7), "text: expected str, got int 7"),  # type: ignore[arg-type]  # the point
+        (_NOTES, Note("\ud800"), "text: .* contains a lone surrogate"),
+        (_NOTES, Note("", math.inf), "weight: expected a finite float, got inf"),
     ],
 )
 def test_what_does_not_fit_is_refused(
@@ -232,9 +232,9 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[sa.Engine
         (
             _NOTES,
             """'{"text": 7}'""",
-            "a column of Note: the stored value cannot be decoded: text: 7 is",
+            "a column of Note: the stored value cannot be decoded: text: expected str, got int 7",
         ),
-        (_NOTES, "'[]'", r"the stored value cannot be decoded: \[\] is of type list, not Note"),
+        (_NOTES, "'[]'", r"the stored value cannot be decoded: expected Note, got list \[\]"),
     ],
 )
 def test_what_is_stored_and_does_not_belong_there_is_named(
@@ -420,8 +420,8 @@ class _Everything(enum.Flag):
             lambda: ValueObjectType(ValueCodec(kind=_ByIdentity, to_json=str, from_json=_by_id)),
             "_ByIdentity does not compare by value",
         ),
-        (lambda: _VALUES.codec(_ByIdentity), "_ByIdentity'>: .* is no type that events may hold"),
-        (lambda: _VALUES.codec(tuple[_ByIdentity, ...]), r"\]\[\]: .* is no type that events"),
+        (lambda: _VALUES.codec(_ByIdentity), "_ByIdentity'>: .* is not a supported type"),
+        (lambda: _VALUES.codec(tuple[_ByIdentity, ...]), r"\]\[\]: .* is not a supported type"),
     ],
 )
 def test_a_type_that_cannot_be_is_refused_where_it_is_made(

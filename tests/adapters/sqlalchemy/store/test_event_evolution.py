@@ -203,7 +203,7 @@ def test_a_gap_that_nobody_has_checked_kills_the_event(
 
     OutboxRelay(store=outbox.store(), publisher=events, config=_CONFIG).run_once()
 
-    _check_dead(outbox, bad, f"no upcaster from version {version}")
+    _check_dead(outbox, bad, f"missing upcaster from version {version}")
 
 
 def test_old_code_tries_a_newer_version_again_until_the_attempts_are_used_up(
@@ -219,11 +219,11 @@ def test_old_code_tries_a_newer_version_again_until_the_attempts_are_used_up(
     assert len(old.received) == 9
     entry = row(outbox.store(), newer.message_id)
     assert (entry.status, entry.attempts) == (OutboxStatus.PENDING, 1)
-    assert "in version 3 is not known here" in (entry.last_error or "")
+    assert "version 3 is not registered" in (entry.last_error or "")
     assert entry.due_at > entry.created_at
     for _ in range(_MOST_ATTEMPTS - 1):
         old.send_after_backoff()
-    _check_dead(outbox, newer, "in version 3 is not known here")
+    _check_dead(outbox, newer, "version 3 is not registered")
     assert row(outbox.store(), newer.message_id).attempts == _MOST_ATTEMPTS
 
     new = _deployed(outbox, OrderPaid3, upcasters=[(1, _cents), (2, _with_currency)])
@@ -255,7 +255,7 @@ def test_an_unknown_name_is_tried_again_while_the_others_go_out(outbox: OutboxDa
     for attempts in range(1, _MOST_ATTEMPTS):
         assert row(outbox.store(), unknown.message_id).attempts == attempts
         without_alias.send_after_backoff()
-    _check_dead(outbox, unknown, "'evolution.order.paid' in version 1 is not known here")
+    _check_dead(outbox, unknown, "'evolution.order.paid' version 1 is not registered")
 
     with_alias = _deployed(outbox, OrderSettled)
     outbox.store().replay([unknown.message_id])
@@ -316,7 +316,10 @@ def test_a_field_that_was_added_has_its_default_and_one_that_was_removed_is_pass
 
 @pytest.mark.parametrize(
     ("event_type", "words"),
-    [(Demanding, ("field channel", "is missing")), (Retyped, ("field total", "not int"))],
+    [
+        (Demanding, ("field channel", "is missing")),
+        (Retyped, ("field total", "expected int, got str")),
+    ],
 )
 def test_a_change_without_a_new_version_kills_old_events_and_names_the_field(
     outbox: OutboxDatabase, event_type: type[DomainEvent], words: tuple[str, ...]
