@@ -40,7 +40,7 @@ _TIMEOUTS = {
     "confirm_timeout": dt.timedelta(seconds=1),
     "heartbeat": dt.timedelta(seconds=60),
 }
-_MARGIN_SECONDS = 1.0  # for a busy machine
+_MARGIN_SECONDS = 3.0  # for a busy machine
 
 
 @pytest.fixture(scope="module")

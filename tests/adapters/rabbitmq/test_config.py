@@ -96,7 +96,7 @@ def test_the_url_is_never_shown() -> None:
     ("name", "text", "rule"),
     [
         ("consumer_group", "ware house", "letters, digits"),
-        ("consumer_group", "amq.warehouse", "not 'amq.'"),
+        ("consumer_group", "amq.warehouse", "not start with 'amq.'"),
         ("consumer_group", "w" * 201, "1 to 200"),
         ("durability", "mirrored", "one of quorum, classic"),
         ("topology", "maybe", "declare"),

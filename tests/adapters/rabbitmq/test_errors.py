@@ -84,5 +84,5 @@ def test_a_loss_stays_what_it_is() -> None:
     lost = LinkLostError("silent")
 
     assert link_lost(lost) is lost
-    assert link_lost(OSError()).reason == "the connection is lost: OSError"
+    assert link_lost(OSError()).reason == "the connection was lost: OSError"
     assert link_lost(amqp.ConnectionForced()).reason == "ConnectionForced"

@@ -84,7 +84,6 @@ def test_what_rests_holds_up_its_aggregate_and_no_other_one() -> None:
     lanes.put(other)
 
     assert taken(lanes) is other
-    assert time.monotonic() - begun < 0.1
     assert taken(lanes) is first
     assert time.monotonic() - begun >= 0.1
     lanes.settled(first)

@@ -64,8 +64,8 @@ def test_the_largest_headers_that_are_taken_fill_a_frame() -> None:
         ({"type": "x" * 256}, "type: 256 bytes"),
         ({"headers": {"x" * 256: ""}}, "name of header"),
         ({"headers": {"a": "x" * _FRAME_MAX}}, "fit into a frame"),
-        ({"headers": {"a": "\ud800"}}, "header a: cannot be written in UTF-8"),
-        ({"message_id": "\ud800"}, "message id: cannot be written"),
+        ({"headers": {"a": "\ud800"}}, "header a: cannot be encoded as UTF-8"),
+        ({"message_id": "\ud800"}, "message id: cannot be encoded"),
     ],
 )
 def test_what_does_not_fit_into_amqp_is_refused(changes: dict[str, Any], rule: str) -> None:

@@ -17,6 +17,7 @@ from tests.services.disposable import disposable
 pytestmark = [
     pytest.mark.service("rabbitmq"),
     pytest.mark.skipif(not shutil.which("micromamba"), reason="RabbitMQ 4 needs micromamba"),
+    pytest.mark.slow,
     pytest.mark.timeout(600),
 ]
 

@@ -32,12 +32,12 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def of_broker(folder: Path) -> Certificates:
-    return Certificates.opened(folder, "broker", host="localhost")
+    return Certificates.made(folder, "broker", host="localhost")
 
 
 @pytest.fixture(scope="module")
 def of_client(folder: Path) -> Certificates:
-    return Certificates.opened(folder, "client", host="shop")
+    return Certificates.made(folder, "client", host="shop")
 
 
 @pytest.fixture
