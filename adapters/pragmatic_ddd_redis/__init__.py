@@ -1,4 +1,4 @@
-"""Events over Redis Streams."""
+"""The event manager for Redis Streams, and an inbox cache in Redis."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_redis.config import RedisConfig
@@ -14,6 +14,5 @@ __all__ = [
     "RedisStreamsEventManager",
     "checked_topic",
 ]
-
 
 _moved_modules.register(__name__, {"streams": "topology"})

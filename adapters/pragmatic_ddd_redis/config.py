@@ -16,11 +16,11 @@ from pragmatic_ddd_redis.durability import APPEND_ONLY, PROFILES, Confirmation
 OLDEST: Final = "oldest"
 NEWEST: Final = "newest"
 
-_NOTHING = dt.timedelta()
+_ZERO = dt.timedelta()
 _MILLISECOND = dt.timedelta(milliseconds=1)
-_LONGEST = dt.timedelta(minutes=10)
-_SHORTEST_LEASE = dt.timedelta(seconds=1)
-_SHORTEST_TIMEOUT = dt.timedelta(milliseconds=10)
+_MAX_DURATION = dt.timedelta(minutes=10)
+_MIN_LEASE = dt.timedelta(seconds=1)
+_MIN_TIMEOUT = dt.timedelta(milliseconds=10)
 _GROUP = re.compile(r"[a-zA-Z0-9._-]{1,200}")
 _TLS = "rediss"
 _UNIX = "unix"
@@ -28,17 +28,17 @@ _PORT = 6379
 _SCHEMES = ("redis", _TLS, _UNIX)
 _DATABASE = re.compile(r"/?|/\d{1,5}")
 _URL_RULE = (
-    "redis://host:port/database, rediss://… for TLS, or unix:///path of a socket; without "
-    "options behind a question mark"
+    "expected redis://host:port/database, rediss://… for TLS, or unix:///path/to/socket, without "
+    "a query string"
 )
-# The greeting is bounded, but not what is under way when its time is over; nor a TLS handshake.
+# The deadline does not interrupt a write or a read that is in progress, or a TLS handshake.
 _TIMEOUTS_PER_CALL = 3
 _TIMEOUTS_PER_TLS_CALL = 5
 
 
 def _url(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
     if not isinstance(value, str) or not _is_url(value):
-        raise ValueError(f"'{attribute.name}': {_URL_RULE}")  # what was given may hold a password
+        raise ValueError(f"'{attribute.name}': {_URL_RULE}")  # the value may contain a password
 
 
 def _is_url(text: str) -> bool:
@@ -60,7 +60,8 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
     check_type(attribute.name, value, str)
     if not _GROUP.fullmatch(value):
         raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: 1 to 200 letters, digits, '.', '_' or '-'"
+            f"{attribute.name} = {safe_repr(value)}: must be 1 to 200 letters, digits, "
+            f"'.', '_' or '-'"
         )
 
 
@@ -75,38 +76,37 @@ def _between(kind: type, least: Any, most: Any) -> list[Validator]:  # noqa: ANN
 
 @attrs.frozen(kw_only=True)
 class RedisConfig:
-    """How to reach Redis. Keys are ``redis.url`` and so on.
+    """The settings of ``RedisStreamsEventManager``. Their keys are ``redis.url`` and so on.
 
     Attributes:
-        url: ``redis://host:port/database``, ``rediss://…`` for TLS, ``unix:///path``. User and
-            password may stand in it; it is never shown.
-        username: The account, where it is not in the URL.
-        password: Its secret; never shown.
-        tls_ca_file: Certificates to trust, with TLS; those of the system, where ``None``.
-        tls_certificate_file: Own certificate, where the server asks for one.
-        tls_key_file: Its key.
-        consumer_group: The processes that share events among them; one for each service. Needed
-            where there are subscribers. Dead letters go to the stream ``<group>-dead-letter``.
-        new_group_starts_at: ``oldest``: a group that is new gets all that its streams hold;
-            ``newest``: what is added after it was made.
-        partitions: How many streams each topic has. So many members of a group can work at
-            once. All publishers and consumers of a topic have the same number.
-        send_timeout: Longest wait for the answers to what is sent.
-        durability: What a receipt is worth: ``memory``, ``append-only`` or ``synced``.
-        replicas: How many replicas must have an event, too, before there is a receipt.
-        max_length: About how many entries a stream keeps: older ones are deleted, **also those
-            that a group has not read yet**. ``None``: all.
-        largest_body_bytes: A larger event is refused.
-        max_attempts: How often an event is tried before it becomes a dead letter.
-        retry_backoff_base: Wait after the first failed try; doubles with each further one.
-        retry_backoff_cap: Longest wait between two tries. Until an event is settled it blocks
-            its stream: that is what keeps the order.
-        delay: After which subscribers with ``DELAYED`` delivery are called; zero: like others.
-        lease: After which the streams of a member that has died go to others.
-        read_count: Most entries that are read at once.
-        sends_side_by_side: How many events are worth sending at once, one by one.
-        shutdown_timeout: How long to wait for handlers at work.
-        check_at_start: Whether the start fails unless the server answers.
+        url: ``redis://host:port/database``, ``rediss://…`` for TLS, or ``unix:///path``. It may
+            include credentials, and is omitted from ``repr`` and errors.
+        username: The user name, if it is not in the URL.
+        password: The password, if it is not in the URL. Omitted from ``repr`` and errors.
+        tls_ca_file: The trusted certificates. ``None`` uses the system's.
+        tls_certificate_file: The client certificate, if the server requires one.
+        tls_key_file: Its private key.
+        consumer_group: The name shared by a service's processes. Required if there are
+            subscribers. Dead letters go to the stream ``<group>-dead-letter``.
+        new_group_starts_at: ``oldest`` gives a new group all existing entries. ``newest`` gives
+            it only those added after its creation.
+        partitions: The number of streams per topic, which limits consumer concurrency. All
+            publishers and consumers of a topic must use the same value.
+        send_timeout: The time allowed for the replies to one pipeline.
+        durability: What a receipt guarantees: ``memory``, ``append-only`` or ``synced``.
+        replicas: The number of replicas that must also acknowledge each event.
+        max_length: The approximate number of entries that a stream keeps. Older ones are deleted,
+            **even if a group has not read them**. ``None`` keeps all.
+        largest_body_bytes: Larger events are rejected.
+        max_attempts: The number of attempts after which an event is dead-lettered.
+        retry_backoff_base: The backoff before the second attempt. It doubles after each failure.
+        retry_backoff_cap: The maximum backoff. To preserve order, the whole stream waits.
+        delay: The delay for subscribers with ``DELAYED`` delivery. Zero calls them immediately.
+        lease: The time after which other consumers take over a crashed consumer's streams.
+        read_count: The maximum number of entries per read.
+        sends_side_by_side: The number of concurrent publish calls.
+        shutdown_timeout: How long ``shutdown`` waits for running handlers.
+        check_at_start: Whether ``start`` fails if the server is unreachable.
     """
 
     url: str = attrs.field(validator=_url, repr=False)
@@ -124,7 +124,7 @@ class RedisConfig:
     partitions: int = attrs.field(default=1, validator=_between(int, 1, 256))
     send_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=3),
-        validator=_between(dt.timedelta, _SHORTEST_TIMEOUT, _LONGEST),
+        validator=_between(dt.timedelta, _MIN_TIMEOUT, _MAX_DURATION),
     )
     durability: str = attrs.field(default=APPEND_ONLY, validator=validators.in_(PROFILES))
     replicas: int = attrs.field(default=0, validator=_between(int, 0, 100))
@@ -136,42 +136,46 @@ class RedisConfig:
     )
     max_attempts: int = attrs.field(default=16, validator=_between(int, 1, 1000))
     retry_backoff_base: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=1), validator=_between(dt.timedelta, _MILLISECOND, _LONGEST)
+        default=dt.timedelta(seconds=1),
+        validator=_between(dt.timedelta, _MILLISECOND, _MAX_DURATION),
     )
     retry_backoff_cap: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=30), validator=_between(dt.timedelta, _MILLISECOND, _LONGEST)
+        default=dt.timedelta(seconds=30),
+        validator=_between(dt.timedelta, _MILLISECOND, _MAX_DURATION),
     )
     delay: dt.timedelta = attrs.field(
-        default=_NOTHING, validator=_between(dt.timedelta, _NOTHING, dt.timedelta(days=30))
+        default=_ZERO, validator=_between(dt.timedelta, _ZERO, dt.timedelta(days=30))
     )
     lease: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=10),
-        validator=_between(dt.timedelta, _SHORTEST_LEASE, _LONGEST),
+        validator=_between(dt.timedelta, _MIN_LEASE, _MAX_DURATION),
     )
     read_count: int = attrs.field(default=100, validator=_between(int, 1, 10_000))
     sends_side_by_side: int = attrs.field(default=8, validator=_between(int, 1, 64))
     shutdown_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=10), validator=_between(dt.timedelta, _NOTHING, _LONGEST)
+        default=dt.timedelta(seconds=10), validator=_between(dt.timedelta, _ZERO, _MAX_DURATION)
     )
     check_at_start: bool = attrs.field(default=False, validator=of_type(bool))
 
     def __attrs_post_init__(self) -> None:
         if self.password and self._parts.password:
-            raise ValueError("password: in the URL or here, not both")
+            raise ValueError("password: set it either in the URL or as a setting, not both")
         if self.username and self._parts.username:
-            raise ValueError("username: in the URL or here, not both")
+            raise ValueError("username: set it either in the URL or as a setting, not both")
         tls = (self.tls_ca_file, self.tls_certificate_file, self.tls_key_file)
         if self.scheme != _TLS and any(tls):
-            raise ValueError("tls_ca_file, tls_certificate_file, tls_key_file: with rediss:// only")
+            raise ValueError(
+                "tls_ca_file, tls_certificate_file and tls_key_file need a rediss:// URL"
+            )
         if (self.tls_certificate_file is None) is not (self.tls_key_file is None):
-            raise ValueError("tls_certificate_file and tls_key_file: both, or neither")
+            raise ValueError("tls_certificate_file and tls_key_file must be set together")
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:
         """Read the keys ``redis.*``.
 
         Raises:
-            ConfigurationError: A setting is wrong; names key, value and rule.
+            ConfigurationError: A setting is missing or invalid.
         """
         return bind(cls, source, prefix="redis")
 
@@ -182,7 +186,7 @@ class RedisConfig:
 
     @property
     def address(self) -> str:
-        """Where the server is, without user and password: for messages."""
+        """The server's address without credentials, for logs and errors."""
         parts = self._parts
         if parts.scheme == _UNIX:
             return parts.path
@@ -190,19 +194,19 @@ class RedisConfig:
 
     @property
     def longest_call(self) -> dt.timedelta:
-        """Upper bound of one call to the server."""
+        """The maximum duration of one call to the server."""
         timeouts = _TIMEOUTS_PER_TLS_CALL if self.scheme == _TLS else _TIMEOUTS_PER_CALL
         return self.send_timeout * timeouts
 
     @property
     def confirmation(self) -> Confirmation:
-        """What a receipt is worth, and how that is asked for."""
+        """How writes are confirmed under the configured durability."""
         return Confirmation(
             profile=self.durability, replicas=self.replicas, within=self.send_timeout
         )
 
     def connection_options(self) -> dict[str, object]:
-        """Return where the server is and who asks, as redis-py calls it; holds the password."""
+        """Return the connection arguments for redis-py, including the password."""
         parts = self._parts
         options: dict[str, object] = {
             "username": self.username or _decoded(parts.username),
@@ -218,7 +222,7 @@ class RedisConfig:
         if parts.scheme == _TLS:
             options |= {
                 "ssl_cert_reqs": "required",
-                "ssl_check_hostname": True,  # before redis-py 6 it does not by itself
+                "ssl_check_hostname": True,  # not the default before redis-py 6
                 "ssl_ca_certs": self.tls_ca_file,
                 "ssl_certfile": self.tls_certificate_file,
                 "ssl_keyfile": self.tls_key_file,

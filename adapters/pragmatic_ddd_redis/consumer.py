@@ -1,29 +1,11 @@
-"""One member of a consumer group: a worker for each stream of its topics, and its membership.
+"""Consumes a group's streams, with one worker thread per stream.
 
-Working on one stream for a consumer group: in a thread, in order, as long as the lease is held.
+A worker acquires the stream's lease, takes over its pending entries, and then reads, handles and
+acknowledges entries in order. A failed entry is retried in place and finally dead-lettered. After
+a connection or server error, which uses no attempt, the worker re-reads its pending entries.
 
-wait ──lease──▶ take over ──▶ read ──▶ handle ──▶ acknowledge ──▶ read …
-▲                             ▲          │ failed: again after a pause, in place; at last
-│                             │          ▼ a dead letter
-│                             └── trouble with Redis: what is not acknowledged, again
-└── lease lost, or the stream is another member's by now
-
-One try of an entry: subscribers are called, and a failure is counted.
-
-    tried ──▶ handled, or of no interest here
-          ──▶ failed: a try is counted; the last one is final
-          ──▶ trouble with Redis: raised, nothing is counted
-
-In trouble with Redis no event is at fault, so that it must not cost one a try.
-
-Who belongs to a consumer group, and which of them works on which stream.
-
-Every member says now and then that it is there, and is told who else is. Each counts for itself:
-
-    members a, b, c, in the order of their names;  stream 0 ──▶ a   1 ──▶ b   2 ──▶ c   3 ──▶ a
-
-Members may count differently for a moment. Then a stream is nobody's for that moment: a lease, and
-not this count, says who may work on it.
+Consumers announce themselves with heartbeats, and each assigns the streams round-robin over the
+sorted consumer names. They may disagree briefly; the lease alone decides who may read a stream.
 """
 
 import datetime as dt
@@ -45,22 +27,30 @@ from pragmatic_ddd.application.events import (
     report_dead_letter,
     report_failed_try,
 )
-from pragmatic_ddd_redis.client import JOIN, Command, RedisConnections
+from pragmatic_ddd_redis.client import Command, RedisConnections
 from pragmatic_ddd_redis.dead_letters import DeadLetters
 from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
-from pragmatic_ddd_redis.errors import NoAnswerError, NotSentError, RefusedCommandError, said
+from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError, describe
 from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.reader import Abandoned, StreamLease, StreamReader
-from pragmatic_ddd_redis.topology import OWN_KEYS
+from pragmatic_ddd_redis.scripts import JOIN
+from pragmatic_ddd_redis.topology import KEY_PREFIX
 
 _logger = logging.getLogger(__name__)
 
-TROUBLES = (NotSentError, NoAnswerError, RefusedCommandError)
-"""What is wrong with Redis, and with no entry."""
+_SERVER_ERRORS = (NotSentError, NoReplyError, CommandError)
+"""Errors that are caused by Redis, not by an entry."""
+
+_MAX_WAIT = dt.timedelta(milliseconds=500)
+_ERROR_BACKOFF_SECONDS = 0.2
+
+_BEATS_PER_LEASE = 4
+_MAX_INTERVAL_SECONDS = 1.0
+_JOIN_SECONDS = 5.0
 
 
 class AbandonedEntryError(Exception):
-    """An entry was in hand each time when a member ended: it may be what ends them."""
+    """Several consumers stopped while handling this entry, so it may be crashing them."""
 
 
 @attrs.frozen(kw_only=True)
@@ -87,7 +77,7 @@ class EntryTrials:
             abandoned: What this member has found in hand of its predecessor.
 
         Raises:
-            Exception: One of ``TROUBLES``: the entry must come again.
+            Exception: One of ``_SERVER_ERRORS``: the entry must come again.
         """
         if entry.fields is None:
             _logger.error("%s was deleted before group %s has handled it", entry, self.group)
@@ -102,7 +92,7 @@ class EntryTrials:
                 final=bool(deaths) or self.redeliveries.is_last_try(key),
                 where=str(entry),
             )
-        except TROUBLES:
+        except _SERVER_ERRORS:
             raise
         except BaseException as error:  # noqa: BLE001  # a handler cannot end the thread
             failure = self.redeliveries.failed(key, error, is_final=bool(deaths) or is_final(error))
@@ -130,12 +120,8 @@ class EntryTrials:
 
 
 def key_of(entry: StreamEntry) -> str:
-    """Return what an entry's tries are counted by."""
+    """Return the id under which an entry's attempts are counted."""
     return f"{entry.stream}/{entry.id.decode()}"
-
-
-_LONGEST_WAIT = dt.timedelta(milliseconds=500)
-_PAUSE_AFTER_TROUBLE_SECONDS = 0.2
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -145,8 +131,8 @@ class StreamWorker:
     Attributes:
         reader: Reads the stream.
         lease: The right to work on it.
-        is_wanted: Whether this member is to work on it; asked again and again.
-        seconds_between_tries: Pause before the lease is asked for again.
+        is_assigned: Whether this member is to work on it; asked again and again.
+        acquire_interval_seconds: Pause before the lease is asked for again.
         trials: Has an entry handled, once.
         redeliveries: When an entry is tried again, and when it is given up.
         dead_letters: Where it goes then.
@@ -155,8 +141,8 @@ class StreamWorker:
 
     reader: StreamReader
     lease: StreamLease
-    is_wanted: Callable[[], bool]
-    seconds_between_tries: float
+    is_assigned: Callable[[], bool]
+    acquire_interval_seconds: float
     trials: EntryTrials
     redeliveries: Redeliveries
     dead_letters: DeadLetters
@@ -164,7 +150,7 @@ class StreamWorker:
     _has_taken_over: bool = attrs.field(default=False, init=False)  # since it has the lease
     _abandoned: Abandoned | None = attrs.field(default=None, init=False)
     _handled: set[bytes] = attrs.field(factory=set, init=False)  # and not acknowledged
-    _is_in_trouble: bool = attrs.field(default=False, init=False)
+    _is_failing: bool = attrs.field(default=False, init=False)
     _stopping: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
     _thread: threading.Thread | None = attrs.field(default=None, init=False, repr=False)
 
@@ -179,18 +165,18 @@ class StreamWorker:
         return self.reader.group
 
     def start(self) -> None:
-        """Begin to work in a thread."""
+        """Start the worker thread."""
         self._thread = threading.Thread(
             target=self._work, name=f"redis-stream-{self.stream}", daemon=True
         )
         self._thread.start()
 
     def stop(self) -> None:
-        """Take nothing new in hand, from now on."""
+        """Stop after the current entry."""
         self._stopping.set()
 
     def has_ended(self, within_seconds: float) -> bool:
-        """Wait for the handler at work; say whether it has returned."""
+        """Wait for the worker thread, and return whether it has ended."""
         if self._thread is None:
             return True
         self._thread.join(max(0.0, within_seconds))
@@ -199,51 +185,51 @@ class StreamWorker:
     def _work(self) -> None:
         while not self._stopping.is_set():
             try:
-                self._take_a_step()
-                self._note_recovery()
-            except TROUBLES as error:
-                self._note_trouble(error)
+                self._step()
+                self._record_recovery()
+            except _SERVER_ERRORS as error:
+                self._record_error(error)
             except Exception:
-                _logger.exception("group %s failed on %s; it goes on", self.group, self.stream)
-                self.reader.begin_anew()
+                _logger.exception("group %s failed on %s; retrying", self.group, self.stream)
+                self.reader.rewind()
         self._release()
 
-    def _take_a_step(self) -> None:
+    def _step(self) -> None:
         if not self.lease.is_held:
             self._acquire()
             return
-        if not self.is_wanted():
+        if not self.is_assigned():
             self._release()
             return
         if not self._has_taken_over:
             self._take_over()
-        until_due = None if self.delayed is None else self.delayed.bring(self.stream)
+        until_due = None if self.delayed is None else self.delayed.move_due(self.stream)
         entries = self.reader.read()
         if entries:
             self._handle_all(entries)
         elif entries is not None:
-            self.reader.wait(_LONGEST_WAIT if until_due is None else min(_LONGEST_WAIT, until_due))
+            self.reader.wait(_MAX_WAIT if until_due is None else min(_MAX_WAIT, until_due))
 
     def _acquire(self) -> None:
-        if not self.is_wanted() or not self.lease.acquire():
-            self._stopping.wait(self.seconds_between_tries)
+        if not self.is_assigned() or not self.lease.acquire():
+            self._stopping.wait(self.acquire_interval_seconds)
             return
         self._has_taken_over = False
 
     def _take_over(self) -> None:
         self._abandoned = self.reader.take_over()
         self._has_taken_over = True
-        _logger.info("group %s: this member works on %s", self.group, self.stream)
+        _logger.info("group %s: this consumer now owns stream %s", self.group, self.stream)
 
     def _handle_all(self, entries: list[StreamEntry]) -> None:
-        """Handle entries in order; where it has to stop, the rest is read again."""
+        """Handle entries in order. If the worker must stop, the rest are read again later."""
         for entry in entries:
-            if not self._may_go_on() or not self._is_settled(entry):
-                self.reader.begin_anew()
+            if not self._may_continue() or not self._is_settled(entry):
+                self.reader.rewind()
                 return
 
-    def _may_go_on(self) -> bool:
-        return self.lease.is_held and not self._stopping.is_set() and self.is_wanted()
+    def _may_continue(self) -> bool:
+        return self.lease.is_held and not self._stopping.is_set() and self.is_assigned()
 
     def _is_settled(self, entry: StreamEntry) -> bool:
         """Handle an entry until it is done with; say whether it is, and the next one may come."""
@@ -255,7 +241,7 @@ class StreamWorker:
             elif failure.is_final and self._is_buried(entry, failure):
                 self.redeliveries.settled(key)
                 return True
-            elif not self._may_go_on_after(failure):
+            elif not self._wait_for_retry(failure):
                 return False
         self.reader.acknowledge(entry)
         self._handled.discard(entry.id)
@@ -265,8 +251,8 @@ class StreamWorker:
     def _is_buried(self, entry: StreamEntry, failure: Failure) -> bool:
         """Make a dead letter of an entry that is given up; say whether it is done."""
         try:
-            is_done = self.dead_letters.bury(entry, failure, self.lease)
-        except RefusedCommandError:
+            is_done = self.dead_letters.send(entry, failure, self.lease)
+        except CommandError:
             self.redeliveries.postpone(failure)
             _logger.exception(
                 "%s failed for good and could not be made a dead letter; it blocks its stream, "
@@ -275,52 +261,49 @@ class StreamWorker:
             )
             return False
         if not is_done:
-            self.lease.give_up()
+            self.lease.mark_lost()
             return False
         report_dead_letter(_logger, entry, failure)
         return True
 
-    def _may_go_on_after(self, failure: Failure) -> bool:
-        """Wait for the end of a pause; say whether work may go on then."""
-        if self._may_go_on():
+    def _wait_for_retry(self, failure: Failure) -> bool:
+        """Wait for the backoff, and return whether the worker may continue."""
+        if self._may_continue():
             self._stopping.wait(max(0.0, failure.not_before - time.monotonic()))
-        return self._may_go_on()
+        return self._may_continue()
 
     def _release(self) -> None:
         try:
             self.lease.release()
-        except (NotSentError, NoAnswerError) as error:
-            _logger.info("%s is free when the lease of this member ends: %s", self.stream, error)
+        except (NotSentError, NoReplyError) as error:
+            _logger.info(
+                "could not release the lease on %s; it will expire: %s", self.stream, error
+            )
 
-    def _note_trouble(self, error: Exception) -> None:
-        """Log the beginning of a trouble, not each moment of it; then wait a little."""
-        self.reader.begin_anew()
-        if not self._is_in_trouble:
-            self._is_in_trouble = True
-            _logger.warning("group %s cannot read %s now: %s", self.group, self.stream, error)
-        self._stopping.wait(_PAUSE_AFTER_TROUBLE_SECONDS)
+    def _record_error(self, error: Exception) -> None:
+        """Log the first error of an outage, then back off."""
+        self.reader.rewind()
+        if not self._is_failing:
+            self._is_failing = True
+            _logger.warning("group %s cannot read %s; retrying: %s", self.group, self.stream, error)
+        self._stopping.wait(_ERROR_BACKOFF_SECONDS)
 
-    def _note_recovery(self) -> None:
-        if self._is_in_trouble:
-            self._is_in_trouble = False
-            _logger.info("group %s reads %s again", self.group, self.stream)
-
-
-_BEATS_PER_LEASE = 4
-_LONGEST_INTERVAL_SECONDS = 1.0
-_SECONDS_TO_END = 5.0
+    def _record_recovery(self) -> None:
+        if self._is_failing:
+            self._is_failing = False
+            _logger.info("group %s has resumed reading %s", self.group, self.stream)
 
 
 @attrs.define(eq=False, kw_only=True)
 class GroupMembership:
-    """One member of a group: a thread that says that it is there, and renews its leases.
+    """Sends this consumer's heartbeats and renews its leases in a background thread.
 
     Attributes:
-        connections: The server.
+        connections: The connection pool.
         group: The consumer group.
-        topics: What it consumes.
-        leases: What is to be renewed, where it is held.
-        duration: After which a member that says nothing is taken to be gone.
+        topics: The consumed topics.
+        leases: The leases to renew while they are held.
+        duration: The time after which a consumer without heartbeats leaves the group.
     """
 
     connections: RedisConnections
@@ -332,52 +315,54 @@ class GroupMembership:
     _members: Mapping[str, Sequence[bytes]] = attrs.field(factory=dict, init=False)
     _leaving: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
     _thread: threading.Thread | None = attrs.field(default=None, init=False, repr=False)
-    _is_in_trouble: bool = attrs.field(default=False, init=False)
+    _is_failing: bool = attrs.field(default=False, init=False)
 
     @property
     def interval_seconds(self) -> float:
-        """How often it says so, in seconds."""
-        return min(self.duration.total_seconds() / _BEATS_PER_LEASE, _LONGEST_INTERVAL_SECONDS)
+        """The heartbeat interval."""
+        return min(self.duration.total_seconds() / _BEATS_PER_LEASE, _MAX_INTERVAL_SECONDS)
 
     def start(self) -> None:
-        """Join, and stay until ``leave``."""
-        self._say_that_it_is_there()
+        """Join the group."""
+        self._heartbeat()
         self._thread = threading.Thread(
-            target=self._stay, name=f"redis-membership-{self.group}", daemon=True
+            target=self._run, name=f"redis-membership-{self.group}", daemon=True
         )
         self._thread.start()
 
     def leave(self) -> None:
-        """Let the others have the streams; leases that are still held expire by themselves."""
+        """Leave the group. Leases that are still held are left to expire."""
         self._leaving.set()
         if self._thread is not None:
-            self._thread.join(_SECONDS_TO_END)
+            self._thread.join(_JOIN_SECONDS)
         commands: list[Command] = [("ZREM", self._key(topic), self._name) for topic in self.topics]
         try:
             self.connections.exchange(commands)
-        except (NotSentError, NoAnswerError) as error:
-            _logger.info("a member of %s left without a word to the server: %s", self.group, error)
+        except (NotSentError, NoReplyError) as error:
+            _logger.info(
+                "could not leave group %s; the membership will expire: %s", self.group, error
+            )
 
     def has(self, topic: str, partition: int) -> bool:
-        """Say whether a stream is this member's to work on, as far as it knows."""
+        """Return whether the stream is assigned to this consumer, as of the last heartbeat."""
         members = self._members.get(topic, ())
         if self._name not in members:
             return False
-        # Topics begin with different members, so that the first one does not get all of them.
-        place = (zlib.crc32(topic.encode()) + partition) % len(members)
-        return members[place] == self._name
+        # The offset by topic keeps one consumer from getting every topic's first stream.
+        index = (zlib.crc32(topic.encode()) + partition) % len(members)
+        return members[index] == self._name
 
-    def _stay(self) -> None:
+    def _run(self) -> None:
         while not self._leaving.wait(self.interval_seconds):
-            self._say_that_it_is_there()
+            self._heartbeat()
 
-    def _say_that_it_is_there(self) -> None:
+    def _heartbeat(self) -> None:
         try:
-            self._beat()
+            self._send_heartbeat()
         except Exception:
-            _logger.exception("a member of %s could not say that it is there", self.group)
+            _logger.exception("group %s: the heartbeat failed", self.group)
 
-    def _beat(self) -> None:
+    def _send_heartbeat(self) -> None:
         milliseconds = int(self.duration.total_seconds() * 1000)
         joining: list[Command] = [
             ("EVAL", JOIN, 1, self._key(topic), self._name, milliseconds) for topic in self.topics
@@ -385,81 +370,73 @@ class GroupMembership:
         renewals = [(lease, lease.renewal()) for lease in self.leases]
         held = [(lease, renewal) for lease, renewal in renewals if renewal is not None]
         try:
-            answers = self.connections.exchange(
+            replies = self.connections.exchange(
                 [*[renewal.command for _, renewal in held], *joining]
             )
-        except (NotSentError, NoAnswerError) as error:
-            self._note_trouble(str(error))
+        except (NotSentError, NoReplyError) as error:
+            self._record_error(str(error))
             return
-        for (lease, renewal), answer in zip(held, answers, strict=False):
-            lease.renewed(renewal, answer)
-        self._note_members(answers[len(held) :])
+        for (lease, renewal), reply in zip(held, replies, strict=False):
+            lease.renewed(renewal, reply)
+        self._update_members(replies[len(held) :])
 
-    def _note_members(self, answers: Sequence[object]) -> None:
+    def _update_members(self, replies: Sequence[object]) -> None:
         members: dict[str, Sequence[bytes]] = {}
-        for topic, answer in zip(self.topics, answers, strict=True):
-            if isinstance(answer, Exception):
-                self._note_trouble(said(answer))
+        for topic, reply in zip(self.topics, replies, strict=True):
+            if isinstance(reply, Exception):
+                self._record_error(describe(reply))
                 return
-            members[topic] = sorted(answer) if isinstance(answer, list) else ()
+            members[topic] = sorted(reply) if isinstance(reply, list) else ()
         self._members = members
-        if self._is_in_trouble:
-            self._is_in_trouble = False
-            _logger.info("a member of %s is heard again", self.group)
+        if self._is_failing:
+            self._is_failing = False
+            _logger.info("group %s: heartbeats have resumed", self.group)
 
-    def _note_trouble(self, reason: str) -> None:
-        """Log the beginning of a trouble, not each moment of it."""
-        if not self._is_in_trouble:
-            self._is_in_trouble = True
+    def _record_error(self, reason: str) -> None:
+        """Log the first error of an outage."""
+        if not self._is_failing:
+            self._is_failing = True
             _logger.warning(
-                "a member of %s cannot say that it is there; unless that ends within %s, others "
-                "take over its streams: %s",
+                "group %s: the heartbeat failed; unless it recovers within %s, other consumers "
+                "take over this consumer's streams: %s",
                 self.group,
                 self.duration,
                 reason,
             )
 
     def _key(self, topic: str) -> str:
-        return f"{OWN_KEYS}{self.group}:members:{topic}"
+        return f"{KEY_PREFIX}{self.group}:members:{topic}"
 
 
 @attrs.define(eq=False, kw_only=True)
 class GroupConsumer:
-    """Consumes for a group, beside other members of it.
-
-    Attributes:
-        membership: Says that it is there, and renews the leases of the workers.
-        workers: One for each stream; most of the time only some of them have work.
-    """
+    """One consumer of a group, with a worker for each stream that it could be assigned."""
 
     membership: GroupMembership
     workers: Sequence[StreamWorker]
 
     def start(self) -> None:
-        """Begin to consume what this member gets its share of."""
+        """Join the group and start the workers."""
         self.membership.start()
         for worker in self.workers:
             worker.start()
 
     def close(self, *, within: dt.timedelta) -> bool:
-        """Take nothing new in hand, wait for the handlers at work, leave the group.
-
-        Args:
-            within: How long to wait for the handlers.
+        """Stop consuming, wait up to ``within`` for running handlers, and leave the group.
 
         Returns:
-            Whether all of them have returned. What the others have in hand comes again, once
-            their leases have run out.
+            Whether all handlers finished. Unfinished entries are redelivered when their stream's
+            lease expires.
         """
         for worker in self.workers:
             worker.stop()
         until = time.monotonic() + within.total_seconds()
-        at_work = [each for each in self.workers if not each.has_ended(until - time.monotonic())]
+        running = [each for each in self.workers if not each.has_ended(until - time.monotonic())]
         self.membership.leave()
-        for worker in at_work:
+        for worker in running:
             _logger.error(
-                "group %s: a handler is still at work on %s; its event will come again",
+                "group %s: a handler is still running on %s; its event will be redelivered",
                 worker.group,
                 worker.stream,
             )
-        return not at_work
+        return not running

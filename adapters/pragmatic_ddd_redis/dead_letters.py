@@ -1,8 +1,7 @@
-"""Where entries go that no subscriber could take: a stream of the consumer group's own.
+"""Writes a consumer group's dead letters to the stream ``<group>-dead-letter``.
 
-<consumer group>-dead-letter    the fields of the entry as they were, and what happened
-
-A dead letter is an ordinary entry: read it with any client, and add it to its topic again.
+A dead letter has the original fields, plus ``dead_letter_*`` fields. To redrive it, read it with
+any client and add it to its topic again.
 """
 
 import datetime as dt
@@ -13,11 +12,12 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd_redis.client import BURY, Command, RedisConnections, checked
+from pragmatic_ddd_redis.client import Command, RedisConnections, checked
 from pragmatic_ddd_redis.durability import Confirmation
-from pragmatic_ddd_redis.errors import NoAnswerError
+from pragmatic_ddd_redis.errors import NoReplyError
 from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.reader import StreamLease
+from pragmatic_ddd_redis.scripts import DEAD_LETTER
 
 SUFFIX: Final = "-dead-letter"
 
@@ -27,20 +27,14 @@ ATTEMPTS: Final = b"dead_letter_attempts"
 ERROR: Final = b"dead_letter_error"
 DIED_AT: Final = b"dead_letter_at"
 
-_MOST_SCRIPT_ARGUMENTS = 7000  # Lua's unpack fails near 8000
+_MAX_SCRIPT_ARGUMENTS = 7000  # Lua's unpack fails near 8000
 _LONGEST_ERROR = 2000
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
 
 
 @attrs.frozen(kw_only=True)
 class DeadLetters:
-    """Keeps what a consumer group has given up.
-
-    Attributes:
-        connections: The server.
-        confirmation: What it takes for a letter to be safe.
-        group: The consumer group.
-    """
+    """Writes dead letters with the configured durability."""
 
     connections: RedisConnections
     confirmation: Confirmation
@@ -48,28 +42,30 @@ class DeadLetters:
 
     @property
     def stream(self) -> str:
-        """Where they go."""
+        """The key of the dead-letter stream."""
         return self.group + SUFFIX
 
-    def bury(self, entry: StreamEntry, failure: Failure, lease: StreamLease) -> bool:
-        """Add a dead letter and acknowledge the entry, in one step, as long as the lease is held.
+    def send(self, entry: StreamEntry, failure: Failure, lease: StreamLease) -> bool:
+        """Atomically add a dead letter and acknowledge the entry, if the lease is held.
 
         An entry with too many fields for a script takes two steps, so its letter may be duplicated.
 
         Returns:
-            Whether the lease was held; if not, nothing was done.
+            Whether the lease was held. If not, nothing was done.
 
         Raises:
             NotSentError: Nothing was done.
-            NoAnswerError: Unknown whether it was done; doing it again adds no second letter.
-            RefusedCommandError: The server refuses; nothing was done.
+            NoReplyError: The outcome is unknown. A retry adds no second dead letter.
+            CommandError: The server rejected the command. Nothing was done.
         """
         fields = _fields(entry, failure)
-        if len(fields) <= _MOST_SCRIPT_ARGUMENTS:
+        if len(fields) <= _MAX_SCRIPT_ARGUMENTS:
             keys = (lease.key, entry.stream, self.stream)
-            return self._add(["EVAL", BURY, 3, *keys, lease.token, self.group, entry.id, *fields])
+            return self._add(
+                ["EVAL", DEAD_LETTER, 3, *keys, lease.token, self.group, entry.id, *fields]
+            )
         self._add(["XADD", self.stream, "*", *fields])
-        self.connections.ask("XACK", entry.stream, self.group, entry.id)
+        self.connections.execute("XACK", entry.stream, self.group, entry.id)
         return True
 
     def _add(self, command: Command) -> bool:
@@ -77,11 +73,11 @@ class DeadLetters:
         confirmation = self.confirmation.command
         if confirmation is not None:
             commands.append(confirmation)
-        answers = self.connections.exchange(commands)
-        letter = checked(answers[0])
-        shortfall = None if confirmation is None else self.confirmation.shortfall(answers[1])
+        replies = self.connections.exchange(commands)
+        letter = checked(replies[0])
+        shortfall = None if confirmation is None else self.confirmation.shortfall(replies[1])
         if letter is not None and shortfall is not None:
-            raise NoAnswerError(shortfall, answers)
+            raise NoReplyError(shortfall, replies)
         return letter is not None
 
 

@@ -1,13 +1,15 @@
-"""What a confirmation of Redis is worth, chosen by name, and how it is asked for.
+"""The durability profiles: how a write is confirmed, and which server settings that requires.
 
-memory        XADD was answered                                       the server asks for no disk
-append-only   XADD was answered by a server with an append-only file  the default
-synced        ... and WAITAOF: the file is on the server's disk       Redis 7.2, Valkey 7.2
-replicas = n  ... and so many replicas have it, too                   WAIT, or WAITAOF
+::
 
-Redis answers before its disk has anything. With ``appendfsync everysec``, its default, it writes
-the file at once and has the disk take it within a second or so; while the disk is slower than that
-Redis keeps up to two seconds in its own memory. With ``always`` it answers after the disk.
+    memory        XADD succeeded
+    append-only   XADD succeeded on a server with an append-only file (the default)
+    synced        ... and WAITAOF confirmed the fsync (Redis or Valkey 7.2)
+    replicas = n  ... and WAIT or WAITAOF confirmed n replicas
+
+With ``appendfsync everysec``, the default, Redis replies before the fsync, which follows within
+about a second. On a slow disk it buffers up to two seconds of writes in memory. With ``always`` it
+replies after the fsync.
 """
 
 import datetime as dt
@@ -19,7 +21,7 @@ import attrs
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.events import Durability
 from pragmatic_ddd_redis.client import Command, Exchange, checked
-from pragmatic_ddd_redis.errors import RefusedCommandError
+from pragmatic_ddd_redis.errors import CommandError
 
 MEMORY: Final = "memory"
 APPEND_ONLY: Final = "append-only"
@@ -31,13 +33,13 @@ _APPENDS = re.compile(rb"^aof_enabled:1\r?$", re.MULTILINE)
 _EVICTS = re.compile(rb"^maxmemory_policy:(allkeys-\w+)\r?$", re.MULTILINE)
 _UNLIMITED = re.compile(rb"^maxmemory:0\r?$", re.MULTILINE)
 _IN_CLUSTER = re.compile(rb"^cluster_enabled:1\r?$", re.MULTILINE)
-_OF_THE_WAIT = 0.8  # the rest of the time is for the way to the server and back
+_WAIT_FRACTION = 0.8  # leaves time for the network round trip
 
 _MEANINGS = {
-    MEMORY: "the server has the event in its memory; what it keeps on disk is its own affair",
+    MEMORY: "the server has the event in memory; persistence is not checked",
     APPEND_ONLY: (
         "a server that keeps an append-only file has the event; with appendfsync everysec a crash "
-        "or a loss of power may cost what the last two seconds brought"
+        "or power failure may lose the last two seconds of events"
     ),
     SYNCED: "the event is in the append-only file on the server's disk",
 }
@@ -45,12 +47,12 @@ _MEANINGS = {
 
 @attrs.frozen(kw_only=True)
 class Confirmation:
-    """Asks for what a profile says, behind the commands that it is about.
+    """Builds and checks the command that confirms the preceding writes of a pipeline.
 
     Attributes:
         profile: One of ``PROFILES``.
-        replicas: How many replicas must have it, too.
-        within: How long the server may wait for that.
+        replicas: The number of replicas that must acknowledge the writes.
+        within: The timeout.
     """
 
     profile: str
@@ -59,7 +61,7 @@ class Confirmation:
 
     @property
     def durability(self) -> Durability:
-        """What a confirmed event survives, at the least."""
+        """The minimum durability of a confirmed event."""
         meaning = _MEANINGS[self.profile]
         if self.replicas:
             also = "on disk, too" if self.profile == SYNCED else "in their memory"
@@ -74,58 +76,54 @@ class Confirmation:
 
     @property
     def command(self) -> Command | None:
-        """What to send behind the commands; ``None``: their answers are enough."""
-        milliseconds = max(1, int(self.within.total_seconds() * 1000 * _OF_THE_WAIT))
+        """The command to append, or ``None`` if the replies to the writes are sufficient."""
+        milliseconds = max(1, int(self.within.total_seconds() * 1000 * _WAIT_FRACTION))
         if self.profile == SYNCED:
             return ("WAITAOF", 1, self.replicas, milliseconds)
         if self.replicas:
             return ("WAIT", self.replicas, milliseconds)
         return None
 
-    def shortfall(self, answer: object) -> str | None:
-        """Return what is missing, by the answer to ``command``; ``None``: nothing."""
-        if isinstance(answer, Exception):
-            return f"added, and not confirmed: {answer}"
-        synced, replicas = answer if isinstance(answer, list) else (1, answer)
+    def shortfall(self, reply: object) -> str | None:
+        """Return why the reply to ``command`` is insufficient, or ``None`` if it confirms."""
+        if isinstance(reply, Exception):
+            return f"written, but not confirmed: {reply}"
+        synced, replicas = reply if isinstance(reply, list) else (1, reply)
         if self.profile == SYNCED and synced < 1:
-            return "added, and the append-only file was not on disk in time"
+            return "written, but the append-only file was not synced in time"
         if not isinstance(replicas, int) or replicas < self.replicas:
-            return f"added, and {replicas} of {self.replicas} replicas had it in time"
+            return f"written, but only {replicas} of {self.replicas} replicas acknowledged in time"
         return None
 
 
 def check_server(exchange: Exchange, profile: str) -> None:
-    """Refuse a server whose settings give less than a profile asks for, and one of a cluster.
-
-    Args:
-        exchange: Asks the server.
-        profile: One of ``PROFILES``.
+    """Check that the server's settings meet the profile, and that it is not in a cluster.
 
     Raises:
-        ConfigurationError: They do, or it cannot be found out; says what helps.
-        NotSentError: It cannot be reached.
-        NoAnswerError: It does not answer.
+        ConfigurationError: The server is unsuitable, or its settings cannot be read.
+        NotSentError: The server is unreachable.
+        NoReplyError: The server did not reply.
     """
     settings = _settings(exchange, profile)
     if _IN_CLUSTER.search(settings):
         problem = (
-            "redis.url: a server of a Redis Cluster, which is not supported: a stream is on one "
-            "server, with its leases and dead letters"
+            "redis.url: Redis Cluster is not supported, because a stream, its leases and its dead "
+            "letters must be on one server; use a standalone server"
         )
         raise ConfigurationError([problem])
     if profile == MEMORY:
         return
     if not _APPENDS.search(settings):
         problem = (
-            f"redis.durability = {profile}: the server keeps no append-only file, so that a "
-            f"restart loses events; set appendonly yes there, or choose {MEMORY}"
+            f"redis.durability = {profile}: the server has no append-only file, so a "
+            f"restart loses events; set appendonly yes, or choose {MEMORY}"
         )
         raise ConfigurationError([problem])
     policy = _EVICTS.search(settings)
     if policy is not None and not _UNLIMITED.search(settings):
         problem = (
             f"redis.durability = {profile}: the server deletes whole streams when its memory is "
-            f"full (maxmemory-policy {policy[1].decode()}); set noeviction there, or choose "
+            f"full (maxmemory-policy {policy[1].decode()}); set noeviction, or choose "
             f"{MEMORY}"
         )
         raise ConfigurationError([problem])
@@ -134,22 +132,22 @@ def check_server(exchange: Exchange, profile: str) -> None:
 
 
 def _settings(exchange: Exchange, profile: str) -> bytes:
-    """Return what the server tells of itself; nothing where no profile depends on it."""
-    answers = exchange([("INFO", section) for section in _SECTIONS])
+    """Return the ``INFO`` output. It is optional for the ``memory`` profile."""
+    replies = exchange([("INFO", section) for section in _SECTIONS])
     try:
-        return b"".join(each for each in map(checked, answers) if isinstance(each, bytes))
-    except RefusedCommandError as error:
+        return b"".join(each for each in map(checked, replies) if isinstance(each, bytes))
+    except CommandError as error:
         if profile == MEMORY:
             return b""
         raise ConfigurationError(
-            [f"redis.durability = {profile}: the server does not tell (INFO): {error}"]
+            [f"redis.durability = {profile}: cannot check the server, INFO failed: {error}"]
         ) from error
 
 
 def _check_waitaof(exchange: Exchange) -> None:
     try:
         checked(exchange([("WAITAOF", 0, 0, 1)])[0])
-    except RefusedCommandError as error:
+    except CommandError as error:
         raise ConfigurationError(
-            [f"redis.durability = {SYNCED}: it takes Redis or Valkey 7.2: {error}"]
+            [f"redis.durability = {SYNCED}: requires Redis or Valkey 7.2 or newer: {error}"]
         ) from error

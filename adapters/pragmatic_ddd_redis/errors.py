@@ -1,11 +1,13 @@
-"""What can go wrong with Redis, and its translation into the errors of the ports.
+"""The adapter's errors, and their translation to those of the ports.
 
-NotSentError         BrokerUnavailableError   no connection, so nothing was sent
-NoAnswerError        EventUnconfirmedError    sent, and no answer: it may have been added
-RefusedEventError    EventRejectedError       it can never be sent; it was not
-an error reply       BrokerUnavailableError   the server takes nothing now: it is full, loading,
-                                              read-only, without replicas, or refuses this user
-                     EventPublishError        this stream is at fault: no permission, no stream
+::
+
+    NotSentError         BrokerUnavailableError   no connection; nothing was sent
+    NoReplyError         EventUnconfirmedError    the event may have been added
+    RejectedMessageError   EventRejectedError       the event is invalid and was not sent
+    an error reply       BrokerUnavailableError   the server is full, loading, read-only or short
+                                                  of replicas, or rejects the user
+                         EventPublishError        an error of one stream, such as a permission
 """
 
 from collections.abc import Sequence
@@ -20,7 +22,7 @@ from pragmatic_ddd.errors import (
     InfrastructureError,
 )
 
-_OF_THE_SERVER = (
+_OUTAGE_ERRORS = (
     exceptions.AuthenticationError,
     exceptions.AuthorizationError,
     exceptions.BusyLoadingError,
@@ -31,8 +33,8 @@ _OF_THE_SERVER = (
     exceptions.AskError,
     exceptions.ConnectionError,
 )
-# Codes of replies that redis-py has no class for, or none in every version.
-_CODES_OF_THE_SERVER = frozenset(
+# Error codes for which some or all versions of redis-py have no exception class.
+_OUTAGE_CODES = frozenset(
     {
         "ASK",
         "BUSY",
@@ -55,37 +57,37 @@ _CODES_OF_THE_SERVER = frozenset(
 
 
 class RedisStartError(InfrastructureError):
-    """Redis could not be asked at the start. Nothing is held, and it may be started again."""
+    """The server check at startup failed. ``start`` may be retried."""
 
     retryable = True
 
 
-class RefusedEventError(ValueError):
-    """An event breaks a rule of this adapter: no try can succeed."""
+class RejectedMessageError(ValueError):
+    """An event violates a limit of this adapter, so no retry can succeed."""
 
 
 class NotSentError(Exception):
-    """There was no connection to send through, or no time. Nothing was sent."""
+    """Nothing was sent, because connecting failed or the deadline had passed."""
 
 
-class NoAnswerError(Exception):
-    """Commands were sent, and not all of them answered: the others may have been carried out.
+class NoReplyError(Exception):
+    """Some commands got no reply and may have been executed.
 
     Attributes:
-        answers: What was answered, in the order of the commands.
+        replies: The replies that were received, in order.
     """
 
-    def __init__(self, reason: str, answers: Sequence[object]) -> None:
+    def __init__(self, reason: str, replies: Sequence[object]) -> None:
         super().__init__(reason)
-        self.answers = tuple(answers)
+        self.replies = tuple(replies)
 
 
-class RefusedCommandError(Exception):
-    """The server answered a command with an error; ``__cause__`` is what redis-py made of it."""
+class CommandError(Exception):
+    """The server replied with an error. ``__cause__`` is redis-py's exception."""
 
 
-def said(error: Exception) -> str:
-    """Return kind and text of what redis-py raised; it names hosts, and no secrets."""
+def describe(error: Exception) -> str:
+    """Format an exception of redis-py. Its text includes hosts, but no secrets."""
     return f"{type(error).__name__}: {error}"
 
 
@@ -96,28 +98,22 @@ def is_access_denied(error: Exception) -> bool:
     return isinstance(cause, denials) or str(cause).startswith(("WRONGPASS", "NOAUTH"))
 
 
-def is_of_the_server(error: Exception) -> bool:
-    """Say whether a reply means that the server takes nothing now, whatever it is sent."""
-    if isinstance(error, _OF_THE_SERVER):
+def is_outage(error: Exception) -> bool:
+    """Return whether an error reply means that the server accepts no writes at all."""
+    if isinstance(error, _OUTAGE_ERRORS):
         return True
     code = str(error).partition(" ")[0]
-    return code in _CODES_OF_THE_SERVER
+    return code in _OUTAGE_CODES
 
 
 def translated(error: Exception, event_id: str, topic: str) -> EventPublishError:
-    """Return the error of ``IStoredEventPublisher`` for what adding one event has raised.
-
-    Args:
-        error: What was raised, or what the server replied.
-        event_id: The event.
-        topic: Where it was going.
-    """
-    if isinstance(error, RefusedEventError):
+    """Translate an error or error reply to the error that ``IStoredEventPublisher`` specifies."""
+    if isinstance(error, RejectedMessageError):
         return EventRejectedError(event_id, topic, str(error))
     if isinstance(error, NotSentError):
         return BrokerUnavailableError(event_id, topic, str(error))
-    if isinstance(error, NoAnswerError):
+    if isinstance(error, NoReplyError):
         return EventUnconfirmedError(event_id, topic, str(error))
-    if is_of_the_server(error):
-        return BrokerUnavailableError(event_id, topic, said(error))
-    return EventPublishError(event_id, topic, said(error))
+    if is_outage(error):
+        return BrokerUnavailableError(event_id, topic, describe(error))
+    return EventPublishError(event_id, topic, describe(error))

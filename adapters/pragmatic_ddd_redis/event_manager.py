@@ -1,4 +1,4 @@
-"""The event manager over Redis Streams."""
+"""The event manager for Redis Streams."""
 
 import datetime as dt
 import logging
@@ -24,37 +24,35 @@ from pragmatic_ddd_redis.consumer import EntryTrials, GroupConsumer, GroupMember
 from pragmatic_ddd_redis.dead_letters import DeadLetters
 from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
 from pragmatic_ddd_redis.errors import (
-    NoAnswerError,
+    CommandError,
+    NoReplyError,
     NotSentError,
     RedisStartError,
-    RefusedCommandError,
     is_access_denied,
 )
 from pragmatic_ddd_redis.producer import Outgoing, StreamPublisher
 from pragmatic_ddd_redis.reader import StreamLease, StreamReader
-from pragmatic_ddd_redis.topology import OWN_KEYS, checked_topic, streams_of
+from pragmatic_ddd_redis.topology import KEY_PREFIX, checked_topic, streams_of
 
 _logger = logging.getLogger(__name__)
 
-_FORKED = "it was started before this process was forked: make and start one here"
+_FORKED = "it was started before this process was forked: create and start a new one after the fork"
 
 
 @attrs.define(eq=False)
 class RedisStreamsEventManager(BrokerEventManager):
-    """Publishes events to Redis Streams, and brings those of other processes to its subscribers.
+    """Publishes events to Redis Streams and delivers received events to subscribers.
 
-    A topic is a stream, or several among which its aggregates are divided. One member of a
-    consumer group works on a stream at a time, so that the events of an aggregate keep their
-    order; an event that fails is tried again in place, and the stream waits.
-
-    Many events go out in one call (``publish_many``), so that the relay needs no threads.
+    A topic is one stream, or several that are partitioned by aggregate. Only one consumer of a
+    group reads a stream at a time, which preserves the order of an aggregate's events. A failed
+    event is retried in place and blocks its stream. The relay's batches are pipelined.
 
     Attributes:
-        config: How to reach Redis.
-        serializer: Writes and reads events.
-        topics: Which event goes where.
-        metrics: What is counted.
-        source: Who sends.
+        config: The connection and consumer settings.
+        serializer: Serializes and deserializes events.
+        topics: Resolves the topic of each event.
+        metrics: Receives publish and consume counts.
+        source: The CloudEvents ``source`` of every message.
     """
 
     config_prefix: ClassVar[str] = "redis"
@@ -68,11 +66,11 @@ class RedisStreamsEventManager(BrokerEventManager):
 
     @property
     def longest_call(self) -> dt.timedelta:
-        """Three times the send timeout, five times with TLS; what is usual is one at most.
+        """Three times the send timeout, or five times with TLS.
 
-        Connecting and all answers share one. What is being sent, or received, when that is over
-        may take another one each. A host name with more than two addresses that swallow what is
-        sent to them takes half of one more for each.
+        Connecting and all replies share one timeout, but a write and a read that are in progress
+        when it expires may each take another. If a host has more than two unresponsive addresses,
+        each additional one adds half a timeout.
         """
         return self.config.longest_call
 
@@ -85,19 +83,19 @@ class RedisStreamsEventManager(BrokerEventManager):
         return self.config.confirmation.durability
 
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
-        """Publish in one go; see ``IPipelinedEventPublisher``."""
-        answers: list[Receipt | Exception | None] = []
+        """Publish a pipelined batch; see ``IPipelinedEventPublisher``."""
+        replies: list[Receipt | Exception | None] = []
         outgoing: list[Outgoing] = []
         for message in messages:
             try:
                 topic = self._topic_of(message)
             except EventPublishError as error:
-                answers.append(error)
+                replies.append(error)
             else:
-                answers.append(None)
+                replies.append(None)
                 outgoing.append(Outgoing(message, topic, EVERYBODY))
         sent = iter(self._sent(outgoing))
-        return [next(sent) if answer is None else answer for answer in answers]
+        return [next(sent) if reply is None else reply for reply in replies]
 
     @property
     def _consumer_group(self) -> str | None:
@@ -107,10 +105,10 @@ class RedisStreamsEventManager(BrokerEventManager):
         return checked_topic(topic)
 
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
-        (answer,) = self._sent([Outgoing(message, topic, addressee)])
-        if isinstance(answer, Receipt):
-            return answer
-        raise answer
+        (reply,) = self._sent([Outgoing(message, topic, addressee)])
+        if isinstance(reply, Receipt):
+            return reply
+        raise reply
 
     def _sent(self, outgoing: Sequence[Outgoing]) -> Sequence[Receipt | EventPublishError]:
         publisher = self._publisher
@@ -144,7 +142,7 @@ class RedisStreamsEventManager(BrokerEventManager):
             consumer = self._new_consumer(connections, group, consumed_topics)
             workers.extend(consumer.workers)
         try:
-            self._ask_the_server(publisher, workers)
+            self._check_server(publisher, workers)
             self._connections, self._publisher = connections, publisher
             if consumer is not None:
                 self._consumer = consumer
@@ -154,13 +152,13 @@ class RedisStreamsEventManager(BrokerEventManager):
             connections.close()
             raise
 
-    def _ask_the_server(self, publisher: StreamPublisher, workers: Sequence[StreamWorker]) -> None:
-        """Check the server and make the groups; it may come later, unless that is not wanted."""
+    def _check_server(self, publisher: StreamPublisher, workers: Sequence[StreamWorker]) -> None:
+        """Check the server and create the groups. An outage raises only with ``check_at_start``."""
         try:
             publisher.check()
             for worker in workers:
-                worker.reader.make_group()
-        except (NotSentError, NoAnswerError, RefusedCommandError) as error:
+                worker.reader.create_group()
+        except (NotSentError, NoReplyError, CommandError) as error:
             if self.config.check_at_start:
                 raise RedisStartError(f"Redis at {self.config.address}: {error}") from error
             self._report_not_ready(error)
@@ -184,7 +182,7 @@ class RedisStreamsEventManager(BrokerEventManager):
         leases = [
             StreamLease(
                 connections=connections,
-                key=f"{OWN_KEYS}{group}:owner:{stream}",
+                key=f"{KEY_PREFIX}{group}:owner:{stream}",
                 duration=config.lease,
             )
             for _, _, stream in streams
@@ -219,8 +217,8 @@ class RedisStreamsEventManager(BrokerEventManager):
             return StreamWorker(
                 reader=reader,
                 lease=lease,
-                is_wanted=lambda: membership.has(topic, number),
-                seconds_between_tries=membership.interval_seconds,
+                is_assigned=lambda: membership.has(topic, number),
+                acquire_interval_seconds=membership.interval_seconds,
                 trials=EntryTrials(
                     topic=topic, group=group, consumption=consumption, redeliveries=redeliveries
                 ),

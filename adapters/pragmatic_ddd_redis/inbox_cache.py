@@ -1,11 +1,4 @@
-"""What was handled lately, in Redis, for every process of a service: put in front of an inbox.
-
-    cache = RedisInboxCache.at("redis://127.0.0.1:6379/0", namespace="shipping")
-    inbox = CachedInbox(inbox=SqlAlchemyInbox(sessions), cache=cache)
-
-One key for each event and subscriber, which Redis forgets after a time, or sooner where it has to:
-then the inbox is asked. Nothing here decides that an event was handled before it is committed.
-"""
+"""A cache of recently handled events that all processes of a service share."""
 
 import contextlib
 import datetime as dt
@@ -27,17 +20,25 @@ _TIMEOUT = dt.timedelta(milliseconds=200)
 
 @attrs.define(eq=False)
 class RedisInboxCache:
-    """Remembers events that were handled. Safe in any number of threads and processes.
+    """Caches handled events in Redis, in front of an inbox. Safe across threads and processes.
+
+    ::
+
+        cache = RedisInboxCache.at("redis://127.0.0.1:6379/0", namespace="shipping")
+        inbox = CachedInbox(inbox=SqlAlchemyInbox(sessions), cache=cache)
+
+    There is one key per event and subscriber, written after the commit. If it expires or is
+    evicted, the inbox decides.
 
     Attributes:
-        client: Has a timeout, and does not repeat what has failed, as one made by ``at``.
-        namespace: Stands before each key: one for each database of inboxes. A new one forgets
-            everything, as is needed after that database has lost commits.
-        keep: For how long an event is remembered.
+        client: A client with a timeout and without retries, such as ``at`` creates.
+        namespace: The key prefix; use one per inbox database. Change it to invalidate the cache,
+            which is required if that database has lost commits.
+        keep: The time to live of a key.
 
     Raises:
-        TypeError: Something else was given than is asked for.
-        ValueError: The namespace is blank, or ``keep`` below a millisecond.
+        TypeError: An argument has the wrong type.
+        ValueError: ``namespace`` is blank, or ``keep`` is less than a millisecond.
     """
 
     client: "redis.Redis" = attrs.field(validator=of_type(redis.Redis), repr=False)
@@ -55,17 +56,17 @@ class RedisInboxCache:
         keep: dt.timedelta = _A_DAY,
         timeout: dt.timedelta = _TIMEOUT,
     ) -> Self:
-        """Return one with a client of its own, which waits for nothing longer than ``timeout``.
+        """Create a cache with its own client.
 
         Args:
-            url: Such as ``redis://host:6379/0``; user and password may stand in it.
-            namespace: Stands before each key.
-            keep: For how long an event is remembered.
-            timeout: Longest wait for a connection, and for an answer.
+            url: A URL such as ``redis://host:6379/0``. It may include credentials.
+            namespace: The key prefix.
+            keep: The time to live of a key.
+            timeout: The timeout for connecting and for each reply.
 
         Raises:
-            TypeError: Something else was given than is asked for.
-            ValueError: The URL is none, or as above.
+            TypeError: An argument has the wrong type.
+            ValueError: The URL or another argument is invalid.
         """
         check_type("timeout", timeout, dt.timedelta)
         seconds = timeout.total_seconds()

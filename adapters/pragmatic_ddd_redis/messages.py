@@ -1,7 +1,7 @@
-"""Events as entries of a stream, and back: what is in which field.
+"""Converts events to and from stream entries.
 
-data          the event's JSON, byte for byte
-ce_<name>     the attributes of the event, in the names of CloudEvents, as text in UTF-8
+The field ``data`` holds the event's JSON, byte for byte. Each CloudEvents attribute is a UTF-8
+field named ``ce_<name>``.
 """
 
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ import attrs
 from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
 from pragmatic_ddd.application.events.wire_format import ATTRIBUTES, DEAD_LETTER_AT, TYPE
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_redis.errors import RefusedEventError
+from pragmatic_ddd_redis.errors import RejectedMessageError
 
 PREFIX: Final = "ce_"
 DATA: Final = b"data"
@@ -22,13 +22,7 @@ _FIELDS: Final = {name: f"{PREFIX}{name}".encode() for name in ATTRIBUTES}
 
 @attrs.frozen(kw_only=True)
 class StreamEntry:
-    """An entry as it was read.
-
-    Attributes:
-        stream: Its stream.
-        id: Its id there.
-        fields: What it holds; ``None`` where it was deleted before it was handled.
-    """
+    """A received entry. ``fields`` is ``None`` if it was deleted before it was handled."""
 
     stream: str
     id: bytes
@@ -39,15 +33,11 @@ class StreamEntry:
 
     @property
     def event_type(self) -> str:
-        """The attribute ``type``; empty where the entry has none."""
+        """The ``type`` attribute, or an empty string."""
         return self._text(_FIELDS[TYPE])
 
     def event(self, topic: str) -> ReceivedEvent:
-        """Return what the entry says of the event in it.
-
-        Raises:
-            EventDeserializationError: It does not say what it should.
-        """
+        """Parse the entry's attributes, or raise ``EventDeserializationError``."""
         fields = self.fields or {}
         attributes = {name: self._text(field) for name, field in _FIELDS.items() if field in fields}
         return received_event(
@@ -66,13 +56,13 @@ def fields_of(message: OutboxMessage, addressee: Addressee, *, source: str) -> l
     """Return the fields for an event: name, value, name, value, and so on.
 
     Raises:
-        RefusedEventError: A text holds half a surrogate, which no bytes can say.
+        RejectedMessageError: An attribute cannot be encoded as UTF-8.
     """
     fields: list[bytes] = []
     for name, value in attributes_of(message, addressee, source=source).items():
         try:
             fields += (_FIELDS[name], value.encode())
         except UnicodeEncodeError as error:
-            raise RefusedEventError(f"{name}: {value!r} holds half a surrogate") from error
+            raise RejectedMessageError(f"{name}: {value!r} contains a lone surrogate") from error
     fields += (DATA, message.payload)
     return fields

@@ -1,7 +1,4 @@
-"""Adding events to streams: many in one go, each confirmed or not.
-
-events ──▶ XADD, XADD, XADD, ... and what the durability asks for ──▶ a receipt or an error each
-"""
+"""Publishes events with pipelined ``XADD`` commands, followed by one confirmation command."""
 
 import time
 from collections.abc import Iterator, Sequence
@@ -19,27 +16,23 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_redis.client import Command, Exchange, RedisConnections
 from pragmatic_ddd_redis.durability import Confirmation, check_server
 from pragmatic_ddd_redis.errors import (
-    NoAnswerError,
+    NoReplyError,
     NotSentError,
-    RefusedEventError,
+    RejectedMessageError,
     translated,
 )
 from pragmatic_ddd_redis.messages import fields_of
 from pragmatic_ddd_redis.topology import stream_of
 
-_PIPELINE_BYTES = 1024 * 1024  # what is sent before answers are read
-_NO_TIME_LEFT = "the time of this call was over before it could be sent"
+_PIPELINE_BYTES = 1024 * 1024  # the most that is written before replies are read
+_NO_TIME_LEFT = "redis.send-timeout expired before the event could be sent"
+
+_Result = Receipt | EventPublishError
 
 
 @attrs.frozen
 class Outgoing:
-    """An event that is to be added.
-
-    Attributes:
-        message: The event as it was stored.
-        topic: Where it goes.
-        addressee: Whom it is for.
-    """
+    """An event to publish, with its topic and recipients."""
 
     message: OutboxMessage
     topic: str
@@ -48,9 +41,9 @@ class Outgoing:
 
 @attrs.frozen
 class _Addition:
-    """An event on its way: its place among those of the call, its stream, and its command."""
+    """The ``XADD`` command for one event, and its index in the batch."""
 
-    place: int
+    index: int
     outgoing: Outgoing
     stream: str
     command: Command
@@ -60,21 +53,9 @@ class _Addition:
         return translated(error, self.outgoing.message.message_id, self.outgoing.topic)
 
 
-_Answer = Receipt | EventPublishError
-
-
 @attrs.define(eq=False, kw_only=True)
 class StreamPublisher:
-    """Adds events to streams. Safe to share between threads.
-
-    Attributes:
-        connections: The server.
-        confirmation: What a receipt is worth.
-        partitions: How many streams a topic has.
-        max_length: About how many entries a stream keeps; all, where ``None``.
-        largest_body_bytes: A larger body is refused.
-        source: Who sends, as the events say it.
-    """
+    """Adds events to streams. Thread-safe. See ``RedisConfig`` for the attributes."""
 
     connections: RedisConnections
     confirmation: Confirmation
@@ -84,74 +65,68 @@ class StreamPublisher:
     source: str
 
     def check(self) -> None:
-        """Make sure that the server's settings are those that the durability needs.
-
-        Raises:
-            ConfigurationError: They are not.
-            NotSentError: The server cannot be reached.
-            NoAnswerError: It does not answer.
-        """
+        """Run ``check_server`` now, instead of before the first send."""
         self.connections.exchange([], admit=self._check)
 
-    def publish(self, outgoing: Sequence[Outgoing]) -> list[_Answer]:
-        """Add events, and return for each, in their order, its receipt or its error."""
-        answers: dict[int, _Answer] = {}
+    def publish(self, outgoing: Sequence[Outgoing]) -> list[_Result]:
+        """Add events in order, and return a receipt or an error for each."""
+        replies: dict[int, _Result] = {}
         additions: list[_Addition] = []
-        for place, one in enumerate(outgoing):
+        for index, one in enumerate(outgoing):
             try:
-                additions.append(self._addition(place, one))
-            except RefusedEventError as error:
-                answers[place] = translated(error, one.message.message_id, one.topic)
+                additions.append(self._addition(index, one))
+            except RejectedMessageError as error:
+                replies[index] = translated(error, one.message.message_id, one.topic)
         until = self.connections.deadline()
         for pipeline in _pipelines(additions):
             if time.monotonic() > until:
                 too_late = NotSentError(_NO_TIME_LEFT)
-                answers |= {each.place: each.failed(too_late) for each in pipeline}
+                replies |= {each.index: each.failed(too_late) for each in pipeline}
                 continue
-            answers |= self._answers(pipeline, until)
-        return [answers[place] for place in range(len(outgoing))]
+            replies |= self._send_pipeline(pipeline, until)
+        return [replies[index] for index in range(len(outgoing))]
 
-    def _addition(self, place: int, outgoing: Outgoing) -> _Addition:
+    def _addition(self, index: int, outgoing: Outgoing) -> _Addition:
         message = outgoing.message
         size = len(message.payload)
         if size > self.largest_body_bytes:
-            raise RefusedEventError(
-                f"a body of {size} bytes; at most {self.largest_body_bytes} are sent "
+            raise RejectedMessageError(
+                f"the body has {size} bytes, at most {self.largest_body_bytes} are allowed "
                 f"(redis.largest-body-bytes)"
             )
         fields = fields_of(message, outgoing.addressee, source=self.source)
         stream = stream_of(outgoing.topic, message.aggregate_id, self.partitions)
         command = xadd(stream, fields, max_length=self.max_length)
-        return _Addition(place, outgoing, stream, command, sum(map(len, fields)))
+        return _Addition(index, outgoing, stream, command, sum(map(len, fields)))
 
     def _check(self, exchange: Exchange) -> None:
         check_server(exchange, self.confirmation.profile)
 
     def _admit(self, exchange: Exchange) -> None:
-        """Send nothing to a server that is not as it must be: it may be new since the start."""
+        """Check each new connection, because the server may have been replaced or reconfigured."""
         try:
             self._check(exchange)
-        except (ConfigurationError, NoAnswerError) as error:
+        except (ConfigurationError, NoReplyError) as error:
             raise NotSentError(str(error)) from error
 
-    def _answers(self, additions: Sequence[_Addition], until: float) -> dict[int, _Answer]:
+    def _send_pipeline(self, additions: Sequence[_Addition], until: float) -> dict[int, _Result]:
         confirmation = self.confirmation.command
         commands = [each.command for each in additions]
         if confirmation is not None:
             commands.append(confirmation)
         try:
-            answers = self.connections.exchange(commands, until=until, admit=self._admit)
+            replies = self.connections.exchange(commands, until=until, admit=self._admit)
         except NotSentError as error:
-            return {each.place: each.failed(error) for each in additions}
-        except NoAnswerError as error:
-            # What was answered before is known, but for a confirmation that did not come.
-            known = error.answers if confirmation is None else ()
-            answers = [*known, *[error] * (len(additions) - len(known))]
+            return {each.index: each.failed(error) for each in additions}
+        except NoReplyError as error:
+            # The received replies count only if they needed no confirmation.
+            known = error.replies if confirmation is None else ()
+            replies = [*known, *[error] * (len(additions) - len(known))]
             confirmation = None
-        shortfall = None if confirmation is None else self.confirmation.shortfall(answers.pop())
+        shortfall = None if confirmation is None else self.confirmation.shortfall(replies.pop())
         return {
-            each.place: _judged(each, answer, shortfall)
-            for each, answer in zip(additions, answers, strict=True)
+            each.index: _result(each, reply, shortfall)
+            for each, reply in zip(additions, replies, strict=True)
         }
 
 
@@ -163,7 +138,7 @@ def xadd(stream: str, fields: Sequence[bytes], *, max_length: int | None) -> Com
 
 
 def _pipelines(additions: Sequence[_Addition]) -> Iterator[list[_Addition]]:
-    """Divide what is to be added into pieces that are sent before answers are read."""
+    """Split a batch into pipelines of limited size."""
     pipeline: list[_Addition] = []
     size = 0
     for each in additions:
@@ -176,12 +151,12 @@ def _pipelines(additions: Sequence[_Addition]) -> Iterator[list[_Addition]]:
         yield pipeline
 
 
-def _judged(addition: _Addition, answer: object, shortfall: str | None) -> _Answer:
-    if isinstance(answer, Exception):
-        return addition.failed(answer)
+def _result(addition: _Addition, reply: object, shortfall: str | None) -> _Result:
+    if isinstance(reply, Exception):
+        return addition.failed(reply)
     message_id, topic = addition.outgoing.message.message_id, addition.outgoing.topic
-    if not isinstance(answer, bytes):
-        return EventUnconfirmedError(message_id, topic, f"the server answered {answer!r}")
+    if not isinstance(reply, bytes):
+        return EventUnconfirmedError(message_id, topic, f"expected an entry id, got {reply!r}")
     if shortfall is not None:
         return EventUnconfirmedError(message_id, topic, shortfall)
-    return Receipt(f"{answer.decode()} on {addition.stream}")
+    return Receipt(f"{reply.decode()} on {addition.stream}")

@@ -1,40 +1,35 @@
-"""Which streams a topic has: one, or several among which its aggregates are divided.
+"""Maps topics and aggregates to streams.
 
-partitions = 1    shop-events
-partitions = 3    shop-events:0    shop-events:1    shop-events:2
-
-An aggregate is always in the same stream: that keeps its order while consumers work in parallel.
-The number of its stream is the CRC-32 of its id in UTF-8, modulo the number of partitions, so that
-publishers in other languages can find it, too.
+With one partition, the stream's key is the topic. With more, the keys are ``<topic>:0``,
+``<topic>:1`` and so on. An aggregate's partition is the CRC-32 of its UTF-8 id modulo the number of
+partitions, which publishers in other languages can also compute.
 """
 
 import re
 import zlib
 from typing import Final
 
-OWN_KEYS: Final = "pragmatic-ddd:"
-"""What every key begins with that is neither a topic's nor that of dead letters."""
+KEY_PREFIX: Final = "pragmatic-ddd:"
+"""The prefix of every key except topic and dead-letter streams."""
 
-_LONGEST_TOPIC = 249
+_MAX_TOPIC_LENGTH = 249
 _LIKE_A_PARTITION = re.compile(r".*:\d+")
-_RULE = (
-    f"a topic on Redis is printable ASCII text without spaces, at most {_LONGEST_TOPIC} characters"
-)
+_RULE = f"a Redis topic must be 1 to {_MAX_TOPIC_LENGTH} printable ASCII characters without spaces"
 
 
 def checked_topic(topic: str) -> str:
-    """Return a topic that has a stream of its own; a ``broker_rule`` of the topic resolver.
+    """Validate a topic name and return it. Use this as a topic resolver's ``broker_rule``.
 
     Raises:
-        ValueError: It cannot have one; says the rule.
+        ValueError: The name is invalid.
     """
     is_plain = topic.isascii() and topic.isprintable() and " " not in topic
-    if not is_plain or not 0 < len(topic) <= _LONGEST_TOPIC:
+    if not is_plain or not 0 < len(topic) <= _MAX_TOPIC_LENGTH:
         raise ValueError(f"{topic!r}: {_RULE}")
-    if topic.startswith(OWN_KEYS):
-        raise ValueError(f"{topic!r}: keys that begin with {OWN_KEYS} are this adapter's own")
+    if topic.startswith(KEY_PREFIX):
+        raise ValueError(f"{topic!r}: the prefix {KEY_PREFIX} is reserved for this adapter")
     if _LIKE_A_PARTITION.fullmatch(topic):
-        raise ValueError(f"{topic!r}: a colon and digits at the end are those of partitions")
+        raise ValueError(f"{topic!r}: the suffix ':<digits>' is reserved for partitions")
     return topic
 
 

@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from pragmatic_ddd_redis.client import RedisConnections
-from pragmatic_ddd_redis.errors import NoAnswerError, NotSentError, RefusedCommandError
+from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError
 from tests.adapters.redis.shop import a_config, connections, url_at
 from tests.tcp_gate import TcpGate
 
@@ -40,21 +40,21 @@ def test_answers_come_in_the_order_of_the_commands(reached: RedisConnections) ->
 
 
 def test_an_error_reply_to_one_question_is_raised(reached: RedisConnections) -> None:
-    with pytest.raises(RefusedCommandError, match="unknown command"):
-        reached.ask("NONSENSE")
+    with pytest.raises(CommandError, match="unknown command"):
+        reached.execute("NONSENSE")
 
-    assert reached.ask("PING") == b"PONG"
+    assert reached.execute("PING") == b"PONG"
 
 
 def test_without_a_server_nothing_is_sent(reached: RedisConnections, gate: TcpGate) -> None:
-    assert reached.ask("PING") == b"PONG"
+    assert reached.execute("PING") == b"PONG"
     with gate.shut():
         begun = time.monotonic()
         with pytest.raises(NotSentError, match="ConnectionError"):
-            reached.ask("PING")
+            reached.execute("PING")
         assert _lasts_no_longer_than(begun, 1)
 
-    assert reached.ask("PING") == b"PONG"
+    assert reached.execute("PING") == b"PONG"
 
 
 def test_a_connection_that_was_cut_while_it_lay_idle_is_made_anew(
@@ -62,7 +62,7 @@ def test_a_connection_that_was_cut_while_it_lay_idle_is_made_anew(
 ) -> None:
     """Before anything is sent: else a restart of the server would cost an unconfirmed event."""
     for _ in range(5):
-        assert reached.ask("PING") == b"PONG"
+        assert reached.execute("PING") == b"PONG"
         connection: Any = reached._idle[-1]
         gate.cut()
         news, _, _ = select.select([connection._sock], [], [], 10)
@@ -70,57 +70,57 @@ def test_a_connection_that_was_cut_while_it_lay_idle_is_made_anew(
 
 
 def test_a_silent_server_is_waited_for_once(reached: RedisConnections, gate: TcpGate) -> None:
-    reached.ask("PING")
+    reached.execute("PING")
     with gate.silent():
         begun = time.monotonic()
-        with pytest.raises(NoAnswerError, match="in time"):
-            reached.ask("PING")
+        with pytest.raises(NoReplyError, match="in time"):
+            reached.execute("PING")
         assert _lasts_no_longer_than(begun, 1)
         with pytest.raises(NotSentError):  # a new connection, whose greeting is not answered
-            reached.ask("SELECT", 0)
+            reached.execute("SELECT", 0)
         assert _lasts_no_longer_than(begun, 2)
 
-    assert reached.ask("PING") == b"PONG"
+    assert reached.execute("PING") == b"PONG"
 
 
 def test_the_answers_before_the_end_of_a_connection_are_known(
     reached: RedisConnections, gate: TcpGate
 ) -> None:
-    reached.ask("PING")
+    reached.execute("PING")
     with (
         gate.answering(at_most_bytes=2 * len(b"$1\r\na\r\n") + 3),
-        pytest.raises(NoAnswerError) as caught,
+        pytest.raises(NoReplyError) as caught,
     ):
         reached.exchange([("ECHO", letter) for letter in "abcd"])
 
-    assert caught.value.answers == (b"a", b"b")
+    assert caught.value.replies == (b"a", b"b")
 
 
 def test_a_late_answer_is_never_taken_for_another_one(
     reached: RedisConnections, gate: TcpGate
 ) -> None:
-    reached.ask("PING")
-    with gate.silent(), pytest.raises(NoAnswerError):
-        reached.ask("ECHO", "late")
+    reached.execute("PING")
+    with gate.silent(), pytest.raises(NoReplyError):
+        reached.execute("ECHO", "late")
 
-    assert reached.ask("ECHO", "next") == b"next"
+    assert reached.execute("ECHO", "next") == b"next"
 
 
 def test_a_long_question_may_wait_longer(reached: RedisConnections) -> None:
     further = dt.timedelta(milliseconds=500)
     until = reached.deadline(further)
 
-    answer = reached.ask("BLPOP", "pragmatic-ddd:nothing-there", "0.5", until=until)
+    answer = reached.execute("BLPOP", "pragmatic-ddd:nothing-there", "0.5", until=until)
 
     assert answer is None
 
 
 def test_after_the_end_nothing_is_sent(reached: RedisConnections) -> None:
-    reached.ask("PING")
+    reached.execute("PING")
     reached.close()
 
     with pytest.raises(NotSentError, match="shut down"):
-        reached.ask("PING")
+        reached.execute("PING")
 
 
 def test_what_answers_in_another_protocol_is_no_connection() -> None:
@@ -134,4 +134,4 @@ def test_what_answers_in_another_protocol_is_no_connection() -> None:
         thread.submit(answer_as_a_proxy, listener)
 
         with pytest.raises(NotSentError, match="503"):
-            connections(a_config(url=url_at(listener.getsockname()[1]))).ask("PING")
+            connections(a_config(url=url_at(listener.getsockname()[1]))).execute("PING")

@@ -16,9 +16,9 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd_redis import RedisConfig, RedisStartError
 from pragmatic_ddd_redis.errors import (
-    NoAnswerError,
+    NoReplyError,
     NotSentError,
-    RefusedEventError,
+    RejectedMessageError,
     translated,
 )
 from tests.adapters.redis.shop import connections
@@ -101,9 +101,9 @@ def test_a_refusal_that_ends_the_connection_is_the_answer_to_all_that_was_sent()
 @pytest.mark.parametrize(
     ("raised", "translation", "retryable"),
     [
-        (RefusedEventError("too large"), EventRejectedError, False),
+        (RejectedMessageError("too large"), EventRejectedError, False),
         (NotSentError("connection refused"), BrokerUnavailableError, True),
-        (NoAnswerError("no answer in time", []), EventUnconfirmedError, True),
+        (NoReplyError("no answer in time", []), EventUnconfirmedError, True),
     ],
 )
 def test_what_is_raised_becomes_an_error_of_the_port(

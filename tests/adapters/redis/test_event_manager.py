@@ -270,7 +270,7 @@ def test_a_forked_child_cannot_use_what_its_parent_has_started() -> None:
         manager.publish_stored(a_stored_event())
         assert exit_codes([in_child(refuses), in_child(starts_its_own)]) == [0, 0]
         assert manager.publish_stored(a_stored_event()).text
-        manager._connections.ask("DEL", topic)
+        manager._connections.execute("DEL", topic)
     print("well")
     """
 

@@ -4,7 +4,7 @@ import pytest
 
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_redis.errors import RefusedEventError
+from pragmatic_ddd_redis.errors import RejectedMessageError
 from pragmatic_ddd_redis.messages import StreamEntry, fields_of
 from tests.adapters.redis.shop import a_stored_event
 
@@ -47,7 +47,7 @@ def test_the_fields_are_those_of_the_documentation() -> None:
 
 
 def test_half_a_surrogate_is_refused_by_name() -> None:
-    with pytest.raises(RefusedEventError, match="subject"):
+    with pytest.raises(RejectedMessageError, match="subject"):
         fields_of(a_stored_event(aggregate_id="a\ud800"), EVERYBODY, source="/")
 
 

@@ -83,7 +83,7 @@ def test_a_lease_that_another_one_has_by_now_is_left_alone(
     if way == "renewed":
         renewal = first.lease.renewal()
         assert renewal is not None
-        first.lease.renewed(renewal, reached.ask(*renewal.command))
+        first.lease.renewed(renewal, reached.execute(*renewal.command))
     else:
         first.lease.release()
 
@@ -101,7 +101,7 @@ def test_a_renewal_lasts(
 
     renewal = lease.renewal()
     assert renewal is not None
-    lease.renewed(renewal, reached.ask(*renewal.command))
+    lease.renewed(renewal, reached.execute(*renewal.command))
 
     assert lease.is_held
     assert int(client.pttl(lease.key)) > 5000
@@ -143,18 +143,18 @@ def test_who_has_lost_the_lease_makes_no_dead_letter(
     letters = DeadLetters(connections=reached, confirmation=a_config().confirmation, group=group)
     failure = Failure(ValueError("no"), attempts=3)
 
-    assert not letters.bury(entry, failure, stale.lease)
+    assert not letters.send(entry, failure, stale.lease)
     assert entries(client, letters.stream) == []
 
-    assert letters.bury(entry, failure, reader.lease)
-    assert letters.bury(entry, failure, reader.lease)  # as after an answer that was lost
+    assert letters.send(entry, failure, reader.lease)
+    assert letters.send(entry, failure, reader.lease)  # as after an answer that was lost
     (letter,) = entries(client, letters.stream)
     assert letter[b"n"] == b"1"
     assert letter[b"dead_letter_stream"] == topic.encode()
     assert letter[b"dead_letter_id"] == entry.id
     assert letter[b"dead_letter_attempts"] == b"3"
     assert letter[b"dead_letter_error"] == b"ValueError: no"
-    reader.begin_anew()
+    reader.rewind()
     assert read_numbers(reader) == []
 
 
@@ -175,7 +175,7 @@ def test_what_is_not_acknowledged_comes_first_for_the_next_one(
     assert left is not None
     assert left.deliveries == 2
     assert read_numbers(reader) == [b"2", b"3"]
-    reader.begin_anew()
+    reader.rewind()
     for entry in read_all(reader):
         reader.acknowledge(entry)
     assert read_numbers(reader) == [b"4"]
@@ -189,7 +189,7 @@ def test_who_looks_again_is_not_given_an_entry_once_more(
     reader = a_taken_over_reader(reached, topic, group)
     for _ in range(20):
         assert read_numbers(reader) == [b"1"]
-        reader.begin_anew()
+        reader.rewind()
     expire(client, reader)
 
     reader = a_reader(reached, topic, group)
@@ -221,7 +221,7 @@ def test_a_group_may_begin_with_what_is_new(
     add(client, topic, 1)
     reader = a_reader(reached, topic, group)
     reader.start_at = "$"
-    reader.make_group()
+    reader.create_group()
     add(client, topic, 2)
     assert reader.lease.acquire()
     reader.take_over()
@@ -275,7 +275,7 @@ def test_a_group_that_begins_with_what_is_new_skips_nothing_when_it_is_made_agai
     if added is not None:
         client.xadd(topic, {"n": 4}, id=added)
 
-    reader.begin_anew()
+    reader.rewind()
     assert read_numbers(reader) == []
     if added is None:
         client.xadd(topic, {"n": 4}, id="4-0")
@@ -287,7 +287,7 @@ def test_a_group_that_is_made_again_begins_with_the_oldest_that_was_left(
 ) -> None:
     reader = a_reader(reached, topic, group)
     reader.start_at = "$"
-    reader.make_group()
+    reader.create_group()
     client.xadd(topic, {"n": 1}, id="5-0")
     client.xadd(topic, {"n": 2}, id="5-1")
     client.xreadgroup(group, "somebody", {topic: ">"})
@@ -309,7 +309,7 @@ def test_a_dead_letter_is_kept_though_its_group_was_deleted(
     letters = DeadLetters(connections=reached, confirmation=a_config().confirmation, group=group)
     client.delete(topic)
 
-    assert letters.bury(entry, Failure(ValueError("no"), attempts=3), reader.lease)
+    assert letters.send(entry, Failure(ValueError("no"), attempts=3), reader.lease)
 
     (letter,) = entries(client, letters.stream)
     assert letter[b"n"] == b"1"
@@ -326,7 +326,7 @@ def test_an_entry_that_was_deleted_is_seen_to_be_missing(
     reader = a_taken_over_reader(reached, topic, group)
     first, _ = read_all(reader)
     client.xdel(topic, first.id)
-    reader.begin_anew()
+    reader.rewind()
 
     gone, there = read_all(reader)
     assert gone.fields is None
