@@ -8,7 +8,13 @@ from urllib.parse import SplitResult, unquote, urlsplit
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import Validator, check_type, of_type, safe_repr
+from pragmatic_ddd.application.arguments import (
+    between,
+    check_type,
+    of_type,
+    optional_secret,
+    safe_repr,
+)
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_redis.durability import APPEND_ONLY, PROFILES, Confirmation
@@ -65,15 +71,6 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
         )
 
 
-def _text_unshown(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
-    if value is not None and not isinstance(value, str):
-        raise TypeError(f"{attribute.name}: give a str")  # what was given may be the secret
-
-
-def _between(kind: type, least: Any, most: Any) -> list[Validator]:  # noqa: ANN401
-    return [of_type(kind), validators.ge(least), validators.le(most)]
-
-
 @attrs.frozen(kw_only=True)
 class RedisConfig:
     """The settings of ``RedisStreamsEventManager``. Their keys are ``redis.url`` and so on.
@@ -113,7 +110,7 @@ class RedisConfig:
     username: str | None = attrs.field(
         default=None, validator=validators.optional(validators.instance_of(str))
     )
-    password: str | None = attrs.field(default=None, validator=_text_unshown, repr=False)
+    password: str | None = attrs.field(default=None, validator=optional_secret, repr=False)
     tls_ca_file: str | None = None
     tls_certificate_file: str | None = None
     tls_key_file: str | None = None
@@ -121,39 +118,39 @@ class RedisConfig:
     new_group_starts_at: str = attrs.field(
         default=OLDEST, validator=validators.in_((OLDEST, NEWEST))
     )
-    partitions: int = attrs.field(default=1, validator=_between(int, 1, 256))
+    partitions: int = attrs.field(default=1, validator=between(1, 256))
     send_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=3),
-        validator=_between(dt.timedelta, _MIN_TIMEOUT, _MAX_DURATION),
+        validator=between(_MIN_TIMEOUT, _MAX_DURATION),
     )
     durability: str = attrs.field(default=APPEND_ONLY, validator=validators.in_(PROFILES))
-    replicas: int = attrs.field(default=0, validator=_between(int, 0, 100))
+    replicas: int = attrs.field(default=0, validator=between(0, 100))
     max_length: int | None = attrs.field(
         default=None, validator=validators.optional([of_type(int), validators.ge(1)])
     )
     largest_body_bytes: int = attrs.field(
-        default=4 * 1024 * 1024, validator=_between(int, 1, 512 * 1024 * 1024)
+        default=4 * 1024 * 1024, validator=between(1, 512 * 1024 * 1024)
     )
-    max_attempts: int = attrs.field(default=16, validator=_between(int, 1, 1000))
+    max_attempts: int = attrs.field(default=16, validator=between(1, 1000))
     retry_backoff_base: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=1),
-        validator=_between(dt.timedelta, _MILLISECOND, _MAX_DURATION),
+        validator=between(_MILLISECOND, _MAX_DURATION),
     )
     retry_backoff_cap: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=30),
-        validator=_between(dt.timedelta, _MILLISECOND, _MAX_DURATION),
+        validator=between(_MILLISECOND, _MAX_DURATION),
     )
     delay: dt.timedelta = attrs.field(
-        default=_ZERO, validator=_between(dt.timedelta, _ZERO, dt.timedelta(days=30))
+        default=_ZERO, validator=between(_ZERO, dt.timedelta(days=30))
     )
     lease: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=10),
-        validator=_between(dt.timedelta, _MIN_LEASE, _MAX_DURATION),
+        validator=between(_MIN_LEASE, _MAX_DURATION),
     )
-    read_count: int = attrs.field(default=100, validator=_between(int, 1, 10_000))
-    sends_side_by_side: int = attrs.field(default=8, validator=_between(int, 1, 64))
+    read_count: int = attrs.field(default=100, validator=between(1, 10_000))
+    sends_side_by_side: int = attrs.field(default=8, validator=between(1, 64))
     shutdown_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=10), validator=_between(dt.timedelta, _ZERO, _MAX_DURATION)
+        default=dt.timedelta(seconds=10), validator=between(_ZERO, _MAX_DURATION)
     )
     check_at_start: bool = attrs.field(default=False, validator=of_type(bool))
 

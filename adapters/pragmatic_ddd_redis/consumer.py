@@ -23,10 +23,8 @@ from pragmatic_ddd.application.events import (
     Failure,
     ReceivedEvent,
     Redeliveries,
-    is_final,
-    report_dead_letter,
-    report_failed_try,
 )
+from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd_redis.client import Command, RedisConnections
 from pragmatic_ddd_redis.dead_letters import DeadLetters
 from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
@@ -53,70 +51,8 @@ class AbandonedEntryError(Exception):
     """Several consumers stopped while handling this entry, so it may be crashing them."""
 
 
-@attrs.frozen(kw_only=True)
-class EntryTrials:
-    """Has entries of one topic handled.
-
-    Attributes:
-        topic: The topic.
-        group: The consumer group.
-        consumption: What entries are to subscribers.
-        redeliveries: When an entry is tried again, and when it is given up.
-    """
-
-    topic: str
-    group: str
-    consumption: EventConsumption
-    redeliveries: Redeliveries
-
-    def tried(self, entry: StreamEntry, abandoned: Abandoned | None) -> Failure | None:
-        """Have an entry handled; return how it failed, if it did.
-
-        Args:
-            entry: The entry.
-            abandoned: What this member has found in hand of its predecessor.
-
-        Raises:
-            Exception: One of ``_SERVER_ERRORS``: the entry must come again.
-        """
-        if entry.fields is None:
-            _logger.error("%s was deleted before group %s has handled it", entry, self.group)
-            return None
-        key = key_of(entry)
-        deaths = self._deaths(entry, abandoned)
-        try:
-            self.consumption.handle(
-                entry.event_type,
-                lambda: self._event(entry, deaths),
-                key=key,
-                final=bool(deaths) or self.redeliveries.is_last_try(key),
-                where=str(entry),
-            )
-        except _SERVER_ERRORS:
-            raise
-        except BaseException as error:  # noqa: BLE001  # a handler cannot end the thread
-            failure = self.redeliveries.failed(key, error, is_final=bool(deaths) or is_final(error))
-            if not failure.is_final:
-                report_failed_try(_logger, entry, failure, self.redeliveries)
-            return failure
-        return None
-
-    def _event(self, entry: StreamEntry, deaths: int) -> ReceivedEvent:
-        if deaths:
-            raise AbandonedEntryError(
-                f"{deaths} members of {self.group} ended while they had it in hand"
-            )
-        return entry.event(self.topic)
-
-    def _deaths(self, entry: StreamEntry, abandoned: Abandoned | None) -> int:
-        """Return how many members an entry has outlived, where it may be what ends them; else 0.
-
-        One more than there are tries, since a member may have ended before it began.
-        """
-        if abandoned is None or abandoned.entry_id != entry.id:
-            return 0
-        deaths = abandoned.deliveries - 1
-        return deaths if deaths > self.redeliveries.max_attempts else 0
+class _LeaseLostError(Exception):
+    """A dead letter was not written, because another consumer owns the stream."""
 
 
 def key_of(entry: StreamEntry) -> str:
@@ -126,24 +62,26 @@ def key_of(entry: StreamEntry) -> str:
 
 @attrs.define(eq=False, kw_only=True)
 class StreamWorker:
-    """Handles the entries of one stream, one after the other, when it is this member's turn.
+    """Handles the entries of one stream in order, while this consumer holds its lease.
 
     Attributes:
         reader: Reads the stream.
-        lease: The right to work on it.
-        is_assigned: Whether this member is to work on it; asked again and again.
-        acquire_interval_seconds: Pause before the lease is asked for again.
-        trials: Has an entry handled, once.
-        redeliveries: When an entry is tried again, and when it is given up.
-        dead_letters: Where it goes then.
-        delayed: What is brought later; ``None`` where nothing is.
+        lease: The stream's lease.
+        is_assigned: Returns whether the stream is currently assigned to this consumer.
+        acquire_interval_seconds: The wait between attempts to acquire the lease.
+        topic: The topic that the stream belongs to.
+        consumption: Calls the subscribers.
+        redeliveries: The attempt counts and backoff.
+        dead_letters: Writes dead letters.
+        delayed: Moves delayed copies back to the stream, if a delay is configured.
     """
 
     reader: StreamReader
     lease: StreamLease
     is_assigned: Callable[[], bool]
     acquire_interval_seconds: float
-    trials: EntryTrials
+    topic: str
+    consumption: EventConsumption
     redeliveries: Redeliveries
     dead_letters: DeadLetters
     delayed: DelayedCopies | None
@@ -153,6 +91,18 @@ class StreamWorker:
     _is_failing: bool = attrs.field(default=False, init=False)
     _stopping: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
     _thread: threading.Thread | None = attrs.field(default=None, init=False, repr=False)
+    _retries: RetryingHandler[StreamEntry] = attrs.field(init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._retries = RetryingHandler(
+            handle=self._handle,
+            dead_letter=self._dead_letter,
+            redeliveries=self.redeliveries,
+            key=key_of,
+            logger=_logger,
+            transport_errors=_SERVER_ERRORS,
+            dead_letter_errors=(CommandError,),
+        )
 
     @property
     def stream(self) -> str:
@@ -224,47 +174,63 @@ class StreamWorker:
     def _handle_all(self, entries: list[StreamEntry]) -> None:
         """Handle entries in order. If the worker must stop, the rest are read again later."""
         for entry in entries:
-            if not self._may_continue() or not self._is_settled(entry):
+            if not self._may_continue() or not self._settle(entry):
                 self.reader.rewind()
                 return
 
     def _may_continue(self) -> bool:
         return self.lease.is_held and not self._stopping.is_set() and self.is_assigned()
 
-    def _is_settled(self, entry: StreamEntry) -> bool:
-        """Handle an entry until it is done with; say whether it is, and the next one may come."""
-        key = key_of(entry)
+    def _settle(self, entry: StreamEntry) -> bool:
+        """Retry an entry until it is acknowledged. Return ``False`` if the worker must stop."""
         while entry.id not in self._handled:
-            failure = self.redeliveries.given_up(key) or self.trials.tried(entry, self._abandoned)
-            if failure is None:
-                self._handled.add(entry.id)
-            elif failure.is_final and self._is_buried(entry, failure):
-                self.redeliveries.settled(key)
-                return True
-            elif not self._wait_for_retry(failure):
+            try:
+                failure = self._retries.attempt(entry, is_last=bool(self._crashes(entry)))
+            except _LeaseLostError:
+                return False
+            if failure is None and entry.id not in self._handled:
+                return True  # writing the dead letter has acknowledged it
+            if failure is not None and not self._wait_for_retry(failure):
                 return False
         self.reader.acknowledge(entry)
         self._handled.discard(entry.id)
-        self.redeliveries.settled(key)
         return True
 
-    def _is_buried(self, entry: StreamEntry, failure: Failure) -> bool:
-        """Make a dead letter of an entry that is given up; say whether it is done."""
-        try:
-            is_done = self.dead_letters.send(entry, failure, self.lease)
-        except CommandError:
-            self.redeliveries.postpone(failure)
-            _logger.exception(
-                "%s failed for good and could not be made a dead letter; it blocks its stream, "
-                "and will be tried again",
-                entry,
+    def _handle(self, entry: StreamEntry, is_last: bool) -> None:  # noqa: FBT001  # a callback
+        if entry.fields is None:
+            _logger.error("%s was deleted before group %s handled it", entry, self.group)
+        else:
+            self.consumption.handle(
+                entry.event_type,
+                lambda: self._event(entry),
+                key=key_of(entry),
+                final=is_last,
+                where=str(entry),
             )
-            return False
-        if not is_done:
+        self._handled.add(entry.id)
+
+    def _event(self, entry: StreamEntry) -> ReceivedEvent:
+        if crashes := self._crashes(entry):
+            raise AbandonedEntryError(
+                f"possible poison message: {crashes} consumers in group {self.group} stopped "
+                f"before acknowledging it"
+            )
+        return entry.event(self.topic)
+
+    def _crashes(self, entry: StreamEntry) -> int:
+        """Return how many consumers stopped on this entry if that exceeds the limit, else 0.
+
+        One extra stop is allowed, because a consumer may have stopped before calling the handler.
+        """
+        if self._abandoned is None or self._abandoned.entry_id != entry.id:
+            return 0
+        crashes = self._abandoned.deliveries - 1
+        return crashes if crashes > self.redeliveries.max_attempts else 0
+
+    def _dead_letter(self, entry: StreamEntry, failure: Failure) -> None:
+        if not self.dead_letters.send(entry, failure, self.lease):
             self.lease.mark_lost()
-            return False
-        report_dead_letter(_logger, entry, failure)
-        return True
+            raise _LeaseLostError
 
     def _wait_for_retry(self, failure: Failure) -> bool:
         """Wait for the backoff, and return whether the worker may continue."""

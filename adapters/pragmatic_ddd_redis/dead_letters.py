@@ -4,14 +4,13 @@ A dead letter has the original fields, plus ``dead_letter_*`` fields. To redrive
 any client and add it to its topic again.
 """
 
-import datetime as dt
-import re
-import traceback
 from typing import Final
 
 import attrs
 
 from pragmatic_ddd.application.events import Failure
+from pragmatic_ddd.application.events.dead_letters import dead_letter_headers
+from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd_redis.client import Command, RedisConnections, checked
 from pragmatic_ddd_redis.durability import Confirmation
 from pragmatic_ddd_redis.errors import NoReplyError
@@ -19,17 +18,10 @@ from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.reader import StreamLease
 from pragmatic_ddd_redis.scripts import DEAD_LETTER
 
-SUFFIX: Final = "-dead-letter"
-
 ORIGINAL_STREAM: Final = b"dead_letter_stream"
 ORIGINAL_ID: Final = b"dead_letter_id"
-ATTEMPTS: Final = b"dead_letter_attempts"
-ERROR: Final = b"dead_letter_error"
-DIED_AT: Final = b"dead_letter_at"
 
 _MAX_SCRIPT_ARGUMENTS = 7000  # Lua's unpack fails near 8000
-_LONGEST_ERROR = 2000
-_UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
 
 
 @attrs.frozen(kw_only=True)
@@ -43,7 +35,7 @@ class DeadLetters:
     @property
     def stream(self) -> str:
         """The key of the dead-letter stream."""
-        return self.group + SUFFIX
+        return self.group + DEAD_LETTER_SUFFIX
 
     def send(self, entry: StreamEntry, failure: Failure, lease: StreamLease) -> bool:
         """Atomically add a dead letter and acknowledge the entry, if the lease is held.
@@ -82,13 +74,10 @@ class DeadLetters:
 
 
 def _fields(entry: StreamEntry, failure: Failure) -> list[bytes]:
-    text = "".join(traceback.format_exception_only(failure.error)).strip()
-    what_happened = {
+    added = {
         ORIGINAL_STREAM: entry.stream.encode(),
         ORIGINAL_ID: entry.id,
-        ATTEMPTS: str(failure.attempts).encode(),
-        ERROR: _UNPRINTABLE.sub(" ", text)[:_LONGEST_ERROR].encode(),
-        DIED_AT: dt.datetime.now(dt.UTC).isoformat().encode(),
+        **{name.encode(): text.encode() for name, text in dead_letter_headers(failure).items()},
     }
-    fields = {**(entry.fields or {}), **what_happened}
+    fields = {**(entry.fields or {}), **added}
     return [part for field in fields.items() for part in field]

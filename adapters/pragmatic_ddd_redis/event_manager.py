@@ -20,7 +20,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.config import NEWEST, RedisConfig
-from pragmatic_ddd_redis.consumer import EntryTrials, GroupConsumer, GroupMembership, StreamWorker
+from pragmatic_ddd_redis.consumer import GroupConsumer, GroupMembership, StreamWorker
 from pragmatic_ddd_redis.dead_letters import DeadLetters
 from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
 from pragmatic_ddd_redis.errors import (
@@ -219,9 +219,8 @@ class RedisStreamsEventManager(BrokerEventManager):
                 lease=lease,
                 is_assigned=lambda: membership.has(topic, number),
                 acquire_interval_seconds=membership.interval_seconds,
-                trials=EntryTrials(
-                    topic=topic, group=group, consumption=consumption, redeliveries=redeliveries
-                ),
+                topic=topic,
+                consumption=consumption,
                 redeliveries=redeliveries,
                 dead_letters=dead_letters,
                 delayed=delayed,
