@@ -1,4 +1,4 @@
-"""Events over RocketMQ 5's gRPC proxy."""
+"""The event manager for RocketMQ 5's gRPC proxy."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig
@@ -13,6 +13,5 @@ __all__ = [
     "RocketMqGrpcStartError",
     "checked_topic",
 ]
-
 
 _moved_modules.register(__name__, {"outgoing_message": "messages"})

@@ -1,35 +1,8 @@
-"""How this package's clients are made, and how they end.
+"""Loads ``rocketmq-python-client``, and creates, reconnects and shuts down its clients.
 
-A client has threads from its constructor on, so that it is made where it is started, and never
-before a fork. Its end may hang, or wait for a proxy that does not answer: it has a thread of its
-own, and a bound.
-
-The package ``rocketmq-python-client``, found, checked, and imported without its side effects.
-
-Its import sets up a log file below the user's home and closes the handlers that the application
-has set up. So the module that does it is replaced by one that only has a logger, which leaves its
-records to the application.
-
-gRPC prepares for forks, and of processes that are forked beside a client's thread a quarter end in
-a segmentation fault, whatever they would do. Here no client outlives a fork, so that is left out.
-
-It shares the import name ``rocketmq`` with the remoting client: an environment has one of them.
-
-Has a connection made anew that has failed for a while.
-
-gRPC tries to connect again after a pause that grows to two minutes, and until then every call
-fails at once: a proxy that is back after an hour would be away for two minutes more. And one whose
-machine has vanished may never be noticed. A new connection tries at once.
-
-Refuses to make a client where a process before this one has made one.
-
-All clients of a process share one thread, which a forked child does not have: whatever a client
-sends in the child, one made there as well, waits for ever.
-
-The addresses of the proxy, checked before the client sees them.
-
-The client answers a text that it cannot read with an ``AttributeError`` somewhere else, tells
-several names apart from several numbers by the first of them, and cuts an IPv6 address in two.
+The package shares the import name ``rocketmq`` with the remoting client, so an environment can
+have only one of them. A client starts threads in its constructor, so it is created at startup and
+never before a fork. Deadlines in this adapter use the monotonic clock.
 """
 
 import asyncio
@@ -66,26 +39,29 @@ LOGGER_NAME: Final = "rocketmq-python-client"
 _FORK_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 _LOG_MODULE: Final = "rocketmq.v5.log"
 _FIRST: Final = (5, 1, 2)
-_BEYOND: Final = (5, 2)
-_WANTED: Final = f"{GRPC_CLIENT}>=5.1.2,<5.2"
-_ADVICE: Final = f"install it with pip install 'pragmatic-ddd[rocketmq-grpc]', which is {_WANTED}"
+_FIRST_UNSUPPORTED: Final = (5, 2)
+_REQUIREMENT: Final = f"{GRPC_CLIENT}>=5.1.2,<5.2"
+_ADVICE: Final = (
+    f"install it with pip install 'pragmatic-ddd[rocketmq-grpc]', which is {_REQUIREMENT}"
+)
+
+_loading = threading.Lock()
+
+_ADDRESS = re.compile(r"([A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?):(\d{1,5})")
+_MAX_PORT = 65535
+_RULE = (
+    "expected the proxy's host:port, or distinct IPv4 addresses with ports, separated by semicolons"
+)
+
+SHUTDOWN_TIMEOUT = dt.timedelta(seconds=10)
+
+_FAILURES_IN_A_ROW: Final = 3
+_SECONDS_BETWEEN: Final = 5.0
 
 
 @attrs.frozen(kw_only=True, repr=False)
 class ClientLibrary:
-    """What is used of the client, and nothing else of it.
-
-    Attributes:
-        configuration: Class of the settings of a client.
-        credentials: Class of an account.
-        producer: Class of a client that sends.
-        simple_consumer: Class of a client that asks for messages.
-        filter_expression: Class of what is subscribed to.
-        rpc_client: Class whose threads all clients share.
-        queue_selector: Class that chooses a broker for a message group.
-        message_ids: Makes ids of messages.
-        protocol: The messages of the protocol.
-    """
+    """The classes and the protobuf module that this adapter uses from the client package."""
 
     configuration: Any
     credentials: Any
@@ -98,19 +74,16 @@ class ClientLibrary:
     protocol: Any
 
 
-_loading = threading.Lock()
-
-
 def load_client_library() -> ClientLibrary:
-    """Import the client, once in a process; it starts no thread and opens nothing.
+    """Import the client package without starting threads or opening files.
 
     Raises:
-        GrpcClientError: It is missing, is another version, or the remoting client is installed
-            beside it; says what to install.
+        GrpcClientError: It is missing, its version is unsupported, or the remoting client is
+            also installed.
     """
     with _loading:
         _check_installed()
-        _keep_its_logging_out()
+        _replace_logging()
         try:
             with _without_fork_support():
                 return _imported()
@@ -120,24 +93,24 @@ def load_client_library() -> ClientLibrary:
 
 def _check_installed() -> None:
     version = _version_of(GRPC_CLIENT)
-    is_remoting_there = _version_of(REMOTING_CLIENT) is not None
-    if version is None and is_remoting_there:
+    has_remoting = _version_of(REMOTING_CLIENT) is not None
+    if version is None and has_remoting:
         raise GrpcClientError(
-            f"{REMOTING_CLIENT} (remoting) is installed, and {GRPC_CLIENT} (gRPC) is not; one "
-            f"environment has one of them: uninstall the first, then install the second; or use "
+            f"{REMOTING_CLIENT} (remoting) is installed, but {GRPC_CLIENT} (gRPC) is not. They "
+            f"conflict: uninstall the first, then install the second; or use "
             f"RocketMqEventManager of pragmatic_ddd_rocketmq"
         )
     if version is None:
         raise GrpcClientError(f"{GRPC_CLIENT} is not installed; {_ADVICE}")
-    if is_remoting_there:
+    if has_remoting:
         raise GrpcClientError(
             f"{GRPC_CLIENT} (gRPC) and {REMOTING_CLIENT} (remoting) are both installed; each "
             f"overwrites the package 'rocketmq' of the other, so only one of them works in one "
             f"environment: uninstall both, then install the one that you use"
         )
     numbers = tuple(int(number) for number in re.findall(r"\d+", version)[:3])
-    if not _FIRST <= numbers < _BEYOND:
-        raise GrpcClientError(f"{GRPC_CLIENT} {version} is installed: {_WANTED} is needed")
+    if not _FIRST <= numbers < _FIRST_UNSUPPORTED:
+        raise GrpcClientError(f"{GRPC_CLIENT} {version} is installed: {_REQUIREMENT} is needed")
 
 
 def _version_of(distribution: str) -> str | None:
@@ -147,17 +120,24 @@ def _version_of(distribution: str) -> str | None:
         return None
 
 
-def _keep_its_logging_out() -> None:
-    """Answer for the module that sets up logging, unless somebody has imported it before."""
+def _replace_logging() -> None:
+    """Replace the client's logging module, unless it is already imported.
+
+    The original creates a log file in the home directory and closes the application's handlers.
+    """
     if _LOG_MODULE not in sys.modules:
-        module = types.ModuleType(_LOG_MODULE, "A logger, which leaves its records to others.")
-        module.logger = logging.getLogger(LOGGER_NAME)  # type: ignore[attr-defined]  # is what it has
+        module = types.ModuleType(_LOG_MODULE, "The client's logger, without handlers.")
+        module.logger = logging.getLogger(LOGGER_NAME)  # type: ignore[attr-defined]  # a dynamic module
         sys.modules[_LOG_MODULE] = module
 
 
 @contextmanager
 def _without_fork_support() -> Iterator[None]:
-    """Have gRPC, which asks once, not prepare for forks, unless somebody has decided about it."""
+    """Disable gRPC's fork support during its import, unless the variable is already set.
+
+    With it, about a quarter of the processes forked while a client is running crash with a
+    segmentation fault. This adapter never uses a client across a fork.
+    """
     if _FORK_VARIABLE in os.environ:
         yield
         return
@@ -191,7 +171,7 @@ def _imported() -> ClientLibrary:
 
 @attrs.define(eq=False)
 class _Process:
-    """Which process has made a client. Global, because that thread is."""
+    """The process that created a client. Global, because all clients share one I/O thread."""
 
     pid: int | None = None
 
@@ -199,73 +179,52 @@ class _Process:
 _process = _Process()
 
 
-def refuse_after_fork(rpc_client: Any) -> None:  # noqa: ANN401 - the client ships no types
-    """Refuse to start in a process that was forked off one that had started a client.
+def reject_after_fork(rpc_client: Any) -> None:  # noqa: ANN401 - the client ships no types
+    """Raise if a client, ours or the application's, was created before this process was forked.
 
-    Args:
-        rpc_client: The client's own class; the application may have used it by itself.
-
-    Raises:
-        RocketMqGrpcStartError: No client can work in this process.
+    The child does not inherit the shared I/O thread, so even a new client would hang.
     """
     thread = getattr(rpc_client, "_io_loop_thread", None)
     is_dead = thread is not None and not thread.is_alive()
     if _process.pid not in (None, os.getpid()) or is_dead:
         raise RocketMqGrpcStartError(
-            "a client of RocketMQ was started before this process was forked, and does not "
-            "survive that, also not for new clients. Start it in the worker, never before"
+            "a RocketMQ client was started before this process was forked, so no client can work "
+            "here. Start it in the worker, after the fork"
         )
 
 
-def note_client() -> None:
-    """Note that this process makes a client."""
+def record_client() -> None:
+    """Record that this process creates a client."""
     _process.pid = os.getpid()
 
 
 @attrs.frozen
 class Credentials:
-    """An account.
-
-    Attributes:
-        access_key: Its name.
-        secret_key: Its secret.
-    """
+    """A RocketMQ access key and its secret."""
 
     access_key: str
     secret_key: str = attrs.field(repr=False)
 
 
-_ADDRESS = re.compile(r"([A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?):(\d{1,5})")
-_HIGHEST_PORT = 65535
-_RULE = (
-    "host:port of the proxy, or several, separated by semicolons; several are IPv4 addresses, and "
-    "never the same one"
-)
-
-
 @attrs.frozen
 class Endpoints:
-    """Where the proxy is.
+    """The proxy's addresses: one host name, or one or more IPv4 addresses.
 
-    Attributes:
-        addresses: Host and port of each; one name, or one or more IPv4 addresses.
+    They are validated here, because the client fails later with an ``AttributeError``, infers the
+    type of all addresses from the first, and mangles IPv6 addresses.
     """
 
     addresses: tuple[tuple[str, int], ...]
 
     @classmethod
     def parse(cls, text: str) -> "Endpoints":
-        """Read ``host:port``, or several, separated by semicolons.
-
-        Raises:
-            ValueError: It is something else.
-        """
-        if "@" in text:  # what stands before it may be a password, with semicolons
+        """Parse ``host:port`` pairs separated by semicolons, or raise ``ValueError``."""
+        if "@" in text:  # it may follow a password that contains semicolons
             raise ValueError(f"{redacted_address(text)} is not host:port")
         addresses = tuple(_address(part.strip()) for part in text.split(";") if part.strip())
         if not addresses:
             raise ValueError(_RULE)
-        if len(addresses) > 1 and not all(_is_number(host) for host, _ in addresses):
+        if len(addresses) > 1 and not all(_is_ipv4(host) for host, _ in addresses):
             raise ValueError(f"{text!r}: {_RULE}")
         if len(set(addresses)) < len(addresses):
             raise ValueError(f"{text!r}: {_RULE}")
@@ -277,14 +236,14 @@ class Endpoints:
 
 def _address(part: str) -> tuple[str, int]:
     found = _ADDRESS.fullmatch(part)
-    if found is None or not 0 < int(found[2]) <= _HIGHEST_PORT:
+    if found is None or not 0 < int(found[2]) <= _MAX_PORT:
         raise ValueError(f"{part!r} is not host:port")
-    if re.fullmatch(r"[\d.]+", found[1]) and not _is_number(found[1]):
-        raise ValueError(f"{part!r}: {found[1]} is no IPv4 address")
+    if re.fullmatch(r"[\d.]+", found[1]) and not _is_ipv4(found[1]):
+        raise ValueError(f"{part!r}: {found[1]} is not a valid IPv4 address")
     return found[1], int(found[2])
 
 
-def _is_number(host: str) -> bool:
+def _is_ipv4(host: str) -> bool:
     try:
         ipaddress.IPv4Address(host)
     except ValueError:
@@ -292,21 +251,9 @@ def _is_number(host: str) -> bool:
     return True
 
 
-SHUTDOWN_BOUND = dt.timedelta(seconds=10)
-
-
 @attrs.frozen(kw_only=True)
 class Connection:
-    """How to reach the proxy.
-
-    Attributes:
-        library: The client.
-        endpoints: Where the proxy is.
-        namespace: What topics and groups are part of; empty for none.
-        credentials: The account, where the proxy asks for one.
-        tls: Whether the proxy is asked for its certificate, and spoken to in secret.
-        timeout: How long the answer to one request may take.
-    """
+    """The connection settings, and a factory for clients. ``timeout`` applies to each request."""
 
     library: ClientLibrary
     endpoints: Endpoints
@@ -316,35 +263,22 @@ class Connection:
     timeout: dt.timedelta = dt.timedelta(seconds=3)
 
     @property
-    def longest_question(self) -> dt.timedelta:
+    def route_timeout(self) -> dt.timedelta:
         """How long the client waits for a route."""
         return whole_seconds(self.timeout)
 
     def started_producer(self) -> Any:  # noqa: ANN401 - the client ships no types
-        """Return a client that sends; nothing is asked of the proxy yet.
-
-        Raises:
-            RocketMqGrpcStartError: A client was made before this process was forked.
-        """
-        refuse_after_fork(self.library.rpc_client)
-        note_client()
+        """Create and start a producer, without contacting the proxy."""
+        reject_after_fork(self.library.rpc_client)
+        record_client()
         producer = self.library.producer(self._configuration(), tls_enable=self.tls)
         producer.startup()
         return producer
 
     def new_consumer(self, group: str, topics: Iterable[str], long_poll: dt.timedelta) -> Any:  # noqa: ANN401
-        """Return a client that receives, before its ``startup``.
-
-        Args:
-            group: Its consumer group.
-            topics: What it subscribes to.
-            long_poll: How long a request waits for messages.
-
-        Raises:
-            RocketMqGrpcStartError: A client was made before this process was forked.
-        """
-        refuse_after_fork(self.library.rpc_client)
-        note_client()
+        """Create a consumer. The caller must call its ``startup``."""
+        reject_after_fork(self.library.rpc_client)
+        record_client()
         return self.library.simple_consumer(
             self._configuration(),
             group,
@@ -354,12 +288,12 @@ class Connection:
         )
 
     def run(self, work: Coroutine[Any, Any, ResultT]) -> "Future[ResultT]":
-        """Run something on the thread that all clients of this process share."""
+        """Schedule a coroutine on the I/O thread that all clients of this process share."""
         loop = self.library.rpc_client.get_channel_io_loop()
         return asyncio.run_coroutine_threadsafe(work, loop)
 
     def stub(self, client: Any, endpoints: Any) -> Any:  # noqa: ANN401 - the client ships no types
-        """Return what has the calls of the protocol, connected to an address."""
+        """Return the gRPC stub for an address."""
         return client.rpc_client.retrieve_or_create_channel(endpoints).async_stub
 
     def _configuration(self) -> Any:  # noqa: ANN401 - the client ships no types
@@ -367,21 +301,21 @@ class Connection:
         credentials = self.library.credentials()
         if account is not None:
             credentials = self.library.credentials(account.access_key, account.secret_key)
-        seconds = int(self.longest_question.total_seconds())
+        seconds = int(self.route_timeout.total_seconds())
         return self.library.configuration(
             str(self.endpoints), credentials, self.namespace, request_timeout=seconds
         )
 
 
 def whole_seconds(timeout: dt.timedelta) -> dt.timedelta:
-    """Return a timeout as the client keeps it."""
+    """Round a timeout up to whole seconds, which is the client's resolution."""
     return dt.timedelta(seconds=math.ceil(timeout.total_seconds()))
 
 
-def shut_down(client: Any, *, within: dt.timedelta = SHUTDOWN_BOUND) -> bool:  # noqa: ANN401
-    """Shut a client down, once; say whether it is done in time. Otherwise it goes on.
+def shut_down(client: Any, *, within: dt.timedelta = SHUTDOWN_TIMEOUT) -> bool:  # noqa: ANN401
+    """Shut a client down in another thread, as it may hang. Return whether it finished in time.
 
-    What it has under way is pending for ever afterwards: let that end before.
+    Wait for in-flight calls first: they never complete after a shutdown.
     """
     thread = threading.Thread(
         target=_shut_down, args=(client,), name="rocketmq-grpc-shutdown", daemon=True
@@ -389,7 +323,7 @@ def shut_down(client: Any, *, within: dt.timedelta = SHUTDOWN_BOUND) -> bool:  #
     try:
         thread.start()
     except RuntimeError as error:  # at the end of the interpreter there are no new threads
-        _logger.warning("%s is not shut down: %s", client, error)
+        _logger.warning("could not shut down %s: %s", client, error)
         return False
     thread.join(within.total_seconds())
     return not thread.is_alive()
@@ -402,17 +336,12 @@ def _shut_down(client: Any) -> None:  # noqa: ANN401 - the client ships no types
         _logger.exception("%s failed to shut down", client)
 
 
-_FAILURES_IN_A_ROW: Final = 3
-_SECONDS_BETWEEN: Final = 5.0
-
-
 @attrs.define(eq=False, kw_only=True)
 class ChannelRenewal:
-    """What is known of the connections of one client. Safe to use from any thread.
+    """Replaces gRPC channels that keep failing. Thread-safe.
 
-    Attributes:
-        connection: How the client reaches the proxy.
-        client: The client.
+    gRPC's reconnect backoff grows to two minutes, during which every call fails, and it may never
+    notice a vanished host. A new channel connects immediately.
     """
 
     connection: Connection
@@ -421,14 +350,14 @@ class ChannelRenewal:
     _renewed_at: dict[Any, float] = attrs.field(factory=dict, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
-    def answered(self, address: Any) -> None:  # noqa: ANN401 - the client ships no types
-        """Note that a call to an address was answered, whatever the answer was."""
+    def responded(self, address: Any) -> None:  # noqa: ANN401 - the client ships no types
+        """Record that a call received a response."""
         if address in self._failures:
             with self._lock:
                 self._failures.pop(address, None)
 
     def failed(self, address: Any) -> None:  # noqa: ANN401 - the client ships no types
-        """Note that a call to an address brought no answer; renew its connection now and then."""
+        """Record that a call received no response, and replace the channel if that keeps up."""
         with self._lock:
             failures = self._failures.get(address, 0) + 1
             self._failures[address] = failures
@@ -443,9 +372,9 @@ class ChannelRenewal:
         channel = self.client.rpc_client.channels.remove(address)
         if channel is None:
             return
-        _logger.info("connecting anew to %s", address)
+        _logger.info("reconnecting to %s", address)
         try:
             channel.close_channel(self.client.rpc_client.get_channel_io_loop())
-            self.client.on_new_endpoints(address)  # its stream went with the connection
+            self.client.on_new_endpoints(address)  # reopen the stream on the new channel
         except Exception:
             _logger.exception("the connection to %s could not be renewed", address)

@@ -13,19 +13,19 @@ from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq_grpc.client import Credentials, Endpoints
 from pragmatic_ddd_rocketmq_grpc.dead_letters import SUFFIX
 from pragmatic_ddd_rocketmq_grpc.messages import (
-    LONGEST_DELAY,
-    LONGEST_TOPIC,
+    MAX_DELAY,
+    MAX_TOPIC_LENGTH,
     checked_topic,
 )
 
-_NOTHING = dt.timedelta()
+_ZERO = dt.timedelta()
 _MILLISECOND = dt.timedelta(milliseconds=1)
-_LONGEST = dt.timedelta(minutes=10)
-_SHORTEST_POLL = dt.timedelta(milliseconds=100)
-_LONGEST_POLL = dt.timedelta(seconds=20)
-_SHORTEST_INVISIBLE = dt.timedelta(seconds=10)
-_LONGEST_INVISIBLE = dt.timedelta(hours=12)
-_LONGEST_GROUP = LONGEST_TOPIC - len(SUFFIX)
+_MAX_DURATION = dt.timedelta(minutes=10)
+_MIN_POLL = dt.timedelta(milliseconds=100)
+_MAX_POLL = dt.timedelta(seconds=20)
+_MIN_INVISIBLE = dt.timedelta(seconds=10)
+_MAX_INVISIBLE = dt.timedelta(hours=12)
+_MAX_GROUP_LENGTH = MAX_TOPIC_LENGTH - len(SUFFIX)
 _GROUP = re.compile(r"[a-zA-Z0-9_-]+")
 _NAMESPACE = re.compile(r"[a-zA-Z0-9_-]*")
 _DELAY_SUFFIX = "-delay"
@@ -35,9 +35,10 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
     if value is None:
         return
     check_type(attribute.name, value, str)
-    if len(value) > _LONGEST_GROUP or not _GROUP.fullmatch(value):
+    if len(value) > _MAX_GROUP_LENGTH or not _GROUP.fullmatch(value):
         raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: 1 to {_LONGEST_GROUP} letters, digits, '_' or '-'"
+            f"{attribute.name} = {safe_repr(value)}: must be 1 to {_MAX_GROUP_LENGTH} letters, "
+            f"digits, '_' or '-'"
         )
 
 
@@ -52,7 +53,9 @@ def _endpoints(_: object, attribute: "attrs.Attribute[str]", value: str) -> None
 def _namespace(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
     check_type(attribute.name, value, str)
     if not _NAMESPACE.fullmatch(value):
-        raise ValueError(f"{attribute.name} = {safe_repr(value)}: letters, digits, '_' or '-'")
+        raise ValueError(
+            f"{attribute.name} = {safe_repr(value)}: must contain only letters, digits, '_' or '-'"
+        )
 
 
 def _topic(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
@@ -72,38 +75,34 @@ def _text_unshown(_: object, attribute: "attrs.Attribute[Any]", value: object) -
 
 @attrs.frozen(kw_only=True)
 class RocketMqGrpcConfig:
-    """How to reach RocketMQ's gRPC proxy. Keys are ``rocketmq-grpc.endpoints`` and so on.
+    """The settings of ``RocketMqGrpcEventManager``: ``rocketmq-grpc.endpoints`` and so on.
 
     Attributes:
-        endpoints: ``host:port`` of the proxy, or several IPv4 addresses of one, separated by
-            semicolons.
-        namespace: What topics and groups are part of; empty for none.
-        consumer_group: The processes that share events among them; one for each service. Needed
-            where there are subscribers, and made as an orderly group. Dead letters go to the
-            topic ``<group>-dead-letter``.
-        send_timeout: Longest wait for one confirmation.
-        sends_side_by_side: How many events may be under way at once.
-        invisible_time: How long an event that was given out is nobody else's; it is extended
-            while a handler is at work, and while it waits for another try. After this time
-            events of a process that died come again.
-        long_poll: How long a request for events waits for some; a proxy makes 5 to 20 s of it. A
-            shutdown waits for those under way.
-        max_reconsume_times: How often an event is tried again after its first failure, before
-            it becomes a dead letter.
-        reconsume_backoff_base: Wait before the first of these; doubles with each further one.
-        reconsume_backoff_cap: Longest wait between two of them. Until an event is settled it
-            blocks its queue: that is what keeps the order.
-        consumer_threads: How many events are handled at once, each of another queue.
-        delay: How much later subscribers with ``DELAYED`` delivery are called, at most a day;
-            zero: they are called like all others.
-        delay_topic: Where events wait for that, a topic of type DELAY; ``<group>-delay``, where
-            ``None``.
-        shutdown_timeout: How long to wait for handlers at work.
-        check_at_start: Whether the start fails unless the proxy answers, and has the topics that
-            are consumed.
-        tls: Whether to speak TLS; the proxy's certificate is checked.
-        access_key: Name of the account, where the proxy asks for one.
-        secret_key: Its secret.
+        endpoints: The proxy's ``host:port``, or several IPv4 addresses separated by semicolons.
+        namespace: The RocketMQ namespace of topics and groups, if any.
+        consumer_group: The name shared by a service's processes. Required if there are
+            subscribers, and must exist as an orderly group. Dead letters go to the topic
+            ``<group>-dead-letter``.
+        send_timeout: The time allowed for one confirmation.
+        sends_side_by_side: The maximum number of in-flight events.
+        invisible_time: How long a received event is hidden from other consumers. It is extended
+            during handling and backoff. A crashed process's events are redelivered after it.
+        long_poll: How long a receive request waits for events. The proxy clamps it to between
+            5 and 20 seconds. Shutdown waits for in-flight requests.
+        max_reconsume_times: The number of retries after the first failure, before an event is
+            dead-lettered.
+        reconsume_backoff_base: The backoff before the first retry. It doubles after each failure.
+        reconsume_backoff_cap: The maximum backoff. To preserve order, the whole queue waits.
+        consumer_threads: The number of queues whose events are handled concurrently.
+        delay: The delay for subscribers with ``DELAYED`` delivery, at most one day. Zero calls
+            them immediately.
+        delay_topic: The topic of type DELAY for delayed copies. The default is ``<group>-delay``.
+        shutdown_timeout: How long ``shutdown`` waits for running handlers.
+        check_at_start: Whether ``start`` fails if the proxy is unreachable or a consumed topic is
+            missing.
+        tls: Whether to use TLS. The proxy's certificate is verified.
+        access_key: The access key, if the proxy requires authentication.
+        secret_key: The secret key.
     """
 
     endpoints: str = attrs.field(validator=_endpoints)
@@ -111,7 +110,11 @@ class RocketMqGrpcConfig:
     consumer_group: str | None = attrs.field(default=None, validator=_group)
     send_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=3),
-        validator=[of_type(dt.timedelta), validators.ge(_MILLISECOND), validators.le(_LONGEST)],
+        validator=[
+            of_type(dt.timedelta),
+            validators.ge(_MILLISECOND),
+            validators.le(_MAX_DURATION),
+        ],
     )
     sends_side_by_side: int = attrs.field(
         default=64, validator=[of_type(int), validators.ge(1), validators.le(1024)]
@@ -120,16 +123,16 @@ class RocketMqGrpcConfig:
         default=dt.timedelta(seconds=30),
         validator=[
             of_type(dt.timedelta),
-            validators.ge(_SHORTEST_INVISIBLE),
-            validators.le(_LONGEST_INVISIBLE),
+            validators.ge(_MIN_INVISIBLE),
+            validators.le(_MAX_INVISIBLE),
         ],
     )
     long_poll: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=5),
         validator=[
             of_type(dt.timedelta),
-            validators.ge(_SHORTEST_POLL),
-            validators.le(_LONGEST_POLL),
+            validators.ge(_MIN_POLL),
+            validators.le(_MAX_POLL),
         ],
     )
     max_reconsume_times: int = attrs.field(
@@ -137,23 +140,23 @@ class RocketMqGrpcConfig:
     )
     reconsume_backoff_base: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=1),
-        validator=[of_type(dt.timedelta), validators.gt(_NOTHING), validators.le(_LONGEST)],
+        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
     )
     reconsume_backoff_cap: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=30),
-        validator=[of_type(dt.timedelta), validators.gt(_NOTHING), validators.le(_LONGEST)],
+        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
     )
     consumer_threads: int = attrs.field(
         default=8, validator=[of_type(int), validators.ge(1), validators.le(256)]
     )
     delay: dt.timedelta = attrs.field(
-        default=_NOTHING,
-        validator=[of_type(dt.timedelta), validators.ge(_NOTHING), validators.le(LONGEST_DELAY)],
+        default=_ZERO,
+        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(MAX_DELAY)],
     )
     delay_topic: str | None = attrs.field(default=None, validator=_topic)
     shutdown_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=10),
-        validator=[of_type(dt.timedelta), validators.ge(_NOTHING), validators.le(_LONGEST)],
+        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(_MAX_DURATION)],
     )
     check_at_start: bool = False
     tls: bool = False
@@ -162,14 +165,14 @@ class RocketMqGrpcConfig:
 
     def __attrs_post_init__(self) -> None:
         if (self.access_key is None) is not (self.secret_key is None):
-            raise ValueError("access_key and secret_key: both, or neither")
+            raise ValueError("access_key and secret_key must be set together")
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:
         """Read the keys ``rocketmq-grpc.*``.
 
         Raises:
-            ConfigurationError: A setting is wrong; names key, value and rule.
+            ConfigurationError: A setting is missing or invalid.
         """
         return bind(cls, source, prefix="rocketmq-grpc")
 
@@ -186,5 +189,5 @@ class RocketMqGrpcConfig:
         return Credentials(self.access_key, self.secret_key)
 
     def delay_topic_of(self, group: str) -> str:
-        """Return where delayed events of a group wait."""
+        """Return the topic for a group's delayed copies."""
         return self.delay_topic or group + _DELAY_SUFFIX

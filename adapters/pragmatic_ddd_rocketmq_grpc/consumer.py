@@ -1,25 +1,14 @@
-"""A consumer: asks for messages, has them handled in the order of each queue, and settles them.
+"""Receives messages, handles them in queue order, and acknowledges them.
 
-    NEW ──start──▶ RUNNING ──close──▶ CLOSED
+::
 
-    topic receiving ──▶ lanes ──▶ handlers ──▶ acknowledged
-    (a thread each)       ▲         │ failed: the lane waits, and is tried again here
-                          └─────────┤ given up: a dead letter, confirmed, then acknowledged
-                        upkeep: what is in hand stays ours
+    one poller thread per topic ──▶ lanes ──▶ handler threads ──▶ acknowledgement
+                                      ▲           │
+                                      └── retry ──┘
 
-A message that failed stays with this process, invisible to all others, until its next try; its
-invisible time is extended for as long as that takes. Given back instead, it would come again with
-all that waits behind it, and the proxy counts each of these as a failed try: in the end it would
-take them for poisoned and put them aside, though nobody has ever tried them.
-
-Asks for the messages of one topic, again and again, on a thread of its own.
-
-All brokers of the topic are asked at once, and what one brings is handed over at once. Nothing is
-asked for while there is no room: what waits here cannot be handled elsewhere.
-
-A batch begins with one message and doubles while all goes well. The proxy counts each time that
-it gives a message out, tried or not, and in the end takes it for poisoned. So behind a message
-that fails, or that ends its process, the others come one by one, and are not counted with it.
+A failed message stays in this process, and its invisible time is extended until its next attempt.
+Releasing it would redeliver all later messages too. The proxy counts each delivery as an attempt,
+so it would eventually dead-letter messages that no handler has seen.
 """
 
 import datetime as dt
@@ -41,13 +30,13 @@ from pragmatic_ddd.application.events import (
     report_dead_letter,
     report_failed_try,
 )
-from pragmatic_ddd_rocketmq_grpc.errors import DEAF, SEND_ERRORS, RocketMqGrpcStartError
+from pragmatic_ddd_rocketmq_grpc.errors import INTERNAL_ERROR, SEND_ERRORS, RocketMqGrpcStartError
 from pragmatic_ddd_rocketmq_grpc.leases import (
-    SETTLING,
-    Acknowledging,
+    SETTLE_TIMEOUT,
+    Acknowledger,
     Lane,
     Lanes,
-    Upkeep,
+    LeaseRenewer,
     problems_of,
 )
 from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage, ReceivedMessage
@@ -55,60 +44,61 @@ from pragmatic_ddd_rocketmq_grpc.receiver import Batch, Receiver, ReceivingError
 
 _logger = logging.getLogger(__name__)
 
-LARGEST_BATCH: Final = 32
-_NOTHING: Final = dt.timedelta()
-_GLANCE: Final = dt.timedelta(seconds=0.5)
-_SHORTEST_PAUSE_SECONDS: Final = 0.1
-_LONGEST_PAUSE_SECONDS: Final = 2.0
-_PAUSE_WHILE_DEAF_SECONDS: Final = 0.3
-_PAUSE_WHILE_UNORDERED_SECONDS: Final = 30.0
-_FAILURES_TO_TELL: Final = 3  # the first may be answered too early
+MAX_BATCH: Final = 32
+_ZERO: Final = dt.timedelta()
+_CHECK_INTERVAL: Final = dt.timedelta(seconds=0.5)
+_MIN_BACKOFF_SECONDS: Final = 0.1
+_MAX_BACKOFF_SECONDS: Final = 2.0
+_UNREGISTERED_BACKOFF_SECONDS: Final = 0.3
+_UNORDERED_BACKOFF_SECONDS: Final = 30.0
+_FAILURES_BEFORE_WARNING: Final = 3  # the first request after startup may fail harmlessly
 _WAIT_FOR_SETTINGS: Final = dt.timedelta(seconds=0.3)
-_MARGIN_SECONDS: Final = 1.0  # by which a message may be in hand for shorter than it was asked for
+_MARGIN_SECONDS: Final = 1.0  # the invisible time may end this much earlier than requested
+
+_ERROR_BACKOFF_SECONDS: Final = 1.0
+_RELEASE_DELAY: Final = dt.timedelta(seconds=1)
 
 
 @attrs.define(eq=False, kw_only=True)
-class TopicReceiving:
-    """Brings the messages of a topic into the lanes.
+class TopicPoller:
+    """Polls all brokers of a topic concurrently, while the lanes have capacity.
 
-    Attributes:
-        receiver: Asks the proxy.
-        topic: The topic.
-        lanes: Where the messages go.
-        stop: Set when it is to end.
+    The batch size starts at one, doubles after each batch without redeliveries, and is reset by a
+    failure. The proxy counts every delivery as an attempt, so this keeps a poison message from
+    using up the attempts of its successors.
     """
 
     receiver: Receiver
     topic: str
     lanes: Lanes
     stop: threading.Event
-    _under_way: "dict[str, Future[Batch]]" = attrs.field(factory=dict, init=False)
+    _in_flight: "dict[str, Future[Batch]]" = attrs.field(factory=dict, init=False)
     _down_until: dict[str, float] = attrs.field(factory=dict, init=False)
     _batch: int = attrs.field(default=1, init=False)
-    _pause_seconds: float = attrs.field(default=0.0, init=False)
+    _backoff_seconds: float = attrs.field(default=0.0, init=False)
     _failures_in_a_row: int = attrs.field(default=0, init=False)
 
     def run(self) -> None:
-        """Receive until it is stopped; whatever fails is logged once, and tried again."""
+        """Poll until ``stop`` is set. Errors are logged and retried."""
         try:
-            while not self.stop.wait(self._pause_seconds):
+            while not self.stop.wait(self._backoff_seconds):
                 self._receive()
         finally:
             self._end()
 
     def slow_down(self) -> None:
-        """Begin with single messages again: one has failed."""
+        """Reset the batch size after a handler failure."""
         self._batch = 1
 
     def _end(self) -> None:
-        """Ask for no more, and hand over what still comes, to be given back.
+        """Wait for in-flight requests and add their messages, so that they can be released.
 
-        A request that is given up goes on at the broker, and takes a message that nobody gets
-        before its time is over. So those under way are waited for.
+        A cancelled request keeps running on the broker, and would hide a message until its
+        invisible time expires.
         """
         longest = self.receiver.longest_poll.total_seconds() + _MARGIN_SECONDS
-        wait_for(self._under_way.values(), timeout=longest)
-        for future in self._under_way.values():
+        wait_for(self._in_flight.values(), timeout=longest)
+        for future in self._in_flight.values():
             future.cancel()
             if not future.cancelled() and future.exception() is None:
                 self._arrived(future.result())
@@ -116,56 +106,58 @@ class TopicReceiving:
     def _receive(self) -> None:
         try:
             if self._is_in_order():
-                self._ask()
+                self._request()
             self._take()
         except ReceivingError as error:
             self._failed(error)
-            if error.is_deaf:
-                self._pause_seconds = _PAUSE_WHILE_DEAF_SECONDS
+            if error.is_unregistered:
+                self._backoff_seconds = _UNREGISTERED_BACKOFF_SECONDS
             self.receiver.failed(error)
-        except SEND_ERRORS as error:  # of the route
+        except SEND_ERRORS as error:  # from the route lookup
             self._failed(error)
         except Exception:
-            _logger.exception("topic %s: an unexpected error", self.topic)
-            self._pause_seconds = _LONGEST_PAUSE_SECONDS
+            _logger.exception("topic %s: unexpected error while receiving; retrying", self.topic)
+            self._backoff_seconds = _MAX_BACKOFF_SECONDS
 
     def _is_in_order(self) -> bool:
-        """Say whether to ask: never where the proxy gives out what is behind a failed message."""
+        """Return whether the group is orderly. Otherwise it is unsafe to receive."""
         is_ordered = self.receiver.is_ordered(within=_WAIT_FOR_SETTINGS)
         if is_ordered:
             return True
-        self.receiver.sources(self.topic)  # the proxy is told of this client on the way
+        self.receiver.sources(self.topic)  # also registers this client with the proxy
         if is_ordered is None:
-            raise ReceivingError(DEAF, "the proxy has not sent its settings")
+            raise ReceivingError(INTERNAL_ERROR, "the proxy has not sent its settings")
         _logger.error(
             "nothing is consumed from topic %s: group %s is not orderly, so its messages would "
-            "overtake each other; mqadmin updateSubGroup ... -g %s -o true",
+            "overtake each other; run: mqadmin updateSubGroup ... -g %s -o true",
             self.topic,
             self.receiver.group,
             self.receiver.group,
         )
-        self._pause_seconds = _PAUSE_WHILE_UNORDERED_SECONDS
+        self._backoff_seconds = _UNORDERED_BACKOFF_SECONDS
         self.receiver.renew()
         return False
 
-    def _ask(self) -> None:
-        if not self.lanes.wait_for_room(within=_NOTHING if self._under_way else _GLANCE):
+    def _request(self) -> None:
+        if not self.lanes.wait_for_capacity(within=_ZERO if self._in_flight else _CHECK_INTERVAL):
             return
         for broker, queue in self.receiver.sources(self.topic).items():
             is_due = time.monotonic() >= self._down_until.get(broker, 0.0)
-            if is_due and broker not in self._under_way:
-                self._under_way[broker] = self.receiver.receive(self.topic, queue, self._batch)
-        if not self._under_way:  # every broker is down
-            self.stop.wait(_GLANCE.total_seconds())
+            if is_due and broker not in self._in_flight:
+                self._in_flight[broker] = self.receiver.receive(self.topic, queue, self._batch)
+        if not self._in_flight:  # every broker is down
+            self.stop.wait(_CHECK_INTERVAL.total_seconds())
 
     def _take(self) -> None:
         done = wait_for(
-            self._under_way.values(), timeout=_GLANCE.total_seconds(), return_when=FIRST_COMPLETED
+            self._in_flight.values(),
+            timeout=_CHECK_INTERVAL.total_seconds(),
+            return_when=FIRST_COMPLETED,
         ).done
-        finished = [broker for broker, future in self._under_way.items() if future in done]
+        finished = [broker for broker, future in self._in_flight.items() if future in done]
         for broker in finished:
             try:
-                batch = self._under_way.pop(broker).result()
+                batch = self._in_flight.pop(broker).result()
             except CancelledError as error:
                 if self.stop.is_set():
                     return
@@ -182,31 +174,27 @@ class TopicReceiving:
         """Retry one broker later, without slowing the others or replacing the client."""
         if broker not in self._down_until:
             _logger.warning("cannot receive topic %s from broker %s: %s", self.topic, broker, error)
-        self._down_until[broker] = time.monotonic() + _LONGEST_PAUSE_SECONDS
+        self._down_until[broker] = time.monotonic() + _MAX_BACKOFF_SECONDS
 
     def _arrived(self, batch: Batch) -> None:
-        self.receiver.heard()
-        if self._failures_in_a_row >= _FAILURES_TO_TELL:
-            _logger.info("messages of topic %s are received again", self.topic)
+        self.receiver.succeeded()
+        if self._failures_in_a_row >= _FAILURES_BEFORE_WARNING:
+            _logger.info("resumed receiving from topic %s", self.topic)
         self._failures_in_a_row = 0
-        self._pause_seconds = 0.0
+        self._backoff_seconds = 0.0
         if not batch.messages:
             return
-        ours = self.receiver.invisible_time.total_seconds() - _MARGIN_SECONDS
-        is_well = all(each.message.delivery_attempt == 1 for each in batch.messages)
-        self._batch = min(self._batch * 2, LARGEST_BATCH) if is_well else 1
-        self.lanes.arrived(batch.messages, ours_until=batch.arrived_at + ours)
+        lease_seconds = self.receiver.invisible_time.total_seconds() - _MARGIN_SECONDS
+        is_first_delivery = all(each.message.delivery_attempt == 1 for each in batch.messages)
+        self._batch = min(self._batch * 2, MAX_BATCH) if is_first_delivery else 1
+        self.lanes.arrived(batch.messages, lease_until=batch.arrived_at + lease_seconds)
 
     def _failed(self, error: Exception) -> None:
         self._failures_in_a_row += 1
-        if self._failures_in_a_row == _FAILURES_TO_TELL:
-            _logger.warning("no messages of topic %s can be received now: %s", self.topic, error)
-        doubled = max(_SHORTEST_PAUSE_SECONDS, self._pause_seconds * 2)
-        self._pause_seconds = min(doubled, _LONGEST_PAUSE_SECONDS)
-
-
-_PAUSE_AFTER_ERROR_SECONDS: Final = 1.0
-_AT_ONCE: Final = dt.timedelta(seconds=1)
+        if self._failures_in_a_row == _FAILURES_BEFORE_WARNING:
+            _logger.warning("cannot receive from topic %s; retrying: %s", self.topic, error)
+        doubled = max(_MIN_BACKOFF_SECONDS, self._backoff_seconds * 2)
+        self._backoff_seconds = min(doubled, _MAX_BACKOFF_SECONDS)
 
 
 class _State(enum.Enum):
@@ -217,17 +205,7 @@ class _State(enum.Enum):
 
 @attrs.define(eq=False, kw_only=True)
 class Consumer:
-    """Calls a handler for each message, those of a queue one after the other.
-
-    Attributes:
-        receiver: Asks the proxy, and tells it.
-        handler: Called with each message, and whether this is its last try; whatever it raises
-            means that it failed.
-        bury: Called with a message that is given up; whatever it raises keeps the message.
-        redeliveries: When a message is tried again, and when it is given up.
-        is_final: Whether an error of the handler makes further tries useless.
-        threads: How many messages may be handled at once, each of another queue.
-    """
+    """Handles messages sequentially within a queue, and concurrently across queues."""
 
     receiver: Receiver
     handler: Callable[[ReceivedMessage, bool], None]
@@ -238,27 +216,27 @@ class Consumer:
     _state: _State = attrs.field(default=_State.NEW, init=False)
     _stop: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
     _lanes: Lanes = attrs.field(init=False, repr=False)
-    _acknowledging: Acknowledging = attrs.field(init=False, repr=False)
-    _upkeep: Upkeep = attrs.field(init=False, repr=False)
-    _receiving: dict[str, TopicReceiving] = attrs.field(factory=dict, init=False, repr=False)
+    _acknowledger: Acknowledger = attrs.field(init=False, repr=False)
+    _renewer: LeaseRenewer = attrs.field(init=False, repr=False)
+    _receiving: dict[str, TopicPoller] = attrs.field(factory=dict, init=False, repr=False)
     _receivers: list[threading.Thread] = attrs.field(factory=list, init=False, repr=False)
-    _upkeep_thread: threading.Thread | None = attrs.field(default=None, init=False)
+    _renewer_thread: threading.Thread | None = attrs.field(default=None, init=False)
     _pid: int = attrs.field(factory=os.getpid, init=False)
     # Reentrant: a signal handler may close it while the main thread is just starting it.
     _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        self._lanes = Lanes(room=self.threads)
-        self._acknowledging = Acknowledging(receiver=self.receiver)
-        self._upkeep = Upkeep(
-            receiver=self.receiver, lanes=self._lanes, acknowledging=self._acknowledging
+        self._lanes = Lanes(capacity=self.threads)
+        self._acknowledger = Acknowledger(receiver=self.receiver)
+        self._renewer = LeaseRenewer(
+            receiver=self.receiver, lanes=self._lanes, acknowledger=self._acknowledger
         )
 
     def start(self) -> None:
-        """Join the group and begin to consume; the proxy may come later.
+        """Start the threads. The proxy need not be reachable yet.
 
         Raises:
-            RocketMqGrpcStartError: It was started before, here or before a fork.
+            RocketMqGrpcStartError: The consumer was already started.
         """
         with self._lock:
             if self._state is not _State.NEW:
@@ -268,27 +246,25 @@ class Consumer:
             self._pid = os.getpid()
             self._state = _State.RUNNING
             for topic in self.receiver.topics:
-                self._receiving[topic] = TopicReceiving(
+                self._receiving[topic] = TopicPoller(
                     receiver=self.receiver, topic=topic, lanes=self._lanes, stop=self._stop
                 )
             for topic, receiving in self._receiving.items():
                 self._receivers.append(_started(receiving.run, topic))
             for number in range(self.threads):
                 _started(self._work, f"handler-{number}")
-            self._upkeep_thread = _started(self._upkeep.run, "upkeep")
+            self._renewer_thread = _started(self._renewer.run, "upkeep")
 
     def close(self, *, within: dt.timedelta) -> bool:
-        """Take no more messages, wait for the handlers at work, give back the rest, and leave.
-
-        A second call does nothing.
+        """Stop receiving, wait for running handlers, and release the other messages. Idempotent.
 
         Args:
-            within: How long to wait for the handlers. The end of the requests under way, giving
-                back and leaving have bounds of their own: a ``long_poll`` and some 20 s in all.
+            within: How long to wait for handlers. The other steps take at most one ``long_poll``
+                and about 20 seconds.
 
         Returns:
-            Whether every handler has ended; a message whose handler has not comes again when
-            its invisible time is over.
+            Whether all handlers finished. Unfinished messages are redelivered when their invisible
+            time expires.
         """
         if self._pid != os.getpid():
             return False
@@ -302,30 +278,30 @@ class Consumer:
         is_idle = self._lanes.wait_until_idle(within=within)
         if not is_idle:
             _logger.error(
-                "consumer of %s: a handler is still at work; its message will come again",
+                "consumer of %s: a handler is still running; its message will be redelivered",
                 self.receiver.group,
             )
-        ended_by = time.monotonic() + (self.receiver.longest_poll + SETTLING).total_seconds()
+        ended_by = time.monotonic() + (self.receiver.longest_poll + SETTLE_TIMEOUT).total_seconds()
         for thread in self._receivers:
             thread.join(max(0.0, ended_by - time.monotonic()))
-        left += self._lanes.close()  # what came while they ended
-        self._acknowledging.finish(within=SETTLING)
-        self._upkeep.end()
-        if self._upkeep_thread is not None:  # else it might ask for what is just given back
-            self._upkeep_thread.join(2 * SETTLING.total_seconds())
-        self._give_back(left)
+        left += self._lanes.close()  # messages from the last requests
+        self._acknowledger.finish(within=SETTLE_TIMEOUT)
+        self._renewer.end()
+        if self._renewer_thread is not None:  # it must not extend released messages
+            self._renewer_thread.join(2 * SETTLE_TIMEOUT.total_seconds())
+        self._release(left)
         self.receiver.close()
         return is_idle
 
     def _work(self) -> None:
-        """Handle messages until there are none to come."""
+        """Handle messages until the lanes are closed."""
         while (found := self._lanes.next()) is not None:
             lane, held = found
             try:
                 self._handle(lane, held)
-            except BaseException:  # a thread that handles must not end for one message's sake
+            except BaseException:  # one message must not stop the thread
                 _logger.exception("consumer of %s failed on a message", self.receiver.group)
-                self._lanes.failed(lane, not_before=time.monotonic() + _PAUSE_AFTER_ERROR_SECONDS)
+                self._lanes.failed(lane, not_before=time.monotonic() + _ERROR_BACKOFF_SECONDS)
 
     def _handle(self, lane: Lane, held: HeldMessage) -> None:
         message = held.message
@@ -334,7 +310,7 @@ class Consumer:
         if failure is None or self._buried(message, failure):
             self.redeliveries.settled(key)
             done = self._lanes.settled(lane)
-            self._acknowledging.acknowledge(done, ours_until=lane.ours_until)
+            self._acknowledger.acknowledge(done, lease_until=lane.lease_until)
             return
         self._receiving[message.topic].slow_down()
         self._lanes.failed(lane, not_before=failure.not_before)
@@ -368,14 +344,15 @@ class Consumer:
         report_dead_letter(_logger, message.where, failure)
         return True
 
-    def _give_back(self, messages: Sequence[HeldMessage]) -> None:
-        """Have messages that nobody has tried come again at once, elsewhere."""
+    def _release(self, messages: Sequence[HeldMessage]) -> None:
+        """Make unhandled messages visible to other consumers."""
         problems = problems_of(
-            [self.receiver.extend(each, _AT_ONCE) for each in messages], within=SETTLING
+            [self.receiver.extend(each, _RELEASE_DELAY) for each in messages], within=SETTLE_TIMEOUT
         )
         if problems:
             _logger.warning(
-                "consumer of %s: %s messages come again only when their time is over: %s",
+                "consumer of %s: could not release %s messages; they are redelivered when their "
+                "invisible time expires: %s",
                 self.receiver.group,
                 len(problems),
                 problems[0],
@@ -383,7 +360,7 @@ class Consumer:
 
 
 def _started(work: Callable[[], None], name: str) -> threading.Thread:
-    """Return a thread for which the end of the interpreter does not wait."""
+    """Start a daemon thread."""
     thread = threading.Thread(target=work, name=f"rocketmq-grpc-{name}", daemon=True)
     thread.start()
     return thread

@@ -1,11 +1,8 @@
-"""Where messages go that no subscriber could take: a topic of the consumer group's own.
+"""Writes a consumer group's dead letters to the FIFO topic ``<group>-dead-letter``.
 
-    <consumer group>-dead-letter    body, key, tag and properties of the message, and what happened
-
-RocketMQ has a dead-letter queue of its own, ``%DLQ%<group>``. A letter there does not say what
-went wrong, and a consumer that fetches messages itself cannot read it. So this is a topic like any
-other, of type FIFO, the same one for both channels: read it with any consumer, and publish it again
-from there. What ends the process that handles it, time and again, the proxy puts into its own.
+RocketMQ's own ``%DLQ%<group>`` does not record the error, and a simple consumer cannot read it. This
+topic is an ordinary one that both RocketMQ adapters use. The proxy still moves a message that
+repeatedly crashes its consumer to ``%DLQ%<group>``.
 """
 
 import datetime as dt
@@ -18,10 +15,10 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd_rocketmq_grpc.errors import RefusedMessageError
+from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq_grpc.messages import (
-    LARGEST_BODY_BYTES,
-    MOST_PROPERTIES,
+    MAX_BODY_BYTES,
+    MAX_PROPERTIES,
     OutgoingMessage,
     ReceivedMessage,
     event_properties,
@@ -42,7 +39,7 @@ ALTERED: Final = "dead_letter_altered"
 
 _LONGEST_ERROR = 2000
 _SHORTEST_ERROR = 200
-_LONGEST_WORD = 255
+_MAX_WORD_LENGTH = 255
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]+")
 _SEPARATORS = re.compile(r"[\s|]+")
 _NO_TEXT = "none"
@@ -50,30 +47,18 @@ _NO_TEXT = "none"
 
 @attrs.frozen(kw_only=True)
 class DeadLetters:
-    """Keeps what a consumer group has given up.
-
-    Attributes:
-        producer: Sends them; each is confirmed before its message is acknowledged.
-        group: The consumer group.
-    """
+    """Sends dead letters with the original body, key, tag and event properties."""
 
     producer: Producer
     group: str
 
     @property
     def topic(self) -> str:
-        """Where they go."""
+        """The dead-letter topic."""
         return self.group + SUFFIX
 
     def bury(self, message: ReceivedMessage, failure: Failure) -> None:
-        """Send a message to the dead letters; return when the broker has confirmed it.
-
-        Raises:
-            RefusedMessageError: The proxy's limits are lower than RocketMQ's defaults.
-            RefusedForNowError: The topic is missing, forbidden or of another type.
-            NotAvailableError: The proxy cannot be used now.
-            NotConfirmedError: It may or may not have been sent.
-        """
+        """Send a dead letter and wait for its confirmation, or raise a ``SendError``."""
         self.producer.send(self._letter(message, failure))
 
     def _letter(self, message: ReceivedMessage, failure: Failure) -> OutgoingMessage:
@@ -85,11 +70,11 @@ class DeadLetters:
         by_size = sorted(
             event_properties(message.properties).items(), key=lambda item: len("".join(item))
         )
-        kept = {_printable(name): _printable(value) for name, value in by_size[:MOST_PROPERTIES]}
-        with suppress(RefusedMessageError):
+        kept = {_printable(name): _printable(value) for name, value in by_size[:MAX_PROPERTIES]}
+        with suppress(RejectedMessageError):
             return self._letter_with(message, failure, kept, error[:_LONGEST_ERROR])
         while kept:
-            with suppress(RefusedMessageError):
+            with suppress(RejectedMessageError):
                 return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
             kept.popitem()
         return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
@@ -97,7 +82,7 @@ class DeadLetters:
     def _letter_with(
         self, message: ReceivedMessage, failure: Failure, properties: Mapping[str, str], error: str
     ) -> OutgoingMessage:
-        body = message.body[:LARGEST_BODY_BYTES] or b"null"  # RocketMQ rejects an empty body
+        body = message.body[:MAX_BODY_BYTES] or b"null"  # RocketMQ rejects an empty body
         message_id = _word(message.message_id) or _NO_TEXT
         altered = {
             "body": body != message.body,
@@ -129,4 +114,4 @@ def _printable(text: str) -> str:
 
 
 def _word(text: str) -> str:
-    return _SEPARATORS.sub("_", _printable(text).strip())[:_LONGEST_WORD]
+    return _SEPARATORS.sub("_", _printable(text).strip())[:_MAX_WORD_LENGTH]

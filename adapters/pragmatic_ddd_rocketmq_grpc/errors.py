@@ -1,17 +1,15 @@
-"""What can go wrong between this process and the proxy, and what the ports call it.
+"""Classifies proxy status codes and gRPC errors, and translates them to the errors of the ports.
 
-    RefusedMessageError   EventRejectedError       it can never be sent, or is refused for good
-    RefusedForNowError    EventPublishError        an operator can mend it: type, permission
-      NoRouteError        PartitionUnavailableError  the topic is missing or its broker is down
-    NotAvailableError     BrokerUnavailableError   no connection, no account, or a busy broker
-    NotConfirmedError     EventUnconfirmedError    it may or may not have been stored
+::
 
-Every way of the client to fail is one of these four before it leaves this package.
+    RejectedMessageError   EventRejectedError         permanently invalid
+    UndeliverableError     EventPublishError          wrong topic type or missing permission
+      NoRouteError         PartitionUnavailableError  the topic is missing or its broker is down
+    NotAvailableError      BrokerUnavailableError     no connection, bad credentials or throttling
+    NotConfirmedError      EventUnconfirmedError      may have been stored
 
-What the answers of a proxy mean: its status codes, and the errors of gRPC itself.
-
-One table for each, because the client's own exceptions mix what is final with what is not: to it
-a code of a newer proxy is "unsupported", and an unknown topic looks like a dead proxy.
+The client's exceptions do not separate permanent from temporary errors: it reports a newer proxy's
+codes as "unsupported", and an unknown topic like an unreachable proxy. So the raw codes are used.
 """
 
 from collections.abc import Mapping
@@ -27,75 +25,14 @@ from pragmatic_ddd.errors import (
     PartitionUnavailableError,
 )
 
-
-class GrpcClientError(MissingDependencyError):
-    """The client is missing, is another version, or shares its folder with another client."""
-
-
-class RocketMqGrpcStartError(InfrastructureError):
-    """A client could not be started. It holds no resources and may be started again."""
-
-    retryable = True
-
-
-class RefusedMessageError(ValueError):
-    """A message breaks a rule of RocketMQ: no try can succeed."""
-
-
-class RefusedForNowError(Exception):
-    """The proxy does not take this message now; an operator can mend that."""
-
-
-class NoRouteError(RefusedForNowError):
-    """The message's broker is down or its topic is missing, which a proxy reports alike."""
-
-
-class NotAvailableError(Exception):
-    """The proxy cannot be used now, whatever the message is."""
-
-
-class AccessDeniedError(NotAvailableError):
-    """The proxy rejects the account, or the account lacks a permission."""
-
-
-class NotConfirmedError(Exception):
-    """The broker did not confirm a message. It may or may not have been stored."""
-
-
-SendError = RefusedMessageError | RefusedForNowError | NotAvailableError | NotConfirmedError
-SEND_ERRORS = (RefusedMessageError, RefusedForNowError, NotAvailableError, NotConfirmedError)
-
-
-def translated(error: SendError, event_id: str, topic: str) -> EventPublishError:
-    """Return the error of ``IStoredEventPublisher`` for what sending one event has raised.
-
-    Args:
-        error: What was raised.
-        event_id: The event.
-        topic: Where it was going.
-    """
-    kind: type[EventPublishError]
-    if isinstance(error, RefusedMessageError):
-        kind = EventRejectedError
-    elif isinstance(error, NoRouteError):
-        kind = PartitionUnavailableError
-    elif isinstance(error, RefusedForNowError):
-        kind = EventPublishError
-    elif isinstance(error, NotAvailableError):
-        kind = BrokerUnavailableError
-    else:
-        kind = EventUnconfirmedError
-    translation = kind(event_id, topic, str(error))
-    translation.__cause__ = error
-    return translation
-
-
 OK: Final = "OK"
-DEAF: Final = "INTERNAL_SERVER_ERROR"  # among others: it has forgotten the client's settings
+INTERNAL_ERROR: Final = (
+    "INTERNAL_SERVER_ERROR"  # also sent when the proxy has lost the client's settings
+)
 NO_MESSAGE: Final = "MESSAGE_NOT_FOUND"
-NO_LONGER_OURS: Final = "INVALID_RECEIPT_HANDLE"
+LEASE_EXPIRED: Final = "INVALID_RECEIPT_HANDLE"
 
-_UNNAMED: Final = "a code that this client does not know"
+_UNNAMED: Final = "unknown status code"
 
 _FINAL: Final = frozenset(
     {
@@ -114,25 +51,25 @@ _FINAL: Final = frozenset(
     }
 )
 
-# What an operator mends: beside the code, what to look at.
-_FOR_NOW: Final[Mapping[str, str]] = {
-    "CLIENT_ID_REQUIRED": "does the address belong to a RocketMQ proxy?",
-    "FORBIDDEN": "give the account the permission for this topic",
-    "ILLEGAL_ACCESS_POINT": "look at rocketmq-grpc.endpoints",
-    "ILLEGAL_TOPIC": "look at the topic's name, and at rocketmq-grpc.namespace",
+# Errors that an operator can fix, each with a hint.
+_FIXABLE: Final[Mapping[str, str]] = {
+    "CLIENT_ID_REQUIRED": "check that the address is a RocketMQ proxy",
+    "FORBIDDEN": "grant the account permission for this topic",
+    "ILLEGAL_ACCESS_POINT": "check rocketmq-grpc.endpoints",
+    "ILLEGAL_TOPIC": "check the topic's name, and rocketmq-grpc.namespace",
     "MESSAGE_PROPERTY_CONFLICT_WITH_TYPE": (
         "events need a topic of type FIFO, delayed copies one of type DELAY: "
         "mqadmin updateTopic ... -a +message.type=FIFO"
     ),
     "NOT_FOUND": "create the topic",
-    "NOT_IMPLEMENTED": "does the address belong to a RocketMQ proxy?",
-    "PAYMENT_REQUIRED": "ask whoever runs the brokers",
-    "PRECONDITION_FAILED": "ask whoever runs the brokers",
-    "REQUEST_HEADER_FIELDS_TOO_LARGE": "ask whoever runs the brokers",
-    "TOPIC_NOT_FOUND": "create the topic, with type FIFO; a proxy creates none",
-    "UNRECOGNIZED_CLIENT_TYPE": "does the address belong to a RocketMQ proxy?",
-    "UNSUPPORTED": "look at the versions of client and proxy",
-    "VERSION_UNSUPPORTED": "look at the versions of client and proxy",
+    "NOT_IMPLEMENTED": "check that the address is a RocketMQ proxy",
+    "PAYMENT_REQUIRED": "contact the broker's administrator",
+    "PRECONDITION_FAILED": "contact the broker's administrator",
+    "REQUEST_HEADER_FIELDS_TOO_LARGE": "contact the broker's administrator",
+    "TOPIC_NOT_FOUND": "create the topic, with type FIFO; the proxy does not create topics",
+    "UNRECOGNIZED_CLIENT_TYPE": "check that the address is a RocketMQ proxy",
+    "UNSUPPORTED": "check the versions of client and proxy",
+    "VERSION_UNSUPPORTED": "check the versions of client and proxy",
 }
 
 # What a proxy responds while a topic's broker is down: the code, and part of the message.
@@ -142,20 +79,76 @@ _NO_ROUTE: Final[Mapping[str, str]] = {
     "TOPIC_NOT_FOUND": "",
 }
 
-# No single event's fault.
-_AWAY: Final[Mapping[str, str]] = {
+# Errors that affect every message.
+_UNAVAILABLE: Final[Mapping[str, str]] = {
     "TOO_MANY_REQUESTS": "the broker is busy",
-    "UNAUTHORIZED": "look at rocketmq-grpc.access-key and secret-key",
+    "UNAUTHORIZED": "check rocketmq-grpc.access-key and secret-key",
 }
 
-_GRPC_FOR_NOW: Final[Mapping[str, str]] = {
-    "PERMISSION_DENIED": "give the account the permission for this topic",
-    "UNIMPLEMENTED": "does the address belong to a RocketMQ proxy?",
+_GRPC_FIXABLE: Final[Mapping[str, str]] = {
+    "PERMISSION_DENIED": "grant the account permission for this topic",
+    "UNIMPLEMENTED": "check that the address is a RocketMQ proxy",
 }
-_GRPC_AWAY: Final[Mapping[str, str]] = {
-    "UNAUTHENTICATED": "look at rocketmq-grpc.access-key and secret-key",
+_GRPC_UNAVAILABLE: Final[Mapping[str, str]] = {
+    "UNAUTHENTICATED": "check rocketmq-grpc.access-key and secret-key",
     "UNAVAILABLE": "no connection",
 }
+
+
+class GrpcClientError(MissingDependencyError):
+    """The gRPC client is missing, has an unsupported version, or conflicts with another client."""
+
+
+class RocketMqGrpcStartError(InfrastructureError):
+    """A client could not be started. It holds no resources and may be started again."""
+
+    retryable = True
+
+
+class RejectedMessageError(ValueError):
+    """A message violates a limit of RocketMQ, so no retry can succeed."""
+
+
+class UndeliverableError(Exception):
+    """The proxy rejects this message until an operator changes the configuration."""
+
+
+class NoRouteError(UndeliverableError):
+    """The message's broker is down or its topic is missing, which a proxy reports alike."""
+
+
+class NotAvailableError(Exception):
+    """The proxy currently accepts no messages."""
+
+
+class AccessDeniedError(NotAvailableError):
+    """The proxy rejects the account, or the account lacks a permission."""
+
+
+class NotConfirmedError(Exception):
+    """The broker did not confirm a message. It may or may not have been stored."""
+
+
+SendError = RejectedMessageError | UndeliverableError | NotAvailableError | NotConfirmedError
+SEND_ERRORS = (RejectedMessageError, UndeliverableError, NotAvailableError, NotConfirmedError)
+
+
+def translated(error: SendError, event_id: str, topic: str) -> EventPublishError:
+    """Translate a send error to the error that ``IStoredEventPublisher`` specifies."""
+    kind: type[EventPublishError]
+    if isinstance(error, RejectedMessageError):
+        kind = EventRejectedError
+    elif isinstance(error, NoRouteError):
+        kind = PartitionUnavailableError
+    elif isinstance(error, UndeliverableError):
+        kind = EventPublishError
+    elif isinstance(error, NotAvailableError):
+        kind = BrokerUnavailableError
+    else:
+        kind = EventUnconfirmedError
+    translation = kind(event_id, topic, str(error))
+    translation.__cause__ = error
+    return translation
 
 
 def name_of(protocol: Any, code: int) -> str:  # noqa: ANN401 - the client ships no types
@@ -166,61 +159,50 @@ def name_of(protocol: Any, code: int) -> str:  # noqa: ANN401 - the client ships
         return f"{_UNNAMED} ({code})"
 
 
-def refusal(code: str, text: str, where: str) -> SendError:
-    """Return the error for a status that is not ``OK``.
-
-    Args:
-        code: Its name.
-        text: What the proxy says about it.
-        where: Where the message was going, for people.
-    """
-    said = f"{code} ({where}): {' '.join(text.split())}"
+def status_error(code: str, text: str, where: str) -> SendError:
+    """Return the error for a status other than ``OK``. ``where`` describes the destination."""
+    detail = f"{code} ({where}): {' '.join(text.split())}"
     if code in _FINAL:
-        return RefusedMessageError(said)
+        return RejectedMessageError(detail)
     if code in _NO_ROUTE and _NO_ROUTE[code] in text:
-        return NoRouteError(f"{said}; if the topic's broker is running: {_FOR_NOW[code]}")
-    if code == DEAF and "getMasterAddr" in text:
-        return NoRouteError(f"{said}; a broker that the topic is pinned to is down")
-    if code in _FOR_NOW:
-        return RefusedForNowError(f"{said}; {_FOR_NOW[code]}")
-    if code in _AWAY:
+        return NoRouteError(f"{detail}; if the topic's broker is running: {_FIXABLE[code]}")
+    if code == INTERNAL_ERROR and "getMasterAddr" in text:
+        return NoRouteError(f"{detail}; a broker that the topic is pinned to is down")
+    if code in _FIXABLE:
+        return UndeliverableError(f"{detail}; {_FIXABLE[code]}")
+    if code in _UNAVAILABLE:
         kind = AccessDeniedError if code == "UNAUTHORIZED" else NotAvailableError
-        return kind(f"{said}; {_AWAY[code]}")
-    return NotConfirmedError(said)
+        return kind(f"{detail}; {_UNAVAILABLE[code]}")
+    return NotConfirmedError(detail)
 
 
-def without_blame(error: SendError) -> SendError:
-    """Return the error of a call that carried no message, and so is final for none."""
-    return RefusedForNowError(str(error)) if isinstance(error, RefusedMessageError) else error
+def as_retryable(error: SendError) -> SendError:
+    """Make the error of a route lookup retryable, because no message caused it."""
+    return UndeliverableError(str(error)) if isinstance(error, RejectedMessageError) else error
 
 
 def failure(error: Exception, where: str) -> SendError:
-    """Return the error for a call that brought no status.
-
-    Args:
-        error: What gRPC raised, or the client.
-        where: Where the message was going, for people.
-    """
+    """Return the error for a call that raised instead of returning a status."""
     code = grpc_code_of(error)
     if code is None:
         return NotConfirmedError(f"{type(error).__name__} ({where}): {error}")
-    said = f"gRPC {code} ({where}): {text_of(error)}"
-    if code in _GRPC_FOR_NOW:
-        return RefusedForNowError(f"{said}; {_GRPC_FOR_NOW[code]}")
-    if code in _GRPC_AWAY:
+    detail = f"gRPC {code} ({where}): {text_of(error)}"
+    if code in _GRPC_FIXABLE:
+        return UndeliverableError(f"{detail}; {_GRPC_FIXABLE[code]}")
+    if code in _GRPC_UNAVAILABLE:
         kind = AccessDeniedError if code == "UNAUTHENTICATED" else NotAvailableError
-        return kind(f"{said}; {_GRPC_AWAY[code]}")
-    return NotConfirmedError(said)
+        return kind(f"{detail}; {_GRPC_UNAVAILABLE[code]}")
+    return NotConfirmedError(detail)
 
 
 def text_of(error: BaseException) -> str:
-    """Return what an error says; of gRPC's own only that, and not the whole of its state."""
+    """Return an error's message, without the debug state that gRPC errors include."""
     details: Any = getattr(error, "details", None)
     return str(details() if callable(details) else error)
 
 
 def grpc_code_of(error: BaseException) -> str | None:
-    """Return the name of gRPC's own code; ``None`` where the error is no answer of gRPC."""
+    """Return the name of the gRPC status code, or ``None`` for other exceptions."""
     code: Any = getattr(error, "code", None)
     name: object = getattr(code(), "name", None) if callable(code) else None
     return name if isinstance(name, str) else None

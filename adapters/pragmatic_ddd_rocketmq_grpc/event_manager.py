@@ -1,4 +1,4 @@
-"""The event manager over RocketMQ 5's gRPC proxy."""
+"""The event manager for RocketMQ 5's gRPC proxy."""
 
 import datetime as dt
 import logging
@@ -30,7 +30,7 @@ from pragmatic_ddd_rocketmq_grpc.dead_letters import DeadLetters
 from pragmatic_ddd_rocketmq_grpc.errors import (
     SEND_ERRORS,
     AccessDeniedError,
-    RefusedMessageError,
+    RejectedMessageError,
     RocketMqGrpcStartError,
     SendError,
     translated,
@@ -54,7 +54,7 @@ SEND_OK = Durability(
     name="send-ok",
     sent_means=(
         "The proxy has passed on the broker's SEND_OK: the message is in the broker's memory and "
-        "its operating system's cache, and on disk or at a replica only where the broker waits "
+        "its operating system's cache, and on disk or on a replica only if the broker waits "
         "for that (flushDiskType, brokerRole)."
     ),
     survives_process_crash=True,
@@ -65,24 +65,22 @@ SEND_OK = Durability(
 
 @attrs.define(eq=False)
 class RocketMqGrpcEventManager(BrokerEventManager):
-    """Publishes events through a gRPC proxy, and brings those of other processes to subscribers.
+    """Publishes events through RocketMQ's gRPC proxy and delivers received events to subscribers.
 
-    One event is one message on the event's topic, of type FIFO; the aggregate is its message
-    group, so that its events share a queue and keep their order. It is the queue that a remoting
-    producer chooses, so that services may move from one channel to the other.
+    Each event is a message on a FIFO topic, with its aggregate as the message group, so that an
+    aggregate's events share a queue. ``RocketMqEventManager`` selects the same queue, so a service
+    can switch between the two adapters.
 
-    Subscribers are called on threads of the manager, one event of a queue after the other; while
-    one is tried again the queue waits. A subscriber that succeeded is not called again because
-    another one failed, as long as the event stays in this process.
+    The events of a queue are handled in order, and a retry blocks the queue. A retry in the same
+    process skips the subscribers that have succeeded.
 
-    Start it in the process that uses it, never before a fork. Topics and consumer groups have to
-    exist: a proxy makes none. All processes of a group must have subscribers for events of the
-    same topics.
+    Start it in the process that uses it, never before a fork. Topics and consumer groups must
+    already exist. All processes of a group must subscribe to the same topics.
 
     Attributes:
-        config: How to reach the proxy.
-        serializer: Writes and reads events.
-        topics: Which event goes where.
+        config: The connection and consumer settings.
+        serializer: Serializes and deserializes events.
+        topics: Resolves the topic of each event.
     """
 
     config_prefix: ClassVar[str] = "rocketmq-grpc"
@@ -103,7 +101,7 @@ class RocketMqGrpcEventManager(BrokerEventManager):
 
     @property
     def durability(self) -> Durability:
-        """The one that there is: all else is set at the brokers, and not told to a client."""
+        """The only profile. Stronger durability is a broker setting that clients cannot read."""
         return SEND_OK
 
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
@@ -111,7 +109,7 @@ class RocketMqGrpcEventManager(BrokerEventManager):
         prepared = [self._prepared(message) for message in messages]
         sent = [each for each in prepared if isinstance(each, OutgoingMessage)]
         producer = self._producer
-        answers = iter([] if producer is None else producer.send_many(sent))
+        results = iter([] if producer is None else producer.send_many(sent))
         outcomes: list[Receipt | Exception] = []
         for message, each in zip(messages, prepared, strict=True):
             if isinstance(each, EventPublishError):
@@ -119,7 +117,7 @@ class RocketMqGrpcEventManager(BrokerEventManager):
             elif producer is None:
                 outcomes.append(self._unavailable(message, each.topic))
             else:
-                outcomes.append(_outcome(next(answers), message, each.topic))
+                outcomes.append(_outcome(next(results), message, each.topic))
         return outcomes
 
     @property
@@ -176,18 +174,18 @@ class RocketMqGrpcEventManager(BrokerEventManager):
             self._producer.close(within=self.longest_call)
 
     def _prepared(self, message: OutboxMessage) -> OutgoingMessage | EventPublishError:
-        """Return what is sent for a message, or why nothing can be."""
+        """Return the message to send, or the error that prevents sending it."""
         try:
             topic = self._topic_of(message)
         except EventPublishError as error:
             return error
         try:
             return outgoing(message, topic, EVERYBODY, source=self.source)
-        except RefusedMessageError as error:
+        except RejectedMessageError as error:
             return translated(error, message.message_id, topic)
 
     def _with_delay_topic(self, topics: Sequence[str]) -> list[str]:
-        """Return the topics with that of delayed events, where a subscriber waits for such."""
+        """Add the delay topic if any subscriber uses delayed delivery."""
         group = self.config.consumer_group
         subscribers = (each for found in self.subscribers().values() for each in found)
         is_delayed = any(each.delivery is Delivery.DELAYED for each in subscribers)
@@ -239,17 +237,17 @@ class RocketMqGrpcEventManager(BrokerEventManager):
             raise RocketMqGrpcStartError(str(denials[0])) from denials[0]
 
     def _check_order(self, receiver: Receiver, group: str) -> None:
-        """Refuse a group to which the proxy gives events that are behind a failed one."""
+        """Reject a group that is not orderly."""
         is_ordered = receiver.is_ordered(within=_WAIT_FOR_SETTINGS)
         if is_ordered is False:
             problem = (
-                f"rocketmq-grpc.consumer-group = {group!r}: it is not there, or not orderly, so "
-                f"its events would overtake each other: mqadmin updateSubGroup ... -g {group} "
-                f"-o true"
+                f"rocketmq-grpc.consumer-group = {group!r}: the group does not exist or is not "
+                f"orderly, so its events could be reordered; run: "
+                f"mqadmin updateSubGroup ... -g {group} -o true"
             )
             raise ConfigurationError([problem])
         if is_ordered is None and self.config.check_at_start:
-            raise RocketMqGrpcStartError(f"the proxy at {self.config.endpoints} does not answer")
+            raise RocketMqGrpcStartError(f"the proxy at {self.config.endpoints} did not respond")
 
     def _consumer_of(self, group: str, receiver: Receiver, producer: Producer) -> Consumer:
         consumption = self._consumption_of(group, producer)
@@ -290,11 +288,11 @@ class RocketMqGrpcEventManager(BrokerEventManager):
 
 
 def _outcome(
-    answer: SendReceipt | SendError, message: OutboxMessage, topic: str
+    result: SendReceipt | SendError, message: OutboxMessage, topic: str
 ) -> Receipt | Exception:
-    if isinstance(answer, SendReceipt):
-        return _receipt(answer, topic)
-    return translated(answer, message.message_id, topic)
+    if isinstance(result, SendReceipt):
+        return _receipt(result, topic)
+    return translated(result, message.message_id, topic)
 
 
 def _receipt(receipt: SendReceipt, topic: str) -> Receipt:

@@ -1,21 +1,8 @@
-"""The messages that this process has in hand: a lane for each queue, one message of it at a time.
+"""Tracks received messages, extends their invisible time, and acknowledges them.
 
-    arrived ──▶ waiting ──next──▶ current ──settled──▶ gone; the next one of the lane may follow
-                   ▲                 │
-                   └─────failed──────┘   the whole lane waits until its pause is over
-
-A queue is given out to one process at a time, so that a lane has all that is under way of it. What
-is in hand stays nobody else's as long as it is extended; one who is late has lost the lane.
-
-Keeps what is in hand with this process, and repeats acknowledgements that were not heard.
-
-Every half second, until the consumer has settled everything: also while its shutdown waits for the
-handlers at work, whose messages are still theirs.
-
-Tells the proxy that messages are done with, in the background, until it has heard it.
-
-A message whose acknowledgement is lost blocks its queue until its time is over, and then comes
-again. So it is told again while that still helps.
+The proxy gives a queue to one process at a time, so one lane holds all unacknowledged messages of a
+queue. Their invisible time is the lane's lease: if it is not extended in time, another process may
+receive them.
 """
 
 import datetime as dt
@@ -35,78 +22,80 @@ from pragmatic_ddd_rocketmq_grpc.receiver import Receiver, ReceivingError
 
 _logger = logging.getLogger(__name__)
 
+SETTLE_TIMEOUT: Final = dt.timedelta(seconds=3)
+"""The timeout for acknowledging, extending or releasing messages."""
+
+_ZERO: Final = dt.timedelta()
+_PERIOD_SECONDS: Final = 0.5
+_MARGIN_SECONDS: Final = 1.0  # the invisible time may end this much earlier than requested
+
 
 @attrs.define(eq=False)
 class Lane:
-    """What is in hand of one queue.
+    """The unacknowledged messages of one queue.
 
     Attributes:
         queue: The queue.
-        ours_until: Reading of the monotonic clock at which it may be given to another process.
-        waiting: Messages that were not tried, or are to be tried again, in their order.
-        current: The one whose handler is at work.
-        not_before: Reading of the monotonic clock before which none is tried.
+        lease_until: When the lease expires.
+        waiting: The messages that await their first or next attempt, in order.
+        current: The message whose handler is running.
+        not_before: When the lane's backoff ends.
     """
 
     queue: Queue
-    ours_until: float
+    lease_until: float
     waiting: deque[HeldMessage] = attrs.field(factory=deque)
     current: HeldMessage | None = None
     not_before: float = 0.0
 
     def is_lost(self, now: float) -> bool:
-        """Say whether what is in hand may be another process's by now."""
-        return now >= self.ours_until
+        """Return whether the lease has expired."""
+        return now >= self.lease_until
 
     def is_ready(self, now: float) -> bool:
-        """Say whether its next message may be tried."""
+        """Return whether the next message may be attempted now."""
         return self.has_next(now) and self.not_before <= now
 
     def has_next(self, now: float) -> bool:
-        """Say whether a message of it is to be tried, now or after its pause."""
+        """Return whether a message may be attempted once any backoff has ended."""
         return self.current is None and bool(self.waiting) and not self.is_lost(now)
 
-    def in_hand(self) -> list[HeldMessage]:
-        """Return all of it, in order."""
+    def unacknowledged(self) -> list[HeldMessage]:
+        """Return the current and the waiting messages, in order."""
         current = [] if self.current is None else [self.current]
         return [*current, *self.waiting]
 
 
 @attrs.define(eq=False, kw_only=True)
 class Lanes:
-    """All lanes of a consumer. Safe to use from many threads.
+    """The lanes of a consumer. Polling pauses while ``capacity`` lanes are busy. Thread-safe."""
 
-    Attributes:
-        room: How many lanes with something to do are worth having in hand.
-    """
-
-    room: int
+    capacity: int
     _lanes: OrderedDict[Queue, Lane] = attrs.field(factory=OrderedDict, init=False)
     _is_open: bool = attrs.field(default=True, init=False)
     _changed: "threading.Condition" = attrs.field(
         factory=threading.Condition, init=False, repr=False
     )
 
-    def wait_for_room(self, *, within: dt.timedelta) -> bool:
-        """Wait until another lane is worth having; say whether one is."""
+    def wait_for_capacity(self, *, within: dt.timedelta) -> bool:
+        """Wait for capacity for another lane, and return whether there is any."""
         with self._changed:
-            self._changed.wait_for(self._has_room, within.total_seconds())
-            return self._has_room()
+            self._changed.wait_for(self._has_capacity, within.total_seconds())
+            return self._has_capacity()
 
-    def arrived(self, messages: Sequence[HeldMessage], *, ours_until: float) -> None:
-        """Take messages of one or more queues, each queue's in order.
+    def arrived(self, messages: Sequence[HeldMessage], *, lease_until: float) -> None:
+        """Add received messages, which must be in order within each queue.
 
-        A queue that was given out again while this process still had it was lost meanwhile: what
-        comes now replaces what waits.
+        If a queue already has a lane, its lease had expired, so they replace the waiting messages.
         """
         with self._changed:
             fresh: set[Queue] = set()
             for each in messages:
                 queue = each.message.queue
-                lane = self._lanes.setdefault(queue, Lane(queue, ours_until))
+                lane = self._lanes.setdefault(queue, Lane(queue, lease_until))
                 if queue not in fresh:
                     fresh.add(queue)
-                    lane.ours_until = ours_until
+                    lane.lease_until = lease_until
                     lane.waiting.clear()
                 lane.waiting.append(each)
             self._changed.notify_all()
@@ -121,88 +110,82 @@ class Lanes:
                     lane.current = lane.waiting.popleft()
                     self._lanes.move_to_end(lane.queue)
                     return lane, lane.current
-                self._changed.wait(self._next_pause_ends_in(now))
+                self._changed.wait(self._next_backoff_ends_in(now))
             return None
 
     def settled(self, lane: Lane) -> list[HeldMessage]:
-        """Go on behind the current message of a lane; return what is to be acknowledged for it.
-
-        More than one where it has come again meanwhile.
-        """
+        """Finish the current message, and return it and its redeliveries for acknowledgement."""
         with self._changed:
             done = [] if lane.current is None else [lane.current]
             lane.current = None
             for message in done[:1]:
                 while lane.waiting and _are_the_same(message, lane.waiting[0]):
                     done.append(lane.waiting.popleft())
-            self._let_go_of_empty(lane)
+            self._remove_if_empty(lane)
             self._changed.notify_all()
             return done
 
     def failed(self, lane: Lane, *, not_before: float) -> None:
-        """Have the current message of a lane tried again, after a pause for all of the lane."""
+        """Schedule a retry of the current message. The whole lane waits until then."""
         with self._changed:
             current, lane.current = lane.current, None
             lane.not_before = not_before
             is_lost = lane.is_lost(time.monotonic())
-            if current is not None and not is_lost and not _came_again(current, lane):
+            if current is not None and not is_lost and not _was_redelivered(current, lane):
                 lane.waiting.appendleft(current)
-            self._let_go_of_empty(lane)
+            self._remove_if_empty(lane)
             self._changed.notify_all()
 
     def to_extend(self, *, within: dt.timedelta) -> list[Lane]:
-        """Return the lanes that would be lost soon, and let go of those that are.
-
-        What waits in a lost lane comes again, here or elsewhere.
-        """
+        """Return the lanes whose leases expire soon, and drop the messages of expired ones."""
         now = time.monotonic()
         with self._changed:
             for lane in list(self._lanes.values()):
                 if lane.is_lost(now):
                     lane.waiting.clear()
-                    self._let_go_of_empty(lane)
+                    self._remove_if_empty(lane)
             soon = now + within.total_seconds()
-            return [lane for lane in self._lanes.values() if now < lane.ours_until <= soon]
+            return [lane for lane in self._lanes.values() if now < lane.lease_until <= soon]
 
-    def in_hand(self, lane: Lane) -> list[HeldMessage]:
+    def unacknowledged(self, lane: Lane) -> list[HeldMessage]:
         """Return all messages of a lane, in order."""
         with self._changed:
-            return lane.in_hand()
+            return lane.unacknowledged()
 
-    def extended(self, lane: Lane, *, ours_until: float) -> None:
-        """Note that all of a lane is this process's for longer."""
+    def extended(self, lane: Lane, *, lease_until: float) -> None:
+        """Record that a lane's lease was extended."""
         with self._changed:
-            lane.ours_until = max(lane.ours_until, ours_until)
+            lane.lease_until = max(lane.lease_until, lease_until)
 
     def close(self) -> list[HeldMessage]:
-        """Begin no message any more; return those that were not tried, or wait for another try."""
+        """Stop handing out messages, and return those that are waiting."""
         with self._changed:
             self._is_open = False
             left = [message for lane in self._lanes.values() for message in lane.waiting]
             for lane in list(self._lanes.values()):
                 lane.waiting.clear()
-                self._let_go_of_empty(lane)
+                self._remove_if_empty(lane)
             self._changed.notify_all()
             return left
 
     def wait_until_idle(self, *, within: dt.timedelta) -> bool:
-        """Wait until no handler is at work; say whether that is so."""
+        """Wait for running handlers, and return whether they finished."""
         with self._changed:
-            return self._changed.wait_for(lambda: not self._at_work(), within.total_seconds())
+            return self._changed.wait_for(lambda: not self._running(), within.total_seconds())
 
-    def _at_work(self) -> int:
+    def _running(self) -> int:
         return sum(lane.current is not None for lane in self._lanes.values())
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         now = time.monotonic()
         busy = sum(lane.current is not None or lane.is_ready(now) for lane in self._lanes.values())
-        return busy < self.room
+        return busy < self.capacity
 
-    def _next_pause_ends_in(self, now: float) -> float | None:
+    def _next_backoff_ends_in(self, now: float) -> float | None:
         pauses = [lane.not_before - now for lane in self._lanes.values() if lane.has_next(now)]
         return max(0.0, min(pauses)) if pauses else None
 
-    def _let_go_of_empty(self, lane: Lane) -> None:
+    def _remove_if_empty(self, lane: Lane) -> None:
         is_empty = lane.current is None and not lane.waiting
         if is_empty and self._lanes.get(lane.queue) is lane:
             del self._lanes[lane.queue]
@@ -212,143 +195,123 @@ def _are_the_same(one: HeldMessage, other: HeldMessage) -> bool:
     return one.message.queue_offset == other.message.queue_offset
 
 
-def _came_again(message: HeldMessage, lane: Lane) -> bool:
+def _was_redelivered(message: HeldMessage, lane: Lane) -> bool:
     return bool(lane.waiting) and _are_the_same(message, lane.waiting[0])
 
 
 @attrs.frozen
 class _Done:
-    """A message that is done with, and until when it helps to say so."""
+    """A message to acknowledge before its lease expires."""
 
     message: HeldMessage
-    ours_until: float
+    lease_until: float
 
 
 @attrs.define(eq=False, kw_only=True)
-class Acknowledging:
-    """The acknowledgements that the proxy has not confirmed. Safe to use from many threads.
+class Acknowledger:
+    """Sends acknowledgements in the background and retries them. Thread-safe.
 
-    Attributes:
-        receiver: Tells the proxy.
+    A lost acknowledgement would block its queue until the lease expires, and cause a duplicate.
     """
 
     receiver: Receiver
-    _under_way: "dict[Future[None], _Done]" = attrs.field(factory=dict, init=False)
+    _in_flight: "dict[Future[None], _Done]" = attrs.field(factory=dict, init=False)
     _to_repeat: list[_Done] = attrs.field(factory=list, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
-    def acknowledge(self, messages: Sequence[HeldMessage], *, ours_until: float) -> None:
-        """Tell the proxy, and do not wait for it.
-
-        Args:
-            messages: What is done with.
-            ours_until: Reading of the monotonic clock at which it comes again anyway.
-        """
+    def acknowledge(self, messages: Sequence[HeldMessage], *, lease_until: float) -> None:
+        """Acknowledge messages without waiting."""
         for message in messages:
-            self._tell(_Done(message, ours_until))
+            self._send(_Done(message, lease_until))
 
     def repeat(self) -> None:
-        """Tell the proxy again what it did not confirm."""
+        """Resend the acknowledgements that failed, unless their leases have expired."""
         with self._lock:
             again, self._to_repeat = self._to_repeat, []
         for done in again:
-            if time.monotonic() < done.ours_until:
-                self._tell(done)
+            if time.monotonic() < done.lease_until:
+                self._send(done)
             else:
-                self._give_up(done, "the proxy did not confirm it in time")
+                self._report_lost(done, "the proxy did not confirm it in time")
 
     def finish(self, *, within: dt.timedelta) -> None:
-        """Wait for the answers to what was told."""
+        """Wait for the in-flight acknowledgements."""
         with self._lock:
-            under_way = list(self._under_way)
-        wait_for(under_way, timeout=within.total_seconds())
+            in_flight = list(self._in_flight)
+        wait_for(in_flight, timeout=within.total_seconds())
 
-    def _tell(self, done: _Done) -> None:
+    def _send(self, done: _Done) -> None:
         future = self.receiver.acknowledge(done.message)
         with self._lock:
-            self._under_way[future] = done
-        future.add_done_callback(self._told)
+            self._in_flight[future] = done
+        future.add_done_callback(self._on_response)
 
-    def _told(self, future: "Future[None]") -> None:
+    def _on_response(self, future: "Future[None]") -> None:
         with self._lock:
-            done = self._under_way.pop(future)
+            done = self._in_flight.pop(future)
         try:
             future.result()
         except ReceivingError as error:
             if error.is_too_late:
-                self._give_up(done, str(error))
+                self._report_lost(done, str(error))
                 return
             with self._lock:
                 self._to_repeat.append(done)
         except CancelledError:
-            self._give_up(done, "this consumer ends")
+            self._report_lost(done, "the consumer is shutting down")
 
-    def _give_up(self, done: _Done, reason: str) -> None:
+    def _report_lost(self, done: _Done, reason: str) -> None:
         _logger.warning(
-            "%s was handled, and may come again: %s", done.message.message.where, reason
+            "%s was handled, but not acknowledged, and may be redelivered: %s",
+            done.message.message.where,
+            reason,
         )
 
 
-SETTLING: Final = dt.timedelta(seconds=3)
-"""How long an answer of the proxy to what became of messages is waited for."""
-
-_NOTHING: Final = dt.timedelta()
-_PERIOD_SECONDS: Final = 0.5
-_MARGIN_SECONDS: Final = 1.0  # by which a message may be in hand for shorter than it was asked for
-
-
 @attrs.define(eq=False, kw_only=True)
-class Upkeep:
-    """What has to be done now and then for the messages in hand.
-
-    Attributes:
-        receiver: Tells the proxy.
-        lanes: The messages in hand.
-        acknowledging: The acknowledgements that the proxy has not confirmed.
-    """
+class LeaseRenewer:
+    """Extends leases and retries acknowledgements, also while a shutdown waits for handlers."""
 
     receiver: Receiver
     lanes: Lanes
-    acknowledging: Acknowledging
+    acknowledger: Acknowledger
     _is_over: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
 
     def run(self) -> None:
-        """Do it until ``end``."""
+        """Run until ``end`` is called."""
         while not self._is_over.wait(_PERIOD_SECONDS):
             try:
                 self._extend_lanes()
-                self.acknowledging.repeat()
+                self.acknowledger.repeat()
             except Exception:
-                _logger.exception("consumer of %s: upkeep failed", self.receiver.group)
+                _logger.exception("consumer of %s: lease renewal failed", self.receiver.group)
 
     def end(self) -> None:
-        """Do nothing any more: what is still in hand comes again when its time is over."""
+        """Stop. Remaining messages are redelivered when their leases expire."""
         self._is_over.set()
 
     def _extend_lanes(self) -> None:
-        """Ask for all lanes at once: one that gets no answer must not hold up the others."""
+        """Extend all lanes concurrently, so that one slow response does not delay the others."""
         invisible = self.receiver.invisible_time
-        ours_until = time.monotonic() + invisible.total_seconds() - _MARGIN_SECONDS
+        lease_until = time.monotonic() + invisible.total_seconds() - _MARGIN_SECONDS
         asked = [
-            (lane, [self.receiver.extend(each, invisible) for each in self.lanes.in_hand(lane)])
+            (
+                lane,
+                [self.receiver.extend(each, invisible) for each in self.lanes.unacknowledged(lane)],
+            )
             for lane in self.lanes.to_extend(within=invisible / 2)
         ]
         every = [future for _, futures in asked for future in futures]
-        wait_for(every, timeout=SETTLING.total_seconds())
+        wait_for(every, timeout=SETTLE_TIMEOUT.total_seconds())
         for lane, futures in asked:
-            if _all_well(futures, lane):
-                self.lanes.extended(lane, ours_until=ours_until)
+            if _all_confirmed(futures, lane):
+                self.lanes.extended(lane, lease_until=lease_until)
 
 
 def problems_of(futures: "Sequence[Future[None]]", *, within: dt.timedelta) -> list[str]:
-    """Wait for answers, and return what went wrong.
-
-    Args:
-        futures: The questions.
-        within: How long to wait.
-    """
+    """Wait for requests, and return a description of each failure."""
     done, left = wait_for(futures, timeout=within.total_seconds())
-    problems = ["no answer"] * len(left)
+    problems = ["no response"] * len(left)
     for future in done:
         try:
             future.result()
@@ -357,11 +320,11 @@ def problems_of(futures: "Sequence[Future[None]]", *, within: dt.timedelta) -> l
     return problems
 
 
-def _all_well(futures: "Sequence[Future[None]]", lane: Lane) -> bool:
-    """Say whether the proxy has confirmed all; where it has not, it is asked again soon."""
-    problems = problems_of(futures, within=_NOTHING)
+def _all_confirmed(futures: "Sequence[Future[None]]", lane: Lane) -> bool:
+    """Return whether all extensions were confirmed. Failed ones are retried in the next period."""
+    problems = problems_of(futures, within=_ZERO)
     if problems:
         _logger.warning(
-            "what is in hand of %s is not confirmed to stay there: %s", lane.queue, problems[0]
+            "could not extend the invisible time on %s; retrying: %s", lane.queue, problems[0]
         )
     return not problems

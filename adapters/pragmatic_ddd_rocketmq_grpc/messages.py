@@ -1,23 +1,11 @@
-"""Events as RocketMQ messages, and back: what goes into which property.
+"""Converts events to and from RocketMQ messages, and validates them before they are sent.
 
-body             the stored payload, byte for byte
-message group    the aggregate's id: its events share a queue, in order
-keys, tag        the event's id and type, for the broker's tools and for filters
-ce_...           the attributes of the wire format, one property each
+::
 
-A message on its way to a proxy, checked for all that no proxy would ever take.
-
-The proxy checks the same, but after a journey, and one attempt of the message later.
-
-Which message group an aggregate has: its id, or where that is too long a shorter name of it.
-
-A proxy takes groups of at most 63 bytes, and chooses a queue by the group's Java hash code. The
-remoting channel has no such limit, and hashes the whole id. So the shorter name of a long id ends
-in seven characters that give it the id's hash code: the aggregate keeps its queue, whichever
-channel sends its events.
-
-    order-1                         order-1
-    a very long id ... of a tenant  <SHA-256 in 43 characters><7 characters that mend the hash>
+    body             the stored payload, byte for byte
+    message group    the aggregate id, which selects the queue
+    keys, tag        the event id and type, for the broker's tools and filters
+    ce_...           one property per CloudEvents attribute
 """
 
 import base64
@@ -48,9 +36,9 @@ from pragmatic_ddd.application.events.wire_format import (
 )
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_rocketmq_grpc.errors import RefusedMessageError
+from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
 
-LONGEST_GROUP_BYTES: Final = 63
+MAX_GROUP_BYTES: Final = 63
 
 _32_BITS: Final = (1 << 32) - 1
 _64_BITS: Final = (1 << 64) - 1
@@ -60,17 +48,42 @@ _DIGITS: Final = 7  # 31 ** 7 > 2 ** 32: they reach every hash code
 _FIRST: Final = ord("A")  # from here to "_" there are 31 characters, all of them printable
 _ALL_FIRST: Final = _FIRST * sum(_BASE**power for power in range(_DIGITS))
 
+MAX_BODY_BYTES: Final = 4 * 1024 * 1024
+MAX_PROPERTIES_BYTES: Final = 16 * 1024  # names, values, key and tag
+MAX_PROPERTIES: Final = 128
+MAX_TOPIC_LENGTH: Final = 127
+MAX_DELAY: Final = dt.timedelta(days=1)
+
+_TOPIC = re.compile(r"[%a-zA-Z0-9_-]+")
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_SYSTEM_TOPICS = frozenset(
+    {
+        "OFFSET_MOVED_EVENT",
+        "SCHEDULE_TOPIC_XXXX",
+        "SELF_TEST_TOPIC",
+        "TBW102",
+        "TRANS_CHECK_MAX_TIME_TOPIC",
+    }
+)
+_SYSTEM_PREFIXES = ("RMQ_SYS_", "rmq_sys_", "%RETRY%", "%DLQ%")
+
+_COMPRESSED = 2  # Encoding.GZIP, which the proxy reports for every compression format
+_ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
+
+PREFIX = "ce_"
+
+_PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
+_NOT_IN_TAGS = re.compile(r"[\s|]+")
+
 
 def message_group(aggregate_id: str) -> str:
-    """Return the group that keeps the events of an aggregate in order.
+    """Return an aggregate's message group: its id, or a digest if the id is too long or blank.
 
-    Two ids never share a group, as far as SHA-256 tells them apart.
-
-    Args:
-        aggregate_id: Any text; what is no Unicode or holds control characters is for the
-            message's own checks to refuse.
+    The proxy allows 63 bytes, and selects a queue by the group's Java hash code. The remoting
+    adapter hashes the whole id. So the SHA-256 digest is followed by seven characters that give it
+    the id's hash code, and both adapters select the same queue.
     """
-    is_short = len(aggregate_id.encode(errors="surrogatepass")) <= LONGEST_GROUP_BYTES
+    is_short = len(aggregate_id.encode(errors="surrogatepass")) <= MAX_GROUP_BYTES
     if is_short and (not aggregate_id or aggregate_id.strip()):
         return aggregate_id
     return _shortened(aggregate_id)
@@ -107,7 +120,7 @@ def _hash_code(text: str) -> int:
 
 
 def _text_of(number: int) -> str:
-    """Return seven characters whose part in a hash code is that number."""
+    """Return seven characters that add ``number`` to a hash code."""
     digits = []
     for _ in range(_DIGITS):
         number, digit = divmod(number, _BASE)
@@ -115,54 +128,34 @@ def _text_of(number: int) -> str:
     return "".join(reversed(digits))
 
 
-LARGEST_BODY_BYTES: Final = 4 * 1024 * 1024
-LARGEST_PROPERTIES_BYTES: Final = 16 * 1024  # names and values, and as the proxy counts key and tag
-MOST_PROPERTIES: Final = 128
-LONGEST_TOPIC: Final = 127
-LONGEST_DELAY: Final = dt.timedelta(days=1)
-
-_TOPIC = re.compile(r"[%a-zA-Z0-9_-]+")
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
-_SYSTEM_TOPICS = frozenset(
-    {
-        "OFFSET_MOVED_EVENT",
-        "SCHEDULE_TOPIC_XXXX",
-        "SELF_TEST_TOPIC",
-        "TBW102",
-        "TRANS_CHECK_MAX_TIME_TOPIC",
-    }
-)
-_SYSTEM_PREFIXES = ("RMQ_SYS_", "rmq_sys_", "%RETRY%", "%DLQ%")
-
-
-@functools.lru_cache(maxsize=1024)  # a refusal is not remembered
+@functools.lru_cache(maxsize=1024)  # errors are not cached
 def checked_topic(topic: str) -> str:
-    """Return a topic that may be sent to.
+    """Validate a topic name and return it. Use this as a topic resolver's ``broker_rule``.
 
     Raises:
-        RefusedMessageError: Its name is not allowed, or is RocketMQ's own.
+        ValueError: The name is invalid or reserved.
     """
-    if len(topic) > LONGEST_TOPIC or not _TOPIC.fullmatch(topic):
-        raise RefusedMessageError(
-            f"topic {topic!r}: 1 to {LONGEST_TOPIC} letters, digits, '%', '_' or '-'"
+    if len(topic) > MAX_TOPIC_LENGTH or not _TOPIC.fullmatch(topic):
+        raise RejectedMessageError(
+            f"topic {topic!r}: must be 1 to {MAX_TOPIC_LENGTH} letters, digits, '%', '_' or '-'"
         )
     if topic in _SYSTEM_TOPICS or topic.startswith(_SYSTEM_PREFIXES):
-        raise RefusedMessageError(f"topic {topic!r} is RocketMQ's own")
+        raise RejectedMessageError(f"topic {topic!r} is reserved by RocketMQ")
     return topic
 
 
 @attrs.frozen(kw_only=True)
 class OutgoingMessage:
-    """A message that RocketMQ can take. Every rule that it breaks is a ``RefusedMessageError``.
+    """A message to send. The constructor raises ``RejectedMessageError`` if it is invalid.
 
     Attributes:
-        topic: Where it goes: a topic of type FIFO, or DELAY where there is a ``deliver_at``.
-        body: Its content.
-        message_group: What it is kept in order with; ``None`` where there is a ``deliver_at``.
-        key: What the broker's tools find it by; without blanks.
-        tag: What consumers may filter by; without ``|``.
-        properties: Names and values beside the content; an empty value is as good as none.
-        deliver_at: When consumers get it; at once, in the order of its group, where ``None``.
+        topic: A topic of type FIFO, or DELAY if ``deliver_at`` is set.
+        body: The body.
+        message_group: The ordering key, or ``None`` if ``deliver_at`` is set.
+        key: The lookup key for the broker's tools, without whitespace.
+        tag: The tag for consumer filters, without ``|``.
+        properties: The user properties. Empty values are omitted.
+        deliver_at: The delivery time of a delayed message.
         allow_nul: Whether the body may contain NUL bytes, as a dead letter's may.
     """
 
@@ -179,35 +172,37 @@ class OutgoingMessage:
         checked_topic(self.topic)
         self._check_body()
         if (self.message_group is None) is (self.deliver_at is None):
-            raise RefusedMessageError("either a message group or a time of delivery")
+            raise RejectedMessageError("expected either a message group or a delivery time")
         if self.message_group is not None:
             _check_group(self.message_group)
         self._check_texts()
 
     def _check_body(self) -> None:
         if not self.body:
-            raise RefusedMessageError("body: empty")
-        if len(self.body) > LARGEST_BODY_BYTES:
-            raise RefusedMessageError(
-                f"body: {len(self.body)} bytes, at most {LARGEST_BODY_BYTES} can be sent"
+            raise RejectedMessageError("body: must not be empty")
+        if len(self.body) > MAX_BODY_BYTES:
+            raise RejectedMessageError(
+                f"body: {len(self.body)} bytes, at most {MAX_BODY_BYTES} can be sent"
             )
         if not self.allow_nul and b"\0" in self.body:
-            raise RefusedMessageError("body: holds a NUL byte, at which remoting consumers cut it")
+            raise RejectedMessageError(
+                "body: contains a NUL byte, at which remoting consumers truncate it"
+            )
 
     def _check_texts(self) -> None:
         texts = (self.key, self.tag, *self.properties, *self.properties.values())
         joined = "".join(texts)
-        if not (joined.isascii() and joined.isprintable()):  # all at once: one by one takes long
+        if not (joined.isascii() and joined.isprintable()):  # one fast check for the usual case
             self._check_unusual_texts()
         if self.key.split() != [self.key]:
-            raise RefusedMessageError(f"key {self.key!r}: one word, without blanks")
+            raise RejectedMessageError(f"key {self.key!r}: must be one word, without whitespace")
         if not self.tag.strip() or "|" in self.tag:
-            raise RefusedMessageError(f"tag {self.tag!r}: not blank, and without '|'")
-        if len(self.properties) > MOST_PROPERTIES:
-            raise RefusedMessageError(
-                f"properties: {len(self.properties)}, at most {MOST_PROPERTIES} can be sent"
+            raise RejectedMessageError(f"tag {self.tag!r}: must not be blank or contain '|'")
+        if len(self.properties) > MAX_PROPERTIES:
+            raise RejectedMessageError(
+                f"properties: {len(self.properties)}, at most {MAX_PROPERTIES} can be sent"
             )
-        if len(joined) * 4 > LARGEST_PROPERTIES_BYTES:  # it may be: count
+        if len(joined) * 4 > MAX_PROPERTIES_BYTES:  # UTF-8 has at most four bytes per character
             _check_size(texts)
 
     def _check_unusual_texts(self) -> None:
@@ -220,45 +215,35 @@ class OutgoingMessage:
 
 def _check_group(group: str) -> None:
     if not group.strip():
-        raise RefusedMessageError(f"message group {group!r}: blank")
+        raise RejectedMessageError(f"message group {group!r}: must not be blank")
     _check_text("message group", group)
-    if len(group.encode()) > LONGEST_GROUP_BYTES:
-        raise RefusedMessageError(
-            f"message group {group!r}: {len(group.encode())} bytes, at most {LONGEST_GROUP_BYTES}"
+    if len(group.encode()) > MAX_GROUP_BYTES:
+        raise RejectedMessageError(
+            f"message group {group!r}: {len(group.encode())} bytes, at most {MAX_GROUP_BYTES}"
         )
 
 
 def _check_size(texts: Iterable[str]) -> None:
     size = sum(len(text.encode()) for text in texts)
-    if size > LARGEST_PROPERTIES_BYTES:
-        raise RefusedMessageError(
-            f"properties, key and tag: {size} bytes in all, at most {LARGEST_PROPERTIES_BYTES} can "
+    if size > MAX_PROPERTIES_BYTES:
+        raise RejectedMessageError(
+            f"properties, key and tag: {size} bytes in all, at most {MAX_PROPERTIES_BYTES} can "
             f"be sent"
         )
 
 
 def _check_text(what: str, text: str) -> None:
     if _CONTROL.search(text):
-        raise RefusedMessageError(f"{what} {text!r}: holds a control character")
+        raise RejectedMessageError(f"{what} {text!r}: contains a control character")
     try:
         text.encode()
     except UnicodeEncodeError as error:
-        raise RefusedMessageError(f"{what} {text!r}: cannot be written in UTF-8") from error
-
-
-_COMPRESSED = 2  # Encoding.GZIP, which the proxy reports for every compression format
-_ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
+        raise RejectedMessageError(f"{what} {text!r}: cannot be encoded as UTF-8") from error
 
 
 @attrs.frozen
 class Queue:
-    """A queue of a topic: its messages come in order, and only one consumer has any of them.
-
-    Attributes:
-        topic: Name of the topic.
-        broker: Name of the broker.
-        number: From 0.
-    """
+    """One queue of a topic. Its messages are delivered in order, to one consumer at a time."""
 
     topic: str
     broker: str
@@ -273,16 +258,16 @@ class ReceivedMessage:
     """A received message.
 
     Attributes:
-        message_id: The id that the sending client gave it; another one after every resend.
-        queue: Where it lies.
-        queue_offset: Its place in that queue.
-        body: Its content, decompressed unless ``body_error`` is set.
+        message_id: The id assigned by the sending client. It changes with every resend.
+        queue: The queue.
+        queue_offset: The offset in that queue.
+        body: The body, decompressed unless ``body_error`` is set.
         body_error: Why a compressed body could not be decompressed; otherwise empty.
-        message_group: What it is kept in order with; empty where it has none.
-        keys: What the broker's tools find it by.
-        tag: What consumers may filter by.
-        properties: Those that its sender gave it.
-        delivery_attempt: How often it was given out, this time included, tried or not.
+        message_group: The ordering key, or an empty string.
+        keys: The lookup keys.
+        tag: The tag.
+        properties: The user properties.
+        delivery_attempt: The number of deliveries including this one, whether handled or not.
     """
 
     message_id: str
@@ -298,23 +283,23 @@ class ReceivedMessage:
 
     @property
     def topic(self) -> str:
-        """Where it came from."""
+        """The message's topic."""
         return self.queue.topic
 
     @property
     def where(self) -> str:
-        """Which message this is, for people."""
+        """A description of the message for logs and errors."""
         return f"message {self.message_id} of {self.queue}, offset {self.queue_offset}"
 
 
 @attrs.define(eq=False)
 class HeldMessage:
-    """A message that this process has, and nobody else until its time is over.
+    """A message that is invisible to other consumers until its lease expires.
 
     Attributes:
         message: The message.
-        receipt_handle: What proves it to the proxy; another one after each extension.
-        address: Where it came from, as the client writes it.
+        receipt_handle: The lease's token. It changes with each extension.
+        address: The endpoints of the proxy that delivered it.
     """
 
     message: ReceivedMessage
@@ -323,13 +308,7 @@ class HeldMessage:
 
 
 def held(message: Any, broker: str, address: Any) -> HeldMessage:  # noqa: ANN401 - untyped client
-    """Copy a message out of the protocol's form.
-
-    Args:
-        message: As it came.
-        broker: Name of the broker that had it.
-        address: Where it came from, as the client writes it.
-    """
+    """Convert a protobuf message."""
     system = message.system_properties
     body, body_error = bytes(message.body), ""
     if system.body_encoding == _COMPRESSED:
@@ -359,22 +338,16 @@ def _decompress(body: bytes) -> bytes:
     """Decompress a body, stopping at the size limit. Remoting producers compress from 4 KiB."""
     stream = zlib.decompressobj(_ZLIB_OR_GZIP)
     try:
-        result = stream.decompress(body, LARGEST_BODY_BYTES + 1)
+        result = stream.decompress(body, MAX_BODY_BYTES + 1)
     except zlib.error as error:
         raise ValueError(
             f"expected a zlib or gzip body ({error}); set the producer's compression type to ZLIB"
         ) from error
-    if len(result) > LARGEST_BODY_BYTES:
-        raise ValueError(f"the decompressed body exceeds the limit of {LARGEST_BODY_BYTES} bytes")
+    if len(result) > MAX_BODY_BYTES:
+        raise ValueError(f"the decompressed body exceeds the limit of {MAX_BODY_BYTES} bytes")
     if not stream.eof or stream.unused_data:
         raise ValueError("the compressed body is truncated or has trailing data")
     return result
-
-
-PREFIX = "ce_"
-
-_PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
-_NOT_IN_TAGS = re.compile(r"[\s|]+")
 
 
 def outgoing(
@@ -385,26 +358,17 @@ def outgoing(
     source: str = DEFAULT_SOURCE,
     deliver_at: dt.datetime | None = None,
 ) -> OutgoingMessage:
-    """Return the RocketMQ message for an event.
-
-    Args:
-        message: The event as it was stored.
-        topic: Where it goes.
-        addressee: Whom it is for.
-        source: Who sends it: a URI reference.
-        deliver_at: When consumers get it, apart from the other events of its aggregate; at
-            once, in their order, where ``None``.
+    """Return the message for an event. With ``deliver_at``, it is delayed and unordered.
 
     Raises:
-        RefusedMessageError: RocketMQ can never take it.
+        RejectedMessageError: The event violates a limit of RocketMQ.
     """
     attributes = attributes_of(message, addressee, source=source)
     return OutgoingMessage(
         topic=topic,
         body=message.payload,
         message_group=message_group(message.aggregate_id) if deliver_at is None else None,
-        # A blank would make two keys of it. Half a surrogate passes here, to be refused by name
-        # among the properties.
+        # A space would split the key. A lone surrogate is rejected later, with the property's name.
         key=urllib.parse.quote(message.message_id, safe="-_.:~", errors="surrogatepass"),
         tag=_tag(message.event_type),
         properties={_PROPERTY_OF[name]: value for name, value in attributes.items()},
@@ -418,16 +382,15 @@ def event_properties(properties: Mapping[str, str]) -> dict[str, str]:
 
 
 def event_type_of(message: ReceivedMessage) -> str:
-    """Return the stable name of the event in a message; empty where it is no event."""
+    """Return the message's event type, or an empty string if it is not an event."""
     return message.properties.get(_PROPERTY_OF[TYPE], "")
 
 
 def received(message: ReceivedMessage) -> ReceivedEvent:
-    """Return what a message says of the event in it.
+    """Parse a message's attributes.
 
     Raises:
-        EventDeserializationError: A property does not say what it should, or the body cannot be
-            decompressed.
+        EventDeserializationError: A property is invalid, or the body cannot be decompressed.
     """
     if message.body_error:
         raise EventDeserializationError(event_type_of(message), "", message.body_error)

@@ -1,7 +1,7 @@
-"""Where the messages of a topic go: what the proxy says of the topic, asked once and kept.
+"""Topic routes: which proxy and broker receive a message.
 
-The client keeps the answers, and asks again every 30 s. Where it has none it tells an unknown
-topic and a dead proxy by the same text, so that the question is asked once more, to know.
+The client caches routes and refreshes them every 30 s. It reports an unknown topic and an
+unreachable proxy identically, so a failed lookup is repeated here to get the status code.
 """
 
 import logging
@@ -22,10 +22,10 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
     NotAvailableError,
     NotConfirmedError,
     SendError,
+    as_retryable,
     failure,
     name_of,
-    refusal,
-    without_blame,
+    status_error,
 )
 from pragmatic_ddd_rocketmq_grpc.messages import queue_index
 
@@ -36,13 +36,7 @@ _MISSING_ROUTE_SECONDS = 2.0  # the client logs an error for every failed lookup
 
 @attrs.define(eq=False, kw_only=True)
 class Routes:
-    """The routes of one client.
-
-    Attributes:
-        connection: How it reaches the proxy.
-        client: The client.
-        health: Receives the brokers of each topic that is sent to.
-    """
+    """The routes of one client. Registers each topic's brokers with ``health``."""
 
     connection: Connection
     client: Any
@@ -55,18 +49,7 @@ class Routes:
     _known: set[str] = attrs.field(factory=set, init=False)
 
     def address(self, topic: str, message_group: str | None, *, deadline: float) -> Any:  # noqa: ANN401
-        """Return where a message is sent; the client's own choice among several brokers.
-
-        Args:
-            topic: The message's topic.
-            message_group: Its group, if it has one.
-            deadline: Reading of the monotonic clock at which a question must be over.
-
-        Raises:
-            RefusedForNowError: There is no such topic, or it takes no messages.
-            NotAvailableError: The proxy does not answer.
-            NotConfirmedError: It does not say why.
-        """
+        """Return the proxy address that the client would select, or raise a ``SendError``."""
         selector = self._selector(topic, deadline)
         if message_group is None:
             return selector.select_next_queue().endpoints
@@ -80,19 +63,13 @@ class Routes:
         return "" if message_group is None else brokers[queue_index(message_group, len(brokers))]
 
     def readable(self, topic: str) -> Mapping[str, Any]:
-        """Return one queue for each broker that has messages of a topic, by the broker's name.
-
-        Raises:
-            RefusedForNowError: There is no such topic, or it may not be read.
-            NotAvailableError: The proxy does not answer.
-            NotConfirmedError: It does not say why.
-        """
+        """Return one readable queue per broker of a topic, or raise a ``SendError``."""
         found: dict[str, Any] = {}
         for queue in _queues(self._route(topic, math.inf)):
             if queue.is_readable() and queue.is_master_broker():
                 found.setdefault(queue.message_queue0().broker.name, queue)
         if not found:
-            raise NoRouteError(f"topic {topic}: no queue of it can be read")
+            raise NoRouteError(f"topic {topic} has no readable queue")
         return found
 
     def _selector(self, topic: str, deadline: float) -> Any:  # noqa: ANN401 - the client ships no types
@@ -102,7 +79,7 @@ class Routes:
             return known[1]
         queues = [each for each in _queues(route) if each.is_writable() and each.is_master_broker()]
         if not queues:
-            raise NoRouteError(f"topic {topic}: no queue of it can be written to")
+            raise NoRouteError(f"topic {topic} has no writable queue")
         self._record_brokers(topic, queues)
         selector = self.connection.library.queue_selector.producer_queue_selector(route)
         self._selectors[topic] = (route, selector)
@@ -134,13 +111,13 @@ class Routes:
             retry_at, problem = self._missing.get(topic, (-math.inf, ""))
             if time.monotonic() < retry_at:
                 raise NoRouteError(problem)
-            longest = self.connection.longest_question.total_seconds()
+            longest = self.connection.route_timeout.total_seconds()
             if time.monotonic() + longest > deadline:
-                raise NotAvailableError(f"no time left to ask for the route of topic {topic}")
+                raise NotAvailableError(f"timed out before looking up the route of topic {topic}")
         try:
             route = self.client.route_manager.retrieve_topic_route_data(topic)
-        except Exception as error:  # the client has no other
-            reason = without_blame(self._why(topic, error, deadline))
+        except Exception as error:  # the client raises plain Exception
+            reason = as_retryable(self._diagnose(topic, error, deadline))
             if isinstance(reason, NoRouteError):
                 self._missing[topic] = (time.monotonic() + _MISSING_ROUTE_SECONDS, str(reason))
             raise reason from error
@@ -148,8 +125,8 @@ class Routes:
         self.client.topics.add(topic)
         return route
 
-    def _why(self, topic: str, error: Exception, deadline: float) -> SendError:
-        """Ask as the client did, and return what it does not tell."""
+    def _diagnose(self, topic: str, error: Exception, deadline: float) -> SendError:
+        """Repeat a failed route lookup, and return the specific error."""
         protocol = self.connection.library.protocol
         where = f"topic {topic} at {self.connection.endpoints}"
         request = protocol.QueryRouteRequest()
@@ -166,14 +143,14 @@ class Routes:
             )
             status = future.result(seconds).status
         except FutureTimeoutError:
-            return NotAvailableError(f"no answer ({where})")
+            return NotAvailableError(f"no response ({where})")
         except Exception as reason:  # noqa: BLE001 - gRPC's, or the client's
             found = failure(reason, where)
             return NotAvailableError(str(found)) if isinstance(found, NotConfirmedError) else found
         code = name_of(protocol, status.code)
         if code == OK:
-            return NotAvailableError(f"{error} ({where}); it answers again")
-        return refusal(code, status.message, where)
+            return NotAvailableError(f"{error} ({where}); the proxy has since recovered")
+        return status_error(code, status.message, where)
 
 
 def _queues(route: Any) -> Iterable[Any]:  # noqa: ANN401 - the client ships no types

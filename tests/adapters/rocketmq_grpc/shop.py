@@ -26,7 +26,7 @@ class OrderPlaced(DomainEvent, name="grpc-shop.order.placed"):
     note: str = ""
 
 
-_SHORTEST_INVISIBLE = dt.timedelta(seconds=10)
+_MIN_INVISIBLE = dt.timedelta(seconds=10)
 # With the tests' own proxy; long enough to be extended in time on a busy machine.
 BRIEFLY_INVISIBLE = dt.timedelta(seconds=4)
 
@@ -59,12 +59,12 @@ def a_group(*, with_topics: bool = True) -> str:
 def a_config(**changes: Any) -> RocketMqGrpcConfig:  # noqa: ANN401
     settings: dict[str, Any] = {
         "endpoints": servers.rocketmq_grpc_endpoint(),
-        "invisible_time": _SHORTEST_INVISIBLE,
+        "invisible_time": _MIN_INVISIBLE,
         "long_poll": dt.timedelta(seconds=0.5),
         "reconsume_backoff_base": dt.timedelta(seconds=0.1),
     }
     settings |= changes
-    if settings["invisible_time"] >= _SHORTEST_INVISIBLE:
+    if settings["invisible_time"] >= _MIN_INVISIBLE:
         return RocketMqGrpcConfig(**settings)
     with attrs.validators.disabled():  # the tests' own proxy takes less than others do
         return RocketMqGrpcConfig(**settings)

@@ -29,7 +29,7 @@ def test_a_wrong_account_is_no_events_fault(
     with (
         caplog.at_level(logging.DEBUG),
         an_event_manager(a_topic(), **settings) as manager,
-        pytest.raises(BrokerUnavailableError, match=r"look at rocketmq-grpc\.access-key") as caught,
+        pytest.raises(BrokerUnavailableError, match=r"check rocketmq-grpc\.access-key") as caught,
     ):
         manager.publish_stored(a_stored_event())
 
@@ -39,7 +39,7 @@ def test_a_wrong_account_is_no_events_fault(
 def test_no_account_is_refused_at_a_checked_start(guarded_endpoint: str) -> None:
     manager = an_event_manager(a_topic(), endpoints=guarded_endpoint, check_at_start=True)
 
-    with pytest.raises(RocketMqGrpcStartError, match=r"look at rocketmq-grpc\.access-key"):
+    with pytest.raises(RocketMqGrpcStartError, match=r"check rocketmq-grpc\.access-key"):
         manager.start()
 
 

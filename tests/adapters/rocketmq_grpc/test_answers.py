@@ -12,7 +12,7 @@ from pragmatic_ddd.errors import (
     PartitionUnavailableError,
 )
 from pragmatic_ddd_rocketmq_grpc.client import load_client_library
-from pragmatic_ddd_rocketmq_grpc.errors import failure, name_of, refusal, translated, without_blame
+from pragmatic_ddd_rocketmq_grpc.errors import as_retryable, failure, name_of, translated
 
 _FINAL = (
     "BAD_REQUEST ILLEGAL_DELIVERY_TIME ILLEGAL_MESSAGE_GROUP ILLEGAL_MESSAGE_ID "
@@ -20,13 +20,13 @@ _FINAL = (
     "MESSAGE_BODY_TOO_LARGE MESSAGE_PROPERTIES_TOO_LARGE PAYLOAD_TOO_LARGE "
     "VERIFY_FIFO_MESSAGE_UNSUPPORTED"
 )
-_FOR_NOW = (
+_FIXABLE = (
     "CLIENT_ID_REQUIRED FORBIDDEN ILLEGAL_ACCESS_POINT ILLEGAL_TOPIC "
     "MESSAGE_PROPERTY_CONFLICT_WITH_TYPE NOT_FOUND NOT_IMPLEMENTED PAYMENT_REQUIRED "
     "PRECONDITION_FAILED UNRECOGNIZED_CLIENT_TYPE UNSUPPORTED "
     "REQUEST_HEADER_FIELDS_TOO_LARGE VERSION_UNSUPPORTED"
 )
-_AWAY = "TOO_MANY_REQUESTS UNAUTHORIZED"
+_UNAVAILABLE = "TOO_MANY_REQUESTS UNAUTHORIZED"
 _UNKNOWN = (
     "CONSUMER_GROUP_NOT_FOUND HA_NOT_AVAILABLE INTERNAL_ERROR INTERNAL_SERVER_ERROR "
     "INVALID_RECEIPT_HANDLE MASTER_PERSISTENCE_TIMEOUT MULTIPLE_RESULTS PROXY_TIMEOUT "
@@ -34,8 +34,8 @@ _UNKNOWN = (
 )
 _MEANINGS: dict[str, type[EventPublishError]] = {
     **dict.fromkeys(_FINAL.split(), EventRejectedError),
-    **dict.fromkeys(_FOR_NOW.split(), EventPublishError),
-    **dict.fromkeys(_AWAY.split(), BrokerUnavailableError),
+    **dict.fromkeys(_FIXABLE.split(), EventPublishError),
+    **dict.fromkeys(_UNAVAILABLE.split(), BrokerUnavailableError),
     **dict.fromkeys(_UNKNOWN.split(), EventUnconfirmedError),
     "TOPIC_NOT_FOUND": PartitionUnavailableError,
 }
@@ -43,7 +43,7 @@ _MEANINGS: dict[str, type[EventPublishError]] = {
 
 @pytest.mark.parametrize(("code", "kind"), _MEANINGS.items(), ids=_MEANINGS)
 def test_a_code_says_whether_to_try_again(code: str, kind: type[EventPublishError]) -> None:
-    error = translated(refusal(code, "says the proxy", "topic t"), "event-1", "t")
+    error = translated(status_error(code, "says the proxy", "topic t"), "event-1", "t")
 
     assert type(error) is kind
     assert error.retryable is (kind is not EventRejectedError)
@@ -54,7 +54,9 @@ def test_a_code_says_whether_to_try_again(code: str, kind: type[EventPublishErro
 
 @pytest.mark.parametrize("code", _MEANINGS)
 def test_no_answer_about_a_topic_kills_an_event(code: str) -> None:
-    error = translated(without_blame(refusal(code, "says the proxy", "topic t")), "event-1", "t")
+    error = translated(
+        as_retryable(status_error(code, "says the proxy", "topic t")), "event-1", "t"
+    )
 
     assert error.retryable
     assert code in str(error)
@@ -70,7 +72,7 @@ def test_a_code_of_a_newer_proxy_kills_no_event() -> None:
     protocol = load_client_library().protocol
     code = name_of(protocol, 49999)
 
-    error = translated(refusal(code, "?", "topic t"), "event-1", "t")
+    error = translated(status_error(code, "?", "topic t"), "event-1", "t")
 
     assert type(error) is EventUnconfirmedError
     assert "49999" in str(error)
@@ -109,7 +111,9 @@ def test_any_other_error_leaves_it_open() -> None:
 
 @pytest.mark.parametrize("code", ["TOPIC_NOT_FOUND", "FORBIDDEN", "UNAUTHORIZED"])
 def test_what_an_operator_can_mend_says_what_to_look_at(code: str) -> None:
-    assert any(word in str(refusal(code, "", "topic t")) for word in ("create", "give", "look at"))
+    assert any(
+        word in str(status_error(code, "", "topic t")) for word in ("create", "give", "look at")
+    )
 
 
 def _grpc_error(code: str) -> Exception:
@@ -131,4 +135,6 @@ def _grpc_error(code: str) -> Exception:
     ],
 )
 def test_responses_caused_by_a_stopped_broker_are_a_partial_outage(code, text):
-    assert type(translated(refusal(code, text, "topic t"), "e", "t")) is PartitionUnavailableError
+    assert (
+        type(translated(status_error(code, text, "topic t"), "e", "t")) is PartitionUnavailableError
+    )

@@ -4,8 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from pragmatic_ddd_rocketmq_grpc import GrpcClientError
-from pragmatic_ddd_rocketmq_grpc import client as client_library
+from pragmatic_ddd_rocketmq_grpc import GrpcClientError, client
 from pragmatic_ddd_rocketmq_grpc.client import (
     GRPC_CLIENT,
     REMOTING_CLIENT,
@@ -19,7 +18,7 @@ _NO_PREAMBLE = ""
 
 def _installed(monkeypatch: pytest.MonkeyPatch, **versions: str) -> None:
     known = {name.replace("_", "-"): version for name, version in versions.items()}
-    monkeypatch.setattr(client_library, "_version_of", known.get)
+    monkeypatch.setattr(client, "_version_of", known.get)
 
 
 def test_the_import_leaves_logging_and_the_home_folder_alone(tmp_path: Path) -> None:

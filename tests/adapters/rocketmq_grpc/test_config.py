@@ -77,7 +77,7 @@ def test_only_the_endpoints_are_needed() -> None:
         ({"consumer_threads": "0"}, "consumer-threads"),
         ({"delay": "25h"}, "1 day"),
         ({"delay_topic": "a.b"}, "letters, digits"),
-        ({"access_key": "shop"}, "both, or neither"),
+        ({"access_key": "shop"}, "must be set together"),
     ],
 )
 def test_a_wrong_setting_is_named_with_its_rule(settings: dict[str, str], rule: str) -> None:
@@ -97,7 +97,7 @@ def test_a_secret_is_never_shown() -> None:
 def test_a_secret_of_another_type_is_not_shown_either() -> None:
     mistaken: Any = {"endpoints": "p:1", "access_key": "shop", "secret_key": b"tiger"}
 
-    with pytest.raises(TypeError, match="secret_key: give a str") as caught:
+    with pytest.raises(TypeError, match="secret_key must be a str") as caught:
         RocketMqGrpcConfig(**mistaken)
     assert "tiger" not in str(caught.value)
 

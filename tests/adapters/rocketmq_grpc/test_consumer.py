@@ -19,9 +19,6 @@ from pragmatic_ddd.testing.broker.binding import first_times
 from pragmatic_ddd.testing.event_manager import SubscriberCalls
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from pragmatic_ddd_rocketmq_grpc.dead_letters import (
-    ATTEMPTS,
-    DIED_AT,
-    ERROR,
     ORIGINAL_MESSAGE_ID,
     ORIGINAL_OFFSET,
     ORIGINAL_QUEUE,
@@ -299,9 +296,9 @@ def test_a_dead_letter_says_what_happened_and_where(topic: str) -> None:
     assert letter.properties[ORIGINAL_MESSAGE_ID] == original.properties["UNIQ_KEY"]
     assert letter.properties[ORIGINAL_QUEUE] == str(original.queue)
     assert letter.properties[ORIGINAL_OFFSET] == "0"
-    assert letter.properties[ATTEMPTS] == "2"
-    assert "out of stock: Größe 😀" in letter.properties[ERROR]
-    assert dt.datetime.fromisoformat(letter.properties[DIED_AT]).tzinfo is not None
+    assert letter.properties["dead_letter_attempts"] == "2"
+    assert "out of stock: Größe 😀" in letter.properties["dead_letter_error"]
+    assert dt.datetime.fromisoformat(letter.properties["dead_letter_at"]).tzinfo is not None
 
 
 def test_a_dead_letter_that_cannot_be_kept_blocks_its_aggregate_and_no_other(
@@ -326,7 +323,7 @@ def test_a_dead_letter_that_cannot_be_kept_blocks_its_aggregate_and_no_other(
         publish(events, range(2), of="bad")
         for number in range(16):
             publish(events, range(1), of=f"order-{number}")
-        _wait_until(lambda: "could not be made a dead letter" in caplog.text)
+        _wait_until(lambda: "could not be dead-lettered" in caplog.text)
         _wait_until(lambda: len(calls.so_far()) >= 8)
         assert "bad" not in [code for code, _ in calls.so_far()]
 

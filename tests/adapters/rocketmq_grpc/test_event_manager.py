@@ -113,7 +113,7 @@ def test_before_the_start_and_after_the_shutdown_many_are_refused(topic: str) ->
 def test_a_topic_that_rocketmq_does_not_allow_kills_no_event(topic: str) -> None:
     with (
         an_event_manager(topic) as manager,
-        pytest.raises(EventPublishError, match=r"letters, digits|RocketMQ's own") as caught,
+        pytest.raises(EventPublishError, match=r"letters, digits|reserved by RocketMQ") as caught,
     ):
         manager.publish_stored(a_stored_event())
     assert caught.value.retryable
@@ -154,7 +154,7 @@ def test_a_group_that_nobody_has_made_is_refused(topic: str) -> None:
     manager = an_event_manager(topic, consumer_group=unique("unmade"))
     manager.register_subscriber("mail", OrderPaid, print)
 
-    with pytest.raises(ConfigurationError, match="not there, or not orderly"):
+    with pytest.raises(ConfigurationError, match="does not exist or is not orderly"):
         manager.start()
 
 
@@ -208,7 +208,7 @@ def test_two_managers_live_in_one_process(events: RocketMqGrpcEventManager, topi
         assert other.publish_stored(a_stored_event()).text
         assert events.publish_stored(a_stored_event()).text
     assert events.publish_stored(a_stored_event()).text
-    with pytest.raises(InfrastructureError, match="make a new one"):
+    with pytest.raises(InfrastructureError, match="create a new one"):
         other.start()
 
 

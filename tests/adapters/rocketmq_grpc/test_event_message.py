@@ -6,7 +6,7 @@ import pytest
 
 from pragmatic_ddd.application.events import Addressee
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_rocketmq_grpc.errors import RefusedMessageError
+from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq_grpc.messages import (
     OutgoingMessage,
     Queue,
@@ -68,7 +68,7 @@ def test_the_tag_is_the_event_type_without_what_tags_cannot_hold() -> None:
 
 
 def test_half_a_surrogate_is_refused_by_name() -> None:
-    with pytest.raises(RefusedMessageError, match=r"property 'ce_id'.*UTF-8"):
+    with pytest.raises(RejectedMessageError, match=r"property 'ce_id'.*UTF-8"):
         outgoing(a_stored_event(message_id="\ud83d"), "events")
 
 

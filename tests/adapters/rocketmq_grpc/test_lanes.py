@@ -9,7 +9,7 @@ import pytest
 from pragmatic_ddd_rocketmq_grpc.leases import Lane, Lanes
 from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage, Queue, ReceivedMessage
 
-_NOTHING = dt.timedelta()
+_ZERO = dt.timedelta()
 _A_WHILE = dt.timedelta(seconds=10)
 
 
@@ -35,11 +35,11 @@ def taken(lanes: Lanes) -> tuple[Lane, int]:
 
 @pytest.fixture
 def lanes() -> Lanes:
-    return Lanes(room=2)
+    return Lanes(capacity=2)
 
 
 def test_a_queue_is_handled_one_message_at_a_time_and_in_order(lanes: Lanes) -> None:
-    lanes.arrived([a_message(1, 5), a_message(1, 6), a_message(2, 9)], ours_until=later())
+    lanes.arrived([a_message(1, 5), a_message(1, 6), a_message(2, 9)], lease_until=later())
 
     first, offset = taken(lanes)
     other, other_offset = taken(lanes)
@@ -50,11 +50,11 @@ def test_a_queue_is_handled_one_message_at_a_time_and_in_order(lanes: Lanes) -> 
     assert offset == 6
     lanes.settled(again)
     lanes.settled(other)
-    assert lanes.wait_until_idle(within=_NOTHING)
+    assert lanes.wait_until_idle(within=_ZERO)
 
 
 def test_a_lane_that_failed_waits_with_all_that_is_behind(lanes: Lanes) -> None:
-    lanes.arrived([a_message(1, 5), a_message(1, 6), a_message(2, 9)], ours_until=later())
+    lanes.arrived([a_message(1, 5), a_message(1, 6), a_message(2, 9)], lease_until=later())
     first, _ = taken(lanes)
 
     lanes.failed(first, not_before=time.monotonic() + 0.2)
@@ -71,40 +71,40 @@ def test_who_waits_is_told_that_something_has_come(lanes: Lanes) -> None:
     thread = threading.Thread(target=lambda: found.append(taken(lanes)[1]))
     thread.start()
 
-    lanes.arrived([a_message(1, 5)], ours_until=later())
+    lanes.arrived([a_message(1, 5)], lease_until=later())
 
     thread.join(10)
     assert found == [5]
 
 
 def test_room_is_for_lanes_that_have_something_to_do(lanes: Lanes) -> None:
-    assert lanes.wait_for_room(within=_NOTHING)
-    lanes.arrived([a_message(1, 5), a_message(2, 5)], ours_until=later())
-    assert not lanes.wait_for_room(within=_NOTHING)
+    assert lanes.wait_for_capacity(within=_ZERO)
+    lanes.arrived([a_message(1, 5), a_message(2, 5)], lease_until=later())
+    assert not lanes.wait_for_capacity(within=_ZERO)
     lane, _ = taken(lanes)
-    assert not lanes.wait_for_room(within=_NOTHING)
+    assert not lanes.wait_for_capacity(within=_ZERO)
 
     lanes.failed(lane, not_before=later())
 
-    assert lanes.wait_for_room(within=_NOTHING)
+    assert lanes.wait_for_capacity(within=_ZERO)
 
 
 def test_what_is_in_hand_is_to_be_extended_in_time(lanes: Lanes) -> None:
-    lanes.arrived([a_message(1, 5)], ours_until=later(3))
-    lanes.arrived([a_message(2, 5)], ours_until=later(60))
+    lanes.arrived([a_message(1, 5)], lease_until=later(3))
+    lanes.arrived([a_message(2, 5)], lease_until=later(60))
 
     (lane,) = lanes.to_extend(within=_A_WHILE)
     assert lane.queue.number == 1
-    lanes.extended(lane, ours_until=later(60))
+    lanes.extended(lane, lease_until=later(60))
 
     assert lanes.to_extend(within=_A_WHILE) == []
 
 
 def test_what_was_lost_is_not_begun(lanes: Lanes) -> None:
-    lanes.arrived([a_message(1, 5), a_message(1, 6)], ours_until=time.monotonic() - 1)
-    lanes.arrived([a_message(2, 9)], ours_until=later())
+    lanes.arrived([a_message(1, 5), a_message(1, 6)], lease_until=time.monotonic() - 1)
+    lanes.arrived([a_message(2, 9)], lease_until=later())
 
-    assert lanes.to_extend(within=_NOTHING) == []
+    assert lanes.to_extend(within=_ZERO) == []
 
     _, offset = taken(lanes)
     assert offset == 9
@@ -113,20 +113,20 @@ def test_what_was_lost_is_not_begun(lanes: Lanes) -> None:
 
 def test_what_was_lost_is_not_begun_though_nobody_has_let_go_of_it_yet(lanes: Lanes) -> None:
     """As when the process was stopped for a while, or the proxy does not answer."""
-    lanes.arrived([a_message(1, 5), a_message(1, 6)], ours_until=later())
-    lanes.arrived([a_message(2, 9)], ours_until=later())
+    lanes.arrived([a_message(1, 5), a_message(1, 6)], lease_until=later())
+    lanes.arrived([a_message(2, 9)], lease_until=later())
     lane, _ = taken(lanes)
-    lane.ours_until = time.monotonic() - 1
+    lane.lease_until = time.monotonic() - 1
     lanes.settled(lane)
 
     _, offset = taken(lanes)
 
     assert offset == 9
-    assert lanes.wait_for_room(within=_NOTHING)
+    assert lanes.wait_for_capacity(within=_ZERO)
 
 
 def test_who_waits_does_not_wake_up_again_and_again_for_what_was_lost(lanes: Lanes) -> None:
-    lanes.arrived([a_message(1, 5)], ours_until=time.monotonic() - 1)
+    lanes.arrived([a_message(1, 5)], lease_until=time.monotonic() - 1)
     busy_seconds: list[float] = []
 
     def wait() -> None:
@@ -143,7 +143,7 @@ def test_who_waits_does_not_wake_up_again_and_again_for_what_was_lost(lanes: Lan
 
 
 def test_what_fails_at_the_end_is_given_back(lanes: Lanes) -> None:
-    lanes.arrived([a_message(1, 5)], ours_until=later())
+    lanes.arrived([a_message(1, 5)], lease_until=later())
     lane, _ = taken(lanes)
     lanes.close()
 
@@ -155,9 +155,9 @@ def test_what_fails_at_the_end_is_given_back(lanes: Lanes) -> None:
 
 
 def test_a_message_that_fails_when_it_was_lost_is_left_to_who_has_it(lanes: Lanes) -> None:
-    lanes.arrived([a_message(1, 5)], ours_until=later())
+    lanes.arrived([a_message(1, 5)], lease_until=later())
     lane, _ = taken(lanes)
-    lane.ours_until = time.monotonic() - 1
+    lane.lease_until = time.monotonic() - 1
 
     lanes.failed(lane, not_before=0)
 
@@ -166,12 +166,12 @@ def test_a_message_that_fails_when_it_was_lost_is_left_to_who_has_it(lanes: Lane
 
 def test_a_queue_that_comes_again_waits_for_the_message_at_work(lanes: Lanes) -> None:
     """It was lost while a handler was slow: never are two messages of a queue at work."""
-    lanes.arrived([a_message(1, 5), a_message(1, 6)], ours_until=later())
+    lanes.arrived([a_message(1, 5), a_message(1, 6)], lease_until=later())
     lane, _ = taken(lanes)
     again = [a_message(1, offset) for offset in (5, 6, 7)]
 
-    lanes.arrived(again, ours_until=later())
-    lanes.arrived([a_message(2, 9)], ours_until=later())
+    lanes.arrived(again, lease_until=later())
+    lanes.arrived([a_message(2, 9)], lease_until=later())
 
     assert taken(lanes)[1] == 9
     done = lanes.settled(lane)
@@ -181,9 +181,9 @@ def test_a_queue_that_comes_again_waits_for_the_message_at_work(lanes: Lanes) ->
 
 
 def test_one_that_fails_and_has_come_again_is_tried_once_more_not_twice(lanes: Lanes) -> None:
-    lanes.arrived([a_message(1, 5)], ours_until=later())
+    lanes.arrived([a_message(1, 5)], lease_until=later())
     lane, _ = taken(lanes)
-    lanes.arrived([a_message(1, 5)], ours_until=later())
+    lanes.arrived([a_message(1, 5)], lease_until=later())
 
     lanes.failed(lane, not_before=0)
 
@@ -192,13 +192,13 @@ def test_one_that_fails_and_has_come_again_is_tried_once_more_not_twice(lanes: L
 
 
 def test_the_end_gives_back_what_was_not_begun(lanes: Lanes) -> None:
-    lanes.arrived([a_message(1, 5), a_message(1, 6), a_message(2, 9)], ours_until=later())
+    lanes.arrived([a_message(1, 5), a_message(1, 6), a_message(2, 9)], lease_until=later())
     lane, _ = taken(lanes)
 
     left = lanes.close()
 
     assert sorted(each.message.queue_offset for each in left) == [6, 9]
     assert lanes.next() is None
-    assert not lanes.wait_until_idle(within=_NOTHING)
+    assert not lanes.wait_until_idle(within=_ZERO)
     lanes.settled(lane)
-    assert lanes.wait_until_idle(within=_NOTHING)
+    assert lanes.wait_until_idle(within=_ZERO)

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 import attrs
 import pytest
 
-from pragmatic_ddd_rocketmq_grpc.errors import RefusedMessageError
-from pragmatic_ddd_rocketmq_grpc.messages import LARGEST_BODY_BYTES, OutgoingMessage
+from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
+from pragmatic_ddd_rocketmq_grpc.messages import MAX_BODY_BYTES, OutgoingMessage
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt
 from tests.adapters.rocketmq_grpc.shop import ROOM, a_connection, a_message, a_topic
 from tests.services.rocketmq_messages import stored_messages
@@ -18,17 +18,17 @@ from tests.services.rocketmq_messages import stored_messages
 pytestmark = pytest.mark.service("rocketmq-grpc")
 
 _JUST_IN: dict[str, dict[str, object]] = {
-    "body": {"body": b"x" * LARGEST_BODY_BYTES},
+    "body": {"body": b"x" * MAX_BODY_BYTES},
     "group": {"message_group": "x" * 63},
     "group in UTF-8": {"message_group": "ü" * 31},
     "properties in all": {"properties": {"a": "x" * ROOM}},
     "properties in UTF-8": {"properties": {"a": "ü" * (ROOM // 2)}},
     "number of properties": {"properties": {f"p{number}": "v" for number in range(128)}},
-    "both": {"body": b"x" * LARGEST_BODY_BYTES, "properties": {"a": "x" * ROOM}},
+    "both": {"body": b"x" * MAX_BODY_BYTES, "properties": {"a": "x" * ROOM}},
     "any text": {"properties": {"a": 'Größe 订单 😀 "\\ %20'}, "message_group": "Größe 订单 😀"},
 }
 _JUST_OUT: dict[str, dict[str, object]] = {
-    "body": {"body": b"x" * (LARGEST_BODY_BYTES + 1)},
+    "body": {"body": b"x" * (MAX_BODY_BYTES + 1)},
     "group": {"message_group": "x" * 64},
     "group in UTF-8": {"message_group": "ü" * 32},
     "blank group": {"message_group": " "},
@@ -71,12 +71,12 @@ def test_what_is_just_in_is_taken_and_arrives(
 def test_what_is_just_out_would_be_refused_for_good(
     changes: dict[str, object], producer: Producer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(RefusedMessageError):
+    with pytest.raises(RejectedMessageError):
         a_message(topic="events", **changes)
 
     unchecked = _without_checks(lambda: a_message(topic=a_topic(1), **changes), monkeypatch)
 
-    with pytest.raises(RefusedMessageError):
+    with pytest.raises(RejectedMessageError):
         producer.send(unchecked)
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pragmatic_ddd_rocketmq_grpc.messages import LONGEST_GROUP_BYTES, message_group
+from pragmatic_ddd_rocketmq_grpc.messages import MAX_GROUP_BYTES, message_group
 
 _LONG = [
     "x" * 64,
@@ -35,7 +35,7 @@ def test_a_short_id_is_its_own_group(aggregate_id: str) -> None:
 def test_a_long_id_has_a_shorter_name_of_the_same_hash_code(aggregate_id: str) -> None:
     group = message_group(aggregate_id)
 
-    assert len(group.encode()) <= LONGEST_GROUP_BYTES
+    assert len(group.encode()) <= MAX_GROUP_BYTES
     assert group.isascii()
     assert group.isprintable()
     assert " " not in group
@@ -46,7 +46,7 @@ def test_a_long_id_has_a_shorter_name_of_the_same_hash_code(aggregate_id: str) -
 def test_any_long_id_keeps_its_hash_code(aggregate_id: str) -> None:
     group = message_group(aggregate_id)
 
-    assert len(group.encode()) <= LONGEST_GROUP_BYTES
+    assert len(group.encode()) <= MAX_GROUP_BYTES
     assert java_hash_code(group) == java_hash_code(aggregate_id)
 
 

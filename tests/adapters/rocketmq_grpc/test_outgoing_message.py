@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from pragmatic_ddd_rocketmq_grpc import checked_topic
-from pragmatic_ddd_rocketmq_grpc.errors import RefusedMessageError
-from pragmatic_ddd_rocketmq_grpc.messages import LARGEST_BODY_BYTES
+from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
+from pragmatic_ddd_rocketmq_grpc.messages import MAX_BODY_BYTES
 from tests.adapters.rocketmq_grpc.shop import ROOM, a_message
 
 _NOW = dt.datetime.now(dt.UTC)
@@ -18,10 +18,10 @@ _NOW = dt.datetime.now(dt.UTC)
     [
         ({"topic": "shop.events"}, "letters, digits"),
         ({"topic": "x" * 128}, "1 to 127"),
-        ({"topic": "TBW102"}, "RocketMQ's own"),
-        ({"topic": "%DLQ%shop"}, "RocketMQ's own"),
+        ({"topic": "TBW102"}, "reserved by RocketMQ"),
+        ({"topic": "%DLQ%shop"}, "reserved by RocketMQ"),
         ({"body": b""}, "empty"),
-        ({"body": b"x" * (LARGEST_BODY_BYTES + 1)}, "at most 4194304"),
+        ({"body": b"x" * (MAX_BODY_BYTES + 1)}, "at most 4194304"),
         ({"body": b"a\0b"}, "NUL"),
         ({"message_group": ""}, "blank"),
         ({"message_group": " "}, "blank"),
@@ -45,12 +45,12 @@ _NOW = dt.datetime.now(dt.UTC)
     ],
 )
 def test_a_rule_that_is_broken_is_named(changes: dict[str, Any], rule: str) -> None:
-    with pytest.raises(RefusedMessageError, match=rule):
+    with pytest.raises(RejectedMessageError, match=rule):
         a_message(**changes)
 
 
 def test_what_is_just_within_the_rules_is_taken() -> None:
-    a_message(body=b"x" * LARGEST_BODY_BYTES)
+    a_message(body=b"x" * MAX_BODY_BYTES)
     a_message(message_group="x" * 63)
     a_message(properties={f"p{n}": "v" for n in range(128)})
     a_message(properties={"a": "x" * ROOM})

@@ -1,4 +1,4 @@
-"""Sending: one attempt each, bounded, many at once, and an end that leaves nobody waiting."""
+"""Sender: one attempt each, bounded, many at once, and an end that leaves nobody waiting."""
 
 import datetime as dt
 import signal
@@ -16,7 +16,7 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
     NoRouteError,
     NotAvailableError,
     NotConfirmedError,
-    RefusedForNowError,
+    UndeliverableError,
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from tests.adapters.rocketmq_grpc.shop import a_connection, a_message, a_topic, unique
@@ -58,7 +58,7 @@ def _sent_in_the_end(producer: Producer, topic: str) -> SendReceipt:
     while True:
         try:
             return producer.send(a_message(topic=topic))
-        except (NotConfirmedError, NotAvailableError, RefusedForNowError):
+        except (NotConfirmedError, NotAvailableError, UndeliverableError):
             assert time.monotonic() < deadline
             time.sleep(0.05)
 
@@ -249,7 +249,7 @@ def test_a_proxy_that_is_not_there_is_an_outage() -> None:
 def test_a_topic_that_is_not_there_is_the_operators_affair_and_told_from_an_outage() -> None:
     with (
         _a_producer() as producer,
-        pytest.raises(RefusedForNowError, match=r"TOPIC_NOT_FOUND.*create the topic"),
+        pytest.raises(UndeliverableError, match=r"TOPIC_NOT_FOUND.*create the topic"),
     ):
         producer.send(a_message(topic=unique("nowhere")))
 
@@ -259,7 +259,7 @@ def test_a_topic_of_another_type_is_the_operators_affair() -> None:
     create_topic(topic, 1, message_type=MessageType.NORMAL)
     with (
         _a_producer() as producer,
-        pytest.raises(RefusedForNowError, match=r"message\.type=FIFO"),
+        pytest.raises(UndeliverableError, match=r"message\.type=FIFO"),
     ):
         producer.send(a_message(topic=topic))
 
@@ -267,7 +267,7 @@ def test_a_topic_of_another_type_is_the_operators_affair() -> None:
 def test_a_topic_that_comes_into_being_is_sent_to() -> None:
     topic = unique("late")
     with _a_producer() as producer:
-        with pytest.raises(RefusedForNowError):
+        with pytest.raises(UndeliverableError):
             producer.send(a_message(topic=topic))
         create_topic(topic, 1, message_type=MessageType.FIFO)
 
