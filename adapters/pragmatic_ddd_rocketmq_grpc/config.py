@@ -7,7 +7,14 @@ from typing import Any, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import check_type, of_type, redacted_address, safe_repr
+from pragmatic_ddd.application.arguments import (
+    between,
+    check_type,
+    of_type,
+    optional_secret,
+    redacted_address,
+    safe_repr,
+)
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq_grpc.client import Credentials, Endpoints
@@ -68,11 +75,6 @@ def _topic(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
         raise ValueError(f"{attribute.name} = {safe_repr(value)}: {error}") from error
 
 
-def _text_unshown(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
-    if value is not None and not isinstance(value, str):
-        raise TypeError(f"{attribute.name}: give a str")  # what was given may be the secret
-
-
 @attrs.frozen(kw_only=True)
 class RocketMqGrpcConfig:
     """The settings of ``RocketMqGrpcEventManager``: ``rocketmq-grpc.endpoints`` and so on.
@@ -109,35 +111,16 @@ class RocketMqGrpcConfig:
     namespace: str = attrs.field(default="", validator=_namespace)
     consumer_group: str | None = attrs.field(default=None, validator=_group)
     send_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=3),
-        validator=[
-            of_type(dt.timedelta),
-            validators.ge(_MILLISECOND),
-            validators.le(_MAX_DURATION),
-        ],
+        default=dt.timedelta(seconds=3), validator=between(_MILLISECOND, _MAX_DURATION)
     )
-    sends_side_by_side: int = attrs.field(
-        default=64, validator=[of_type(int), validators.ge(1), validators.le(1024)]
-    )
+    sends_side_by_side: int = attrs.field(default=64, validator=between(1, 1024))
     invisible_time: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=30),
-        validator=[
-            of_type(dt.timedelta),
-            validators.ge(_MIN_INVISIBLE),
-            validators.le(_MAX_INVISIBLE),
-        ],
+        default=dt.timedelta(seconds=30), validator=between(_MIN_INVISIBLE, _MAX_INVISIBLE)
     )
     long_poll: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=5),
-        validator=[
-            of_type(dt.timedelta),
-            validators.ge(_MIN_POLL),
-            validators.le(_MAX_POLL),
-        ],
+        default=dt.timedelta(seconds=5), validator=between(_MIN_POLL, _MAX_POLL)
     )
-    max_reconsume_times: int = attrs.field(
-        default=16, validator=[of_type(int), validators.ge(0), validators.le(1000)]
-    )
+    max_reconsume_times: int = attrs.field(default=16, validator=between(0, 1000))
     reconsume_backoff_base: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=1),
         validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
@@ -146,22 +129,16 @@ class RocketMqGrpcConfig:
         default=dt.timedelta(seconds=30),
         validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
     )
-    consumer_threads: int = attrs.field(
-        default=8, validator=[of_type(int), validators.ge(1), validators.le(256)]
-    )
-    delay: dt.timedelta = attrs.field(
-        default=_ZERO,
-        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(MAX_DELAY)],
-    )
+    consumer_threads: int = attrs.field(default=8, validator=between(1, 256))
+    delay: dt.timedelta = attrs.field(default=_ZERO, validator=between(_ZERO, MAX_DELAY))
     delay_topic: str | None = attrs.field(default=None, validator=_topic)
     shutdown_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=10),
-        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(_MAX_DURATION)],
+        default=dt.timedelta(seconds=10), validator=between(_ZERO, _MAX_DURATION)
     )
     check_at_start: bool = False
     tls: bool = False
-    access_key: str | None = attrs.field(default=None, validator=_text_unshown)
-    secret_key: str | None = attrs.field(default=None, validator=_text_unshown, repr=False)
+    access_key: str | None = attrs.field(default=None, validator=optional_secret)
+    secret_key: str | None = attrs.field(default=None, validator=optional_secret, repr=False)
 
     def __attrs_post_init__(self) -> None:
         if (self.access_key is None) is not (self.secret_key is None):

@@ -24,12 +24,7 @@ from typing import Final
 
 import attrs
 
-from pragmatic_ddd.application.events import (
-    Failure,
-    Redeliveries,
-    report_dead_letter,
-    report_failed_try,
-)
+from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd_rocketmq_grpc.errors import INTERNAL_ERROR, SEND_ERRORS, RocketMqGrpcStartError
 from pragmatic_ddd_rocketmq_grpc.leases import (
     SETTLE_TIMEOUT,
@@ -208,10 +203,7 @@ class Consumer:
     """Handles messages sequentially within a queue, and concurrently across queues."""
 
     receiver: Receiver
-    handler: Callable[[ReceivedMessage, bool], None]
-    bury: Callable[[ReceivedMessage, Failure], None]
-    redeliveries: Redeliveries
-    is_final: Callable[[BaseException], bool]
+    retries: RetryingHandler[ReceivedMessage]
     threads: int
     _state: _State = attrs.field(default=_State.NEW, init=False)
     _stop: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
@@ -305,44 +297,13 @@ class Consumer:
 
     def _handle(self, lane: Lane, held: HeldMessage) -> None:
         message = held.message
-        key = message.message_id
-        failure = self.redeliveries.given_up(key) or self._tried(message)
-        if failure is None or self._buried(message, failure):
-            self.redeliveries.settled(key)
+        failure = self.retries.attempt(message)
+        if failure is None:
             done = self._lanes.settled(lane)
             self._acknowledger.acknowledge(done, lease_until=lane.lease_until)
             return
         self._receiving[message.topic].slow_down()
         self._lanes.failed(lane, not_before=failure.not_before)
-
-    def _tried(self, message: ReceivedMessage) -> Failure | None:
-        """Call the handler; return how it failed, if it did."""
-        key = message.message_id
-        try:
-            self.handler(message, self.redeliveries.is_last_try(key))
-        except BaseException as error:  # noqa: BLE001  # a handler cannot end the process
-            failure = self.redeliveries.failed(key, error, is_final=self.is_final(error))
-            if not failure.is_final:
-                report_failed_try(_logger, message.where, failure, self.redeliveries)
-            return failure
-        return None
-
-    def _buried(self, message: ReceivedMessage, failure: Failure) -> bool:
-        """Make a dead letter of a message that is given up; say whether it is done."""
-        if not failure.is_final:
-            return False
-        try:
-            self.bury(message, failure)
-        except Exception:
-            self.redeliveries.postpone(failure)
-            _logger.exception(
-                "%s failed for good and could not be made a dead letter; it blocks its queue, "
-                "and will be tried again",
-                message.where,
-            )
-            return False
-        report_dead_letter(_logger, message.where, failure)
-        return True
 
     def _release(self, messages: Sequence[HeldMessage]) -> None:
         """Make unhandled messages visible to other consumers."""

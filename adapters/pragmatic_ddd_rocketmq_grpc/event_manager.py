@@ -15,8 +15,8 @@ from pragmatic_ddd.application.events import (
     EventConsumption,
     ReceivedEvent,
     Redeliveries,
-    is_final,
 )
+from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd.application.process import reject_gevent
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
@@ -261,18 +261,19 @@ class RocketMqGrpcEventManager(BrokerEventManager):
                 where=message.where,
             )
 
-        return Consumer(
-            receiver=receiver,
-            handler=handle,
-            bury=DeadLetters(producer=producer, group=group).bury,
+        retries = RetryingHandler(
+            handle=handle,
+            dead_letter=DeadLetters(producer=producer, group=group).send,
             redeliveries=Redeliveries(
                 max_attempts=self.config.max_reconsume_times + 1,
                 first_pause=self.config.reconsume_backoff_base,
                 longest_pause=self.config.reconsume_backoff_cap,
             ),
-            is_final=is_final,
-            threads=self.config.consumer_threads,
+            key=lambda message: message.message_id,
+            describe=lambda message: message.where,
+            logger=_logger,
         )
+        return Consumer(receiver=receiver, retries=retries, threads=self.config.consumer_threads)
 
     def _consumption_of(self, group: str, producer: Producer) -> EventConsumption:
         topic = self.config.delay_topic_of(group)
