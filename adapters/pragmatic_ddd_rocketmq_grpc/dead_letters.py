@@ -1,6 +1,6 @@
 """Writes a consumer group's dead letters to the FIFO topic ``<group>-dead-letter``.
 
-RocketMQ's own ``%DLQ%<group>`` does not record the error, and a simple consumer cannot read it. This
+RocketMQ's ``%DLQ%<group>`` does not record the error, and a simple consumer cannot read it. This
 topic is an ordinary one that both RocketMQ adapters use. The proxy still moves a message that
 repeatedly crashes its consumer to ``%DLQ%<group>``.
 """

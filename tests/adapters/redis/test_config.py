@@ -105,7 +105,7 @@ def test_a_socket_of_this_machine_has_a_path() -> None:
     ],
 )
 def test_other_urls_are_refused_without_being_shown(url: str) -> None:
-    with pytest.raises(ValueError, match=r"'url': redis://host:port/database") as caught:
+    with pytest.raises(ValueError, match=r"'url': expected redis://host:port/database") as caught:
         RedisConfig(url=url)
     assert "socket_timeout" not in str(caught.value)
 
@@ -127,7 +127,7 @@ def test_other_urls_are_refused_without_being_shown(url: str) -> None:
         ({"tls_ca_file": "ca.pem"}, "rediss"),
         ({"url": "redis://:one@localhost", "password": "two"}, "not both"),
         ({"url": "redis://shop@localhost", "username": "shop"}, "not both"),
-        ({"url": "rediss://localhost", "tls_key_file": "own.key"}, "both, or neither"),
+        ({"url": "rediss://localhost", "tls_key_file": "own.key"}, "must be set together"),
     ],
 )
 def test_a_wrong_setting_is_refused_by_name(changes: dict[str, Any], rule: str) -> None:
@@ -138,25 +138,25 @@ def test_a_wrong_setting_is_refused_by_name(changes: dict[str, Any], rule: str) 
 @pytest.mark.parametrize(
     "settings",
     [
-        {"url": "redis://:hidden@localhost", "password": "hidden"},
-        {"url": "http://:hidden@localhost"},
-        {"url": "redis://shop:hidden@localhost", "username": "hidden"},
+        {"url": "redis://:s3cret@localhost", "password": "s3cret"},
+        {"url": "http://:s3cret@localhost"},
+        {"url": "redis://shop:s3cret@localhost", "username": "s3cret"},
     ],
 )
 def test_an_error_shows_no_password(settings: dict[str, str]) -> None:
     with pytest.raises(ConfigurationError) as caught:
         bound(**settings)
 
-    assert "hidden" not in str(caught.value)
+    assert "s3cret" not in str(caught.value)
 
 
 def test_no_text_of_a_config_shows_a_password() -> None:
     configs = [
-        RedisConfig(url="redis://:hidden@localhost"),
-        RedisConfig(url=_URL, password="hidden"),
+        RedisConfig(url="redis://:s3cret@localhost"),
+        RedisConfig(url=_URL, password="s3cret"),
     ]
 
-    assert not any("hidden" in f"{config!r} {config.address}" for config in configs)
+    assert not any("s3cret" in f"{config!r} {config.address}" for config in configs)
 
 
 @pytest.mark.parametrize(

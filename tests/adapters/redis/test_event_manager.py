@@ -313,6 +313,6 @@ def test_a_handler_that_never_ends_does_not_hold_up_the_end(
         begun = time.monotonic()
         manager.shutdown()
         assert time.monotonic() - begun < 5
-        assert "still at work" in caplog.text
+        assert "still running" in caplog.text
     finally:
         gate.set()

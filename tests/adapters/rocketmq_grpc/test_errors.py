@@ -12,7 +12,13 @@ from pragmatic_ddd.errors import (
     PartitionUnavailableError,
 )
 from pragmatic_ddd_rocketmq_grpc.client import load_client_library
-from pragmatic_ddd_rocketmq_grpc.errors import as_retryable, failure, name_of, translated
+from pragmatic_ddd_rocketmq_grpc.errors import (
+    as_retryable,
+    failure,
+    name_of,
+    status_error,
+    translated,
+)
 
 _FINAL = (
     "BAD_REQUEST ILLEGAL_DELIVERY_TIME ILLEGAL_MESSAGE_GROUP ILLEGAL_MESSAGE_ID "

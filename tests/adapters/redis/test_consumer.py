@@ -198,7 +198,7 @@ def test_an_event_that_ends_every_process_becomes_a_dead_letter(
     assert deaths == 2  # one more than there are tries
     (letter,) = entries(client, f"{group}-dead-letter")
     assert b'"total":13' in letter[b"data"]
-    assert b"members of" in letter[b"dead_letter_error"]
+    assert b"possible poison message" in letter[b"dead_letter_error"]
 
 
 def test_a_member_that_ends_well_hands_over_without_a_duplicate(
