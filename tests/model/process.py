@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from pragmatic_ddd.application import threads as outbox_task
+from pragmatic_ddd.application import threads
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import IStoredEventPublisher, OutboxMessage, Receipt, StoredMessage
@@ -106,8 +106,8 @@ class Process:
             health=self.health,
             monotonic=world.clock.monotonic,
         )
-        self.relay._rounds.settling.start = self._spawn_beside
-        self.relay._rounds._ahead.start = self._spawn_beside
+        self.relay._rounds.writer.start = self._spawn_beside
+        self.relay._rounds._prefetcher.start = self._spawn_beside
 
     def spawn(self, name: str, work: Callable[[], object]) -> Task:
         task = Task(f"{name} of {self.name}", work, self.world.scheduler)
@@ -152,7 +152,7 @@ class Process:
             self.round = self._spawn_for_relay("relay", self._round)
         return self.relay_tasks
 
-    def _spawn_beside(self, task: outbox_task.Task) -> None:
+    def _spawn_beside(self, task: threads.Task) -> None:
         spawned = self._spawn_for_relay(task.name, task.work)
         task._is_over = End(spawned)  # type: ignore[assignment]
 
@@ -209,7 +209,7 @@ class Process:
         """Return what it still holds although it has nothing more to do."""
         left: list[str] = []
         rounds = self.relay._rounds
-        is_busy = rounds.settling.left or rounds.settling._task or rounds._ahead._claims
+        is_busy = rounds.writer.unwritten or rounds.writer._task or rounds._prefetcher._claims
         if not is_busy and (self.round is None or self.round.is_over):
             left += self.relay_holdings.names()
         if self._rests() and self.eager.is_idle and not self._may_forget:

@@ -22,18 +22,18 @@ class SimulatedEagerPublisher(EagerOutboxPublisher):
     def is_idle(self) -> bool:
         """Whether it has nothing in hand, and no result to write."""
         is_behind = self.coordinator is not None and self.coordinator._is_behind
-        return not (self._board._room.held or self._board._finished or is_behind)
+        return not (self._queue._capacity.held or self._queue._finished or is_behind)
 
-    def _begin_empty(self) -> None:
-        super()._begin_empty()
+    def _reset(self) -> None:
+        super()._reset()
         baton = BatonCondition(self.scheduler)
-        self._board._lock = baton  # type: ignore[assignment]  # a stand-in, as are these
-        self._board._for_coordinator = baton  # type: ignore[assignment]
-        self._board._for_idleness = baton  # type: ignore[assignment]
-        self._board._for_workers = BatonQueue(self.scheduler)  # type: ignore[assignment]
+        self._queue._lock = baton  # type: ignore[assignment]  # a stand-in, as are these
+        self._queue._for_coordinator = baton  # type: ignore[assignment]
+        self._queue._for_idleness = baton  # type: ignore[assignment]
+        self._queue._for_workers = BatonQueue(self.scheduler)  # type: ignore[assignment]
 
-    def _coordinator(self, board: EagerQueue) -> Coordinator:
-        self.coordinator = super()._coordinator(board)
+    def _coordinator(self, queue: EagerQueue) -> Coordinator:
+        self.coordinator = super()._coordinator(queue)
         return self.coordinator
 
     def _start(self, name: str, target: Callable[[], None]) -> None:
