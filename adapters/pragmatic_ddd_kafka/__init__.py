@@ -1,4 +1,4 @@
-"""Events over Kafka."""
+"""The event manager for Kafka."""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_kafka.config import KafkaConfig
@@ -7,6 +7,5 @@ from pragmatic_ddd_kafka.event_manager import KafkaEventManager
 from pragmatic_ddd_kafka.topology import checked_topic
 
 __all__ = ["KafkaConfig", "KafkaEventManager", "KafkaStartError", "checked_topic"]
-
 
 _moved_modules.register(__name__, {"topic_name": "topology"})

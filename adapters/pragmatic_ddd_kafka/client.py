@@ -1,12 +1,13 @@
-"""What librdkafka is told: the config, and what order and confirmation rest on.
+"""Sets up librdkafka clients: properties, logging, OAuth and the startup check.
 
-murmur2_random     the partitioner of the Java client, so that an aggregate keeps its partition
-                   whoever writes; librdkafka's own (CRC32) would put it elsewhere
-linger 0           a call waits for its confirmations, so that there is nothing to wait for
-message timeout    no message stays in the client for longer than its call
-batch.num.messages 1 in the producer that is asked again what was refused as part of a batch
-cooperative-sticky a rebalance takes only the partitions that move: the others are not stopped,
-                   and what is being tried again there keeps its tries
+Ordering and confirmation depend on these properties::
+
+    murmur2_random       the Java client's partitioner, so that all producers put an aggregate in
+                         the same partition; librdkafka's default (CRC32) would not
+    linger.ms = 0        each call waits for its confirmations, so lingering only adds latency
+    message.timeout.ms   no message stays in the client longer than its call
+    cooperative-sticky   a rebalance revokes only the partitions that move; the others keep
+                         running and keep their attempt counts
 """
 
 import datetime as dt
@@ -29,30 +30,50 @@ _logger = logging.getLogger(__name__)
 
 _client_logger = logging.getLogger("pragmatic_ddd_kafka.librdkafka")
 
-# Facilities whose lines come many times a second in an outage, or tell what errors tell as well.
-_TOLD_ELSEWHERE = frozenset({"FAIL", "ERROR", "REQTMOUT", "GETPID", "MAXPOLL", "FATAL"})
-
-
-class ClientLog:
-    """Takes the place of a ``Logger`` in a client's settings; only its ``log`` is called."""
-
-    def log(self, level: int, text: str, *arguments: object) -> None:
-        """Pass on a line; ``DEBUG`` for what is told elsewhere."""
-        is_told = bool(arguments) and arguments[0] in _TOLD_ELSEWHERE
-        # Producers and consumers share client_settings, and each ignores those of the other.
-        is_told = is_told or "and will be ignored by this" in str(arguments)
-        _client_logger.log(logging.DEBUG if is_told else level, text, *arguments)
-
+# These log facilities flood the log during an outage, or duplicate the error callback.
+_REDUNDANT_FACILITIES = frozenset({"FAIL", "ERROR", "REQTMOUT", "GETPID", "MAXPOLL", "FATAL"})
 
 Properties = dict[str, Any]
 
-# The body is checked by the adapter, the whole by the broker: a dead letter may be larger. What a
-# topic allows a consumer must be able to receive, or it would stand still there.
+# The adapter limits the body and the broker limits the record, which leaves space for dead-letter
+# headers. A consumer must accept any record that its topic allows, or it would be stuck on it.
 _NO_LIMIT_BYTES: Final = 1_000_000_000
-_LONGEST_RECONNECT_PAUSE_MS: Final = 1000
-_LONGEST_PROPAGATION_MS: Final = 1000
+_MAX_RECONNECT_BACKOFF_MS: Final = 1000
+_MAX_PROPAGATION_MS: Final = 1000
 _NEW_TOPICS_MS: Final = 30_000
 _HEARTBEAT_MS: Final = 3000
+
+_ALL_DOWN = KafkaError._ALL_BROKERS_DOWN  # noqa: SLF001 - a public constant
+_FATAL = KafkaError._FATAL  # noqa: SLF001
+_ACCESS_DENIED = frozenset(
+    {
+        KafkaError._AUTHENTICATION,  # noqa: SLF001
+        KafkaError.SASL_AUTHENTICATION_FAILED,
+        KafkaError.GROUP_AUTHORIZATION_FAILED,
+        KafkaError.TOPIC_AUTHORIZATION_FAILED,
+    }
+)
+_LOG_AGAIN_SECONDS = 300.0
+_MAX_LOGGED = 100
+_VARYING = re.compile(r"\s*\(after .*\)$")
+
+_TIMEOUT_SECONDS = 5.0
+
+OAuthToken: TypeAlias = tuple[str, float] | tuple[str, float, str, dict[str, str]]
+OAuthCallback: TypeAlias = Callable[[str | None], OAuthToken]
+
+_LATEST_EXPIRY = 1e11  # a later one is in milliseconds, and the token would never be refreshed
+
+
+class ClientLog:
+    """The ``logger`` property of a client, which calls only ``log``."""
+
+    def log(self, level: int, text: str, *arguments: object) -> None:
+        """Forward a log line, at ``DEBUG`` if it is redundant."""
+        is_redundant = bool(arguments) and arguments[0] in _REDUNDANT_FACILITIES
+        # Producers and consumers share client_settings, and each ignores those of the other.
+        is_redundant = is_redundant or "and will be ignored by this" in str(arguments)
+        _client_logger.log(logging.DEBUG if is_redundant else level, text, *arguments)
 
 
 def producer_properties(config: KafkaConfig) -> Properties:
@@ -64,7 +85,7 @@ def producer_properties(config: KafkaConfig) -> Properties:
         "linger.ms": 0,
         "message.timeout.ms": timeout,
         "request.timeout.ms": timeout,
-        "topic.metadata.propagation.max.ms": min(_LONGEST_PROPAGATION_MS, timeout // 2),
+        "topic.metadata.propagation.max.ms": min(_MAX_PROPAGATION_MS, timeout // 2),
         "message.max.bytes": _NO_LIMIT_BYTES,
         "max.in.flight.requests.per.connection": 5,
     }
@@ -75,18 +96,12 @@ def producer_properties(config: KafkaConfig) -> Properties:
 
 def one_by_one(properties: Properties) -> Properties:
     """Return the properties of a producer whose every request has one message."""
-    # It pauses after each refusal: by default for so long that those behind would time out.
+    # The default backoff after each rejection would make the remaining messages time out.
     return properties | {"batch.num.messages": 1, "retry.backoff.ms": 5}
 
 
 def consumer_properties(config: KafkaConfig, group: str, *, member: int) -> Properties:
-    """Return the properties of a consumer.
-
-    Args:
-        config: How to reach the brokers.
-        group: Its group.
-        member: Which one it is in this process, from 1.
-    """
+    """Return the properties of this process's consumer number ``member``, counted from 1."""
     properties = {
         "partition.assignment.strategy": "cooperative-sticky",
         "receive.message.max.bytes": _NO_LIMIT_BYTES,
@@ -107,13 +122,13 @@ def consumer_properties(config: KafkaConfig, group: str, *, member: int) -> Prop
 
 
 def admin_properties(config: KafkaConfig) -> Properties:
-    """Return the properties of a client that only asks."""
+    """Return the properties of the admin client."""
     return _common(config)
 
 
 def _common(config: KafkaConfig) -> Properties:
     return {
-        "reconnect.backoff.max.ms": _LONGEST_RECONNECT_PAUSE_MS,
+        "reconnect.backoff.max.ms": _MAX_RECONNECT_BACKOFF_MS,
         "topic.metadata.refresh.interval.ms": _NEW_TOPICS_MS,
         "log.connection.close": False,
         "socket.keepalive.enable": True,
@@ -131,105 +146,73 @@ def _milliseconds(duration: dt.timedelta) -> int:
     return int(duration.total_seconds() * 1000)
 
 
-_ALL_DOWN = KafkaError._ALL_BROKERS_DOWN  # noqa: SLF001 - so the client names its own codes
-_FATAL = KafkaError._FATAL  # noqa: SLF001
-_ACCESS_DENIED = frozenset(
-    {
-        KafkaError._AUTHENTICATION,  # noqa: SLF001
-        KafkaError.SASL_AUTHENTICATION_FAILED,
-        KafkaError.GROUP_AUTHORIZATION_FAILED,
-        KafkaError.TOPIC_AUTHORIZATION_FAILED,
-    }
-)
-_TELL_AGAIN_SECONDS = 300.0
-_MOST_TOLD = 100
-_VARYING = re.compile(r"\s*\(after .*\)$")
-
-
 @attrs.define(eq=False)
-class ConnectionTrouble:
-    """The last trouble of one client, which repeats itself many times a second in an outage.
+class ClientErrors:
+    """Keeps a client's latest error, and rate-limits the logging of repeated ones.
 
-    Noted in the client's thread, read in others.
+    Written by the client's thread and read by others.
 
     Attributes:
-        owner: Whose it is, for the log.
-        is_fatal: Whether the client has said that it does nothing more.
+        owner: The client's name, for the log.
+        is_fatal: Whether the client has reported a fatal error.
     """
 
     owner: str
     is_fatal: bool = attrs.field(default=False, init=False)
     _text: str | None = attrs.field(default=None, init=False)
     _noted_at: float = attrs.field(default=0.0, init=False)
-    _is_over: bool = attrs.field(default=True, init=False)
-    _told_at: dict[str, float] = attrs.field(factory=dict, init=False)
+    _has_recovered: bool = attrs.field(default=True, init=False)
+    _logged_at: dict[str, float] = attrs.field(factory=dict, init=False)
 
     def note(self, error: KafkaError) -> None:
-        """Note what the client says; tell people of it once in a while."""
+        """Record an error, and log it unless it was logged recently."""
         text = f"{error.name()}: {_VARYING.sub('', error.str())}"
         now = time.monotonic()
-        # Heard through its callback, a fatal error has the code and not the mark.
+        # In the error callback, a fatal error has the code but not the flag.
         self.is_fatal = self.is_fatal or error.fatal() or error.code() == _FATAL
-        if error.code() == _ALL_DOWN and not self._is_over:
-            self._noted_at = now  # what was said before says more
+        if error.code() == _ALL_DOWN and not self._has_recovered:
+            self._noted_at = now  # keep the earlier, more specific error
             return
-        self._text, self._noted_at, self._is_over = text, now, False
-        if now - self._told_at.get(text, -_TELL_AGAIN_SECONDS) < _TELL_AGAIN_SECONDS:
+        self._text, self._noted_at, self._has_recovered = text, now, False
+        if now - self._logged_at.get(text, -_LOG_AGAIN_SECONDS) < _LOG_AGAIN_SECONDS:
             return
-        if len(self._told_at) >= _MOST_TOLD:
-            self._told_at.clear()
-        self._told_at[text] = now
+        if len(self._logged_at) >= _MAX_LOGGED:
+            self._logged_at.clear()
+        self._logged_at[text] = now
         if error.code() in _ACCESS_DENIED:
             _logger.error("%s: %s; check the credentials and permissions", self.owner, text)
         else:
             _logger.warning("%s: %s", self.owner, text)
 
-    def over(self) -> None:
-        """Note that the cluster answers."""
-        self._is_over = True
+    def recovered(self) -> None:
+        """Record that the cluster has responded."""
+        self._has_recovered = True
 
     def since(self, begun: float) -> str | None:
-        """Return the trouble that there has been since then; ``None`` where there was none.
-
-        Args:
-            begun: Reading of the monotonic clock, in seconds.
-        """
-        return self._text if self._noted_at >= begun or not self._is_over else None
-
-
-_TIMEOUT_SECONDS = 5.0
+        """Return the latest error if it is unresolved or occurred after that monotonic time."""
+        return self._text if self._noted_at >= begun or not self._has_recovered else None
 
 
 def check_cluster(properties: Properties, topics: Iterable[str]) -> None:
-    """Ask which topics there are that we may see.
-
-    Raises:
-        KafkaStartError: No broker answers, or topics are missing; names them.
-    """
+    """Raise ``KafkaStartError`` unless a broker responds and lists all the topics."""
     servers = properties["bootstrap.servers"]
-    trouble = ConnectionTrouble(f"Kafka at {servers}")
+    errors = ClientErrors(f"Kafka at {servers}")
     try:
-        client = AdminClient(properties | {"error_cb": trouble.note})
+        client = AdminClient(properties | {"error_cb": errors.note})
         client.poll(0)  # older clients call the OAuth callback only when polled
         try:
             found = client.list_topics(timeout=_TIMEOUT_SECONDS).topics
         finally:
             client.poll(0)  # delivers the cause, such as a rejected login
     except KafkaException as error:
-        reasons = "; ".join(filter(None, [error.args[0].str(), trouble.since(0)]))
+        reasons = "; ".join(filter(None, [error.args[0].str(), errors.since(0)]))
         raise KafkaStartError(f"Kafka at {servers}: {reasons}") from error
     missing = [topic for topic in topics if topic not in found]
     if missing:
         raise KafkaStartError(
-            f"Kafka at {servers} has no topic {', '.join(missing)}, or none that we may see: "
-            f"create it, with as many partitions as it will ever need"
+            f"Kafka at {servers} has no topic {', '.join(missing)}, or access is denied: "
+            f"create it with its final number of partitions, and check the ACLs"
         )
-
-
-OAuthToken: TypeAlias = tuple[str, float] | tuple[str, float, str, dict[str, str]]
-OAuthCallback: TypeAlias = Callable[[str | None], OAuthToken]
-
-_LATEST_EXPIRY = 1e11  # a later one is in milliseconds, and the token would never be refreshed
 
 
 def oauth_properties(config: KafkaConfig, callback: OAuthCallback | None) -> Properties:

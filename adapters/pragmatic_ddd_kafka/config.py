@@ -1,12 +1,4 @@
-"""Configuration of the Kafka event manager: the keys ``kafka.*``.
-
-How a client proves who it is, and how the connection is kept private: ``kafka.*``, part of it.
-
-plaintext        nobody asks, nothing is encrypted
-ssl              encrypted; a certificate of the client's own, where the brokers ask for one
-sasl_plaintext   a user, by a SASL mechanism; not encrypted
-sasl_ssl         a user, encrypted
-"""
+"""The ``kafka.*`` settings, and the durability profiles."""
 
 import datetime as dt
 import logging
@@ -38,76 +30,6 @@ PROTOCOLS: Final = ("plaintext", "ssl", "sasl_plaintext", "sasl_ssl")
 _MECHANISMS_WITH_USERS: Final = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 MECHANISMS: Final = (*_MECHANISMS_WITH_USERS, "GSSAPI", "OAUTHBEARER")
 
-
-def text_unshown(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
-    """Check that a secret is text, without showing it."""
-    if value is not None and not isinstance(value, str):
-        raise TypeError(f"{attribute.name}: give a str")  # what was given may be the secret
-
-
-@attrs.frozen(kw_only=True)
-class KafkaSecurity:
-    """Who connects, and how; the fields of ``KafkaConfig`` of the same names.
-
-    Attributes:
-        security_protocol: One of ``PROTOCOLS``.
-        sasl_mechanism: One of ``MECHANISMS``; with a SASL protocol.
-        sasl_username: The user.
-        sasl_password: The user's password.
-        ssl_ca_file: Certificates of the authorities to trust; the system's, where ``None``.
-        ssl_certificate_file: The client's own certificate.
-        ssl_key_file: Its private key.
-        ssl_key_password: What opens the key's file.
-    """
-
-    security_protocol: str = attrs.field(default="plaintext", validator=validators.in_(PROTOCOLS))
-    sasl_mechanism: str | None = attrs.field(
-        default=None, validator=validators.optional(validators.in_(MECHANISMS))
-    )
-    sasl_username: str | None = attrs.field(default=None, validator=text_unshown)
-    sasl_password: str | None = attrs.field(default=None, validator=text_unshown, repr=False)
-    ssl_ca_file: str | None = attrs.field(default=None, validator=text_unshown)
-    ssl_certificate_file: str | None = attrs.field(default=None, validator=text_unshown)
-    ssl_key_file: str | None = attrs.field(default=None, validator=text_unshown)
-    ssl_key_password: str | None = attrs.field(default=None, validator=text_unshown, repr=False)
-
-    def __attrs_post_init__(self) -> None:
-        has_user = (self.sasl_username is not None, self.sasl_password is not None)
-        is_sasl = self.security_protocol.startswith("sasl_")
-        if is_sasl is not (self.sasl_mechanism is not None):
-            raise ValueError("sasl_mechanism: with a security_protocol of SASL, and only there")
-        if all(has_user) is not any(has_user):
-            raise ValueError("sasl_username and sasl_password: both, or neither")
-        if any(has_user) is not (self.sasl_mechanism in _MECHANISMS_WITH_USERS):
-            raise ValueError(
-                f"sasl_username and sasl_password: with {', '.join(_MECHANISMS_WITH_USERS)}, "
-                f"and only there"
-            )
-        self._check_certificates()
-
-    def _check_certificates(self) -> None:
-        is_encrypted = self.security_protocol.endswith("ssl")
-        own = (self.ssl_certificate_file, self.ssl_key_file)
-        if any((self.ssl_ca_file, *own, self.ssl_key_password)) and not is_encrypted:
-            raise ValueError("ssl_…: with the security_protocol ssl or sasl_ssl, and only there")
-        if any(own) is not all(own):
-            raise ValueError("ssl_certificate_file and ssl_key_file: both, or neither")
-
-    def security_properties(self) -> dict[str, str]:
-        """Return what the client is told of it."""
-        settings = {
-            "security.protocol": self.security_protocol,
-            "sasl.mechanism": self.sasl_mechanism,
-            "sasl.username": self.sasl_username,
-            "sasl.password": self.sasl_password,
-            "ssl.ca.location": self.ssl_ca_file,
-            "ssl.certificate.location": self.ssl_certificate_file,
-            "ssl.key.location": self.ssl_key_file,
-            "ssl.key.password": self.ssl_key_password,
-        }
-        return {name: value for name, value in settings.items() if value is not None}
-
-
 # A comma before whitespace or before a property name; all names but these few contain a dot.
 _SEPARATOR: Final = re.compile(
     r",(?=\s|$|(?:\w+\.[\w.]+|\w+_cb|acks|debug|log_level|logger|partitioner|retries)\s*=)"
@@ -118,7 +40,7 @@ _UNUSED: Final = frozenset(
     {"auto.commit.enable", "auto.commit.interval.ms", "error_cb", "statistics.interval.ms"}
 )
 
-# Set by the adapter, from other settings of its own or because order and confirmation need them.
+# Set by the adapter, from its other settings or because order and confirmation need them.
 _OWN: Final = frozenset(
     {
         "acks",
@@ -167,28 +89,122 @@ _OWN: Final = frozenset(
     }
 )
 
+ALL: Final = Durability(
+    name="all",
+    sent_means=(
+        "Every in-sync replica of the partition has the event (acks=all), and resends within the "
+        "client are dropped by the broker (idempotent producer). The topic's min.insync.replicas "
+        "sets the minimum number of replicas; none waits for an fsync."
+    ),
+    survives_process_crash=True,
+    survives_power_loss=False,
+    survives_node_loss=False,
+)
+
+LEADER: Final = Durability(
+    name="leader",
+    sent_means=(
+        "The leader of the partition has the event (acks=1): if the leader fails before a replica "
+        "has fetched it, the event is lost though its row says SENT."
+    ),
+    survives_process_crash=False,
+    survives_power_loss=False,
+    survives_node_loss=False,
+)
+
+DURABILITIES: Final[Mapping[str, Durability]] = {each.name: each for each in (ALL, LEADER)}
+
+_ZERO = dt.timedelta()
+_SECOND = dt.timedelta(seconds=1)
+_MILLISECOND = dt.timedelta(milliseconds=1)
+_MIN_SEND = dt.timedelta(milliseconds=100)
+_MAX_DURATION = dt.timedelta(minutes=10)
+_MAX_HANDLING = dt.timedelta(days=1)
+_MAX_SESSION = dt.timedelta(minutes=5)
+_MAX_DELAY = dt.timedelta(days=7)
+_MAX_BODY_BYTES = 100_000_000
+_MAX_NAME_LENGTH = 249
+_SERVERS = re.compile(r"(?:[^\s,:/\[\]]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?")
+
+
+def text_unshown(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+    """Check that a secret is text, without showing it."""
+    if value is not None and not isinstance(value, str):
+        raise TypeError(f"{attribute.name}: give a str")  # what was given may be the secret
+
+
+@attrs.frozen(kw_only=True)
+class KafkaSecurity:
+    """The authentication and encryption settings of ``KafkaConfig``."""
+
+    security_protocol: str = attrs.field(default="plaintext", validator=validators.in_(PROTOCOLS))
+    sasl_mechanism: str | None = attrs.field(
+        default=None, validator=validators.optional(validators.in_(MECHANISMS))
+    )
+    sasl_username: str | None = attrs.field(default=None, validator=text_unshown)
+    sasl_password: str | None = attrs.field(default=None, validator=text_unshown, repr=False)
+    ssl_ca_file: str | None = attrs.field(default=None, validator=text_unshown)
+    ssl_certificate_file: str | None = attrs.field(default=None, validator=text_unshown)
+    ssl_key_file: str | None = attrs.field(default=None, validator=text_unshown)
+    ssl_key_password: str | None = attrs.field(default=None, validator=text_unshown, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        has_user = (self.sasl_username is not None, self.sasl_password is not None)
+        is_sasl = self.security_protocol.startswith("sasl_")
+        if is_sasl is not (self.sasl_mechanism is not None):
+            raise ValueError(
+                "sasl_mechanism must be set if and only if security_protocol is sasl_*"
+            )
+        if all(has_user) is not any(has_user):
+            raise ValueError("sasl_username and sasl_password must be set together")
+        if any(has_user) is not (self.sasl_mechanism in _MECHANISMS_WITH_USERS):
+            raise ValueError(
+                f"sasl_username and sasl_password must be set if and only if sasl_mechanism is one "
+                f"of {', '.join(_MECHANISMS_WITH_USERS)}; got {self.sasl_mechanism}"
+            )
+        self._check_certificates()
+
+    def _check_certificates(self) -> None:
+        is_encrypted = self.security_protocol.endswith("ssl")
+        own = (self.ssl_certificate_file, self.ssl_key_file)
+        if any((self.ssl_ca_file, *own, self.ssl_key_password)) and not is_encrypted:
+            raise ValueError("the ssl_* settings need security_protocol ssl or sasl_ssl")
+        if any(own) is not all(own):
+            raise ValueError("ssl_certificate_file and ssl_key_file must be set together")
+
+    def security_properties(self) -> dict[str, str]:
+        """Return the security settings as librdkafka properties."""
+        settings = {
+            "security.protocol": self.security_protocol,
+            "sasl.mechanism": self.sasl_mechanism,
+            "sasl.username": self.sasl_username,
+            "sasl.password": self.sasl_password,
+            "ssl.ca.location": self.ssl_ca_file,
+            "ssl.certificate.location": self.ssl_certificate_file,
+            "ssl.key.location": self.ssl_key_file,
+            "ssl.key.password": self.ssl_key_password,
+        }
+        return {name: value for name, value in settings.items() if value is not None}
+
 
 def extra_settings(lines: Iterable[str]) -> dict[str, str]:
-    """Return properties by name; of a line that is wrong only the name is shown.
-
-    Args:
-        lines: Each ``name=value``.
+    """Parse ``name=value`` strings. Errors never include a value, which may be a secret.
 
     Raises:
-        ValueError: A line is no such pair, or names a property that is the adapter's own.
-        TypeError: One is no text.
+        ValueError: An item is malformed, repeated, or names a property that the adapter sets.
+        TypeError: An item is not a string.
     """
     settings: dict[str, str] = {}
     for position, line in enumerate(lines):
         if not isinstance(line, str):
-            raise TypeError(f"client_settings[{position}]: give a str such as name=value")
+            raise TypeError(f"client_settings[{position}]: expected a str such as name=value")
         name, separator, value = line.partition("=")
         name = name.strip()
         if not separator or not name:
-            raise ValueError(f"client_settings[{position}]: name=value")
+            raise ValueError(f"client_settings[{position}]: expected name=value")
         if name in _OWN or name in settings:
             raise ValueError(
-                f"client_settings[{position}]: {name} is set elsewhere, or belongs to this adapter"
+                f"client_settings[{position}]: {name} is repeated, or is managed by this adapter"
             )
         settings[name] = value.strip()
     return settings
@@ -216,63 +232,25 @@ class ClientSettingsSource:
         return getattr(self.source, name)  # the optional methods, such as keys and origin
 
 
-ALL: Final = Durability(
-    name="all",
-    sent_means=(
-        "Every in-sync replica of the partition has the event (acks=all), and resends within the "
-        "client are dropped by the broker (idempotent producer); how many replicas that are at "
-        "the least, the topic's min.insync.replicas decides, and none waits for its disk."
-    ),
-    survives_process_crash=True,
-    survives_power_loss=False,
-    survives_node_loss=False,
-)
-
-LEADER: Final = Durability(
-    name="leader",
-    sent_means=(
-        "The leader of the partition has the event (acks=1): if the leader goes before a replica "
-        "has fetched it, the event is lost though its row says SENT."
-    ),
-    survives_process_crash=False,
-    survives_power_loss=False,
-    survives_node_loss=False,
-)
-
-DURABILITIES: Final[Mapping[str, Durability]] = {each.name: each for each in (ALL, LEADER)}
-
-
-_NOTHING = dt.timedelta()
-_SECOND = dt.timedelta(seconds=1)
-_MILLISECOND = dt.timedelta(milliseconds=1)
-_SHORTEST_SEND = dt.timedelta(milliseconds=100)
-_LONGEST = dt.timedelta(minutes=10)
-_LONGEST_HANDLING = dt.timedelta(days=1)
-_LONGEST_SESSION = dt.timedelta(minutes=5)
-_LONGEST_DELAY = dt.timedelta(days=7)
-_LARGEST_BODY_BYTES = 100_000_000
-_LONGEST_NAME = 249
-_SERVERS = re.compile(r"(?:[^\s,:/\[\]]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?")
-
-
 def _servers(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
     check_type(attribute.name, value, str)
     for server in value.split(","):
         if not _SERVERS.fullmatch(server.strip()):
-            refused = value if "@" in value else server  # a password may have commas
+            rejected = value if "@" in value else server  # a password may have commas
             raise ValueError(
-                f"{attribute.name} = {redacted_address(refused)}: host:port without a scheme, or "
-                f"several with commas"
+                f"{attribute.name} = {redacted_address(refused)}: expected host:port without a "
+                f"scheme; separate several with commas"
             )
 
 
-def _words(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
+def _name(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
     if value is None:
         return
     check_type(attribute.name, value, str)
-    if not value or not value.isprintable() or len(value) > _LONGEST_NAME:
+    if not value or not value.isprintable() or len(value) > _MAX_NAME_LENGTH:
         raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: 1 to {_LONGEST_NAME} printable characters"
+            f"{attribute.name} = {safe_repr(value)}: must be 1 to {_MAX_NAME_LENGTH} printable "
+            f"characters"
         )
 
 
@@ -284,14 +262,16 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
         checked_topic(dead_letter_topic(value))
     except ValueError as error:
         raise ValueError(
-            f"{attribute.name} = {safe_repr(value)} is part of a topic's name: {error}"
+            f"{attribute.name} = {safe_repr(value)} must be valid in a topic name: {error}"
         ) from error
 
 
 def _profile(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
     check_type(attribute.name, value, str)
     if value not in DURABILITIES:
-        raise ValueError(f"{attribute.name} = {safe_repr(value)}: one of {', '.join(DURABILITIES)}")
+        raise ValueError(
+            f"{attribute.name} = {safe_repr(value)}: must be one of {', '.join(DURABILITIES)}"
+        )
 
 
 def _extra(_: object, attribute: "attrs.Attribute[Any]", value: tuple[str, ...]) -> None:
@@ -299,63 +279,62 @@ def _extra(_: object, attribute: "attrs.Attribute[Any]", value: tuple[str, ...])
     extra_settings(value)
 
 
-def _between(least: dt.timedelta, most: dt.timedelta = _LONGEST) -> list[Validator]:
-    return [of_type(dt.timedelta), validators.ge(least), validators.le(most)]
+def _between(least: dt.timedelta, limit: dt.timedelta = _MAX_DURATION) -> list[Validator]:
+    return [of_type(dt.timedelta), validators.ge(least), validators.le(limit)]
 
 
-def _count(least: int, most: int) -> list[Validator]:
-    return [of_type(int), validators.ge(least), validators.le(most)]
+def _count(least: int, limit: int) -> list[Validator]:
+    return [of_type(int), validators.ge(least), validators.le(limit)]
 
 
 @attrs.frozen(kw_only=True)
 class KafkaConfig(KafkaSecurity):
-    """How to reach Kafka. Keys are ``kafka.bootstrap-servers`` and so on.
+    """The settings of ``KafkaEventManager``. Their keys are ``kafka.bootstrap-servers`` and so on.
 
     Attributes:
-        bootstrap_servers: ``host:port`` of some brokers, separated by commas; they name the rest.
-        client_id: Name of this application in the brokers' logs, metrics and quotas.
-        durability: What SENT means: ``all`` (``acks=all``, idempotent), or the weaker
-            ``leader`` (``acks=1``).
-        send_timeout: Longest wait for one confirmation.
-        largest_body_bytes: Largest payload. A broker takes messages of 1,048,588 bytes, if nobody
-            has set another ``max.message.bytes``; this leaves room for headers.
-        sends_side_by_side: How many events are worth sending at once, where they are sent one
-            by one.
-        consumer_group: The processes that share events among them; one for each service. Needed
-            where there are subscribers.
-        group_instance_id: Name of this process within its group, for static membership: one that
-            is restarted within the session timeout gets its partitions back, and nobody else's
-            move. Unique in the group.
-        auto_offset_reset: Where a group begins that has no place yet, or whose place is gone:
-            ``earliest`` or ``latest``.
-        consumer_threads: How many events are handled at once, each of another partition; every
-            thread is a member of the group.
-        max_attempts: How often an event is tried before it becomes a dead letter.
-        retry_backoff_base: Wait before its second try; doubles with each further one.
-        retry_backoff_cap: Longest wait between two of them. Until an event is settled it blocks its
-            partition: that is what keeps the order.
-        delay: For subscribers with ``DELAYED`` delivery; 0 for none: they are called like others.
-        session_timeout: How long the group waits for a member that has died.
-        max_poll_interval: How long one event may be in hand, before the group takes the
-            partitions away; the event then comes again elsewhere.
-        shutdown_timeout: How long to wait for handlers at work.
-        check_at_start: Whether the start fails unless a broker answers and knows the topics.
-        client_settings: Further properties of librdkafka, each as ``name=value``; none on which
-            a promise rests.
+        bootstrap_servers: The ``host:port`` of one or more brokers, separated by commas.
+        client_id: The application's name in the brokers' logs, metrics and quotas.
+        durability: ``all`` (``acks=all``, idempotent), or the weaker ``leader`` (``acks=1``).
+        send_timeout: The time allowed for one confirmation.
+        largest_body_bytes: The maximum payload size. The default leaves space for headers within
+            Kafka's default ``max.message.bytes`` of 1,048,588.
+        sends_side_by_side: The number of concurrent publish calls.
+        consumer_group: The name shared by a service's processes. Required if there are
+            subscribers.
+        group_instance_id: A unique name for static membership. A process that restarts within
+            the session timeout keeps its partitions, without a rebalance.
+        auto_offset_reset: Where to start without a valid offset: ``earliest`` or ``latest``.
+        consumer_threads: The number of consumers in this process, each with its own partitions.
+        max_attempts: The number of attempts after which an event is dead-lettered.
+        retry_backoff_base: The backoff before the second attempt. It doubles after each failure.
+        retry_backoff_cap: The maximum backoff. To preserve order, the whole partition waits.
+        delay: The delay for subscribers with ``DELAYED`` delivery. Zero calls them immediately.
+        session_timeout: The time after which the group removes a crashed consumer.
+        max_poll_interval: The time allowed for handling one event. After it, the partitions are
+            reassigned and the event is redelivered.
+        shutdown_timeout: How long ``shutdown`` waits for running handlers.
+        check_at_start: Whether ``start`` fails if no broker responds or a topic is missing.
+        client_settings: Additional librdkafka properties, each as ``name=value``. Those that the
+            delivery guarantees depend on are rejected.
+        security_protocol: ``plaintext``, ``ssl``, ``sasl_plaintext`` or ``sasl_ssl``.
+        sasl_mechanism: ``PLAIN``, ``SCRAM-SHA-256``, ``SCRAM-SHA-512``, ``GSSAPI`` or
+            ``OAUTHBEARER``. Required with a SASL protocol.
+        sasl_username: The user name, for ``PLAIN`` and ``SCRAM``.
+        sasl_password: The user's password.
+        ssl_ca_file: The trusted certificates. ``None`` uses the system's.
+        ssl_certificate_file: The client certificate.
+        ssl_key_file: Its private key.
+        ssl_key_password: The password of the private key.
     """
 
     bootstrap_servers: str = attrs.field(validator=_servers)
-    client_id: str = attrs.field(default="pragmatic-ddd", validator=_words)
+    client_id: str = attrs.field(default="pragmatic-ddd", validator=_name)
     durability: str = attrs.field(default=ALL.name, validator=_profile)
-    send_timeout: dt.timedelta = attrs.field(
-        default=3 * _SECOND, validator=_between(_SHORTEST_SEND)
-    )
-    largest_body_bytes: int = attrs.field(
-        default=1_000_000, validator=_count(1, _LARGEST_BODY_BYTES)
-    )
+    send_timeout: dt.timedelta = attrs.field(default=3 * _SECOND, validator=_between(_MIN_SEND))
+    largest_body_bytes: int = attrs.field(default=1_000_000, validator=_count(1, _MAX_BODY_BYTES))
     sends_side_by_side: int = attrs.field(default=8, validator=_count(1, 64))
     consumer_group: str | None = attrs.field(default=None, validator=_group)
-    group_instance_id: str | None = attrs.field(default=None, validator=_words)
+    group_instance_id: str | None = attrs.field(default=None, validator=_name)
     auto_offset_reset: str = attrs.field(
         default="earliest", validator=validators.in_(("earliest", "latest"))
     )
@@ -367,16 +346,14 @@ class KafkaConfig(KafkaSecurity):
     retry_backoff_cap: dt.timedelta = attrs.field(
         default=30 * _SECOND, validator=_between(_MILLISECOND)
     )
-    delay: dt.timedelta = attrs.field(
-        default=_NOTHING, validator=_between(_NOTHING, _LONGEST_DELAY)
-    )
+    delay: dt.timedelta = attrs.field(default=_ZERO, validator=_between(_ZERO, _MAX_DELAY))
     session_timeout: dt.timedelta = attrs.field(
-        default=45 * _SECOND, validator=_between(_SECOND, _LONGEST_SESSION)
+        default=45 * _SECOND, validator=_between(_SECOND, _MAX_SESSION)
     )
     max_poll_interval: dt.timedelta = attrs.field(
-        default=300 * _SECOND, validator=_between(_SECOND, _LONGEST_HANDLING)
+        default=300 * _SECOND, validator=_between(_SECOND, _MAX_HANDLING)
     )
-    shutdown_timeout: dt.timedelta = attrs.field(default=10 * _SECOND, validator=_between(_NOTHING))
+    shutdown_timeout: dt.timedelta = attrs.field(default=10 * _SECOND, validator=_between(_ZERO))
     check_at_start: bool = attrs.field(default=False, validator=of_type(bool))
     client_settings: tuple[str, ...] = attrs.field(default=(), validator=_extra, repr=False)
 
@@ -384,7 +361,7 @@ class KafkaConfig(KafkaSecurity):
         super().__attrs_post_init__()
         if self.max_poll_interval < self.session_timeout:
             raise ValueError(
-                f"max_poll_interval = {self.max_poll_interval}: not below session_timeout, "
+                f"max_poll_interval = {self.max_poll_interval}: must be at least session_timeout, "
                 f"which is {self.session_timeout}"
             )
 
@@ -393,7 +370,7 @@ class KafkaConfig(KafkaSecurity):
         """Read the keys ``kafka.*``.
 
         Raises:
-            ConfigurationError: A setting is wrong; names key, value and rule.
+            ConfigurationError: A setting is missing or invalid.
         """
         check_port("source", source, IConfigurationSource)
         return bind(cls, ClientSettingsSource(source), prefix="kafka")
@@ -405,8 +382,8 @@ class KafkaConfig(KafkaSecurity):
 
     @property
     def topics_of_the_group(self) -> list[str]:
-        """The topics that the group has for itself: dead letters, and delayed copies, if any."""
+        """The group's dead-letter topic and, if a delay is set, its delay topic."""
         if self.consumer_group is None:
             return []
-        delayed = [delay_topic(self.consumer_group)] if self.delay > _NOTHING else []
+        delayed = [delay_topic(self.consumer_group)] if self.delay > _ZERO else []
         return [dead_letter_topic(self.consumer_group), *delayed]

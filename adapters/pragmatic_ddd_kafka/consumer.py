@@ -1,31 +1,9 @@
-"""A consumer: one thread that polls, calls the handlers, and commits what is done.
+"""A consumer thread that polls, calls the handlers, and commits offsets.
 
-    start ──▶ poll ──▶ settle ──▶ done ──▶ commit ──┐
-               ▲         │ failed                    │
-               │         ▼                           │
-               │       held: its partition is paused │
-               └─────────────────────────────────────┘ close ──▶ commit, leave the group
-
-One thread, so that a rebalance, which the client tells of while it polls, never meets a handler at
-work: what is done is committed, and nothing is in hand but what is held back. A partition whose
-record failed is paused, and polling goes on: the group would take a silent member for a dead one.
-So no more than one record is settled from one poll to the next, however many are due.
-
-One member of a consumer group: it joins, is given partitions and loses them, and leaves.
-
-    join ──▶ assigned ──▶ revoked: what is done is committed, the rest is forgotten
-                 │   └──▶ lost: it is another member's already, and forgotten
-                 └──▶ leave: what is done is committed, within a bound
-
-The client tells of all that while it is polled, in the thread of its consumer: nothing is in hand
-then but what is held back.
-
-What becomes of one received record: done with, or to be tried again, and when.
-
-wait ──▶ handle ──▶ done
-           │ failed
-           ├──▶ again after a pause, up to the last try
-           └──▶ dead letter, confirmed ──▶ done
+Rebalance callbacks run inside ``poll`` on the same thread, so they never overlap with a handler.
+When a record fails, its partition is paused for the backoff while polling continues, because the
+group removes a consumer that stops polling. For the same reason, at most one record is handled
+between two polls.
 """
 
 import logging
@@ -43,21 +21,24 @@ from pragmatic_ddd.application.events import (
     report_dead_letter,
     report_failed_try,
 )
-from pragmatic_ddd_kafka.client import ConnectionTrouble, Properties
+from pragmatic_ddd_kafka.client import ClientErrors, Properties
 from pragmatic_ddd_kafka.errors import KafkaStartError, start_error
-from pragmatic_ddd_kafka.messages import Place, ReceivedRecord
+from pragmatic_ddd_kafka.messages import PartitionId, ReceivedRecord
 from pragmatic_ddd_kafka.offsets import OffsetCommits, PartitionProgress
 
 _logger = logging.getLogger(__name__)
 
+_POLL_SECONDS = 0.1
+_ERROR_BACKOFF_SECONDS = 1.0
+_LEAVE_BOUND_SECONDS = 8.0
 
-def at_once(_: ReceivedRecord) -> float:
-    """Have no record wait."""
+
+def no_delay(_: ReceivedRecord) -> float:
     return 0.0
 
 
 @attrs.frozen(kw_only=True)
-class Settlement:
+class RecordHandler:
     """Settles records. Never raises.
 
     Attributes:
@@ -72,7 +53,7 @@ class Settlement:
     bury: Callable[[ReceivedRecord, Failure], None]
     redeliveries: Redeliveries
     is_final: Callable[[BaseException], bool]
-    seconds_left: Callable[[ReceivedRecord], float] = at_once
+    seconds_left: Callable[[ReceivedRecord], float] = no_delay
 
     def settle(self, record: ReceivedRecord, *, is_due: bool = False) -> float | None:
         """Try a record; return ``None`` when it is done with.
@@ -130,33 +111,33 @@ class Settlement:
 
 @attrs.define(eq=False, kw_only=True)
 class GroupMembership:
-    """What the group is to one consumer, which calls this in one thread at a time.
+    """Joins and leaves the group, and handles rebalances. Not thread-safe.
 
     Attributes:
-        name: The consumer's, for the log.
-        settlement: Knows the tries of what is held.
-        progress: How far its partitions are.
-        commits: Commits what is done.
-        trouble: What the client says of its connections.
-        is_leaving: Whether it has begun to leave: then nothing more is to be settled.
+        name: The consumer's name, for the log.
+        handler: Holds the attempt counts of failed records.
+        progress: The state of the assigned partitions.
+        commits: Commits offsets.
+        errors: The client's connection errors.
+        is_leaving: Whether ``leave`` was called, after which no record may be handled.
     """
 
     name: str
-    settlement: Settlement
+    handler: RecordHandler
     progress: PartitionProgress
     commits: OffsetCommits
-    trouble: ConnectionTrouble
+    errors: ClientErrors
     is_leaving: bool = attrs.field(default=False, init=False)
     _is_closing: bool = attrs.field(default=False, init=False)
 
     def join(self, properties: Properties, topics: Sequence[str]) -> Consumer:
-        """Return a client that begins to join when it is polled.
+        """Create a client, which joins the group when it is polled.
 
         Raises:
-            ConfigurationError: The client refuses a property.
-            KafkaStartError: It cannot be made.
+            ConfigurationError: A property is invalid.
+            KafkaStartError: The client could not be created.
         """
-        callbacks = {"error_cb": self.trouble.note, "on_commit": self.commits.answered}
+        callbacks = {"error_cb": self.errors.note, "on_commit": self.commits.on_commit}
         try:
             client = Consumer(properties | callbacks)
             client.subscribe(
@@ -170,14 +151,14 @@ class GroupMembership:
         return client
 
     def leave(self, client: Consumer) -> None:
-        """Commit what is done, within a bound, and leave the group; once."""
+        """Commit the handled records, in bounded time, and leave the group. Idempotent."""
         if self.is_leaving:
             return
         self.is_leaving = True
         try:
             try:
                 self.commits.finish_in_time(client)
-            finally:  # also where the client has failed for good, which it says while it is polled
+            finally:  # polling raises if the client has had a fatal error
                 self._is_closing = True
                 client.close()
         except Exception:
@@ -185,88 +166,82 @@ class GroupMembership:
 
     def _assigned(self, _: Consumer, partitions: Sequence[TopicPartition]) -> None:
         if partitions:
-            _logger.info("%s has got %s", self.name, _shown(partitions))
+            _logger.info("%s was assigned %s", self.name, _describe(partitions))
 
     def _revoked(self, client: Consumer, partitions: Sequence[TopicPartition]) -> None:
-        """Commit what is done of partitions that go to another member, and drop the rest."""
-        places = [(each.topic, each.partition) for each in partitions]
-        if not self._is_closing:  # else it has been done, within a bound
-            self.commits.finish(client, places)
-        self._forget(client, places)
+        """Commit the handled records of revoked partitions, and drop the others."""
+        partition_ids = [(each.topic, each.partition) for each in partitions]
+        if not self._is_closing:  # leave() has already committed
+            self.commits.finish(client, partition_ids)
+        self._forget(client, partition_ids)
 
     def _lost(self, client: Consumer, partitions: Sequence[TopicPartition]) -> None:
-        """Drop what is known of partitions that are another member's already."""
+        """Drop the state of partitions that already belong to another consumer."""
         if partitions:
             _logger.warning(
-                "%s has lost %s: what is not committed comes again", self.name, _shown(partitions)
+                "%s has lost %s; uncommitted records will be redelivered",
+                self.name,
+                _describe(partitions),
             )
         self._forget(client, [(each.topic, each.partition) for each in partitions])
 
-    def _forget(self, client: Consumer, places: Collection[Place]) -> None:
-        self.commits.forget(places)
-        dropped = self.progress.forget(places)
+    def _forget(self, client: Consumer, partition_ids: Collection[PartitionId]) -> None:
+        self.commits.forget(partition_ids)
+        dropped = self.progress.forget(partition_ids)
         for record in dropped:
-            self.settlement.forget(record)
+            self.handler.forget(record)
         with suppress(KafkaException):
-            # Paused, a partition that comes back one day would stand still.
-            client.resume([TopicPartition(*place) for place in {each.place for each in dropped}])
+            # A paused partition would still be paused if it is assigned again.
+            client.resume(
+                [
+                    TopicPartition(*partition_id)
+                    for partition_id in {each.partition_id for each in dropped}
+                ]
+            )
 
 
-def _shown(partitions: Sequence[TopicPartition]) -> str:
+def _describe(partitions: Sequence[TopicPartition]) -> str:
     return ", ".join(f"{each.topic}/{each.partition}" for each in partitions)
-
-
-_GLANCE_SECONDS = 0.1
-_PAUSE_AFTER_FAILURE_SECONDS = 1.0
-_LEAVE_BOUND_SECONDS = 8.0
 
 
 @attrs.define(eq=False, kw_only=True)
 class KafkaConsumer:
-    """Brings the records of topics to a handler, in the order of each partition.
-
-    Attributes:
-        properties: What the client is told.
-        name: Which one it is, for the log.
-        topics: What to consume.
-        settlement: What becomes of each record.
-    """
+    """Delivers the records of some topics to a handler, in partition order."""
 
     properties: Properties = attrs.field(repr=False)
     name: str
     topics: Sequence[str]
-    settlement: Settlement
+    handler: RecordHandler
     _client: Consumer | None = attrs.field(default=None, init=False, repr=False)
     _progress: PartitionProgress = attrs.field(factory=PartitionProgress, init=False)
     _commits: OffsetCommits = attrs.field(init=False)
-    _trouble: ConnectionTrouble = attrs.field(init=False)
+    _errors: ClientErrors = attrs.field(init=False)
     _membership: GroupMembership = attrs.field(init=False)
     _is_stopping: threading.Event = attrs.field(factory=threading.Event, init=False)
     _thread: threading.Thread | None = attrs.field(default=None, init=False)
-    # Held by whoever uses the client: the thread, but not while a handler is at work, or who did
-    # not want to wait for that one any longer.
-    _using: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
+    # Guards the client. Released while a handler runs, so that close() can leave the group.
+    _client_lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        self._trouble = ConnectionTrouble(self.name)
+        self._errors = ClientErrors(self.name)
         self._commits = OffsetCommits(self.name, self._progress)
         self._membership = GroupMembership(
             name=self.name,
-            settlement=self.settlement,
+            handler=self.handler,
             progress=self._progress,
             commits=self._commits,
-            trouble=self._trouble,
+            errors=self._errors,
         )
 
     def start(self) -> None:
-        """Join the group and begin to consume; whether a broker answers shows later.
+        """Start the consumer thread. The brokers need not be reachable yet.
 
         Raises:
-            ConfigurationError: The client refuses a property.
-            KafkaStartError: It cannot be made, or was started before.
+            ConfigurationError: A property is invalid.
+            KafkaStartError: The client could not be created, or the consumer is already started.
         """
         if self._thread is not None:
-            raise KafkaStartError(f"{self.name} was started before")
+            raise KafkaStartError(f"{self.name} is already started")
         client = self._membership.join(self.properties, self.topics)
         self._client = client
         self._thread = threading.Thread(
@@ -275,81 +250,79 @@ class KafkaConsumer:
         self._thread.start()
 
     def stop(self) -> None:
-        """Take no more records. ``close`` waits for what is in hand."""
+        """Stop after the current record. ``close`` waits for it."""
         self._is_stopping.set()
 
     def close(self, *, until: float) -> bool:
-        """Take no more records, wait for the handler at work, and leave the group.
-
-        What is done is committed; what is not comes again, to another member. A second call does
-        nothing.
+        """Wait for the running handler, commit, and leave the group. Idempotent.
 
         Args:
-            until: Reading of the monotonic clock at which waiting for the handler ends; leaving
-                may take until 8 s after it.
+            until: The monotonic deadline for the handler. Leaving may take 8 s longer.
 
         Returns:
-            Whether no handler is at work any more.
+            Whether the handler finished. Uncommitted records are redelivered to another consumer.
         """
         self._is_stopping.set()
         thread, client = self._thread, self._client
-        if thread is None or thread is threading.current_thread():  # a handler's own wish
+        if thread is None or thread is threading.current_thread():  # called by a handler
             return True
         thread.join(max(0.0, until - time.monotonic()))
         if thread.is_alive() and client is not None:
-            self._leave_beside(client, thread, until=until + _LEAVE_BOUND_SECONDS)
-            thread.join(_GLANCE_SECONDS)
+            self._force_leave(client, thread, until=until + _LEAVE_BOUND_SECONDS)
+            thread.join(_POLL_SECONDS)
         return not thread.is_alive()
 
     def _work(self, client: Consumer) -> None:
-        """Consume until the end. Whatever goes wrong, it goes on."""
-        with self._using:
+        """Consume until stopped. Errors are logged and retried."""
+        with self._client_lock:
             while not self._is_stopping.is_set():
                 try:
-                    self._turn(client)
+                    self._step(client)
                 except BaseException:
-                    _logger.exception("%s failed; it goes on", self.name)
-                    self._is_stopping.wait(_PAUSE_AFTER_FAILURE_SECONDS)
+                    _logger.exception("%s failed; retrying", self.name)
+                    self._is_stopping.wait(_ERROR_BACKOFF_SECONDS)
             self._leave(client)
 
-    def _turn(self, client: Consumer) -> None:
+    def _step(self, client: Consumer) -> None:
         """Poll; settle one record, if there is one; commit."""
-        message = client.poll(self._patience())
+        message = client.poll(self._poll_timeout())
         received = None if message is None else self._received(message)
         due = self._progress.due(time.monotonic())
         if received is not None and not self._progress.queue_up(received):
             if due is None:
                 self._take(client, received)
             else:
-                self._progress.put_off(received, time.monotonic())
+                self._progress.defer(received, time.monotonic())
         if due is not None:
             self._try_again(client, due)
         if not self._membership.is_leaving:
             self._commits.begin(client, is_idle=message is None)
-        if self._trouble.is_fatal:
+        if self._errors.is_fatal:
             self._is_stopping.set()
-            _logger.error("%s consumes nothing more: the client says so, see above", self.name)
+            _logger.error(
+                "%s has stopped after a fatal client error; see the previous log entry", self.name
+            )
 
-    def _patience(self) -> float:
-        """Return how long to wait for a record: not at all where others wait for a commit."""
+    def _poll_timeout(self) -> float:
+        """Return the poll timeout, which is zero if offsets are ready to commit."""
         if self._commits.can_begin:
             return 0.0
         next_due = self._progress.next_due()
         if next_due is None:
-            return _GLANCE_SECONDS
-        return min(_GLANCE_SECONDS, max(0.0, next_due - time.monotonic()))
+            return _POLL_SECONDS
+        return min(_POLL_SECONDS, max(0.0, next_due - time.monotonic()))
 
     def _received(self, message: Message) -> ReceivedRecord | None:
-        """Return the record in a message; ``None`` where it is an error."""
+        """Return the polled record, or ``None`` if the client returned an error."""
         error = message.error()
         if error is not None:
             self._note_error(error)
             return None
-        self._trouble.over()
+        self._errors.recovered()
         return ReceivedRecord.of(message)
 
     def _take(self, client: Consumer, record: ReceivedRecord) -> None:
-        """Settle a record that has just come."""
+        """Handle a newly polled record."""
         until = self._settle(record)
         if self._membership.is_leaving:
             return
@@ -365,7 +338,7 @@ class KafkaConsumer:
             return
         if until is not None:
             self._hold(client, record, until)
-        elif not self._progress.pass_on(record, time.monotonic()):
+        elif not self._progress.advance(record, time.monotonic()):
             client.resume([_partition_of(record)])
 
     def _hold(self, client: Consumer, record: ReceivedRecord, until: float) -> None:
@@ -373,35 +346,35 @@ class KafkaConsumer:
         client.pause([_partition_of(record)])
 
     def _settle(self, record: ReceivedRecord, *, is_due: bool = False) -> float | None:
-        """Settle a record; whoever does not want to wait for it may use the client meanwhile."""
-        self._using.release()
+        """Handle a record, without holding the client's lock."""
+        self._client_lock.release()
         try:
-            return self.settlement.settle(record, is_due=is_due)
-        except BaseException:  # it never raises; if it does, the record is not to be lost
-            _logger.exception("record %s could not be settled; it is tried again", record.where)
-            return time.monotonic() + _PAUSE_AFTER_FAILURE_SECONDS
+            return self.handler.settle(record, is_due=is_due)
+        except BaseException:  # an unexpected error must not lose the record
+            _logger.exception("record %s caused an unexpected error; retrying", record.where)
+            return time.monotonic() + _ERROR_BACKOFF_SECONDS
         finally:
-            self._using.acquire()
+            self._client_lock.acquire()
 
     def _note_error(self, error: KafkaError) -> None:
         if error.code() == KafkaError._MAX_POLL_EXCEEDED:  # noqa: SLF001 - the client's name
             _logger.error(
-                "%s: an event was in hand for longer than kafka.max-poll-interval: the group "
-                "has taken the partitions away, and the event comes again",
+                "%s: a handler ran for longer than kafka.max-poll-interval, so the partitions were "
+                "reassigned and the event will be redelivered; raise the setting if necessary",
                 self.name,
             )
         else:
-            self._trouble.note(error)
+            self._errors.note(error)
 
-    def _leave_beside(self, client: Consumer, thread: threading.Thread, *, until: float) -> None:
-        """Leave the group while a handler is at work, or wait until the thread has left."""
+    def _force_leave(self, client: Consumer, thread: threading.Thread, *, until: float) -> None:
+        """Leave the group although a handler is running, or wait for the thread to leave it."""
 
         def leave() -> None:
-            with self._using:
+            with self._client_lock:
                 if thread.is_alive() and not self._membership.is_leaving:
                     _logger.error(
-                        "%s: a handler is still at work; it leaves the group, and the event comes "
-                        "again",
+                        "%s: a handler is still running; leaving the group, so its event will be "
+                        "redelivered",
                         self.name,
                     )
                 self._leave(client)

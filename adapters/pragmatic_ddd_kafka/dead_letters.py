@@ -1,9 +1,7 @@
-"""Where records go that no subscriber could take: a topic of the consumer group's own.
+"""Writes a consumer group's dead letters to the topic ``<group>-dead-letter``.
 
-    <consumer group>-dead-letter    key, value and headers of the record, and what happened
-
-Kafka has no dead-letter queue for consumers. A dead letter is an ordinary record: read it with any
-consumer, and publish it again from there.
+A dead letter has the original key, value and headers, plus ``dead_letter_*`` headers. To redrive
+it, read it with any consumer and publish it again.
 """
 
 import datetime as dt
@@ -16,7 +14,7 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd_kafka.errors import RefusedMessageError
+from pragmatic_ddd_kafka.errors import RejectedMessageError
 from pragmatic_ddd_kafka.messages import Delivery, OutgoingRecord, ReceivedRecord
 from pragmatic_ddd_kafka.producer import KafkaProducer
 from pragmatic_ddd_kafka.topology import dead_letter_topic
@@ -41,31 +39,19 @@ _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
 
 @attrs.frozen(kw_only=True)
 class DeadLetters:
-    """Keeps what a consumer group has given up.
-
-    Attributes:
-        producer: Sends them; each is confirmed before its record counts as done.
-        group: The consumer group.
-    """
+    """Sends dead letters."""
 
     producer: KafkaProducer
     group: str
 
     def bury(self, record: ReceivedRecord, failure: Failure) -> None:
-        """Send a record to the dead letters; return when the broker has confirmed it.
-
-        Raises:
-            RefusedMessageError: It is too large there, even compressed or unchanged.
-            RefusedTopicError: There is no topic for them, or none that we may write to.
-            UnreachableError: It was not sent.
-            NotConfirmedError: It may or may not have been sent.
-        """
-        with suppress(RefusedMessageError):
+        """Send a dead letter and wait for its confirmation, or raise a ``SendError``."""
+        with suppress(RejectedMessageError):
             self.producer.send(self._letter(record, failure, longest_error=_LONGEST_ERROR))
             return
         short = self._letter(record, failure, longest_error=_SHORTEST_ERROR)
         for send in (self.producer.send, self._send_compressed):
-            with suppress(RefusedMessageError):
+            with suppress(RejectedMessageError):
                 send(short)
                 return
         self.producer.send(attrs.evolve(short, headers=record.headers))
@@ -89,7 +75,7 @@ class DeadLetters:
     def _letter(
         self, record: ReceivedRecord, failure: Failure, *, longest_error: int
     ) -> OutgoingRecord:
-        said = {
+        details = {
             ORIGINAL_TOPIC: record.topic,
             ORIGINAL_PARTITION: str(record.partition),
             ORIGINAL_OFFSET: str(record.offset),
@@ -97,13 +83,13 @@ class DeadLetters:
             ERROR: _text_of(failure.error)[:longest_error],
             DIED_AT: dt.datetime.now(dt.UTC).isoformat(),
         }
-        # One that was a dead letter before says where it died last.
+        # A redriven record keeps only its latest dead-letter headers.
         headers = [header for header in record.headers if header[0] not in _OURS]
         return OutgoingRecord(
             topic=dead_letter_topic(self.group),
             key=record.key,
             value=record.value,
-            headers=[*headers, *((name, text.encode()) for name, text in said.items())],
+            headers=[*headers, *((name, text.encode()) for name, text in details.items())],
         )
 
 

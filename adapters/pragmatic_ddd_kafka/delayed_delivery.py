@@ -1,11 +1,8 @@
-"""Events for subscribers with delayed delivery: copies on a topic of the consumer group's own.
+"""Delayed delivery: a copy of the event waits on the topic ``<group>-delay``.
 
-    <consumer group>-delay    copies addressed to one subscriber of the group, oldest first
-
-Kafka delivers at once. Every copy waits equally long, so that the first of a partition is always
-the next one that is due: the consumer holds the partition until then. Held in the consumer without
-a topic, an event would keep its own partition from being committed as long as it waits, and after
-a crash all that came behind it would come again.
+Kafka has no delayed messages. All copies have the same delay, so the first in a partition is due
+first, and the consumer pauses that partition until then. Holding the original instead would block
+its partition's commits, and a crash would redeliver everything after it.
 """
 
 import datetime as dt
@@ -23,14 +20,7 @@ from pragmatic_ddd_kafka.topology import delay_topic
 
 @attrs.frozen(kw_only=True)
 class DelayedCopies:
-    """Sends copies, and says when one that has come is due.
-
-    Attributes:
-        producer: Sends them; each is confirmed before its original counts as done.
-        group: The consumer group.
-        delay: How long every copy waits.
-        source: Who sends: a URI reference.
-    """
+    """Sends delayed copies, and computes when a received one is due."""
 
     producer: KafkaProducer
     group: str
@@ -39,28 +29,20 @@ class DelayedCopies:
 
     @property
     def topic(self) -> str:
-        """Where they lie."""
+        """The delay topic."""
         return delay_topic(self.group)
 
     def keep(self, received: ReceivedEvent, _: Subscriber) -> None:
-        """Send a copy of an event, addressed as it is; return when the broker has confirmed it.
-
-        Raises:
-            RefusedMessageError: It can never be sent.
-            RefusedTopicError: There is no topic for it, or none that we may write to.
-            UnreachableError: It was not sent.
-            NotConfirmedError: It may or may not have been sent.
-        """
+        """Send a copy and wait for its confirmation, or raise a ``SendError``."""
         self.producer.send(
             outgoing(received.message, self.topic, received.addressee, source=self.source)
         )
 
     def seconds_left(self, record: ReceivedRecord) -> float:
-        """Return how long a record is to wait from now on: 0 where it is due, or is no copy.
+        """Return the remaining delay of a copy, or 0 for any other record.
 
-        It compares this process's clock with that of the one that made the record, or of the
-        broker; where they differ, a copy may be early or late by as much, and never waits longer
-        than the delay once it has come.
+        Clock skew against the record's timestamp makes a copy early or late by the same amount,
+        but it never waits longer than the delay after it is received.
         """
         if record.topic != self.topic or record.timestamp_ms is None:
             return 0.0

@@ -1,12 +1,13 @@
-"""What can go wrong with Kafka's client, and its translation into the errors of the ports.
+"""Classifies librdkafka's error codes, and translates them to the errors of the ports.
 
-    RefusedMessageError    EventRejectedError       it can never be sent; the broker has not got it
-    RefusedTopicError      EventPublishError        no such topic, or none that we may write to
-    UnreachableError       BrokerUnavailableError   the cluster cannot be reached: no one's fault
-    NotConfirmedError      EventUnconfirmedError    it may or may not have been delivered
+::
 
-The client tells causes by number. One number has several: a message that was not confirmed in
-time. Where the client said meanwhile that it cannot connect, that is the cause.
+    RejectedMessageError   EventRejectedError       invalid message; not stored
+    RejectedTopicError     EventPublishError        the topic is missing or forbidden
+    UnreachableError       BrokerUnavailableError   the cluster is unreachable
+    NotConfirmedError      EventUnconfirmedError    may have been stored
+
+A timeout counts as an outage if the client reported a connection error during the send.
 """
 
 from typing import Final, TypeAlias
@@ -22,48 +23,17 @@ from pragmatic_ddd.errors import (
     InfrastructureError,
 )
 
-
-class KafkaStartError(InfrastructureError):
-    """The cluster does not answer, or lacks topics. Nothing is held; it may be started again."""
-
-    retryable = True
-
-
-class RefusedMessageError(ValueError):
-    """A message breaks a rule of the broker, or of this adapter: no try can succeed."""
-
-
-class RefusedBatchError(RefusedMessageError):
-    """The broker refused a batch of messages: for the sake of this one, or of one beside it."""
-
-
-class RefusedTopicError(Exception):
-    """The broker refuses what is sent to this topic. A person may change that."""
-
-
-class UnreachableError(Exception):
-    """The cluster cannot be reached, or this process cannot send now."""
-
-
-class NotConfirmedError(Exception):
-    """The broker did not confirm a message. It may or may not have been stored."""
-
-
-SendError: TypeAlias = (
-    RefusedMessageError | RefusedTopicError | UnreachableError | NotConfirmedError
-)
-
-# What a broker finds wrong with one message it says of the whole batch.
-_OF_THE_BATCH: Final = frozenset(
+# The broker reports these for the whole batch, even if only one message is invalid.
+_BATCH_ERRORS: Final = frozenset(
     {
         KafkaError.MSG_SIZE_TOO_LARGE,
         KafkaError.RECORD_LIST_TOO_LARGE,
         KafkaError.INVALID_RECORD,
-        KafkaError._INVALID_DIFFERENT_RECORD,  # noqa: SLF001 - so the client names its own codes
+        KafkaError._INVALID_DIFFERENT_RECORD,  # noqa: SLF001 - a public constant
     }
 )
 
-_OF_THE_TOPIC: Final = frozenset(
+_TOPIC_ERRORS: Final = frozenset(
     {
         KafkaError.UNKNOWN_TOPIC_OR_PART,
         KafkaError._UNKNOWN_TOPIC,  # noqa: SLF001
@@ -72,11 +42,11 @@ _OF_THE_TOPIC: Final = frozenset(
         KafkaError.TOPIC_AUTHORIZATION_FAILED,
         KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT,
         KafkaError.POLICY_VIOLATION,
-        KafkaError.INVALID_TIMESTAMP,  # this host's clock at each try, nothing of the message
+        KafkaError.INVALID_TIMESTAMP,  # caused by this host's clock, not by the message
     }
 )
 
-_OF_THE_CLUSTER: Final = frozenset(
+_CLUSTER_ERRORS: Final = frozenset(
     {
         KafkaError._QUEUE_FULL,  # noqa: SLF001
         KafkaError._PURGE_QUEUE,  # noqa: SLF001
@@ -90,8 +60,8 @@ _OF_THE_CLUSTER: Final = frozenset(
     }
 )
 
-# After these the sequence numbers of producer and broker do not fit any more.
-_OF_THE_PRODUCER: Final = frozenset(
+# After these errors, the producer's sequence numbers no longer match the broker's.
+_PRODUCER_ERRORS: Final = frozenset(
     {
         KafkaError._FATAL,  # noqa: SLF001
         KafkaError.INVALID_PRODUCER_EPOCH,
@@ -101,54 +71,74 @@ _OF_THE_PRODUCER: Final = frozenset(
 )
 
 
-def send_error(error: KafkaError, *, trouble: str | None) -> SendError:
-    """Return what the client's error means for a message.
+class KafkaStartError(InfrastructureError):
+    """The cluster is unreachable or a topic is missing. ``start`` may be retried."""
+
+    retryable = True
+
+
+class RejectedMessageError(ValueError):
+    """A message violates a limit of the broker or this adapter, so no retry can succeed."""
+
+
+class RejectedBatchError(RejectedMessageError):
+    """The broker rejected a batch, because of this message or another one in it."""
+
+
+class RejectedTopicError(Exception):
+    """The broker rejects messages for this topic until an operator intervenes."""
+
+
+class UnreachableError(Exception):
+    """The cluster cannot be reached, or this process cannot send now."""
+
+
+class NotConfirmedError(Exception):
+    """The broker did not confirm a message. It may or may not have been stored."""
+
+
+SendError: TypeAlias = (
+    RejectedMessageError | RejectedTopicError | UnreachableError | NotConfirmedError
+)
+
+
+def send_error(error: KafkaError, *, connection_error: str | None) -> SendError:
+    """Classify an error of a delivery report or of ``produce``.
 
     Args:
-        error: From a delivery report, or from handing the message over.
-        trouble: What the client said of its connections while the message was under way.
+        error: The client's error.
+        connection_error: The connection error that the client reported during the send, if any.
     """
-    code, said = error.code(), f"{error.name()}: {error.str()}"
-    if code in _OF_THE_BATCH:
-        return RefusedBatchError(said)
-    if code in _OF_THE_TOPIC:
-        return RefusedTopicError(said)
-    if trouble is not None:
-        return UnreachableError(f"{said}; the client says: {trouble}")
-    return UnreachableError(said) if code in _OF_THE_CLUSTER else NotConfirmedError(said)
+    code, details = error.code(), f"{error.name()}: {error.str()}"
+    if code in _BATCH_ERRORS:
+        return RejectedBatchError(details)
+    if code in _TOPIC_ERRORS:
+        return RejectedTopicError(details)
+    if connection_error is not None:
+        return UnreachableError(f"{details}; last connection error: {connection_error}")
+    return UnreachableError(details) if code in _CLUSTER_ERRORS else NotConfirmedError(details)
 
 
 def start_error(error: KafkaException, what: str) -> KafkaStartError | ConfigurationError:
-    """Return what it means that a client could not be made.
-
-    Args:
-        error: What the client raised.
-        what: Which client this is, for people.
-    """
+    """Translate an error from creating the client named ``what``."""
     cause: KafkaError = error.args[0]
-    said = f"{what}: {cause.str()}"
+    details = f"{what}: {cause.str()}"
     if cause.code() == KafkaError._INVALID_ARG:  # noqa: SLF001 - a setting
-        return ConfigurationError([said])
-    return KafkaStartError(said)
+        return ConfigurationError([details])
+    return KafkaStartError(details)
 
 
-def spoils_producer(error: KafkaError) -> bool:
-    """Say whether a producer that reports this can send nothing more in order."""
-    return error.fatal() or error.code() in _OF_THE_PRODUCER
+def breaks_producer(error: KafkaError) -> bool:
+    """Return whether the producer must be replaced to keep sending in order."""
+    return error.fatal() or error.code() in _PRODUCER_ERRORS
 
 
 def translated(error: SendError, event_id: str, topic: str) -> EventPublishError:
-    """Return the error of ``IStoredEventPublisher`` for what sending one event has raised.
-
-    Args:
-        error: What was raised.
-        event_id: The event.
-        topic: Where it was going.
-    """
+    """Translate a send error to the error that ``IStoredEventPublisher`` specifies."""
     if isinstance(error, UnreachableError):
         return BrokerUnavailableError(event_id, topic, str(error))
     if isinstance(error, NotConfirmedError):
         return EventUnconfirmedError(event_id, topic, str(error))
-    if isinstance(error, RefusedTopicError):
+    if isinstance(error, RejectedTopicError):
         return EventPublishError(event_id, topic, str(error))
     return EventRejectedError(event_id, topic, str(error))

@@ -1,4 +1,4 @@
-"""The event manager over Kafka."""
+"""The event manager for Kafka."""
 
 import datetime as dt
 import time
@@ -30,10 +30,10 @@ from pragmatic_ddd_kafka.client import (
     producer_properties,
 )
 from pragmatic_ddd_kafka.config import KafkaConfig, warn_of_unused
-from pragmatic_ddd_kafka.consumer import KafkaConsumer, Settlement, at_once
+from pragmatic_ddd_kafka.consumer import KafkaConsumer, RecordHandler, no_delay
 from pragmatic_ddd_kafka.dead_letters import DeadLetters
 from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
-from pragmatic_ddd_kafka.errors import RefusedMessageError, SendError, translated
+from pragmatic_ddd_kafka.errors import RejectedMessageError, SendError, translated
 from pragmatic_ddd_kafka.messages import (
     Delivery,
     OutgoingRecord,
@@ -48,22 +48,20 @@ from pragmatic_ddd_kafka.topology import checked_topic
 
 @attrs.define(eq=False)
 class KafkaEventManager(BrokerEventManager):
-    """Publishes events to Kafka, and brings those of other processes to its subscribers.
+    """Publishes events to Kafka and delivers received events to subscribers.
 
-    One event is one record on the event's topic; the aggregate's id is its key and chooses the
-    partition, as the Java client would, so that the events of an aggregate keep their order.
-    Subscribers are called one after the other, on one thread (``consumer_threads``: on as many);
-    while an event is tried again its partition waits. A subscriber that succeeded is not called
-    again because another one failed, as long as the event stays in this process.
+    Each event is a record whose key is the aggregate id. The key selects the same partition as in
+    the Java client, which keeps an aggregate's events in order. Each consumer thread handles its
+    events sequentially, and a retry blocks the partition. A retry in the same process skips the
+    subscribers that have succeeded.
 
-    Start it in the process that uses it; one that was started before a fork refuses to work. All
-    processes of a consumer group should have the same subscribers. A new topic is found within
-    30 s.
+    Start it in the process that uses it, never before a fork. All processes of a consumer group
+    should have the same subscribers. New topics are discovered within 30 s.
 
     Attributes:
-        config: How to reach the brokers.
-        serializer: Writes and reads events.
-        topics: Which event goes where.
+        config: The connection and consumer settings.
+        serializer: Serializes and deserializes events.
+        topics: Resolves the topic of each event.
         oauth_callback: Supplies tokens for the SASL mechanism ``OAUTHBEARER``. Takes the value of
             ``sasl.oauthbearer.config`` and returns ``(token, expiry in seconds since 1970)``,
             optionally followed by a principal and a dict of extensions. Must be thread-safe.
@@ -82,7 +80,7 @@ class KafkaEventManager(BrokerEventManager):
 
     @property
     def longest_call(self) -> dt.timedelta:
-        """The send timeout, and 2 s in which the client may report what has become of a record."""
+        """The send timeout, plus 2 s for delivery reports."""
         return longest_send(self.config.send_timeout)
 
     @property
@@ -91,25 +89,25 @@ class KafkaEventManager(BrokerEventManager):
 
     @property
     def durability(self) -> Durability:
-        """``all`` or ``leader``, as the config says."""
+        """The configured profile: ``all`` or ``leader``."""
         return self.config.durability_profile
 
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
         """Publish messages of different aggregates; see ``IPipelinedEventPublisher``."""
-        answers: dict[int, Receipt | Exception] = {}
+        results: dict[int, Receipt | Exception] = {}
         records: dict[int, OutgoingRecord] = {}
-        for place, message in enumerate(messages):
+        for index, message in enumerate(messages):
             try:
                 topic = self._topic_of(message)
                 self._check_connected(message, topic)
-                records[place] = self._record(message, topic)
+                records[index] = self._record(message, topic)
             except EventPublishError as error:
-                answers[place] = error
+                results[index] = error
         if self._producer is not None and records:
             sent = self._producer.send_many(list(records.values()))
-            for (place, record), answer in zip(records.items(), sent, strict=True):
-                answers[place] = _receipt_or_error(answer, messages[place], record.topic)
-        return [answers[place] for place in range(len(messages))]
+            for (index, record), result in zip(records.items(), sent, strict=True):
+                results[index] = _receipt_or_error(result, messages[index], record.topic)
+        return [results[index] for index in range(len(messages))]
 
     @property
     def _consumer_group(self) -> str | None:
@@ -121,8 +119,8 @@ class KafkaEventManager(BrokerEventManager):
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
         if self._producer is None:
             raise self._unavailable(message, topic)
-        (answer,) = self._producer.send_many([self._record(message, topic, addressee)])
-        receipt = _receipt_or_error(answer, message, topic)
+        (result,) = self._producer.send_many([self._record(message, topic, addressee)])
+        receipt = _receipt_or_error(result, message, topic)
         if isinstance(receipt, Receipt):
             return receipt
         raise receipt
@@ -167,13 +165,13 @@ class KafkaEventManager(BrokerEventManager):
     def _record(
         self, message: OutboxMessage, topic: str, addressee: Addressee = EVERYBODY
     ) -> OutgoingRecord:
-        size, most = len(message.payload), self.config.largest_body_bytes
-        if size > most:
-            reason = f"body: {size} bytes, at most {most} are sent (kafka.largest-body-bytes)"
+        size, limit = len(message.payload), self.config.largest_body_bytes
+        if size > limit:
+            reason = f"body: {size} bytes, at most {limit} are allowed (kafka.largest-body-bytes)"
             raise EventRejectedError(message.message_id, topic, reason)
         try:
             return outgoing(message, topic, addressee, source=self.source)
-        except RefusedMessageError as error:
+        except RejectedMessageError as error:
             raise translated(error, message.message_id, topic) from error
 
     def _start_consumers(
@@ -188,20 +186,20 @@ class KafkaEventManager(BrokerEventManager):
                 producer=producer, group=group, delay=self.config.delay, source=self.source
             )
             topics = list(dict.fromkeys([*topics, copies.topic]))
-        settlement = self._settlement(group, producer, copies)
+        handler = self._record_handler(group, producer, copies)
         for member in range(1, self.config.consumer_threads + 1):
             consumer = KafkaConsumer(
                 properties=consumer_properties(self.config, group, member=member) | oauth,
                 name=f"Kafka consumer {member} of {group}",
                 topics=topics,
-                settlement=settlement,
+                handler=handler,
             )
             self._consumers.append(consumer)
             consumer.start()
 
-    def _settlement(
+    def _record_handler(
         self, group: str, producer: KafkaProducer, copies: DelayedCopies | None
-    ) -> Settlement:
+    ) -> RecordHandler:
         redeliveries = Redeliveries(
             max_attempts=self.config.max_attempts,
             first_pause=self.config.retry_backoff_base,
@@ -218,20 +216,20 @@ class KafkaEventManager(BrokerEventManager):
                 where=f"record {record.where}",
             )
 
-        return Settlement(
+        return RecordHandler(
             handler=handle,
             bury=DeadLetters(producer=producer, group=group).bury,
             redeliveries=redeliveries,
             is_final=is_final,
-            seconds_left=at_once if copies is None else copies.seconds_left,
+            seconds_left=no_delay if copies is None else copies.seconds_left,
         )
 
 
 def _receipt_or_error(
-    answer: Delivery | SendError, message: OutboxMessage, topic: str
+    result: Delivery | SendError, message: OutboxMessage, topic: str
 ) -> Receipt | EventPublishError:
-    if isinstance(answer, Delivery):
-        return Receipt(str(answer))
-    error = translated(answer, message.message_id, topic)
-    error.__cause__ = answer
+    if isinstance(result, Delivery):
+        return Receipt(str(result))
+    error = translated(result, message.message_id, topic)
+    error.__cause__ = result
     return error

@@ -1,9 +1,11 @@
-"""Events as records of Kafka, and back: CloudEvents in binary mode.
+"""Converts events to and from Kafka records, as CloudEvents in binary mode.
 
-value           the stored payload, byte for byte
-key             the aggregate's id: its events share a partition, in order
-content-type    the attribute ``datacontenttype``
-ce_...          the other attributes of the wire format, one header each
+::
+
+    value           the stored payload, byte for byte
+    key             the aggregate id, which selects the partition
+    content-type    the attribute datacontenttype
+    ce_...          one header for each other attribute
 """
 
 from collections.abc import Sequence
@@ -28,20 +30,25 @@ from pragmatic_ddd.application.events.wire_format import (
 )
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_kafka.errors import RefusedMessageError
+from pragmatic_ddd_kafka.errors import RejectedMessageError
 
-Place = tuple[str, int]
-"""A partition: its topic and number."""
+PartitionId = tuple[str, int]  # topic and partition number
+
+PREFIX: Final = "ce_"
+CONTENT_TYPE: Final = "content-type"
+
+_HEADER_OF: Final = {name: PREFIX + name for name in ATTRIBUTES} | {DATACONTENTTYPE: CONTENT_TYPE}
+_ATTRIBUTE_OF: Final = {header: name for name, header in _HEADER_OF.items()}
 
 
 @attrs.frozen
 class Position:
-    """Where the consumers of a partition go on.
+    """A position to commit.
 
     Attributes:
-        offset: Of the next record.
-        leader_epoch: Of the record before it: after the loss of a leader it tells whether what
-            was consumed is still what lies there; ``None`` where it is not known.
+        offset: The offset of the next record.
+        leader_epoch: The previous record's leader epoch, if known. It lets a consumer detect log
+            truncation after a leader change.
     """
 
     offset: int
@@ -50,14 +57,7 @@ class Position:
 
 @attrs.frozen(kw_only=True)
 class OutgoingRecord:
-    """A record to be sent.
-
-    Attributes:
-        topic: Where it goes.
-        key: What chooses the partition; any one, where ``None``.
-        value: Its content.
-        headers: Names and values, in order.
-    """
+    """A record to send. Without a key, it goes to any partition."""
 
     topic: str
     key: bytes | None
@@ -67,14 +67,7 @@ class OutgoingRecord:
 
 @attrs.frozen
 class Delivery:
-    """Where the broker has stored a record.
-
-    Attributes:
-        topic: The topic.
-        partition: Number of the partition.
-        offset: Its place there; ``None`` where the broker knew a resend by its number, and did
-            not say.
-    """
+    """The location of a stored record. The offset is ``None`` for a deduplicated resend."""
 
     topic: str
     partition: int
@@ -82,32 +75,30 @@ class Delivery:
 
     @classmethod
     def of(cls, message: Message) -> Self:
-        """Return what a delivery report says."""
+        """Convert a delivery report."""
         offset = message.offset()
         is_known = offset is not None and offset >= 0
         return cls(message.topic() or "", message.partition() or 0, offset if is_known else None)
 
     def __str__(self) -> str:
-        place = f"{self.topic}/{self.partition}"
-        return place if self.offset is None else f"{place}@{self.offset}"
+        partition_id = f"{self.topic}/{self.partition}"
+        return partition_id if self.offset is None else f"{partition_id}@{self.offset}"
 
 
 @attrs.frozen(kw_only=True)
 class ReceivedRecord:
-    """A record that was received.
+    """A received record.
 
     Attributes:
-        topic: Where it lies.
-        partition: Number of the partition.
-        offset: Its place there.
-        key: What chose the partition, if anything did.
-        value: Its content; ``None`` is a tombstone.
-        headers: Names and values, in order; a name may come more than once.
-        timestamp_ms: When it was made, or stored, as the topic is set: milliseconds since 1970;
-            ``None`` where it does not say.
-        leader_epoch: Which leadership of the partition it was stored in; ``None`` where the
-            broker does not say.
-        flaw: Why its headers cannot be read, if so; then there are none here.
+        topic: The topic.
+        partition: The partition number.
+        offset: The offset.
+        key: The key, if any.
+        value: The value, or ``None`` for a tombstone.
+        headers: The headers, in order. Names may repeat.
+        timestamp_ms: The record's timestamp in Unix milliseconds, if it has one.
+        leader_epoch: The leader epoch in which it was stored, if known.
+        flaw: The error from decoding the headers, which are then empty.
     """
 
     topic: str
@@ -122,13 +113,13 @@ class ReceivedRecord:
 
     @classmethod
     def of(cls, message: Message) -> Self:
-        """Copy what the client has received."""
+        """Convert a polled message."""
         _, timestamp = message.timestamp()
         headers: Sequence[tuple[str, bytes | None]] = ()
         flaw = None
         try:
             headers = _encoded(message)
-        except (SystemError, UnicodeError) as error:  # a name that is no UTF-8
+        except (SystemError, UnicodeError) as error:  # a name that is not UTF-8
             flaw = f"its headers cannot be read: {error.__cause__ or error}"
         return cls(
             topic=message.topic() or "",
@@ -143,23 +134,23 @@ class ReceivedRecord:
         )
 
     @property
-    def place(self) -> Place:
+    def partition_id(self) -> PartitionId:
         """Its partition."""
         return self.topic, self.partition
 
     @property
     def next_position(self) -> Position:
-        """Where its consumers go on when it is done."""
+        """The position to commit after this record."""
         return Position(self.offset + 1, self.leader_epoch)
 
     @property
     def where(self) -> str:
-        """Where it lies, for people: unique in the cluster, until its topic is made anew."""
+        """The record's location for logs and errors. Unique unless the topic is recreated."""
         return f"{self.topic}/{self.partition}@{self.offset}"
 
     @property
     def identity(self) -> str:
-        """Which one it is, for counting its tries."""
+        """The id under which the record's attempts are counted."""
         return f"{self.where}/{self.timestamp_ms}"
 
 
@@ -169,13 +160,6 @@ def _encoded(message: Message) -> list[tuple[str, bytes | None]]:
     return [(name, value.encode() if isinstance(value, str) else value) for name, value in pairs]
 
 
-PREFIX: Final = "ce_"
-CONTENT_TYPE: Final = "content-type"
-
-_HEADER_OF: Final = {name: PREFIX + name for name in ATTRIBUTES} | {DATACONTENTTYPE: CONTENT_TYPE}
-_ATTRIBUTE_OF: Final = {header: name for name, header in _HEADER_OF.items()}
-
-
 def outgoing(
     message: OutboxMessage,
     topic: str,
@@ -183,17 +167,7 @@ def outgoing(
     *,
     source: str = DEFAULT_SOURCE,
 ) -> OutgoingRecord:
-    """Return the record for an event.
-
-    Args:
-        message: The event as it was stored.
-        topic: Where it goes.
-        addressee: Whom it is for.
-        source: Who sends it: a URI reference.
-
-    Raises:
-        RefusedMessageError: A text in it cannot be written in UTF-8.
-    """
+    """Return the record for an event, or raise ``RejectedMessageError`` for invalid text."""
     attributes = attributes_of(message, addressee, source=source)
     try:
         return OutgoingRecord(
@@ -203,8 +177,8 @@ def outgoing(
             headers=[(_HEADER_OF[name], value.encode()) for name, value in attributes.items()],
         )
     except UnicodeEncodeError as error:
-        raise RefusedMessageError(
-            f"{error.object!r}: half a surrogate is no character, and cannot be sent"
+        raise RejectedMessageError(
+            f"{error.object!r} contains a lone surrogate and cannot be encoded as UTF-8"
         ) from error
 
 
@@ -212,7 +186,7 @@ def event_type_of(record: ReceivedRecord) -> str:
     """Return the stable name of the event in a record; empty if no header has it.
 
     Raises:
-        EventDeserializationError: Whether it is one cannot be read, ever.
+        EventDeserializationError: The headers cannot be decoded.
     """
     if record.flaw is not None:
         raise EventDeserializationError("", "headers", f"record {record.where}: {record.flaw}")
@@ -222,10 +196,10 @@ def event_type_of(record: ReceivedRecord) -> str:
 
 
 def received(record: ReceivedRecord) -> ReceivedEvent:
-    """Return what a record says of the event in it; of headers that come twice the last counts.
+    """Parse a record's attributes. If a header repeats, the last value is used.
 
     Raises:
-        EventDeserializationError: A header does not say what it should, or there is no value.
+        EventDeserializationError: A header is invalid, or the record has no value.
     """
     attributes: dict[str, str] = {}
     redriven = False
@@ -248,7 +222,7 @@ def _text(record: ReceivedRecord, header: str, value: bytes) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError as error:
-        reason = f"record {record.where}: no UTF-8: {error}"
+        reason = f"record {record.where}: invalid UTF-8: {error}"
         raise EventDeserializationError(
             event_type_of(record), f"headers[{header!r}]", reason
         ) from error

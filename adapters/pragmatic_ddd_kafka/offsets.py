@@ -1,15 +1,8 @@
-"""Commits of what is done: one at a time, beside the work, and to the end before a partition goes.
+"""Tracks the progress of each partition and commits its offset.
 
-A commit waits for its broker as long as that is away. So the thread that polls never waits for
-one, except where partitions are about to go to another member: there the coordinator has just
-been heard.
-
-How far the partitions of a consumer are: what is done, what is held back, what is committed.
-
-received ──▶ done ──take_done──▶ committed
-    │          ▲        └── give_back ◀── refused
-    └──▶ held ─┘        tried when its pause is over, or its turn has come; the partition stands
-                        still meanwhile
+A synchronous commit blocks for as long as the broker is down. Commits are therefore asynchronous,
+one at a time, except before partitions are revoked, when the coordinator has just responded.
+All times are on the monotonic clock.
 """
 
 import logging
@@ -20,17 +13,24 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import attrs
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
-from pragmatic_ddd_kafka.messages import Place, Position, ReceivedRecord
+from pragmatic_ddd_kafka.messages import PartitionId, Position, ReceivedRecord
 
 _logger = logging.getLogger(__name__)
 
-Positions = Mapping[Place, Position]
-"""By partition, where its consumers go on."""
+Positions = Mapping[PartitionId, Position]
+
+_NO_OFFSET = KafkaError._NO_OFFSET  # noqa: SLF001 - a public constant
+_INTERVAL_SECONDS = 1.0
+_ERROR_BACKOFF_SECONDS = 1.0
+_SHUTDOWN_BACKOFF_SECONDS = 0.2
+_COMMIT_TIMEOUT_SECONDS = 2.0
+_REBALANCE_BOUND_SECONDS = 5.0
+_POLL_SECONDS = 0.05
 
 
 @attrs.define(eq=False)
 class _Held:
-    """A partition that stands still: its records, oldest first, and until when."""
+    """The waiting records of a partition, oldest first, and when the first is due."""
 
     records: deque[ReceivedRecord]
     until: float
@@ -39,221 +39,217 @@ class _Held:
 
 @attrs.define(eq=False)
 class PartitionProgress:
-    """Kept by one consumer, in one thread at a time."""
+    """The handled and the waiting records of one consumer. Not thread-safe."""
 
-    _done: dict[Place, Position] = attrs.field(factory=dict, init=False)
-    _held: dict[Place, _Held] = attrs.field(factory=dict, init=False)
+    _done: dict[PartitionId, Position] = attrs.field(factory=dict, init=False)
+    _held: dict[PartitionId, _Held] = attrs.field(factory=dict, init=False)
 
     @property
     def has_done(self) -> bool:
-        """Whether something is done and not committed."""
+        """Whether there are positions to commit."""
         return bool(self._done)
 
     def done(self, record: ReceivedRecord) -> None:
-        """Note that a record, and all before it, will not be needed again."""
-        self._done[record.place] = record.next_position
+        """Mark a record and all its predecessors as ready to commit."""
+        self._done[record.partition_id] = record.next_position
 
-    def take_done(self, places: Collection[Place] | None = None) -> dict[Place, Position]:
-        """Take what is to be committed, of these partitions or of all."""
-        wanted = list(self._done) if places is None else places
-        return {place: self._done.pop(place) for place in wanted if place in self._done}
+    def take_done(
+        self, partition_ids: Collection[PartitionId] | None = None
+    ) -> dict[PartitionId, Position]:
+        """Remove and return the positions to commit, for these partitions or for all."""
+        wanted = list(self._done) if partition_ids is None else partition_ids
+        return {
+            partition_id: self._done.pop(partition_id)
+            for partition_id in wanted
+            if partition_id in self._done
+        }
 
-    def give_back(self, positions: Positions) -> None:
-        """Take back what could not be committed, unless more has been done since."""
-        for place, position in positions.items():
-            self._done.setdefault(place, position)
+    def restore(self, positions: Positions) -> None:
+        """Restore the positions of a failed commit, unless newer ones exist."""
+        for partition_id, position in positions.items():
+            self._done.setdefault(partition_id, position)
 
     def hold(self, record: ReceivedRecord, until: float) -> None:
-        """Have a record be tried again later, and those behind it wait.
-
-        Args:
-            record: It.
-            until: Reading of the monotonic clock before which it is not tried.
-        """
-        held = self._held.get(record.place)
+        """Make a record and its successors wait until the given time."""
+        held = self._held.get(record.partition_id)
         if held is None:
-            self._held[record.place] = _Held(deque([record]), until, has_waited=True)
+            self._held[record.partition_id] = _Held(deque([record]), until, has_waited=True)
         else:
             held.until, held.has_waited = until, True
 
     def queue_up(self, record: ReceivedRecord) -> bool:
-        """Have a record wait behind one that is held; say whether there is one."""
-        held = self._held.get(record.place)
+        """Queue a record if its partition is held, and return whether it was queued."""
+        held = self._held.get(record.partition_id)
         if held is None:
             return False
         held.records.append(record)
         return True
 
-    def put_off(self, record: ReceivedRecord, now: float) -> None:
-        """Have a record wait for its turn: others are due already."""
-        self._held[record.place] = _Held(deque([record]), now, has_waited=False)
+    def defer(self, record: ReceivedRecord, now: float) -> None:
+        """Queue a record behind those of other partitions that are already due."""
+        self._held[record.partition_id] = _Held(deque([record]), now, has_waited=False)
 
     def next_due(self) -> float | None:
-        """Return when the next pause is over; ``None`` where nothing is held."""
+        """Return when the next held record is due, or ``None`` if there is none."""
         return min((held.until for held in self._held.values()), default=None)
 
     def due(self, now: float) -> ReceivedRecord | None:
-        """Return the oldest record of the partition that has been due for longest, if one is."""
+        """Return the held record that is most overdue, if any."""
         held = min(self._held.values(), key=lambda held: held.until, default=None)
         return held.records[0] if held is not None and held.until <= now else None
 
     def has_waited(self, record: ReceivedRecord) -> bool:
-        """Say whether a record that is held has had its pause, and not only waited for its turn."""
-        return self._held[record.place].has_waited
+        """Return whether a held record has had its delay or backoff, and was not just queued."""
+        return self._held[record.partition_id].has_waited
 
-    def pass_on(self, record: ReceivedRecord, now: float) -> bool:
-        """Leave a record behind, which is done; say whether its partition still stands still.
+    def advance(self, record: ReceivedRecord, now: float) -> bool:
+        """Finish a held record, and return whether its partition has more held records.
 
-        The record behind it is due at once, after those that are due already.
+        The next one is due immediately, after those that are already due.
         """
         self.done(record)
-        held = self._held[record.place]
+        held = self._held[record.partition_id]
         held.records.popleft()
         held.until, held.has_waited = now, False
         if not held.records:
-            del self._held[record.place]
+            del self._held[record.partition_id]
         return bool(held.records)
 
-    def forget(self, places: Iterable[Place]) -> list[ReceivedRecord]:
-        """Drop what is known of partitions that are another consumer's; return what was held."""
+    def forget(self, partition_ids: Iterable[PartitionId]) -> list[ReceivedRecord]:
+        """Drop the state of reassigned partitions, and return their held records."""
         dropped: list[ReceivedRecord] = []
-        for place in places:
-            self._done.pop(place, None)
-            held = self._held.pop(place, None)
+        for partition_id in partition_ids:
+            self._done.pop(partition_id, None)
+            held = self._held.pop(partition_id, None)
             if held is not None:
                 dropped += held.records
         return dropped
 
 
-_NO_OFFSET = KafkaError._NO_OFFSET  # noqa: SLF001 - so the client names its own codes
-_INTERVAL_SECONDS = 1.0
-_PAUSE_AFTER_FAILURE_SECONDS = 1.0
-_PAUSE_AT_THE_END_SECONDS = 0.2
-_ANSWER_BOUND_SECONDS = 2.0
-_REBALANCE_BOUND_SECONDS = 5.0
-_GLANCE_SECONDS = 0.05
-
-
 @attrs.define(eq=False)
 class OffsetCommits:
-    """Commits what one consumer has done.
-
-    Attributes:
-        name: The consumer's, for the log.
-        progress: What is done.
-    """
+    """Commits the progress of the named consumer."""
 
     name: str
     progress: PartitionProgress
-    _under_way: dict[Place, Position] | None = attrs.field(default=None, init=False)
+    _in_flight: dict[PartitionId, Position] | None = attrs.field(default=None, init=False)
     _is_finishing: bool = attrs.field(default=False, init=False)
     _not_before: float = attrs.field(default=0.0, init=False)
     _last: float = attrs.field(factory=time.monotonic, init=False)
 
     @property
     def can_begin(self) -> bool:
-        """Whether there is something to commit, and nothing in the way."""
-        if self._under_way is not None or not self.progress.has_done:
+        """Whether there are positions to commit, with no commit in flight and no backoff."""
+        if self._in_flight is not None or not self.progress.has_done:
             return False
         return time.monotonic() >= self._not_before
 
     def begin(self, client: Consumer, *, is_idle: bool) -> None:
-        """Begin a commit of all that is done, if one may begin and is due; never waits.
-
-        Args:
-            client: The consumer's.
-            is_idle: Whether there is nothing else to do; else one is due every second.
-        """
+        """Start an asynchronous commit if the consumer is idle or a second has passed."""
         if not self.can_begin:
             return
         if is_idle or time.monotonic() - self._last >= _INTERVAL_SECONDS:
             self._begin(client)
 
-    def answered(self, error: KafkaError | None, partitions: Sequence[TopicPartition]) -> None:
-        """Note the answer to a commit; called by the client, while it polls."""
-        if self._is_finishing:  # that one has its answer as a result
+    def on_commit(self, error: KafkaError | None, partitions: Sequence[TopicPartition]) -> None:
+        """Record the result of a commit. The client calls this during ``poll``."""
+        if self._is_finishing:  # a synchronous commit returns its own result
             return
-        positions, self._under_way = self._under_way or {}, None
-        refused = _refused(partitions)
-        if error is not None and error.code() != _NO_OFFSET and not refused:
-            refused = dict.fromkeys(positions, error.str())
-        if refused:
-            self._note_refusal({place: positions[place] for place in refused if place in positions})
+        positions, self._in_flight = self._in_flight or {}, None
+        rejected = _rejected(partitions)
+        if error is not None and error.code() != _NO_OFFSET and not rejected:
+            rejected = dict.fromkeys(positions, error.str())
+        if rejected:
+            self._record_rejection(
+                {
+                    partition_id: positions[partition_id]
+                    for partition_id in rejected
+                    if partition_id in positions
+                }
+            )
             _logger.warning(
-                "%s could not commit %s; it is tried again, or comes again elsewhere",
+                "%s could not commit %s; the commit will be retried, or the records redelivered",
                 self.name,
-                "; ".join(f"{place[0]}/{place[1]}: {why}" for place, why in refused.items()),
+                "; ".join(
+                    f"{partition_id[0]}/{partition_id[1]}: {why}"
+                    for partition_id, why in rejected.items()
+                ),
             )
 
-    def finish(self, client: Consumer, places: Collection[Place]) -> None:
-        """Commit what is done of these partitions, and wait for it."""
-        positions = self.progress.take_done(places)
-        under_way = self._under_way or {}
-        positions = {place: under_way[place] for place in places if place in under_way} | positions
+    def finish(self, client: Consumer, partition_ids: Collection[PartitionId]) -> None:
+        """Commit these partitions synchronously."""
+        positions = self.progress.take_done(partition_ids)
+        in_flight = self._in_flight or {}
+        positions = {
+            partition_id: in_flight[partition_id]
+            for partition_id in partition_ids
+            if partition_id in in_flight
+        } | positions
         if not positions:
             return
         self._is_finishing = True
         try:
-            answers = client.commit(offsets=_partitions(positions), asynchronous=False)
-            refused = _refused(answers)
+            results = client.commit(offsets=_partitions(positions), asynchronous=False)
+            rejected = _rejected(results)
         except KafkaException as error:
-            refused = dict.fromkeys(positions, error.args[0].str())
+            rejected = dict.fromkeys(positions, error.args[0].str())
         finally:
             self._is_finishing = False
-        if refused:
-            _logger.warning("%s could not commit before a rebalance: %s", self.name, refused)
+        if rejected:
+            _logger.warning("%s could not commit before a rebalance: %s", self.name, rejected)
 
-    def forget(self, places: Iterable[Place]) -> None:
-        """Forget partitions that are another member's: what is refused is not tried again here."""
-        for place in places:
-            if self._under_way is not None:
-                self._under_way.pop(place, None)
+    def forget(self, partition_ids: Iterable[PartitionId]) -> None:
+        """Stop retrying commits for reassigned partitions."""
+        for partition_id in partition_ids:
+            if self._in_flight is not None:
+                self._in_flight.pop(partition_id, None)
 
     def finish_in_time(self, client: Consumer) -> None:
-        """Commit all that is done, at the end; wait for it within a bound.
+        """Commit all positions at shutdown, in bounded time.
 
-        A rebalance that is under way has commits refused until this member has taken part in it,
-        which it does while it is polled: that takes as long as the others need to hear of it.
-        Records that come meanwhile are not taken: they come again.
+        Commits are rejected during a rebalance, which needs this consumer to keep polling.
+        Records polled meanwhile are ignored and will be redelivered.
         """
         begun = time.monotonic()
-        self._wait(client, begun + _ANSWER_BOUND_SECONDS)
+        self._wait(client, begun + _COMMIT_TIMEOUT_SECONDS)
         while self.progress.has_done and time.monotonic() < begun + _REBALANCE_BOUND_SECONDS:
-            if self._under_way is not None:  # nobody answers
+            if self._in_flight is not None:  # the broker is not responding
                 break
             self._begin(client)
-            self._wait(client, time.monotonic() + _ANSWER_BOUND_SECONDS)
-            self._let_pass(client, time.monotonic() + _PAUSE_AT_THE_END_SECONDS)
-        if self.progress.has_done or self._under_way is not None:
-            _logger.warning("%s ends before all was committed; that comes again", self.name)
+            self._wait(client, time.monotonic() + _COMMIT_TIMEOUT_SECONDS)
+            self._back_off(client, time.monotonic() + _SHUTDOWN_BACKOFF_SECONDS)
+        if self.progress.has_done or self._in_flight is not None:
+            _logger.warning(
+                "%s stopped with uncommitted offsets; those records will be redelivered", self.name
+            )
 
     def _begin(self, client: Consumer) -> None:
         positions = self.progress.take_done()
-        self._under_way = positions
+        self._in_flight = positions
         self._last = time.monotonic()
         try:
             client.commit(offsets=_partitions(positions), asynchronous=True)
         except KafkaException as error:
-            self._under_way = None
-            self._note_refusal(positions)
+            self._in_flight = None
+            self._record_rejection(positions)
             _logger.warning("%s could not commit: %s", self.name, error.args[0].str())
 
-    def _note_refusal(self, positions: Positions) -> None:
-        self.progress.give_back(positions)
-        self._not_before = time.monotonic() + _PAUSE_AFTER_FAILURE_SECONDS
+    def _record_rejection(self, positions: Positions) -> None:
+        self.progress.restore(positions)
+        self._not_before = time.monotonic() + _ERROR_BACKOFF_SECONDS
 
     def _wait(self, client: Consumer, deadline: float) -> None:
-        while self._under_way is not None and time.monotonic() < deadline:
-            client.poll(_GLANCE_SECONDS)
+        while self._in_flight is not None and time.monotonic() < deadline:
+            client.poll(_POLL_SECONDS)
 
-    def _let_pass(self, client: Consumer, until: float) -> None:
-        """Poll for a moment, if a commit was refused."""
+    def _back_off(self, client: Consumer, until: float) -> None:
+        """Poll during the backoff after a rejected commit."""
         while self.progress.has_done and time.monotonic() < until:
-            client.poll(_GLANCE_SECONDS)
+            client.poll(_POLL_SECONDS)
 
 
-def _refused(partitions: Sequence[TopicPartition]) -> dict[Place, str]:
-    """Return why partitions were not committed; empty where all were."""
+def _rejected(partitions: Sequence[TopicPartition]) -> dict[PartitionId, str]:
+    """Return the error of each partition that was not committed."""
     return {
         (each.topic, each.partition): each.error.str()
         for each in partitions
@@ -263,6 +259,6 @@ def _refused(partitions: Sequence[TopicPartition]) -> dict[Place, str]:
 
 def _partitions(positions: Positions) -> list[TopicPartition]:
     return [
-        TopicPartition(*place, position.offset, leader_epoch=position.leader_epoch)
-        for place, position in positions.items()
+        TopicPartition(*partition_id, position.offset, leader_epoch=position.leader_epoch)
+        for partition_id, position in positions.items()
     ]

@@ -1,24 +1,12 @@
-"""The producer: many records under way at once, each answered before its call returns.
+"""Sends pipelined records, and returns only when each is confirmed or has failed.
 
-    NEW ──start──▶ RUNNING ──close──▶ CLOSED
+No record stays in the client after its call, so none can be sent after its successor. A timed-out
+record may still be on the wire. It then arrives before anything sent later on that connection, and
+the broker rejects it after anything with a newer producer epoch, which the client raises after
+each timeout. After a fatal error or a rejected epoch, the client is replaced.
 
-A call returns when each of its records is confirmed or has failed, and leaves none behind in the
-client: so no record can be sent after its call, when its successor may be on its way. What was
-given up may still arrive, from the wire; it arrives before anything that is sent later on the
-same connection, and the broker refuses it after anything that was sent with a newer epoch.
-
-A broker refuses a batch for the sake of one record in it. So what was refused is sent again, each
-record in a batch of its own, by a second client that is made when it is needed first.
-
-One producer of librdkafka, and the thread that hears what it answers.
-
-send_all ──produce──▶ client ──▶ broker
-   ▲                    │ delivery reports
-   └── Confirmations ◀──┴── this object's thread
-
-It ends where its numbers do not fit the broker's any more (a fatal error, an epoch that the broker
-does not take): a new one begins with a new number. Until then its epoch, raised by the client
-whenever a record was given up, has the broker refuse what is left on the wire of an old one.
+The broker rejects a whole batch for one invalid record. A second client, created on demand,
+therefore resends each rejected record in a batch of its own.
 """
 
 import datetime as dt
@@ -33,192 +21,177 @@ import attrs
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_kafka.client import ConnectionTrouble, Properties, one_by_one
+from pragmatic_ddd_kafka.client import ClientErrors, Properties, one_by_one
 from pragmatic_ddd_kafka.errors import (
     KafkaStartError,
     NotConfirmedError,
-    RefusedBatchError,
+    RejectedBatchError,
     SendError,
     UnreachableError,
+    breaks_producer,
     send_error,
-    spoils_producer,
     start_error,
 )
 from pragmatic_ddd_kafka.messages import Delivery, OutgoingRecord
 
 _logger = logging.getLogger(__name__)
 
-Answer = Delivery | KafkaError
+Result = Delivery | KafkaError
+
+_POLL_SECONDS = 0.5
+REPORT_SECONDS = 1.0  # the time allowed for delivery reports after a timeout or a purge
+
+_CLOSE_POLL_SECONDS = 0.005
 
 
 @attrs.define(eq=False)
 class Confirmations:
-    """What has come, by the place of the record in its call.
-
-    Attributes:
-        count: How many are waited for.
-    """
+    """Collects the ``count`` delivery reports of one call, by record index."""
 
     count: int
-    _answers: dict[int, Answer] = attrs.field(factory=dict, init=False)
+    _results: dict[int, Result] = attrs.field(factory=dict, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
-    # Held until all are there. A lock of C: a signal handler that raises leaves it as it was.
+    # Held until all have arrived. Unlike an Event, a lock survives a signal handler that raises.
     _waiting: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def __attrs_post_init__(self) -> None:
         if self.count > 0:
             self._waiting.acquire()
 
-    def callback(self, place: int) -> "partial[None]":
-        """Return what the client is to call with the delivery report of one record."""
-        return partial(self._report, place)
+    def callback(self, index: int) -> "partial[None]":
+        """Return the delivery callback for one record."""
+        return partial(self._report, index)
 
-    def note(self, place: int, answer: Answer) -> None:
-        """Note the answer to one record; only the first counts."""
+    def note(self, index: int, result: Result) -> None:
+        """Record a record's first result."""
         with self._lock:
-            if place in self._answers:
+            if index in self._results:
                 return
-            self._answers[place] = answer
-            are_all_there = len(self._answers) == self.count
-        if are_all_there:
+            self._results[index] = result
+            is_complete = len(self._results) == self.count
+        if is_complete:
             self._waiting.release()
 
-    def are_there(self, *, until: float) -> bool:
-        """Wait for all answers; say whether they are there.
-
-        Args:
-            until: Reading of the monotonic clock at which waiting ends.
-        """
+    def wait(self, *, until: float) -> bool:
+        """Wait for all results until a monotonic deadline, and return whether they arrived."""
         if not self._waiting.acquire(timeout=max(0.0, until - time.monotonic())):
             return False
         self._waiting.release()
         return True
 
-    def of(self, place: int) -> Answer | None:
-        """Return the answer to one record; ``None`` where none has come."""
-        return self._answers.get(place)
+    def of(self, index: int) -> Result | None:
+        """Return a record's result, or ``None`` if it has not arrived."""
+        return self._results.get(index)
 
-    def _report(self, place: int, error: KafkaError | None, message: Message) -> None:
-        self.note(place, Delivery.of(message) if error is None else error)
-
-
-_GLANCE_SECONDS = 0.5
-REPORT_SECONDS = 1.0
-"""How long delivery reports may take to come, after a timeout or a purge."""
+    def _report(self, index: int, error: KafkaError | None, message: Message) -> None:
+        self.note(index, Delivery.of(message) if error is None else error)
 
 
 @attrs.define(eq=False)
 class ProducerConnection:
-    """Sends records and waits for their reports; safe to use from many threads.
-
-    Attributes:
-        properties: What the client is told.
-        name: Which one it is, for the log.
-    """
+    """One librdkafka producer, and the thread that polls its delivery reports. Thread-safe."""
 
     properties: Properties = attrs.field(repr=False)
     name: str
     _client: Producer = attrs.field(init=False)
-    _trouble: ConnectionTrouble = attrs.field(init=False)
-    _is_spoiled: bool = attrs.field(default=False, init=False)
+    _errors: ClientErrors = attrs.field(init=False)
+    _is_broken: bool = attrs.field(default=False, init=False)
     _is_ended: threading.Event = attrs.field(factory=threading.Event, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._trouble = ConnectionTrouble(self.name)
+        self._errors = ClientErrors(self.name)
         try:
-            # Not a method of this object: it would keep the client, which keeps it, for ever.
-            self._client = Producer(self.properties | {"error_cb": self._trouble.note})
+            # A method of this object as the callback would create an uncollectable cycle.
+            self._client = Producer(self.properties | {"error_cb": self._errors.note})
         except KafkaException as error:
             raise start_error(error, self.name) from error
-        threading.Thread(target=self._hear, name=self.name, daemon=True).start()
+        threading.Thread(target=self._poll_loop, name=self.name, daemon=True).start()
 
     @property
-    def is_spoiled(self) -> bool:
-        """Whether it can send nothing more."""
-        return self._is_spoiled or self._trouble.is_fatal
+    def is_broken(self) -> bool:
+        """Whether the client must be replaced."""
+        return self._is_broken or self._errors.is_fatal
 
     def send_all(
         self, records: Sequence[OutgoingRecord], *, until: float
     ) -> list[Delivery | SendError]:
-        """Send records, once; return when each has its answer. None is left in the client.
+        """Send records once and return their results. None is left in the client.
 
         Args:
-            records: No two of which have the same aggregate.
-            until: Reading of the monotonic clock at which waiting for them ends; it returns at
-                most ``REPORT_SECONDS`` later.
+            records: Records of different aggregates.
+            until: The monotonic deadline. The call returns at most ``REPORT_SECONDS`` later.
         """
         begun = time.monotonic()
         confirmations = Confirmations(len(records))
-        for place, record in enumerate(records):
-            self._hand_over(record, place, confirmations)
-        if not confirmations.are_there(until=until):
-            self._give_up(confirmations)
-        trouble = self._trouble.since(begun)
-        return [self._read(confirmations.of(place), trouble) for place in range(len(records))]
+        for index, record in enumerate(records):
+            self._produce(record, index, confirmations)
+        if not confirmations.wait(until=until):
+            self._purge(confirmations)
+        connection_error = self._errors.since(begun)
+        return [
+            self._read(confirmations.of(index), connection_error) for index in range(len(records))
+        ]
 
     def end(self) -> None:
-        """Send nothing more; what is still under way is given up."""
-        self._is_spoiled = True
+        """Stop the client and purge its in-flight records."""
+        self._is_broken = True
         self._is_ended.set()
 
-    def _hand_over(self, record: OutgoingRecord, place: int, confirmations: Confirmations) -> None:
+    def _produce(self, record: OutgoingRecord, index: int, confirmations: Confirmations) -> None:
         try:
             self._client.produce(
                 record.topic,
                 record.value,
                 record.key,
                 headers=list(record.headers),
-                on_delivery=confirmations.callback(place),
+                on_delivery=confirmations.callback(index),
             )
         except BufferError:
-            confirmations.note(place, KafkaError(KafkaError._QUEUE_FULL))  # noqa: SLF001
+            confirmations.note(index, KafkaError(KafkaError._QUEUE_FULL))  # noqa: SLF001
         except KafkaException as error:
-            confirmations.note(place, error.args[0])
+            confirmations.note(index, error.args[0])
 
-    def _give_up(self, confirmations: Confirmations) -> None:
-        """Have the client forget what it still has: sent later, it would come out of its turn.
+    def _purge(self, confirmations: Confirmations) -> None:
+        """Purge the client's queues, because a record that is sent later would be out of order.
 
-        What other threads have under way is forgotten, too, and may be tried again.
+        This also fails other threads' in-flight records, which their callers may retry.
         """
         self._client.purge()
-        if not confirmations.are_there(until=time.monotonic() + REPORT_SECONDS):
-            self._is_spoiled = True
-            _logger.error("%s does not answer; a new one takes its place", self.name)
+        if not confirmations.wait(until=time.monotonic() + REPORT_SECONDS):
+            self._is_broken = True
+            _logger.error("%s returned no delivery reports and will be replaced", self.name)
 
-    def _read(self, answer: Answer | None, trouble: str | None) -> Delivery | SendError:
-        if isinstance(answer, Delivery):
-            self._trouble.over()
-            return answer
-        if answer is None:
-            return NotConfirmedError("the client gave no answer")
-        if spoils_producer(answer):
-            self._is_spoiled = True
-        return send_error(answer, trouble=trouble)
+    def _read(self, result: Result | None, connection_error: str | None) -> Delivery | SendError:
+        if isinstance(result, Delivery):
+            self._errors.recovered()
+            return result
+        if result is None:
+            return NotConfirmedError("the client returned no delivery report")
+        if breaks_producer(result):
+            self._is_broken = True
+        return send_error(result, connection_error=connection_error)
 
-    def _hear(self) -> None:
+    def _poll_loop(self) -> None:
         """Serve delivery reports until the end."""
         while not self._is_ended.is_set():
-            self._poll(_GLANCE_SECONDS)
+            self._poll(_POLL_SECONDS)
         self._client.purge()
         self._poll(0)
 
     def _poll(self, seconds: float) -> None:
-        """Serve what there is; the client raises a fatal error here, whenever it hears of it."""
+        """Serve pending callbacks. The client raises its fatal errors here."""
         try:
             self._client.poll(seconds)
         except Exception as error:
             if isinstance(error, KafkaException):
-                self._trouble.note(error.args[0])
+                self._errors.note(error.args[0])
             else:
                 _logger.exception("%s failed", self.name)
             self._is_ended.wait(seconds)
 
 
-_KAFKA_PRODUCER_GLANCE_SECONDS = 0.005
-
-
 def longest_send(send_timeout: dt.timedelta) -> dt.timedelta:
-    """Return the upper bound of one call: the timeout, and the time that reports may take."""
+    """Return the maximum duration of one call, including the wait for delivery reports."""
     return send_timeout + 2 * dt.timedelta(seconds=REPORT_SECONDS)
 
 
@@ -230,11 +203,11 @@ class _State(enum.Enum):
 
 @attrs.define(eq=False, kw_only=True)
 class KafkaProducer:
-    """Sends records, once each, from any number of threads.
+    """Sends records with one attempt each. Thread-safe.
 
     Attributes:
-        properties: What the client is told.
-        send_timeout: How long the brokers may take to confirm; the client's ``message.timeout.ms``.
+        properties: The librdkafka properties.
+        send_timeout: The time allowed for a confirmation, equal to ``message.timeout.ms``.
     """
 
     properties: Properties = attrs.field(repr=False)
@@ -247,51 +220,44 @@ class KafkaProducer:
     _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
 
     def start(self) -> None:
-        """Begin to connect; whether a broker answers shows later.
+        """Create the client. The brokers need not be reachable yet. May be retried on failure.
 
         Raises:
-            ConfigurationError: The client refuses a property; it may be started again.
-            KafkaStartError: It cannot be made now; it may be started again.
+            ConfigurationError: A property is invalid.
+            KafkaStartError: The client could not be created.
         """
         with self._lock:
             self._connection = self._connected(self._connection, self.properties, "sends")
             self._state = _State.RUNNING
 
     def send(self, record: OutgoingRecord) -> Delivery:
-        """Send one record; return when it is confirmed.
-
-        Raises:
-            RefusedMessageError: It can never be sent; it was not.
-            RefusedTopicError: The broker does not take it on this topic.
-            UnreachableError: The brokers cannot be reached.
-            NotConfirmedError: It may or may not have been stored.
-        """
-        (answer,) = self.send_many([record])
-        if isinstance(answer, Delivery):
-            return answer
-        raise answer
+        """Send one record and wait for its confirmation, or raise a ``SendError``."""
+        (result,) = self.send_many([record])
+        if isinstance(result, Delivery):
+            return result
+        raise result
 
     def send_many(self, records: Sequence[OutgoingRecord]) -> list[Delivery | SendError]:
-        """Send records, no two of one aggregate; return for each where it lies, or its error."""
+        """Send records of different aggregates, and return a location or an error for each."""
         until = time.monotonic() + self.send_timeout.total_seconds() + REPORT_SECONDS
         try:
             connection = self._begin()
         except UnreachableError as error:
             return [error] * len(records)
         try:
-            answers = connection.send_all(records, until=until)
-            return self._send_again_alone(records, answers, until=until)
+            results = connection.send_all(records, until=until)
+            return self._send_again_alone(records, results, until=until)
         finally:
             with self._lock:
                 self._in_flight -= 1
 
     def close(self, *, within: dt.timedelta) -> None:
-        """Refuse new calls, wait for those at work, disconnect. A second call does nothing."""
+        """Reject new calls, wait for running ones, and disconnect. Idempotent."""
         with self._lock:
             self._state = _State.CLOSED
         deadline = time.monotonic() + within.total_seconds()
         while self._in_flight > 0 and time.monotonic() < deadline:
-            time.sleep(_KAFKA_PRODUCER_GLANCE_SECONDS)
+            time.sleep(_CLOSE_POLL_SECONDS)
         with self._lock:
             for connection in (self._connection, self._alone):
                 if connection is not None:
@@ -308,18 +274,18 @@ class KafkaProducer:
     def _send_again_alone(
         self,
         records: Sequence[OutgoingRecord],
-        answers: list[Delivery | SendError],
+        results: list[Delivery | SendError],
         *,
         until: float,
     ) -> list[Delivery | SendError]:
-        """Return the answers; of what was refused as part of a batch, those to itself alone."""
-        refused = [
-            place for place, answer in enumerate(answers) if isinstance(answer, RefusedBatchError)
+        """Replace each batch rejection with the result of sending that record alone."""
+        rejected = [
+            index for index, result in enumerate(results) if isinstance(result, RejectedBatchError)
         ]
-        again = self._send_alone([records[place] for place in refused], until=until)
-        for place, answer in zip(refused, again, strict=True):
-            answers[place] = answer
-        return answers
+        again = self._send_alone([records[index] for index in rejected], until=until)
+        for index, result in zip(rejected, again, strict=True):
+            results[index] = result
+        return results
 
     def _send_alone(
         self, records: Sequence[OutgoingRecord], *, until: float
@@ -328,14 +294,14 @@ class KafkaProducer:
             return ()
         if time.monotonic() >= until:
             error = NotConfirmedError(
-                "refused with its batch, and no time was left to send it alone"
+                "its batch was rejected, and the timeout expired before it could be sent alone"
             )
             return [error] * len(records)
         try:
             with self._lock:
                 self._check_running()
                 self._alone = self._connected(
-                    self._alone, one_by_one(self.properties), "is asked again"
+                    self._alone, one_by_one(self.properties), "resends rejected records"
                 )
                 alone = self._alone
         except UnreachableError as error:
@@ -345,12 +311,12 @@ class KafkaProducer:
     def _connected(
         self, connection: ProducerConnection | None, properties: Properties, what: str
     ) -> ProducerConnection:
-        """Return a connection that is there, or a new one in place of one that is spoiled."""
-        if connection is not None and not connection.is_spoiled:
+        """Return the connection if it is usable, otherwise a new one."""
+        if connection is not None and not connection.is_broken:
             return connection
         if connection is not None:
             connection.end()
-            _logger.warning("Kafka: %s ends; a new producer takes its place", connection.name)
+            _logger.warning("%s has failed; replacing it with a new producer", connection.name)
         client = properties["client.id"]
         try:
             return ProducerConnection(properties, f"Kafka producer of {client} that {what}")

@@ -1,9 +1,9 @@
-"""Which names a topic of Kafka can have."""
+"""Topic names: validation, and the topics that belong to a consumer group."""
 
 import re
 from typing import Final
 
-LONGEST_TOPIC: Final = 249
+MAX_TOPIC_LENGTH: Final = 249
 
 _TOPIC = re.compile(r"[a-zA-Z0-9._-]+")
 _INTERNAL = frozenset(
@@ -12,26 +12,26 @@ _INTERNAL = frozenset(
 
 
 def checked_topic(topic: str) -> str:
-    """Return a topic that Kafka allows; the ``broker_rule`` of a ``ConfigurableTopicResolver``.
+    """Validate a topic name and return it. Use this as a topic resolver's ``broker_rule``.
 
     Raises:
-        ValueError: It does not; says the rule.
+        ValueError: The name is invalid or reserved.
     """
-    if len(topic) > LONGEST_TOPIC or not _TOPIC.fullmatch(topic) or topic in {".", ".."}:
+    if len(topic) > MAX_TOPIC_LENGTH or not _TOPIC.fullmatch(topic) or topic in {".", ".."}:
         raise ValueError(
-            f"topic {topic!r}: 1 to {LONGEST_TOPIC} letters, digits, '.', '_' or '-', and not "
-            f"'.' or '..'"
+            f"topic {topic!r}: must be 1 to {MAX_TOPIC_LENGTH} letters, digits, '.', '_' or '-', "
+            f"and not '.' or '..'"
         )
     if topic in _INTERNAL:
-        raise ValueError(f"topic {topic!r}: it is one of Kafka's own")
+        raise ValueError(f"topic {topic!r} is reserved by Kafka")
     return topic
 
 
 def dead_letter_topic(group: str) -> str:
-    """Return where a group keeps what it has given up."""
+    """Return the group's dead-letter topic."""
     return f"{group}-dead-letter"
 
 
 def delay_topic(group: str) -> str:
-    """Return where a group keeps copies for subscribers with delayed delivery."""
+    """Return the topic for the group's delayed copies."""
     return f"{group}-delay"

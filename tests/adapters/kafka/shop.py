@@ -27,7 +27,7 @@ _PATIENCE_SECONDS = 20
 
 PATIENCE_SECONDS = 40.0
 
-_GLANCE_SECONDS = 0.02
+_POLL_SECONDS = 0.02
 _REQUEST_SECONDS = 10.0
 
 
@@ -134,7 +134,7 @@ def wait_until(
     deadline = time.monotonic() + seconds
     while not is_so():
         assert time.monotonic() < deadline, f"not in time: {shown()}"
-        time.sleep(_GLANCE_SECONDS)
+        time.sleep(_POLL_SECONDS)
 
 
 @attrs.frozen

@@ -14,12 +14,12 @@ HERE = Delivery("events", 0, 7)
 def test_a_call_waits_for_the_last_answer() -> None:
     confirmations = Confirmations(2)
     confirmations.note(1, HERE)
-    assert not confirmations.are_there(until=time.monotonic() + 0.01)
+    assert not confirmations.wait(until=time.monotonic() + 0.01)
     thread = threading.Thread(target=lambda: confirmations.note(0, KafkaError(KafkaError._FAIL)))
 
     thread.start()
 
-    assert confirmations.are_there(until=time.monotonic() + 10)
+    assert confirmations.wait(until=time.monotonic() + 10)
     thread.join()
     assert confirmations.of(1) is HERE
     assert isinstance(confirmations.of(0), KafkaError)
@@ -32,11 +32,11 @@ def test_only_the_first_answer_counts() -> None:
     confirmations.note(0, KafkaError(KafkaError._FAIL))
 
     assert confirmations.of(0) is HERE
-    assert confirmations.are_there(until=0.0)
+    assert confirmations.wait(until=0.0)
 
 
 def test_nothing_is_waited_for_in_an_empty_call() -> None:
-    assert Confirmations(0).are_there(until=0.0)
+    assert Confirmations(0).wait(until=0.0)
 
 
 def test_a_receipt_says_where_a_record_lies() -> None:

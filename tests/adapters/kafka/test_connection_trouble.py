@@ -6,7 +6,7 @@ import time
 import pytest
 from confluent_kafka import KafkaError
 
-from pragmatic_ddd_kafka.client import ClientLog, ConnectionTrouble
+from pragmatic_ddd_kafka.client import ClientErrors, ClientLog
 
 
 def refused(after_ms: int = 0) -> KafkaError:
@@ -15,30 +15,30 @@ def refused(after_ms: int = 0) -> KafkaError:
 
 
 def test_trouble_lasts_until_the_cluster_answers() -> None:
-    trouble = ConnectionTrouble("producer")
+    trouble = ClientErrors("producer")
     assert trouble.since(0.0) is None
 
     trouble.note(refused())
     later = time.monotonic() + 1
     assert trouble.since(later) == "_TRANSPORT: kafka:9092: Connect failed: refused"
 
-    trouble.over()
+    trouble.recovered()
     assert trouble.since(later) is None
 
 
 def test_trouble_that_is_over_explains_what_was_under_way_meanwhile() -> None:
     """One broker is down, another one confirms."""
-    trouble = ConnectionTrouble("producer")
+    trouble = ClientErrors("producer")
     begun = time.monotonic()
 
     trouble.note(refused())
-    trouble.over()
+    trouble.recovered()
 
     assert trouble.since(begun) is not None
 
 
 def test_the_same_trouble_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
-    trouble = ConnectionTrouble("producer")
+    trouble = ClientErrors("producer")
 
     for after_ms in range(5):
         trouble.note(refused(after_ms))
@@ -52,7 +52,7 @@ def test_the_same_trouble_is_told_once(caplog: pytest.LogCaptureFixture) -> None
 
 
 def test_that_all_brokers_are_down_hides_no_cause(caplog: pytest.LogCaptureFixture) -> None:
-    trouble = ConnectionTrouble("producer")
+    trouble = ClientErrors("producer")
     all_down = KafkaError(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
     trouble.note(refused())
 
@@ -60,7 +60,7 @@ def test_that_all_brokers_are_down_hides_no_cause(caplog: pytest.LogCaptureFixtu
 
     assert trouble.since(0.0) == "_TRANSPORT: kafka:9092: Connect failed: refused"
     assert len(caplog.records) == 1
-    trouble.over()
+    trouble.recovered()
     trouble.note(all_down)
     assert trouble.since(0.0) == "_ALL_BROKERS_DOWN: 1/1 brokers are down"
 
@@ -69,10 +69,10 @@ def test_that_all_brokers_are_down_hides_no_cause(caplog: pytest.LogCaptureFixtu
     "error", [KafkaError(KafkaError._FATAL, "fenced"), KafkaError(KafkaError._FAIL, "?", True)]
 )
 def test_a_fatal_error_is_remembered(error: KafkaError) -> None:
-    trouble = ConnectionTrouble("producer")
+    trouble = ClientErrors("producer")
     trouble.note(error)
 
-    trouble.over()
+    trouble.recovered()
 
     assert trouble.is_fatal
 

@@ -14,13 +14,13 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd_kafka import KafkaStartError
 from pragmatic_ddd_kafka.errors import (
     NotConfirmedError,
-    RefusedBatchError,
-    RefusedMessageError,
-    RefusedTopicError,
+    RejectedBatchError,
+    RejectedMessageError,
+    RejectedTopicError,
     SendError,
     UnreachableError,
+    breaks_producer,
     send_error,
-    spoils_producer,
     start_error,
     translated,
 )
@@ -29,15 +29,15 @@ from pragmatic_ddd_kafka.errors import (
 @pytest.mark.parametrize(
     ("name", "meaning"),
     [
-        ("MSG_SIZE_TOO_LARGE", RefusedBatchError),
-        ("INVALID_RECORD", RefusedBatchError),
-        ("_INVALID_DIFFERENT_RECORD", RefusedBatchError),
-        ("UNKNOWN_TOPIC_OR_PART", RefusedTopicError),
-        ("_UNKNOWN_TOPIC", RefusedTopicError),
-        ("_UNKNOWN_PARTITION", RefusedTopicError),
-        ("TOPIC_AUTHORIZATION_FAILED", RefusedTopicError),
-        ("TOPIC_EXCEPTION", RefusedTopicError),
-        ("INVALID_TIMESTAMP", RefusedTopicError),
+        ("MSG_SIZE_TOO_LARGE", RejectedBatchError),
+        ("INVALID_RECORD", RejectedBatchError),
+        ("_INVALID_DIFFERENT_RECORD", RejectedBatchError),
+        ("UNKNOWN_TOPIC_OR_PART", RejectedTopicError),
+        ("_UNKNOWN_TOPIC", RejectedTopicError),
+        ("_UNKNOWN_PARTITION", RejectedTopicError),
+        ("TOPIC_AUTHORIZATION_FAILED", RejectedTopicError),
+        ("TOPIC_EXCEPTION", RejectedTopicError),
+        ("INVALID_TIMESTAMP", RejectedTopicError),
         ("_QUEUE_FULL", UnreachableError),
         ("_PURGE_QUEUE", UnreachableError),
         ("_FATAL", UnreachableError),
@@ -54,7 +54,7 @@ from pragmatic_ddd_kafka.errors import (
     ],
 )
 def test_what_the_client_reports_has_a_meaning(name: str, meaning: type[SendError]) -> None:
-    error = send_error(KafkaError(getattr(KafkaError, name)), trouble=None)
+    error = send_error(KafkaError(getattr(KafkaError, name)), connection_error=None)
 
     assert type(error) is meaning
     assert name in str(error)
@@ -62,7 +62,9 @@ def test_what_the_client_reports_has_a_meaning(name: str, meaning: type[SendErro
 
 @pytest.mark.parametrize("name", ["_MSG_TIMED_OUT", "_PURGE_INFLIGHT", "_TRANSPORT"])
 def test_what_was_not_confirmed_while_the_client_could_not_connect_is_an_outage(name: str) -> None:
-    error = send_error(KafkaError(getattr(KafkaError, name)), trouble="refused by broker 1")
+    error = send_error(
+        KafkaError(getattr(KafkaError, name)), connection_error="refused by broker 1"
+    )
 
     assert type(error) is UnreachableError
     assert "refused by broker 1" in str(error)
@@ -72,15 +74,17 @@ def test_what_was_not_confirmed_while_the_client_could_not_connect_is_an_outage(
 def test_trouble_elsewhere_excuses_no_refusal(name: str) -> None:
     error = KafkaError(getattr(KafkaError, name))
 
-    assert type(send_error(error, trouble="refused")) is type(send_error(error, trouble=None))
+    assert type(send_error(error, connection_error="refused")) is type(
+        send_error(error, trouble=None)
+    )
 
 
 @pytest.mark.parametrize(
     ("raised", "translation", "retryable"),
     [
-        (RefusedMessageError("too large"), EventRejectedError, False),
-        (RefusedBatchError("too large"), EventRejectedError, False),
-        (RefusedTopicError("no such topic"), EventPublishError, True),
+        (RejectedMessageError("too large"), EventRejectedError, False),
+        (RejectedBatchError("too large"), EventRejectedError, False),
+        (RejectedTopicError("no such topic"), EventPublishError, True),
         (UnreachableError("nobody there"), BrokerUnavailableError, True),
         (NotConfirmedError("no answer"), EventUnconfirmedError, True),
     ],
@@ -96,10 +100,10 @@ def test_what_a_send_ends_with_becomes_an_error_of_the_port(
 
 
 def test_a_fatal_error_and_a_strange_epoch_spoil_a_producer() -> None:
-    assert spoils_producer(KafkaError(KafkaError.UNKNOWN, "?", True))
-    assert spoils_producer(KafkaError(KafkaError._FATAL))
-    assert spoils_producer(KafkaError(KafkaError.INVALID_PRODUCER_EPOCH))
-    assert not spoils_producer(KafkaError(KafkaError._MSG_TIMED_OUT))
+    assert breaks_producer(KafkaError(KafkaError.UNKNOWN, "?", True))
+    assert breaks_producer(KafkaError(KafkaError._FATAL))
+    assert breaks_producer(KafkaError(KafkaError.INVALID_PRODUCER_EPOCH))
+    assert not breaks_producer(KafkaError(KafkaError._MSG_TIMED_OUT))
 
 
 def test_a_client_that_cannot_be_made_says_whether_a_setting_is_wrong() -> None:

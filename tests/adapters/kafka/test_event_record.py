@@ -7,7 +7,7 @@ import pytest
 
 from pragmatic_ddd.application.events import Addressee
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_kafka.errors import RefusedMessageError
+from pragmatic_ddd_kafka.errors import RejectedMessageError
 from pragmatic_ddd_kafka.messages import (
     OutgoingRecord,
     ReceivedRecord,
@@ -77,7 +77,7 @@ def test_an_event_comes_back_as_it_was_sent() -> None:
     [{"aggregate_id": "\ud800"}, {"message_id": "a\udfff"}, {"headers": {"tenant": "\ud800"}}],
 )
 def test_half_a_surrogate_is_refused(changes: dict[str, object]) -> None:
-    with pytest.raises(RefusedMessageError, match="half a surrogate"):
+    with pytest.raises(RejectedMessageError, match="half a surrogate"):
         outgoing(a_stored_event(**changes), "events")
 
 

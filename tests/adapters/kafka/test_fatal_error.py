@@ -6,8 +6,8 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException
 
 from pragmatic_ddd.application.events import Redeliveries
-from pragmatic_ddd_kafka.client import ConnectionTrouble, consumer_properties, producer_properties
-from pragmatic_ddd_kafka.consumer import GroupMembership, Settlement
+from pragmatic_ddd_kafka.client import ClientErrors, consumer_properties, producer_properties
+from pragmatic_ddd_kafka.consumer import GroupMembership, RecordHandler
 from pragmatic_ddd_kafka.offsets import OffsetCommits, PartitionProgress
 from pragmatic_ddd_kafka.producer import ProducerConnection
 from tests.adapters.kafka.shop import a_config, unique, wait_until
@@ -49,7 +49,7 @@ def test_a_producer_s_client_that_fails_for_good_is_replaced_and_ends_quietly(
     if is_ended_first:
         connection.end()
     connection._client = FailedClient()  # type: ignore[assignment]
-    wait_until(lambda: connection.is_spoiled)
+    wait_until(lambda: connection.is_broken)
     connection.end()
 
     # An exception that it ends with fails this test.
@@ -63,7 +63,7 @@ def test_a_member_whose_client_fails_while_it_leaves_is_closed_all_the_same() ->
     name, progress = unique("leaves"), PartitionProgress()
     membership = GroupMembership(
         name=name,
-        settlement=Settlement(
+        handler=RecordHandler(
             handler=print,
             bury=print,
             redeliveries=Redeliveries(max_attempts=1),
@@ -71,7 +71,7 @@ def test_a_member_whose_client_fails_while_it_leaves_is_closed_all_the_same() ->
         ),
         progress=progress,
         commits=UnpolledCommits(name, progress),
-        trouble=ConnectionTrouble(name),
+        errors=ClientErrors(name),
     )
     properties = consumer_properties(a_config(bootstrap_servers=NOBODY), unique("group"), member=0)
     client = membership.join(properties, ["events"])

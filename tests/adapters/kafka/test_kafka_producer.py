@@ -10,8 +10,8 @@ import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_kafka.errors import (
-    RefusedMessageError,
-    RefusedTopicError,
+    RejectedMessageError,
+    RejectedTopicError,
     SendError,
     UnreachableError,
 )
@@ -138,7 +138,7 @@ def test_a_batch_that_is_too_large_condemns_no_record_that_is_not(
 
     answers = producer.send_many(sent)
 
-    assert isinstance(answers[40], RefusedMessageError)
+    assert isinstance(answers[40], RejectedMessageError)
     assert kinds(answers) == {"Delivery": 99, type(answers[40]).__name__: 1}
     assert len(topics.read(topic)) == 99
     again = producer.send_many(records(topic, 10))
@@ -149,7 +149,7 @@ def test_a_topic_that_does_not_exist_is_refused_until_it_does(
     producer: KafkaProducer, topics: Topics
 ) -> None:
     topic = unique("later")
-    with pytest.raises(RefusedTopicError, match="UNKNOWN_TOPIC"):
+    with pytest.raises(RejectedTopicError, match="UNKNOWN_TOPIC"):
         producer.send(a_record(topic))
 
     topics.create(topic)
@@ -167,8 +167,8 @@ def test_a_record_that_is_refused_keeps_none_of_the_others(
 
     answers = producer.send_many(sent)
 
-    assert isinstance(answers[3], RefusedTopicError)
-    assert kinds(answers) == {"Delivery": 5, "RefusedTopicError": 1}
+    assert isinstance(answers[3], RejectedTopicError)
+    assert kinds(answers) == {"Delivery": 5, "RejectedTopicError": 1}
 
 
 def of_user(name: str, password: str) -> KafkaProducer:
@@ -192,7 +192,7 @@ def test_a_user_who_may_not_write_is_refused(topic: str) -> None:
     (answer,) = producer.send_many([a_record(topic)])
 
     producer.close(within=SECOND)
-    assert isinstance(answer, RefusedTopicError | UnreachableError)
+    assert isinstance(answer, RejectedTopicError | UnreachableError)
     assert "AUTHORIZATION_FAILED" in str(answer)
 
 
@@ -240,7 +240,7 @@ def test_a_spoiled_producer_is_replaced(
     producer.send(a_record(topic, value=b"1"))
     spoiled = producer._connection
     assert spoiled is not None
-    spoiled._is_spoiled = True
+    spoiled._is_broken = True
 
     producer.send(a_record(topic, value=b"2"))
 

@@ -31,7 +31,7 @@ def test_what_was_refused_comes_back_unless_more_has_been_done() -> None:
     progress = PartitionProgress()
     progress.done(a_record(5))
 
-    progress.give_back(positions({PLACE: 3, OTHER: 10}))
+    progress.restore(positions({PLACE: 3, OTHER: 10}))
 
     assert progress.take_done() == positions({PLACE: 6, OTHER: 10})
 
@@ -62,7 +62,7 @@ def test_what_comes_behind_a_held_record_waits_in_its_order() -> None:
 
     for offset in (4, 5, 6):
         assert progress.due(11.0) == a_record(offset)
-        assert progress.pass_on(a_record(offset), now=11.0) is (offset < 6)
+        assert progress.advance(a_record(offset), now=11.0) is (offset < 6)
     assert progress.due(11.0) is None
     assert not progress.queue_up(a_record(7))
     assert progress.take_done() == positions({PLACE: 7})
@@ -73,25 +73,25 @@ def test_partitions_that_are_due_take_turns() -> None:
     progress = PartitionProgress()
     progress.hold(a_record(4), until=10.0)
     progress.queue_up(a_record(5))
-    progress.put_off(a_record(7, partition=1), now=11.0)
+    progress.defer(a_record(7, partition=1), now=11.0)
 
     assert progress.due(12.0) == a_record(4)
-    progress.pass_on(a_record(4), now=12.0)
+    progress.advance(a_record(4), now=12.0)
     assert progress.due(12.0) == a_record(7, partition=1)
-    progress.pass_on(a_record(7, partition=1), now=13.0)
+    progress.advance(a_record(7, partition=1), now=13.0)
     assert progress.due(13.0) == a_record(5)
 
 
 def test_only_what_was_held_for_a_pause_has_waited() -> None:
     progress = PartitionProgress()
-    progress.put_off(a_record(4), now=10.0)
+    progress.defer(a_record(4), now=10.0)
     assert not progress.has_waited(a_record(4))
 
     progress.hold(a_record(4), until=12.0)
     assert progress.has_waited(a_record(4))
 
     progress.queue_up(a_record(5))
-    progress.pass_on(a_record(4), now=12.0)
+    progress.advance(a_record(4), now=12.0)
     assert not progress.has_waited(a_record(5))
 
 

@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd.application.events import Failure, Redeliveries
-from pragmatic_ddd_kafka.consumer import Settlement
+from pragmatic_ddd_kafka.consumer import RecordHandler
 from pragmatic_ddd_kafka.messages import ReceivedRecord
 
 RECORD = ReceivedRecord(topic="events", partition=0, offset=4)
@@ -47,8 +47,8 @@ def a_settlement(
     *,
     attempts: int = 3,
     seconds_left: Callable[[ReceivedRecord], float] = lambda _: 0.0,
-) -> Settlement:
-    return Settlement(
+) -> RecordHandler:
+    return RecordHandler(
         handler=desk.handle,
         bury=desk.bury,
         redeliveries=Redeliveries(max_attempts=attempts, first_pause=dt.timedelta(seconds=2)),
