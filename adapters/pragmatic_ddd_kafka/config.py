@@ -10,11 +10,12 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.arguments import (
-    Validator,
+    between,
     check_non_blank,
     check_port,
     check_type,
     of_type,
+    optional_secret,
     redacted_address,
     safe_repr,
 )
@@ -127,12 +128,6 @@ _MAX_NAME_LENGTH = 249
 _SERVERS = re.compile(r"(?:[^\s,:/\[\]]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?")
 
 
-def text_unshown(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
-    """Check that a secret is text, without showing it."""
-    if value is not None and not isinstance(value, str):
-        raise TypeError(f"{attribute.name}: give a str")  # what was given may be the secret
-
-
 @attrs.frozen(kw_only=True)
 class KafkaSecurity:
     """The authentication and encryption settings of ``KafkaConfig``."""
@@ -141,12 +136,12 @@ class KafkaSecurity:
     sasl_mechanism: str | None = attrs.field(
         default=None, validator=validators.optional(validators.in_(MECHANISMS))
     )
-    sasl_username: str | None = attrs.field(default=None, validator=text_unshown)
-    sasl_password: str | None = attrs.field(default=None, validator=text_unshown, repr=False)
-    ssl_ca_file: str | None = attrs.field(default=None, validator=text_unshown)
-    ssl_certificate_file: str | None = attrs.field(default=None, validator=text_unshown)
-    ssl_key_file: str | None = attrs.field(default=None, validator=text_unshown)
-    ssl_key_password: str | None = attrs.field(default=None, validator=text_unshown, repr=False)
+    sasl_username: str | None = attrs.field(default=None, validator=optional_secret)
+    sasl_password: str | None = attrs.field(default=None, validator=optional_secret, repr=False)
+    ssl_ca_file: str | None = attrs.field(default=None, validator=optional_secret)
+    ssl_certificate_file: str | None = attrs.field(default=None, validator=optional_secret)
+    ssl_key_file: str | None = attrs.field(default=None, validator=optional_secret)
+    ssl_key_password: str | None = attrs.field(default=None, validator=optional_secret, repr=False)
 
     def __attrs_post_init__(self) -> None:
         has_user = (self.sasl_username is not None, self.sasl_password is not None)
@@ -279,14 +274,6 @@ def _extra(_: object, attribute: "attrs.Attribute[Any]", value: tuple[str, ...])
     extra_settings(value)
 
 
-def _between(least: dt.timedelta, limit: dt.timedelta = _MAX_DURATION) -> list[Validator]:
-    return [of_type(dt.timedelta), validators.ge(least), validators.le(limit)]
-
-
-def _count(least: int, limit: int) -> list[Validator]:
-    return [of_type(int), validators.ge(least), validators.le(limit)]
-
-
 @attrs.frozen(kw_only=True)
 class KafkaConfig(KafkaSecurity):
     """The settings of ``KafkaEventManager``. Their keys are ``kafka.bootstrap-servers`` and so on.
@@ -330,30 +317,34 @@ class KafkaConfig(KafkaSecurity):
     bootstrap_servers: str = attrs.field(validator=_servers)
     client_id: str = attrs.field(default="pragmatic-ddd", validator=_name)
     durability: str = attrs.field(default=ALL.name, validator=_profile)
-    send_timeout: dt.timedelta = attrs.field(default=3 * _SECOND, validator=_between(_MIN_SEND))
-    largest_body_bytes: int = attrs.field(default=1_000_000, validator=_count(1, _MAX_BODY_BYTES))
-    sends_side_by_side: int = attrs.field(default=8, validator=_count(1, 64))
+    send_timeout: dt.timedelta = attrs.field(
+        default=3 * _SECOND, validator=between(_MIN_SEND, _MAX_DURATION)
+    )
+    largest_body_bytes: int = attrs.field(default=1_000_000, validator=between(1, _MAX_BODY_BYTES))
+    sends_side_by_side: int = attrs.field(default=8, validator=between(1, 64))
     consumer_group: str | None = attrs.field(default=None, validator=_group)
     group_instance_id: str | None = attrs.field(default=None, validator=_name)
     auto_offset_reset: str = attrs.field(
         default="earliest", validator=validators.in_(("earliest", "latest"))
     )
-    consumer_threads: int = attrs.field(default=1, validator=_count(1, 256))
-    max_attempts: int = attrs.field(default=16, validator=_count(1, 1000))
+    consumer_threads: int = attrs.field(default=1, validator=between(1, 256))
+    max_attempts: int = attrs.field(default=16, validator=between(1, 1000))
     retry_backoff_base: dt.timedelta = attrs.field(
-        default=_SECOND, validator=_between(_MILLISECOND)
+        default=_SECOND, validator=between(_MILLISECOND, _MAX_DURATION)
     )
     retry_backoff_cap: dt.timedelta = attrs.field(
-        default=30 * _SECOND, validator=_between(_MILLISECOND)
+        default=30 * _SECOND, validator=between(_MILLISECOND, _MAX_DURATION)
     )
-    delay: dt.timedelta = attrs.field(default=_ZERO, validator=_between(_ZERO, _MAX_DELAY))
+    delay: dt.timedelta = attrs.field(default=_ZERO, validator=between(_ZERO, _MAX_DELAY))
     session_timeout: dt.timedelta = attrs.field(
-        default=45 * _SECOND, validator=_between(_SECOND, _MAX_SESSION)
+        default=45 * _SECOND, validator=between(_SECOND, _MAX_SESSION)
     )
     max_poll_interval: dt.timedelta = attrs.field(
-        default=300 * _SECOND, validator=_between(_SECOND, _MAX_HANDLING)
+        default=300 * _SECOND, validator=between(_SECOND, _MAX_HANDLING)
     )
-    shutdown_timeout: dt.timedelta = attrs.field(default=10 * _SECOND, validator=_between(_ZERO))
+    shutdown_timeout: dt.timedelta = attrs.field(
+        default=10 * _SECOND, validator=between(_ZERO, _MAX_DURATION)
+    )
     check_at_start: bool = attrs.field(default=False, validator=of_type(bool))
     client_settings: tuple[str, ...] = attrs.field(default=(), validator=_extra, repr=False)
 

@@ -15,12 +15,7 @@ from contextlib import suppress
 import attrs
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
-from pragmatic_ddd.application.events import (
-    Failure,
-    Redeliveries,
-    report_dead_letter,
-    report_failed_try,
-)
+from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd_kafka.client import ClientErrors, Properties
 from pragmatic_ddd_kafka.errors import KafkaStartError, start_error
 from pragmatic_ddd_kafka.messages import PartitionId, ReceivedRecord
@@ -33,80 +28,34 @@ _ERROR_BACKOFF_SECONDS = 1.0
 _LEAVE_BOUND_SECONDS = 8.0
 
 
-def no_delay(_: ReceivedRecord) -> float:
-    return 0.0
-
-
 @attrs.frozen(kw_only=True)
 class RecordHandler:
-    """Settles records. Never raises.
+    """Adds the wait of delayed copies to ``RetryingHandler``.
 
     Attributes:
-        handler: Called with each record; whatever it raises means that it failed.
-        bury: Called with a record that is given up; whatever it raises keeps the record.
-        redeliveries: When a record is tried again, and when it is given up.
-        is_final: Whether an error of the handler makes further tries useless.
-        seconds_left: How long a record is to wait before its first try.
+        retries: Handles, retries and dead-letters records.
+        seconds_left: Returns how long a record must wait before its first attempt.
     """
 
-    handler: Callable[[ReceivedRecord], None]
-    bury: Callable[[ReceivedRecord, Failure], None]
-    redeliveries: Redeliveries
-    is_final: Callable[[BaseException], bool]
-    seconds_left: Callable[[ReceivedRecord], float] = no_delay
+    retries: RetryingHandler[ReceivedRecord]
+    seconds_left: Callable[[ReceivedRecord], float] | None = None
 
     def settle(self, record: ReceivedRecord, *, is_due: bool = False) -> float | None:
-        """Try a record; return ``None`` when it is done with.
+        """Return the monotonic time of the record's next attempt, or ``None`` to commit it.
 
         Args:
-            record: It.
-            is_due: Whether it has waited already: then it is tried in any case.
-
-        Returns:
-            Else the reading of the monotonic clock before which it is not to be tried again.
+            record: The record.
+            is_due: Whether it has already waited, so that its delay is not checked again.
         """
-        seconds = 0.0 if is_due else self.seconds_left(record)
+        seconds = 0.0 if is_due or self.seconds_left is None else self.seconds_left(record)
         if seconds > 0:
             return time.monotonic() + seconds
-        failure = self.redeliveries.given_up(record.identity) or self._tried(record)
-        if failure is not None and not self._buried(record, failure):
-            return failure.not_before
-        self.redeliveries.settled(record.identity)
-        return None
+        failure = self.retries.attempt(record)
+        return None if failure is None else failure.not_before
 
     def forget(self, record: ReceivedRecord) -> None:
-        """Forget a record that goes to another consumer: there its tries begin anew."""
-        self.redeliveries.settled(record.identity)
-
-    def _tried(self, record: ReceivedRecord) -> Failure | None:
-        """Call the handler; return how it failed, if it did."""
-        try:
-            self.handler(record)
-        except BaseException as error:  # noqa: BLE001  # also of one that would end the process
-            failure = self.redeliveries.failed(
-                record.identity, error, is_final=self.is_final(error)
-            )
-            if not failure.is_final:
-                report_failed_try(_logger, f"record {record.where}", failure, self.redeliveries)
-            return failure
-        return None
-
-    def _buried(self, record: ReceivedRecord, failure: Failure) -> bool:
-        """Make a dead letter of a record that is given up; say whether it is done."""
-        if not failure.is_final:
-            return False
-        try:
-            self.bury(record, failure)
-        except Exception:
-            self.redeliveries.postpone(failure)
-            _logger.exception(
-                "record %s failed for good and could not be made a dead letter; it blocks its "
-                "partition, and will be tried again",
-                record.where,
-            )
-            return False
-        report_dead_letter(_logger, f"record {record.where}", failure)
-        return True
+        """Drop the attempt count of a record whose partition was reassigned."""
+        self.retries.redeliveries.settled(record.identity)
 
 
 @attrs.define(eq=False, kw_only=True)

@@ -6,14 +6,13 @@ it, read it with any consumer and publish it again.
 
 import datetime as dt
 import logging
-import re
-import traceback
 from contextlib import suppress
 from typing import Final
 
 import attrs
 
 from pragmatic_ddd.application.events import Failure
+from pragmatic_ddd.application.events.dead_letters import dead_letter_headers
 from pragmatic_ddd_kafka.errors import RejectedMessageError
 from pragmatic_ddd_kafka.messages import Delivery, OutgoingRecord, ReceivedRecord
 from pragmatic_ddd_kafka.producer import KafkaProducer
@@ -24,17 +23,8 @@ _logger = logging.getLogger(__name__)
 ORIGINAL_TOPIC: Final = "dead_letter_topic"
 ORIGINAL_PARTITION: Final = "dead_letter_partition"
 ORIGINAL_OFFSET: Final = "dead_letter_offset"
-ATTEMPTS: Final = "dead_letter_attempts"
-ERROR: Final = "dead_letter_error"
-DIED_AT: Final = "dead_letter_at"
 
-_OURS: Final = frozenset(
-    {ORIGINAL_TOPIC, ORIGINAL_PARTITION, ORIGINAL_OFFSET, ATTEMPTS, ERROR, DIED_AT}
-)
 _COMPRESSION: Final = ("compression.type", "compression.codec")  # aliases
-_LONGEST_ERROR: Final = 2000
-_SHORTEST_ERROR: Final = 200
-_UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
 
 
 @attrs.frozen(kw_only=True)
@@ -44,12 +34,12 @@ class DeadLetters:
     producer: KafkaProducer
     group: str
 
-    def bury(self, record: ReceivedRecord, failure: Failure) -> None:
+    def send(self, record: ReceivedRecord, failure: Failure) -> None:
         """Send a dead letter and wait for its confirmation, or raise a ``SendError``."""
         with suppress(RejectedMessageError):
-            self.producer.send(self._letter(record, failure, longest_error=_LONGEST_ERROR))
+            self.producer.send(self._letter(record, failure))
             return
-        short = self._letter(record, failure, longest_error=_SHORTEST_ERROR)
+        short = self._letter(record, failure, short=True)
         for send in (self.producer.send, self._send_compressed):
             with suppress(RejectedMessageError):
                 send(short)
@@ -73,25 +63,19 @@ class DeadLetters:
             producer.close(within=dt.timedelta())
 
     def _letter(
-        self, record: ReceivedRecord, failure: Failure, *, longest_error: int
+        self, record: ReceivedRecord, failure: Failure, *, short: bool = False
     ) -> OutgoingRecord:
         details = {
             ORIGINAL_TOPIC: record.topic,
             ORIGINAL_PARTITION: str(record.partition),
             ORIGINAL_OFFSET: str(record.offset),
-            ATTEMPTS: str(failure.attempts),
-            ERROR: _text_of(failure.error)[:longest_error],
-            DIED_AT: dt.datetime.now(dt.UTC).isoformat(),
+            **dead_letter_headers(failure, short=short),
         }
         # A redriven record keeps only its latest dead-letter headers.
-        headers = [header for header in record.headers if header[0] not in _OURS]
+        headers = [header for header in record.headers if header[0] not in details]
         return OutgoingRecord(
             topic=dead_letter_topic(self.group),
             key=record.key,
             value=record.value,
             headers=[*headers, *((name, text.encode()) for name, text in details.items())],
         )
-
-
-def _text_of(error: BaseException) -> str:
-    return _UNPRINTABLE.sub(" ", "".join(traceback.format_exception_only(error)).strip())

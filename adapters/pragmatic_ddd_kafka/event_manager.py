@@ -1,6 +1,7 @@
 """The event manager for Kafka."""
 
 import datetime as dt
+import logging
 import time
 from collections.abc import Sequence
 from typing import ClassVar
@@ -13,8 +14,8 @@ from pragmatic_ddd.application.events import (
     Addressee,
     BrokerEventManager,
     Redeliveries,
-    is_final,
 )
+from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd.application.process import reject_gevent
 from pragmatic_ddd.errors import EventPublishError, EventRejectedError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
@@ -30,7 +31,7 @@ from pragmatic_ddd_kafka.client import (
     producer_properties,
 )
 from pragmatic_ddd_kafka.config import KafkaConfig, warn_of_unused
-from pragmatic_ddd_kafka.consumer import KafkaConsumer, RecordHandler, no_delay
+from pragmatic_ddd_kafka.consumer import KafkaConsumer, RecordHandler
 from pragmatic_ddd_kafka.dead_letters import DeadLetters
 from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
 from pragmatic_ddd_kafka.errors import RejectedMessageError, SendError, translated
@@ -44,6 +45,8 @@ from pragmatic_ddd_kafka.messages import (
 )
 from pragmatic_ddd_kafka.producer import KafkaProducer, longest_send
 from pragmatic_ddd_kafka.topology import checked_topic
+
+_logger = logging.getLogger(__name__)
 
 
 @attrs.define(eq=False)
@@ -207,22 +210,24 @@ class KafkaEventManager(BrokerEventManager):
         )
         consumption = self._consumption(group, delay=None if copies is None else copies.keep)
 
-        def handle(record: ReceivedRecord) -> None:
+        def handle(record: ReceivedRecord, is_last: bool) -> None:  # noqa: FBT001  # a callback
             consumption.handle(
                 event_type_of(record),
                 lambda: received(record),
                 key=record.identity,
-                final=redeliveries.is_last_try(record.identity),
+                final=is_last,
                 where=f"record {record.where}",
             )
 
-        return RecordHandler(
-            handler=handle,
-            bury=DeadLetters(producer=producer, group=group).bury,
+        retries = RetryingHandler(
+            handle=handle,
+            dead_letter=DeadLetters(producer=producer, group=group).send,
             redeliveries=redeliveries,
-            is_final=is_final,
-            seconds_left=no_delay if copies is None else copies.seconds_left,
+            key=lambda record: record.identity,
+            describe=lambda record: f"record {record.where}",
+            logger=_logger,
         )
+        return RecordHandler(retries=retries, seconds_left=copies.seconds_left if copies else None)
 
 
 def _receipt_or_error(

@@ -5,12 +5,12 @@ import threading
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException
 
-from pragmatic_ddd.application.events import Redeliveries
 from pragmatic_ddd_kafka.client import ClientErrors, consumer_properties, producer_properties
-from pragmatic_ddd_kafka.consumer import GroupMembership, RecordHandler
+from pragmatic_ddd_kafka.consumer import GroupMembership
 from pragmatic_ddd_kafka.offsets import OffsetCommits, PartitionProgress
 from pragmatic_ddd_kafka.producer import ProducerConnection
 from tests.adapters.kafka.shop import a_config, unique, wait_until
+from tests.adapters.kafka.test_consumer_handler import a_failing_handler
 
 NOBODY = "127.0.0.1:1"
 
@@ -63,12 +63,7 @@ def test_a_member_whose_client_fails_while_it_leaves_is_closed_all_the_same() ->
     name, progress = unique("leaves"), PartitionProgress()
     membership = GroupMembership(
         name=name,
-        handler=RecordHandler(
-            handler=print,
-            bury=print,
-            redeliveries=Redeliveries(max_attempts=1),
-            is_final=lambda _: True,
-        ),
+        handler=a_failing_handler([]),
         progress=progress,
         commits=UnpolledCommits(name, progress),
         errors=ClientErrors(name),
