@@ -233,7 +233,7 @@ def _servers(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
         if not _SERVERS.fullmatch(server.strip()):
             rejected = value if "@" in value else server  # a password may have commas
             raise ValueError(
-                f"{attribute.name} = {redacted_address(refused)}: expected host:port without a "
+                f"{attribute.name} = {redacted_address(rejected)}: expected host:port without a "
                 f"scheme; separate several with commas"
             )
 

@@ -88,7 +88,7 @@ def test_secrets_are_not_shown() -> None:
 def test_a_secret_of_another_type_is_not_shown(name: str) -> None:
     make: Callable[..., object] = KafkaConfig
 
-    with pytest.raises(TypeError, match=f"^{name}: give a str$"):
+    with pytest.raises(TypeError, match=f"^{name} must be a str, got \\w+$"):
         make(**{"bootstrap_servers": "kafka:9092", name: b"hush"})
 
 
@@ -117,8 +117,8 @@ def test_a_setting_of_another_type_is_named(name: str) -> None:
         ({"send_timeout": "11min"}, "send_timeout"),
         ({"largest_body_bytes": "0"}, "largest_body_bytes"),
         ({"sends_side_by_side": "0"}, "sends_side_by_side"),
-        ({"consumer_group": "shop events"}, "part of a topic's name"),
-        ({"consumer_group": "x" * 238}, "part of a topic's name"),
+        ({"consumer_group": "shop events"}, "valid in a topic name"),
+        ({"consumer_group": "x" * 238}, "valid in a topic name"),
         ({"consumer_group": ""}, "consumer_group"),
         ({"group_instance_id": "a\nb"}, "1 to 249 printable"),
         ({"auto_offset_reset": "none"}, "auto_offset_reset"),
@@ -127,20 +127,20 @@ def test_a_setting_of_another_type_is_named(name: str) -> None:
         ({"retry_backoff_base": "0s"}, "retry_backoff_base"),
         ({"delay": "8d"}, "delay"),
         ({"session_timeout": "999ms"}, "session_timeout"),
-        ({"session_timeout": "5min", "max_poll_interval": "4min"}, "not below session_timeout"),
+        ({"session_timeout": "5min", "max_poll_interval": "4min"}, "at least session_timeout"),
         ({"client_settings": "compression.type"}, "client-settings"),
         ({"client_settings": "acks=1"}, "client-settings"),
         ({"security_protocol": "SASL_SSL"}, "security_protocol"),
         ({"security_protocol": "sasl_ssl"}, "sasl_mechanism"),
         ({"sasl_mechanism": "PLAIN"}, "sasl_mechanism"),
         ({"security_protocol": "sasl_ssl", "sasl_mechanism": "PLAIN"}, "sasl_username"),
-        ({"security_protocol": "ssl", "sasl_username": "shop"}, "both, or neither"),
+        ({"security_protocol": "ssl", "sasl_username": "shop"}, "must be set together"),
         (
             {"security_protocol": "ssl", "sasl_username": "shop", "sasl_password": "hush"},
-            "and only there",
+            "if and only if",
         ),
-        ({"ssl_ca_file": "/etc/ca.pem"}, "and only there"),
-        ({"security_protocol": "ssl", "ssl_key_file": "/etc/key"}, "both, or neither"),
+        ({"ssl_ca_file": "/etc/ca.pem"}, "need security_protocol ssl"),
+        ({"security_protocol": "ssl", "ssl_key_file": "/etc/key"}, "must be set together"),
     ],
 )
 def test_a_wrong_setting_is_named(settings: dict[str, str], reason: str) -> None:
@@ -154,9 +154,9 @@ def test_a_wrong_setting_is_named(settings: dict[str, str], reason: str) -> None
 @pytest.mark.parametrize(
     ("name", "wrong", "problem"),
     [
-        ("config", {"bootstrap_servers": "kafka"}, "<dict object>: give a KafkaConfig$"),
-        ("topics", "shop-events", "'shop-events': give an ITopicResolver; this has no resolve$"),
-        ("metrics", None, "None: give an IEventMetrics; this has no backlog, "),
+        ("config", {"bootstrap_servers": "kafka"}, "<dict object>: expected an? KafkaConfig$"),
+        ("topics", "shop-events", "'shop-events': expected an ITopicResolver; missing resolve$"),
+        ("metrics", None, "None: expected an IEventMetrics; missing backlog, "),
     ],
 )
 def test_a_wrong_part_is_named_when_the_event_manager_is_made(

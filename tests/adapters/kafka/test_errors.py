@@ -75,7 +75,7 @@ def test_trouble_elsewhere_excuses_no_refusal(name: str) -> None:
     error = KafkaError(getattr(KafkaError, name))
 
     assert type(send_error(error, connection_error="refused")) is type(
-        send_error(error, trouble=None)
+        send_error(error, connection_error=None)
     )
 
 

@@ -132,7 +132,7 @@ def test_a_setting_that_the_client_refuses_is_named(topic: str) -> None:
 def test_a_topic_of_kafka_s_own_is_not_published_to(events: KafkaEventManager) -> None:
     events.topics = topics_of("__consumer_offsets")
 
-    with pytest.raises(EventPublishError, match="Kafka's own"):
+    with pytest.raises(EventPublishError, match="reserved by Kafka"):
         events.publish_stored(a_stored_event())
 
 

@@ -19,5 +19,5 @@ def test_a_topic_that_kafka_does_not_allow(topic: str) -> None:
 
 
 def test_a_topic_of_kafka_s_own_is_refused() -> None:
-    with pytest.raises(ValueError, match="one of Kafka's own"):
+    with pytest.raises(ValueError, match="reserved by Kafka"):
         checked_topic("__consumer_offsets")

@@ -246,7 +246,7 @@ def test_a_spoiled_producer_is_replaced(
 
     assert producer._connection is not spoiled
     assert values(topics.read(topic)) == [b"1", b"2"]
-    assert "a new producer takes its place" in caplog.text
+    assert "replacing it with a new producer" in caplog.text
 
 
 def test_what_a_producer_has_made_goes_with_it(topic: str) -> None:

@@ -77,7 +77,7 @@ def test_an_event_comes_back_as_it_was_sent() -> None:
     [{"aggregate_id": "\ud800"}, {"message_id": "a\udfff"}, {"headers": {"tenant": "\ud800"}}],
 )
 def test_half_a_surrogate_is_refused(changes: dict[str, object]) -> None:
-    with pytest.raises(RejectedMessageError, match="half a surrogate"):
+    with pytest.raises(RejectedMessageError, match="lone surrogate"):
         outgoing(a_stored_event(**changes), "events")
 
 
@@ -142,12 +142,12 @@ def test_the_last_of_two_headers_counts() -> None:
     [
         ("ce_id", None, "missing"),
         ("ce_specversion", b"", "missing"),
-        ("ce_aggregateversion", b"three", "whole number"),
-        ("ce_eventversion", b"0", "whole number"),
-        ("ce_headers", b"[]", "no JSON object"),
-        ("ce_subject", b"\xff\xfe", "no UTF-8"),
-        ("ce_specversion", b"0.3", "1.0 is understood"),
-        ("content-type", b"application/avro", "application/json is understood"),
+        ("ce_aggregateversion", b"three", "expected an integer"),
+        ("ce_eventversion", b"0", "expected an integer"),
+        ("ce_headers", b"[]", "expected a JSON object"),
+        ("ce_subject", b"\xff\xfe", "invalid UTF-8"),
+        ("ce_specversion", b"0.3", "expected 1.0"),
+        ("content-type", b"application/avro", "expected application/json"),
     ],
 )
 def test_a_header_that_does_not_say_what_it_should_is_named(

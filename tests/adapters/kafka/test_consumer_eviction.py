@@ -163,7 +163,7 @@ def test_a_member_that_was_frozen_lets_go_of_what_others_have_meanwhile(
         calls = member.done() + ours(stage)
         member.process.send_signal(signal.SIGCONT)
         wait_until(lambda: "has lost" in "".join(member.lines), lambda: member.lines[-10:])
-        wait_until(lambda: "".join(member.lines[before:]).count("has got"))
+        wait_until(lambda: "".join(member.lines[before:]).count("was assigned"))
 
         stage.publish(AGGREGATES, range(30, 40))
         more = {(of, number) for of in AGGREGATES for number in range(30, 40)}

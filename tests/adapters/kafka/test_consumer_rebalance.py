@@ -127,7 +127,7 @@ def test_a_named_member_that_is_restarted_moves_nobody_s_partitions(
         assert _share(stage, aggregates, 900) == {"a", "b"}
 
     assert {of for who, of, number in stage.recorded.calls[-3:] if who == "b"} == of_b
-    assert sum("has got" in each.message for each in caplog.records) == 1
+    assert sum("was assigned" in each.message for each in caplog.records) == 1
 
 
 def _share(stage: Stage, aggregates: list[str], number: int) -> set[str]:
@@ -146,7 +146,7 @@ def test_of_two_with_one_name_the_later_one_consumes(
     stage.recorded.wait_for(1)
 
     stage.join("b", group_instance_id="same")
-    wait_until(lambda: "consumes nothing more" in caplog.text)
+    wait_until(lambda: "fatal client error" in caplog.text)
     stage.publish(["order-1"], [1])
 
     stage.recorded.wait_for(2)

@@ -90,7 +90,7 @@ def test_every_client_knows_the_servers_and_says_who_it_is() -> None:
     "line", ["acks=1", " enable.idempotence = false", "bootstrap.servers=x", "sasl.password=hush"]
 )
 def test_what_a_promise_rests_on_is_not_for_the_user(line: str) -> None:
-    with pytest.raises(ValueError, match="belongs to this adapter") as caught:
+    with pytest.raises(ValueError, match="managed by this adapter") as caught:
         extra_settings([line])
     assert "hush" not in str(caught.value)
 
@@ -113,7 +113,7 @@ def test_a_setting_of_the_user_is_obeyed_or_refused() -> None:
 
 @pytest.mark.parametrize("line", ["compression.type", "=zstd", ""])
 def test_a_line_that_is_no_setting_is_refused(line: str) -> None:
-    with pytest.raises(ValueError, match=r"client_settings\[1\]: name=value"):
+    with pytest.raises(ValueError, match=r"client_settings\[1\]: expected name=value"):
         extra_settings(["compression.type=zstd", line])
 
 

@@ -102,7 +102,7 @@ def test_an_event_is_kept_as_long_as_there_is_no_topic_for_dead_letters(
 
     stage.join("a", refuse_the_first, consumer_group=group, max_attempts=1)
     stage.publish(["order-1"], range(2))
-    wait_until(lambda: "could not be made a dead letter" in caplog.text)
+    wait_until(lambda: "could not be dead-lettered" in caplog.text)
     assert stage.recorded.calls == []
 
     stage.topics.create(f"{group}-dead-letter")
@@ -190,7 +190,7 @@ def test_a_handler_that_never_ends_does_not_hold_up_the_end(
     manager.shutdown()
 
     assert time.monotonic() - begun < 10
-    assert "still at work" in caplog.text
+    assert "still running" in caplog.text
     stage.join("b")
     wait_until(lambda: stage.recorded.numbers("b")["order-1"] == [0, 1])
     go_on.set()

@@ -121,7 +121,7 @@ def test_a_dead_letter_waits_for_the_right_to_write_it(
     stage.publish(["order-1"], range(2))
     letters = f"{stage.group}-dead-letter"
     with manager:
-        wait_until(lambda: "could not be made a dead letter" in caplog.text)
+        wait_until(lambda: "could not be dead-lettered" in caplog.text)
         assert stage.recorded.calls == []
 
         allow_topic(stage, letters, AclOperation.WRITE, AclOperation.DESCRIBE)
@@ -133,9 +133,7 @@ def test_a_check_at_start_names_the_topics_that_we_may_not_see(stage: Stage) -> 
     manager = restricted(stage.topic, consumer_group=stage.group, check_at_start=True)
     manager.register_subscriber("stock", OrderPaid, print)
 
-    with pytest.raises(
-        KafkaStartError, match=f"no topic {stage.topic}, .* or none that we may see"
-    ):
+    with pytest.raises(KafkaStartError, match=f"no topic {stage.topic}, .* or access is denied"):
         manager.start()
 
 
