@@ -1,7 +1,7 @@
 """Takes out one guard after another and looks whether its test fails.
 
     python -m tests.acceptance.guards                         # all of them
-    python -m tests.acceptance.guards G4 'out of its lease'   # those of a promise, or by its words
+    python -m tests.acceptance.guards G4 'expired lease'      # those of a promise, or by its words
 
 Works on a copy of the checkout in ``build/guards``. The services must be up. Without a guard a
 test may hang: then its time limit is what fails it, and where what comes after it hangs as well,
