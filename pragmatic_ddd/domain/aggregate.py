@@ -120,10 +120,11 @@ class AggregateRoot(Entity):
     ``add_broken_rule``. Rules and tests read ``triggered_events``, ``triggered_operations`` and
     ``broken_rules``.
 
-    Class keywords:
-        name: Stable name, such as ``shop.order``; subclasses inherit it.
-        operations: An ``OperationRegistry``; subclasses inherit it. If set, unregistered operations
-            and events without an operation are rejected.
+    The class statement accepts these keywords:
+
+    - ``name``: Stable name, such as ``shop.order``; subclasses inherit it.
+    - ``operations``: An ``OperationRegistry``; subclasses inherit it. If set, unregistered
+      operations and events without an operation are rejected.
 
     Attributes:
         version: Version of the last stored change, starting at 1, or 0 for a new aggregate.

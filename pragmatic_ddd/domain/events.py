@@ -66,10 +66,11 @@ class DomainEvent(FrozenModel):
     The database and the broker see only the name and version, so the class can be renamed or moved.
     A class without a name is abstract: it can be subclassed but not instantiated.
 
-    Class keywords:
-        name: Stable name, such as ``shop.order.paid``.
-        version: Schema version, starting at 1. Increment it when old payloads become incompatible.
-        aliases: Former names that are still accepted when deserializing.
+    The class statement accepts these keywords:
+
+    - ``name``: Stable name, such as ``shop.order.paid``.
+    - ``version``: Schema version, from 1. Increment it when old payloads become incompatible.
+    - ``aliases``: Former names that are still accepted when deserializing.
 
     Attributes:
         aggregate_id: Id of the aggregate that raised the event, as a string.

@@ -166,5 +166,5 @@ def test_one_that_a_test_makes_has_what_it_is_given() -> None:
 
     assert event.aggregate_id == ""
     assert attrs.evolve(event, aggregate_id="order-1").aggregate_id == "order-1"  # type: ignore[misc]  # FrozenModel made it an attrs class
-    with pytest.raises(ValueError, match=r"TheirOrderPaid\.aggregate_id is ' '"):
+    with pytest.raises(ValueError, match=r"TheirOrderPaid\.aggregate_id must be .*, got ' '"):
         TheirOrderPaid(aggregate_id=" ", total=Decimal(1))

@@ -51,7 +51,7 @@ def test_a_place_before_that_is_not_lower_is_of_the_epoch_before(previous: str) 
         (paid(5), "did not come from a message"),
         (brought(paid(5), aggregate_type=""), "the message has no aggregate type"),
         (brought(OrderPaid(aggregate_id="1")), "the event has no version"),
-        (brought(paid(5), previous="five"), "header previousplace = 'five': 'five': a version"),
+        (brought(paid(5), previous="five"), "header previousplace = 'five': expected a version"),
         (
             brought(paid(5), previous="5.0"),
             "header previousplace = '5.0': expected a position before 5.0",
