@@ -1,4 +1,4 @@
-"""Runs every pair and writes build/e2e.json: python -m tests.acceptance.e2e [BROKER …]."""
+"""Run each database and broker pair and write build/e2e.json."""
 
 import argparse
 import json
@@ -28,15 +28,15 @@ Report = dict[str, dict[str, dict[str, Figures]]]
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.acceptance.e2e",
-        description="Runs the end-to-end story on every database over every broker.",
+        description="Run the end-to-end scenario on each database and broker.",
     )
     parser.add_argument(
-        "brokers", nargs="*", metavar="BROKER", help=f"of {', '.join(NAMES)}; or all"
+        "brokers", nargs="*", metavar="BROKER", help=f"{', '.join(NAMES)} (default: all)"
     )
     brokers = parser.parse_args().brokers or NAMES
     unknown = set(brokers) - set(NAMES)
     if unknown:
-        parser.error(f"no broker is called {', '.join(sorted(unknown))}")
+        parser.error(f"unknown broker: {', '.join(sorted(unknown))}")
     needed = [name for one in brokers for name in broker(one).services]
     for service in services(["postgresql", "mariadb", *needed]):
         service.start()

@@ -1,4 +1,4 @@
-"""The consumer: writes down every message in the order in which it arrives."""
+"""The consumer process, which records messages in arrival order."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""What the run is about: an order, its events, its table."""
+"""The order aggregate, its events and its table."""
 
 import sqlalchemy as sa
 

@@ -43,7 +43,7 @@ def _wait_for_consumer(wiring: Wiring, part: Part) -> None:
         _probe(wiring, n, deadline)
     while len({one.event_id for one in arrivals(part.received_log, kind="Probe")}) < PROBES:
         if time.monotonic() > deadline:
-            raise TimeoutError("the consumer does not hold its queues")
+            raise TimeoutError("the consumer was not assigned its queues")
         time.sleep(0.1)
 
 

@@ -1,4 +1,4 @@
-"""One part of the run, as its processes see it: where things are, how much there is to do."""
+"""Locations and workload size shared by the processes of one scenario."""
 
 import json
 import os

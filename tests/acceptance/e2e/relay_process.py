@@ -1,4 +1,4 @@
-"""The relay as a process of its own: what ``python -m pragmatic_ddd_relay`` is given."""
+"""The relay configuration passed to ``python -m pragmatic_ddd_relay``."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""One part of the run: starts its processes, stops the broker if asked, counts what came out."""
+"""Run one scenario: start its processes, optionally restart the broker, and count deliveries."""
 
 import contextlib
 import json
@@ -72,7 +72,7 @@ def run_part(
         ):
             if broker_stopped:
                 _stop_broker_in_the_middle(part, used, away_seconds)
-            _wait(lambda: orders.poll() is not None, "the order process to end")
+            _wait(lambda: orders.poll() is not None, "the order process to exit")
             if orders.returncode:
                 raise RuntimeError(f"the order process failed: see {folder}/orders.log")
             _wait(lambda: not wiring.has_unsent_rows(), "the outbox to be empty")

@@ -1,4 +1,4 @@
-"""The composition root of the run's processes: the same parts in each, over real servers."""
+"""The composition root shared by all end-to-end processes."""
 
 import datetime as dt
 from typing import Self
