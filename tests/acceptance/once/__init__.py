@@ -1,1 +1,1 @@
-"""Consumers that are killed while they are given duplicates in the wrong order: once, in order?"""
+"""Check that inboxes apply events once and in order despite duplicates, reordering and crashes."""

@@ -1,4 +1,4 @@
-"""Runs each inbox and writes build/once.json: python -m tests.acceptance.once [INBOX …]."""
+"""Test each inbox and write build/once.json: python -m tests.acceptance.once [INBOX …]."""
 
 import argparse
 import json
@@ -38,14 +38,14 @@ _NEEDED = ("postgresql", "mariadb", "redis")
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.acceptance.once")
-    parser.add_argument("--quick", action="store_true", help="a tenth of the events")
-    parser.add_argument("inboxes", nargs="*", metavar="INBOX", help=f"of {', '.join(_PARTS)}")
+    parser.add_argument("--quick", action="store_true", help="use a tenth of the events")
+    parser.add_argument("inboxes", nargs="*", metavar="INBOX", help=f"any of {', '.join(_PARTS)}")
     arguments = parser.parse_args()
     unknown = set(arguments.inboxes) - _PARTS.keys()
     if unknown:
-        parser.error(f"no inbox is called {', '.join(sorted(unknown))}")
+        parser.error(f"unknown inbox: {', '.join(sorted(unknown))}")
     # As Ctrl-C does: the consumers are ended.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended by SIGTERM"))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated by SIGTERM"))
     for service in services(_NEEDED):
         if not servers.answers(service.name):
             service.start()

@@ -1,7 +1,7 @@
-"""A consuming process: python -m tests.acceptance.once.consumer PART.
+"""A consumer process: python -m tests.acceptance.once.consumer PART.
 
-It reads deliveries from its standard input, a JSON object in each line, and answers each by its
-tag: ``done`` once it is committed, ``later`` where it must come again.
+It reads one JSON delivery per line from standard input and responds with the delivery tag and
+``done`` (committed) or ``later`` (redeliver).
 """
 
 import json

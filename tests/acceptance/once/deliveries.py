@@ -1,4 +1,4 @@
-"""In which order a broker without manners delivers: some events again, and some too soon."""
+"""Delivery sequences with duplicated and reordered events."""
 
 import random
 from collections.abc import Sequence

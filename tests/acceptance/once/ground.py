@@ -1,4 +1,4 @@
-"""The database of a run: inboxes, effects, and what counts them; the same in each process."""
+"""The shared database: inboxes, handler effects and the queries that count them."""
 
 import json
 from pathlib import Path

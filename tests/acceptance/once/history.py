@@ -1,4 +1,4 @@
-"""What has happened to the aggregates of a run: each event, and the message that carries it."""
+"""The generated events of each aggregate and their messages."""
 
 import random
 

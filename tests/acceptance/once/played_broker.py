@@ -1,10 +1,7 @@
-"""The broker of a run: at least once, to several processes at a time, some of which are killed.
+"""A simulated at-least-once broker that delivers to several consumers and kills some of them.
 
-    queue ──▶ in flight at a consumer ──done──▶ settled
-      ▲                │ later: to come again, after some others
-      └── its consumer is dead ──┘
-
-What a consumer has answered before it died counts; all else that it had comes again.
+Responses sent before a consumer dies still count. Its unacknowledged messages are requeued, as are
+messages to which a consumer responds ``later``.
 """
 
 import json
@@ -146,12 +143,12 @@ class PlayedBroker:
         outputs = {one.output: one for one in self._consumers}
         ready, _, _ = select.select(list(outputs), [], [], _SILENCE_SECONDS)
         if not ready:
-            raise TimeoutError(f"no answer for {_SILENCE_SECONDS:g} s; see {self.part.folder}")
+            raise TimeoutError(f"no response for {_SILENCE_SECONDS:g} s; see {self.part.folder}")
         for output in ready:
             consumer = outputs[output]
             answers = consumer.answers()
             if answers is None:
-                self.problems.append(f"a consumer has ended by itself: {consumer.process.wait()}")
+                self.problems.append(f"a consumer exited unexpectedly: {consumer.process.wait()}")
                 self._bury(consumer)
             else:
                 self._settle(consumer, answers)

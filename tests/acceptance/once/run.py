@@ -1,4 +1,4 @@
-"""One inbox under fire, and what became of the effects."""
+"""Run one inbox under faults and check the handler's effects."""
 
 import random
 import secrets
