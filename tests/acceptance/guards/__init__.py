@@ -1,1 +1,1 @@
-"""The guards of the promises: what is taken out of the code, and the test that must fail then."""
+"""Mutation tests for the code that enforces the guarantees."""

@@ -1,11 +1,10 @@
-"""Takes out one guard after another and looks whether its test fails.
+"""Remove each guard in turn and check that its test fails.
 
-    python -m tests.acceptance.guards                         # all of them
-    python -m tests.acceptance.guards G4 'expired lease'      # those of a promise, or by its words
+    python -m tests.acceptance.guards                      # all guards
+    python -m tests.acceptance.guards G4 'expired lease'   # by guarantee or description
 
-Works on a copy of the checkout in ``build/guards``. The services must be up. Without a guard a
-test may hang: then its time limit is what fails it, and where what comes after it hangs as well,
-the end of its process.
+Works on a copy of the checkout in ``build/guards``. The services must be running. A test that hangs
+without its guard counts as failed, through either the test timeout or the process timeout.
 """
 
 import argparse
@@ -27,14 +26,14 @@ def main() -> int:
     guards = _chosen(Guard.all())
     _copy_checkout()
     if _run(*dict.fromkeys(guard.test for guard in guards), output=None) != _PASSED:
-        print("the tests fail with every guard in its place: run `make test` first")
+        print("the tests fail on the unmodified code: run `make test` first")
         return 1
     problems = 0
     for guard in guards:
         verdict = _verdict(guard)
         problems += verdict != "holds"
         print(f"{guard.promise:4} {verdict:22} {guard.guard}", flush=True)
-    print(f"{len(guards) - problems} of {len(guards)} guards are held by their tests")
+    print(f"{len(guards) - problems} of {len(guards)} guards are covered by their tests")
     return 1 if problems else 0
 
 
@@ -42,20 +41,19 @@ def _chosen(guards: list[Guard]) -> list[Guard]:
     """Return what the arguments ask for; end the program if one of them asks for nothing."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.acceptance.guards",
-        description="Takes one guard after another out of a copy of the code, and sees its test "
-        "fail.",
+        description="Remove each guard from a copy of the code and check that its test fails.",
     )
     parser.add_argument(
         "wanted",
         nargs="*",
         metavar="GUARD",
-        help="a promise, such as G4, or some of a guard's words, in quotes; or all",
+        help="a guarantee, such as G4, or part of a guard's description (default: all)",
     )
     wanted = parser.parse_args().wanted
     for words in wanted:
         if not any(_is_meant(one, words) for one in guards):
             known = "\n".join(f"  {one.promise:4}{one.guard}" for one in guards)
-            parser.error(f"no guard is called {words!r}; there are\n{known}")
+            parser.error(f"no guard is called {words!r}; available guards:\n{known}")
     return [one for one in guards if not wanted or any(_is_meant(one, each) for each in wanted)]
 
 
@@ -90,7 +88,7 @@ def _verdict(guard: Guard) -> str:
         file.write_text(whole)
     if status == _PASSED:
         return "NO TEST FAILS"
-    return "holds" if status == _FAILED else f"PYTEST ENDS BY {status}"
+    return "holds" if status == _FAILED else f"PYTEST EXIT CODE {status}"
 
 
 def _run(

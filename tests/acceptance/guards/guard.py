@@ -1,4 +1,4 @@
-"""The list of the guards, and what must be true of it."""
+"""Load and apply the mutations in guards.toml."""
 
 import tomllib
 from pathlib import Path
@@ -50,5 +50,7 @@ class Guard:
             ValueError: The guard is not there once: the list is behind the code.
         """
         if self.occurrences(root) != 1:
-            raise ValueError(f"{self.file} has {self.occurrences(root)} times: {self.text!r}")
+            raise ValueError(
+                f"{self.file}: expected 1 match, found {self.occurrences(root)}: {self.text!r}"
+            )
         return (root / self.file).read_text().replace(self.text, self.without)
