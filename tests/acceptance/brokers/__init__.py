@@ -1,1 +1,1 @@
-"""The brokers that acceptance runs and benchmarks go over, each behind the same few words."""
+"""A common interface to the brokers used by acceptance tests and benchmarks."""

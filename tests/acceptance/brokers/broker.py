@@ -1,4 +1,4 @@
-"""What a run asks of a broker."""
+"""The broker interface."""
 
 import sys
 from abc import ABC, abstractmethod

@@ -1,4 +1,4 @@
-"""The brokers by name. A module is imported when it is asked for: it may need its own client."""
+"""Look up brokers by name. Imports are lazy because each broker needs its client library."""
 
 import importlib
 

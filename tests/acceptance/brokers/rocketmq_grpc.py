@@ -1,4 +1,4 @@
-"""RocketMQ over its gRPC proxy, in an environment of its own."""
+"""RocketMQ over its gRPC proxy, in a separate virtual environment."""
 
 from pathlib import Path
 

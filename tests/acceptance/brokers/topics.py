@@ -1,4 +1,4 @@
-"""One topic for every event of a run."""
+"""Route all events of a run to one topic."""
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
