@@ -1,1 +1,1 @@
-"""The run under faults: processes that are killed, paused, crowded and cut off."""
+"""Fault injection: process crashes, suspensions, contention and connection loss."""

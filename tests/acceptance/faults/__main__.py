@@ -1,4 +1,4 @@
-"""Runs the parts and writes build/faults.json: python -m tests.acceptance.faults [PART …]."""
+"""Run the parts and write build/faults.json: python -m tests.acceptance.faults [PART …]."""
 
 import argparse
 import json
@@ -24,7 +24,7 @@ from tests.services.catalogue import services
 _REPORT = Path("build/faults.json")
 _FOLDER = Path("build/faults")
 _OF_LATE_ONES = (
-    "What was late did arrive. The bounds are those of an idle machine: where this one was busy, "
+    "The late events were delivered. The limits assume an idle machine; if this one was busy, "
     "run that part again."
 )
 
@@ -62,14 +62,16 @@ _PARTS: dict[str, Part] = {
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.acceptance.faults")
-    parser.add_argument("--quick", action="store_true", help="each kind once")
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(_PARTS)}; or all")
+    parser.add_argument("--quick", action="store_true", help="run each kind of fault once")
+    parser.add_argument(
+        "parts", nargs="*", metavar="PART", help=f"{', '.join(_PARTS)} (default: all)"
+    )
     arguments = parser.parse_args()
     unknown = set(arguments.parts) - _PARTS.keys()
     if unknown:
-        parser.error(f"no part is called {', '.join(sorted(unknown))}")
+        parser.error(f"unknown part: {', '.join(sorted(unknown))}")
     # As Ctrl-C does: what was started is ended, children and broker alike.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("ended by SIGTERM"))
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated by SIGTERM"))
     for service in services():
         service.start()
     _REPORT.unlink(missing_ok=True)  # a run that breaks off leaves no figures of an older one

@@ -1,4 +1,4 @@
-"""The processes of a run: who commits, who relays, who consumes."""
+"""The writer, relay and consumer processes."""
 
 import datetime as dt
 import json

@@ -1,4 +1,4 @@
-"""An application's process: threads that change accounts in bursts, with the eager path on."""
+"""An application process whose threads change accounts in bursts, with the eager path enabled."""
 
 import random
 import time

@@ -1,4 +1,4 @@
-"""Child processes by fork: a copy of a process that has imported everything starts in no time.
+"""Forked child processes, which start quickly because the parent has already done the imports.
 
 The parent must have one thread and no open connection when it forks.
 """
@@ -68,7 +68,7 @@ class Child:
         Raises:
             TimeoutError: It still runs.
         """
-        wait_for(self.has_ended, timeout_seconds, f"{self.name} to end")
+        wait_for(self.has_ended, timeout_seconds, f"{self.name} to exit")
         assert self.status is not None
         return self.status
 

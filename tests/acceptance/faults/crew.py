@@ -1,4 +1,4 @@
-"""The processes of one run: all of them end with it, and how each has ended is known."""
+"""Manage the processes of one run: stop them at the end and record their exit status."""
 
 import signal
 import time
@@ -55,7 +55,7 @@ class Crew:
     def end(self, children: list[Child]) -> None:
         """Ask them to end, and wait for it."""
         self.problems += [
-            f"{child.name} has ended by itself" for child in children if child.has_ended()
+            f"{child.name} exited unexpectedly" for child in children if child.has_ended()
         ]
         for child in children:
             child.send(signal.SIGTERM)
@@ -63,7 +63,7 @@ class Crew:
             try:
                 self._check(child, child.end(_PATIENCE_SECONDS))
             except TimeoutError:
-                self.problems.append(f"{child.name} did not end when asked to")
+                self.problems.append(f"{child.name} did not exit after SIGTERM")
 
     def _check(self, child: Child, status: int) -> None:
         if status:

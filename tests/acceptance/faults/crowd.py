@@ -1,4 +1,4 @@
-"""The processes of a crowd: writers that race for the same accounts, relays that start at once."""
+"""Writers that compete for the same accounts, and relays that start simultaneously."""
 
 import random
 import signal

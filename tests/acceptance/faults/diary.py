@@ -1,4 +1,4 @@
-"""What processes note for the one who judges, line by line: a note outlives a SIGKILL."""
+"""A line-based trace that survives SIGKILL, written by the processes and checked after the run."""
 
 import json
 import os

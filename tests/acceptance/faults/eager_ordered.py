@@ -1,4 +1,4 @@
-"""Eager and ordered: the eager path under failures and overflow, on accounts that all share."""
+"""Ordering on the eager path with shared accounts, send failures and queue overflow."""
 
 import datetime as dt
 import statistics

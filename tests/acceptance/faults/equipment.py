@@ -1,4 +1,4 @@
-"""The composition root of a run's processes: the product's own parts, and what watches them."""
+"""The composition root of the test processes: library components and their instrumentation."""
 
 import logging
 import threading

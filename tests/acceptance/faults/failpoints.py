@@ -1,4 +1,4 @@
-"""Failpoints: named places at which a process can be told to end, or to stand still."""
+"""Failpoints: named locations at which a process can be killed or suspended."""
 
 import os
 import threading

@@ -1,4 +1,4 @@
-"""What one scenario came to, and what is wrong with that."""
+"""The results and failed checks of one scenario."""
 
 from collections import UserDict
 from typing import Any

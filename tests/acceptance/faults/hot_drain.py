@@ -1,4 +1,4 @@
-"""How fast one relay drains one hot aggregate, and how fast two of them do."""
+"""Compare the throughput of one and two relays on a single hot aggregate."""
 
 import statistics
 import time

@@ -1,4 +1,4 @@
-"""How long events were on their way, and which of them have waited without need."""
+"""Measure delivery latency and find unnecessarily delayed events."""
 
 from collections import defaultdict
 from collections.abc import Sequence

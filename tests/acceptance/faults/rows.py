@@ -1,4 +1,4 @@
-"""The rows of a run's outbox, as the one who judges and the operator see them."""
+"""Access to outbox rows for result checks and operator actions."""
 
 import contextlib
 import sqlite3

@@ -1,4 +1,4 @@
-"""What the figures of a run must be."""
+"""Pass criteria for the fault report."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -51,6 +51,6 @@ def _others(report: Mapping[str, Any]) -> Iterator[str]:
     if outage["sent_after"] != outage["rows"]:
         yield f"outage.sent_after is {outage['sent_after']}, not {outage['rows']}"
     if "stale_owner" in report and not report["stale_owner"]["writes_refused"]:
-        yield "stale_owner.writes_refused is 0: nobody tried"
+        yield "stale_owner.writes_refused is 0: fencing was not exercised"
     if "interrupted_commit" in report and (runs := report["interrupted_commit"]["runs"]) < 300:
         yield f"interrupted_commit.runs is {runs}, below 300"

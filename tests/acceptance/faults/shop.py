@@ -1,4 +1,4 @@
-"""What the runs are about: accounts whose every change raises events."""
+"""The test domain: accounts that raise events on every change."""
 
 import sqlalchemy as sa
 

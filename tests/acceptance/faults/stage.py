@@ -1,4 +1,4 @@
-"""Where one run takes place: database, tables, topic, broker, and how eagerly things happen."""
+"""The configuration of one run: database, tables, topic, broker and timing."""
 
 import datetime as dt
 import secrets

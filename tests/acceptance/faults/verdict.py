@@ -1,4 +1,4 @@
-"""What reached the broker against what was committed."""
+"""Compare the messages that reached the broker with the committed events."""
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence

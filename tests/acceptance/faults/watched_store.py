@@ -1,4 +1,4 @@
-"""The outbox store of the runs: the product's own, with failpoints around every step it takes.
+"""The library's outbox store, wrapped with failpoints around every step.
 
     <verb>.before ──▶ statements (claim.locked between two) ──▶ <verb>.uncommitted
                               COMMIT ──▶ <verb>.committed ──▶ <verb>.after

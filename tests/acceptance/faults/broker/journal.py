@@ -1,4 +1,4 @@
-"""What the broker has written down: one line for each copy that it took."""
+"""The broker journal: one line per accepted message, including duplicates."""
 
 import json
 from pathlib import Path

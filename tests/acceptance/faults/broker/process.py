@@ -1,4 +1,4 @@
-"""The broker as its users see it: started, killed, started again on the same port."""
+"""Start, kill and restart the fake broker on the same port."""
 
 import json
 import socket

@@ -1,4 +1,4 @@
-"""Publishing to the broker: the adapter that the runs plug into eager publisher and relay."""
+"""The adapter that connects the eager publisher and the relay to the fake broker."""
 
 import datetime as dt
 import json

@@ -1,10 +1,10 @@
-"""The broker's process. One JSON object a line, in both directions.
+"""The fake broker server. Requests and responses are JSON objects, one per line.
 
     {"do": "publish", "topic": …, "copy": {…}, "trouble": ""}   {"receipt": …} or {"error": …}
     {"do": "conduct", "topic": …, "conduct": {…}}               {}
-    {"do": "follow", "topic": …}                                every copy so far, then as they come
+    {"do": "follow", "topic": …}                                past messages, then new ones
 
-A copy is in the journal before it is confirmed, and a journal outlives the process.
+Each message is journaled before it is confirmed. Journals survive a restart.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Every place at which a process is killed."""
+"""The failpoints at which processes are killed."""
 
 import attrs
 

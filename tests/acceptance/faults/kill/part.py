@@ -1,4 +1,4 @@
-"""All kills and pauses, a few at a time, each in processes of its own."""
+"""Run the kill and suspension scenarios, a few at a time, in separate processes."""
 
 import multiprocessing
 import signal

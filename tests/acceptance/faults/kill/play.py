@@ -1,4 +1,4 @@
-"""The processes around one failpoint: who is hit there, and who goes on."""
+"""The processes of one failpoint scenario: the victim and the survivors."""
 
 import contextlib
 import datetime as dt
@@ -157,10 +157,10 @@ class Play:
             TimeoutError: It does not come to an end.
         """
         if self.writer.wait(PATIENCE_SECONDS):
-            raise AstrayError(f"the writer ended by {self.writer.status}")
+            raise AstrayError(f"the writer exited with status {self.writer.status}")
         wait_for(self.rows.all_are_sent, PATIENCE_SECONDS, "everything to be sent")
         if self.relay.end():
-            raise AstrayError(f"the relay ended by {self.relay.status}")
+            raise AstrayError(f"the relay exited with status {self.relay.status}")
 
     def raise_for_end_of(self, victim: Child) -> NoReturn:
         """Tell a process that was done too early from one that has failed.
@@ -170,8 +170,10 @@ class Play:
             AstrayError: It has not.
         """
         if victim.status == 0:
-            raise UnreachedError(f"the {victim.name} was done; see {self.stage.folder}")
-        raise AstrayError(f"the {victim.name} ended by {victim.status}")
+            raise UnreachedError(
+                f"the {victim.name} exited before the failpoint; see {self.stage.folder}"
+            )
+        raise AstrayError(f"the {victim.name} exited with status {victim.status}")
 
     def judge(self, victim: Child) -> Verdict:
         return judge(self.stage, self.stage.journal, killed=[victim.pid])

@@ -1,4 +1,4 @@
-"""One kill: wait for the process to die, start it again, measure how its rows come back."""
+"""One kill scenario: wait for the process to die, restart it and measure recovery."""
 
 import signal
 import time

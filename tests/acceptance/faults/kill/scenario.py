@@ -1,4 +1,4 @@
-"""What goes on while a process is killed, so that it comes to the failpoint."""
+"""Workloads that drive a process to its failpoint."""
 
 from collections.abc import Sequence
 

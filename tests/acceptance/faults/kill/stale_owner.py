@@ -1,4 +1,4 @@
-"""One stale owner: a process that stands still past its lease, and wakes up too late."""
+"""One stale owner scenario: suspend a process and resume it after its lease expires."""
 
 import signal
 
@@ -62,17 +62,17 @@ def _pause(task: Task, play: Play) -> StaleRun:
         play.raise_for_end_of(victim)
     if not play.rows.may_be_written():
         # Another of its threads has a transaction open: nobody takes over what nobody can write.
-        raise UnreachedError("it stands still while it keeps rows locked")
+        raise UnreachedError("the process was suspended while holding row locks")
     owned = [row.message_id for row in play.rows.unsent() if row.is_owned]
     if task.failpoint.role == RELAY:
         play.start_relay()
         if play.writer.wait(PATIENCE_SECONDS):
-            raise AstrayError(f"the writer ended by {play.writer.status}")
+            raise AstrayError(f"the writer exited with status {play.writer.status}")
     wait_for(play.rows.all_are_sent, PATIENCE_SECONDS, "everything to be taken over and sent")
     before = play.rows.states(owned)
     victim.send(signal.SIGCONT)
     if task.failpoint.role == RELAY and victim.end(PATIENCE_SECONDS):
-        raise AstrayError(f"the stale relay ended by {victim.status}")
+        raise AstrayError(f"the stale relay exited with status {victim.status}")
     play.run_to_the_end()
     after = play.rows.states(owned)
     notes = play.stage.diary.read()

@@ -1,4 +1,4 @@
-"""Outages: a broker that is away, silent or flapping, and messages that no broker takes."""
+"""Outages: an offline, unresponsive or flapping broker, and poison messages."""
 
 from tests.acceptance.faults.outage.part import run
 

@@ -1,4 +1,4 @@
-"""A broker that is away, or silent, for hours; rows are committed all the while."""
+"""The broker is offline or unresponsive for hours while commits continue."""
 
 import datetime as dt
 from collections.abc import Callable
@@ -48,7 +48,7 @@ class _Absence:
             self._look_at_the_ramp(journey)
             journey.relay.stop()
         elif journey.elapsed > self.seconds + _PATIENCE_SECONDS:
-            self.figures.complain("rows are still unsent an hour after the broker is back")
+            self.figures.complain("rows are still unsent an hour after the broker recovered")
             journey.relay.stop()
 
     def _look_back(self, journey: Journey) -> None:
@@ -73,11 +73,11 @@ class _Absence:
         # A round for each probe, and one for each time that a commit or a probe wakes the relay.
         figures.expect_at_most("rounds", 3 * probes + ROWS)
         if len(sends) < self.seconds / 60.0:
-            figures.complain(f"only {len(sends)} sends: the broker was hardly probed")
+            figures.complain(f"only {len(sends)} sends: too few broker probes")
         if age < 0.99 * self.seconds:
-            figures.complain(f"the oldest row was {age:.0f} s old: time did not pass")
+            figures.complain(f"the oldest row was {age:.0f} s old: virtual time did not advance")
         if any(not send.error for send in sends):
-            figures.complain("a send was confirmed while the broker was away")
+            figures.complain("a send was confirmed while the broker was unavailable")
 
     def _look_at_the_ramp(self, journey: Journey) -> None:
         asked = journey.store.asked[self._returned :]
@@ -90,7 +90,7 @@ class _Absence:
             expected.append(size)
         # A batch that was not all sent repeats its size.
         if asked != sorted(asked) or list(dict.fromkeys(asked)) != expected:
-            self.figures.complain(f"no ramp after the outage: batches of {asked[:12]}")
+            self.figures.complain(f"no ramp-up after the outage: batches of {asked[:12]}")
 
 
 def absence(database: str, *, folder: Path, seconds: float, silent: bool) -> Figures:

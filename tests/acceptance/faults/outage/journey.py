@@ -1,7 +1,7 @@
-"""A process in virtual time, for which hours take seconds: relay, eager publisher and writer.
+"""Run the relay, eager publisher and writer in virtual time, so that hours take seconds.
 
-The relay's own loop runs; where it would sleep, time passes: for the rows of the database, for
-relay, eager publisher and broker health, by the same step.
+The real relay loop runs. Instead of sleeping, it advances time equally for the database rows, the
+relay, the eager publisher and broker health.
 """
 
 import datetime as dt
@@ -112,7 +112,7 @@ class TravellingRelay(OutboxRelay):
     def _sleep(self, pause: dt.timedelta, *, may_be_woken: bool) -> None:
         self.rounds += 1
         if self.rounds > _MOST_ROUNDS:
-            raise KeyboardInterrupt(f"the relay spins: {self.rounds} rounds")
+            raise KeyboardInterrupt(f"the relay is busy-looping: {self.rounds} rounds")
         left = pause.total_seconds()
         while left > 0.0 and not self._stopping and not self._is_woken(may_be_woken):
             step = min(left, self.longest_step)

@@ -1,4 +1,4 @@
-"""The outage part of the run: every scenario in a process of its own, three at a time."""
+"""Run the outage scenarios in separate processes, three at a time."""
 
 import contextlib
 import json
@@ -77,7 +77,7 @@ class _Task:
 
     def figures(self) -> Mapping[str, Any]:
         if not self._result.exists():
-            return {"problems": [f"{self.name}: it did not end well, see {self._log}"]}
+            return {"problems": [f"{self.name}: the process failed, see {self._log}"]}
         figures: dict[str, Any] = json.loads(self._result.read_text())
         return figures
 

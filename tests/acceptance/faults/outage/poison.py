@@ -1,4 +1,4 @@
-"""Messages that no broker takes, beside healthy ones: while all is well, and while it flaps."""
+"""Poison messages mixed with valid ones, on a healthy broker and on a flapping one."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -58,7 +58,7 @@ class _Poisoned:
             journey.commit(f"account-{self._number % _ACCOUNTS}", "", "")
             self._number += 1
             if journey.elapsed > self.patience_seconds:
-                self.figures.complain(f"a poison is not dead after hours: {statuses}")
+                self.figures.complain(f"a poison message was not dead-lettered in time: {statuses}")
                 journey.relay.stop()
         elif not self._is_settled:
             self._is_settled = True

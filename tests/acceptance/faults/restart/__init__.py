@@ -1,4 +1,4 @@
-"""Restarts: servers that are killed, stopped and started under writers and relay."""
+"""Kill, stop and restart servers while the writers and the relay are running."""
 
 from tests.acceptance.faults.restart.part import run
 

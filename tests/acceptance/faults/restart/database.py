@@ -1,4 +1,4 @@
-"""A database that is killed and started under writers and relay."""
+"""Kill and restart a database while the writers and the relay are running."""
 
 import datetime as dt
 import time
@@ -122,7 +122,7 @@ class _Story:
         wait_for(
             lambda: len(copies(self.stage.journal)) >= reached,
             _PATIENCE_SECONDS,
-            f"the writers and the relay to get on ({reached} copies)",
+            f"the writers and the relay to make progress ({reached} copies)",
         )
 
     def nothing_is_unsent(self) -> bool:
@@ -154,7 +154,7 @@ class _Story:
         wait_for(
             lambda: not waiting & {row.message_id for row in self._rows.unsent()},
             _PATIENCE_SECONDS,
-            "what was unsent when the database came back",
+            "the rows that were unsent when the database restarted",
         )
         self._went_on.append(copies(self.stage.journal)[before].at - back_at)
 

@@ -1,4 +1,4 @@
-"""Servers that may be stopped: those that were started from this checkout, and no others."""
+"""Ensure that only servers started from this checkout are stopped."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -42,12 +42,12 @@ class OwnService:
                 raise ServiceError(
                     f"tests use {name} at {used.hostname}:{used.port}, which is not the one that "
                     f"this checkout starts at {own.hostname}:{own.port}: this part kills the "
-                    "server, so it needs one of its own"
+                    "server, so it needs a dedicated one"
                 )
         if self.server.state is not ServiceState.UP:
             raise ServiceError(
-                f"{name} does not run, or was not started from this checkout: this part kills "
-                "the server, so it needs one of its own; start it with: make services"
+                f"{name} is not running or was not started from this checkout: this part kills "
+                "the server, so it needs a dedicated one; start it with: make services"
             )
 
     @classmethod

@@ -1,4 +1,4 @@
-"""A RocketMQ broker that is killed and started under load."""
+"""Kill and restart a RocketMQ broker under load."""
 
 from tests.acceptance.e2e.run import run_part
 from tests.acceptance.faults.figures import Figures

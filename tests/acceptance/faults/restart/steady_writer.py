@@ -1,4 +1,4 @@
-"""An application that goes on while its database comes and goes."""
+"""An application that keeps writing across database restarts."""
 
 import datetime as dt
 import itertools
