@@ -1,1 +1,1 @@
-"""What the outbox costs, beside the best that is written by hand: see README.md."""
+"""Benchmarks of the outbox against handwritten baselines. See README.md."""

@@ -1,4 +1,4 @@
-"""Runs the parts and writes build/bench.json: python -m tests.benchmarks [PART …]."""
+"""Run the benchmarks and write build/bench.json: python -m tests.benchmarks [PART …]."""
 
 import argparse
 import json
@@ -36,13 +36,15 @@ _BROKERS = {"rocketmq": ("rocketmq",)}
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks")
-    parser.add_argument("--quick", action="store_true", help="smaller, under five minutes")
-    parser.add_argument("--strict", action="store_true", help="fail where a mark is missed")
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(_PARTS)}; or all")
+    parser.add_argument("--quick", action="store_true", help="use less data (about five minutes)")
+    parser.add_argument("--strict", action="store_true", help="fail if a threshold is missed")
+    parser.add_argument(
+        "parts", nargs="*", metavar="PART", help=f"{', '.join(_PARTS)} (default: all)"
+    )
     arguments = parser.parse_args()
     unknown = set(arguments.parts) - _PARTS.keys()
     if unknown:
-        parser.error(f"no part is called {', '.join(sorted(unknown))}")
+        parser.error(f"unknown part: {', '.join(sorted(unknown))}")
     logging.basicConfig(level=logging.WARNING)
     _REPORT.unlink(missing_ok=True)  # a run that breaks off leaves no figures of an older one
     console = Console(width=None if sys.stdout.isatty() else _WIDTH)

@@ -1,4 +1,4 @@
-"""A backlog as a contender: put into a table that holds other things, worked off, and timed."""
+"""Insert a backlog into an existing table and measure how fast it drains."""
 
 import secrets
 from collections.abc import Callable

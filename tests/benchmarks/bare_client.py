@@ -1,4 +1,4 @@
-"""What the loops by hand have in common: a client that sends waves of its own best width."""
+"""The client interface of the baselines. Each client chooses its pipelined batch size."""
 
 from abc import abstractmethod
 from collections.abc import Sequence
@@ -43,7 +43,7 @@ def bare_client(broker: str, topic: str) -> tuple[AbstractContextManager[IBareCl
         )
 
         return HandwrittenRocketMqGrpc.on(topic), 64
-    raise BenchError(f"no broker is called {broker}")
+    raise BenchError(f"unknown broker: {broker}")
 
 
 def send_in_order(client: IBareClient, messages: Sequence[Sendable], *, width: int) -> list[str]:

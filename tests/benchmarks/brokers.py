@@ -1,9 +1,9 @@
-"""Sending to real brokers: the relay beside a loop over the bare client, and a relay by hand.
+"""Relay throughput to real brokers, compared with the bare client and a handwritten relay.
 
-    broker_vs_bare          the relay ÷ a loop that has the events in memory and keeps their order
-    broker_vs_handwritten   the relay ÷ a loop that claims, sends by the bare client and marks
+    broker_vs_bare          the relay ÷ a loop that sends events from memory, in order
+    broker_vs_handwritten   the relay ÷ a loop that claims rows, sends them and marks them sent
 
-Where the client needs an environment of its own, a process of that environment measures.
+A client that needs a separate virtual environment is measured in a subprocess.
 """
 
 import datetime as dt

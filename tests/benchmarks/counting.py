@@ -1,4 +1,4 @@
-"""A publisher that goes on to a broker, and says when the last message is confirmed."""
+"""A publisher wrapper that signals when the broker has confirmed the last message."""
 
 import datetime as dt
 import itertools

@@ -1,4 +1,4 @@
-"""The databases of a run: engines as an application has them, and tables of its own."""
+"""Database engines with application settings, and dedicated benchmark tables."""
 
 import secrets
 import tempfile
@@ -80,7 +80,7 @@ class BenchDatabase:
             BenchError: More rows are left, or fewer.
         """
         if (left := self.unsent()) != but:
-            raise BenchError(f"{left} rows are not SENT in {self.outbox.name}, instead of {but}")
+            raise BenchError(f"{left} rows are not SENT in {self.outbox.name}, expected {but}")
 
 
 @contextmanager

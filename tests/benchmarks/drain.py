@@ -1,4 +1,4 @@
-"""Draining a backlog: the relay beside loops written by hand, and beside itself on hot keys."""
+"""Relay throughput compared with handwritten loops, and on hot versus unique aggregates."""
 
 import time
 from collections.abc import Callable

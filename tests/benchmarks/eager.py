@@ -1,10 +1,9 @@
-"""The eager path: how soon after the COMMIT an event is published, and what it writes.
+"""Handoff latency and database writes of the eager path.
 
-Handing over is timed from when the driver's COMMIT has returned to the first line of
-``publish_stored``; beside it, from ``submit`` to the first line on a bare bounded pool of as many
-threads, after the same transaction. Then the committing thread sleeps for a millisecond: until
-it does, it holds the interpreter, and no other thread runs. Both hand over inside the unit of work,
-right after its commit; the session is closed after that sleep.
+Latency runs from the return of the driver's COMMIT to the start of ``publish_stored``. The baseline
+runs from ``submit`` to task start in a plain bounded pool of the same size, after the same
+transaction. Both hand off inside the unit of work, directly after the commit. The committing thread
+then sleeps for 1 ms to release the GIL before it closes the session.
 """
 
 import datetime as dt

@@ -1,4 +1,4 @@
-"""Rows put into an outbox by the database itself, as the product would have stored them."""
+"""Generate outbox rows in SQL, in the format that the library writes."""
 
 import attrs
 

@@ -1,4 +1,4 @@
-"""What the parts have found out: figures by dotted key, their spread, and rates for scale."""
+"""Benchmark results: figures by dotted key, their spread, and absolute rates."""
 
 from typing import Any
 

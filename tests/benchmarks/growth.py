@@ -1,6 +1,6 @@
-"""What a table that has grown costs: a history, parked rows, a long backlog, old snapshots.
+"""The cost of table growth: sent rows, parked rows, a long backlog and old snapshots.
 
-Each contender is the relay on the same small backlog, beside what has grown and without it.
+The relay drains the same small backlog with and without each condition.
 """
 
 import datetime as dt
@@ -114,7 +114,7 @@ def _park_at_once(database: BenchDatabase, rows: int) -> float:
         logging.disable(logging.NOTSET)
     seconds = time.perf_counter() - started
     if done.dead != _STUCK or relay.run_once().claimed:
-        raise BenchError(f"not everything is parked behind {_STUCK} dead letters: {done}")
+        raise BenchError(f"not all rows are parked behind {_STUCK} dead letters: {done}")
     return seconds
 
 

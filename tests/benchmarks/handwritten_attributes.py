@@ -1,4 +1,4 @@
-"""What a consumer needs to know beside the body, which the adapters send as well."""
+"""Message attributes for the baselines, matching those that the adapters send."""
 
 from collections.abc import Iterator
 

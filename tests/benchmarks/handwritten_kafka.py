@@ -1,4 +1,4 @@
-"""Sending by hand with librdkafka: an idempotent producer, a wave of messages, and its reports."""
+"""Kafka baseline: pipelined batches through an idempotent librdkafka producer."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

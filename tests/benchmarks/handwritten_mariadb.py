@@ -1,7 +1,7 @@
-"""Draining by hand in MariaDB, over the driver that the product has: PyMySQL.
+"""MariaDB baseline, using the same driver as the library (PyMySQL).
 
-Locks and reads in one statement, at READ COMMITTED; claims by a list of ids; marks, fenced by
-the token, in one statement with all receipts.
+One statement locks and reads rows at READ COMMITTED, one claims them by id, and one marks them sent
+with their receipts, fenced by the claim token.
 """
 
 import secrets

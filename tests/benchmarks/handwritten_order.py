@@ -1,4 +1,4 @@
-"""The order that people keep by hand: no event before those of its aggregate are confirmed."""
+"""Ordering for the baselines: send an event only after its predecessors are confirmed."""
 
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence

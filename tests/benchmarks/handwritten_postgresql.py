@@ -1,7 +1,7 @@
-"""Draining by hand in PostgreSQL: what a very good engineer writes who needs nothing else.
+"""PostgreSQL baseline, using psycopg 3, prepared statements and binary arrays.
 
-psycopg 3, prepared statements, arrays in binary, one statement to claim 200 rows, and one,
-fenced by the token, to mark them with their receipts. Each commits by itself.
+One statement claims 200 rows, and one marks them sent with their receipts, fenced by the claim
+token. Each statement commits separately.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Sending by hand with py-amqp: persistent, mandatory, a wave of messages, and its confirms."""
+"""RabbitMQ baseline: pipelined batches of persistent, mandatory messages with py-amqp confirms."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -81,5 +81,5 @@ class HandwrittenRabbitMq:
         while len(self.confirmed) < first + len(wave) - 1:
             self.connection.drain_events(timeout=_PATIENCE_SECONDS)
         if self.returned:
-            raise BenchError(f"{len(self.returned)} came back: {self.returned[0]}")
+            raise BenchError(f"{len(self.returned)} messages were returned: {self.returned[0]}")
         return [f"{self.exchange}@{tag}" for tag in range(first, first + len(wave))]

@@ -1,4 +1,4 @@
-"""Sending by hand with redis-py: a wave of messages is one pipeline of XADD."""
+"""Redis baseline: one redis-py pipeline of XADD commands per batch."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

@@ -1,8 +1,8 @@
-"""Sending by hand with the native client, as somebody does who knows what it is like.
+"""RocketMQ baseline, using the native client.
 
-One attempt a send, by ``SendMessageOrderly``: everything else repeats sends by itself, and out
-of order. Threads take whole aggregates, whose events are sent one after the other; what is not
-confirmed is sent again.
+It calls ``SendMessageOrderly`` with one attempt, because the other send functions retry internally
+and can reorder messages. Each thread sends an aggregate's events sequentially and resends
+unconfirmed ones.
 """
 
 import ctypes
@@ -64,7 +64,7 @@ class HandwrittenRocketMq:
         native.SetProducerSendMsgTimeout(handle, _TIMEOUT_MS)
         native.SetProducerMaxMessageSize(handle, _LARGEST_MESSAGE_BYTES)
         if native.StartProducer(handle) != _OK:
-            raise BenchError("the bare producer does not start")
+            raise BenchError("the bare producer failed to start")
         with ThreadPoolExecutor(threads) as pool:  # no shutdown of the producer: that may abort
             yield cls(
                 library=loaded,
@@ -84,7 +84,7 @@ class HandwrittenRocketMq:
         work = [self.threads.submit(self._send_lanes, waiting) for _ in range(self.side_by_side)]
         receipts = [receipt for done in work for receipt in done.result()]
         if len(receipts) != len(messages):
-            raise BenchError(f"{len(receipts)} of {len(messages)} are sent")
+            raise BenchError(f"only {len(receipts)} of {len(messages)} messages were sent")
         return time.perf_counter() - started
 
     def _send_lanes(self, waiting: deque[list[OutboxMessage]]) -> list[str]:
@@ -102,7 +102,7 @@ class HandwrittenRocketMq:
             if self._attempt(message, result) == _OK and result.send_status == _OK:
                 return f"{result.message_id.decode()} {result.queue_offset}"
             time.sleep(_PAUSE_SECONDS)
-        raise BenchError("the broker does not confirm")
+        raise BenchError("the broker did not confirm the message")
 
     def _attempt(self, message: OutboxMessage, result: Any) -> int:  # noqa: ANN401  # of ctypes
         native = self.library.functions

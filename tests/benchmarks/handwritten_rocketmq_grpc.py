@@ -1,4 +1,4 @@
-"""Sending by hand with the gRPC client: a wave of messages of a FIFO topic, and its futures."""
+"""RocketMQ gRPC baseline: pipelined batches of asynchronous sends to a FIFO topic."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

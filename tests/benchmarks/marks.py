@@ -1,4 +1,4 @@
-"""What the figures must come to, and what they aim at."""
+"""The required threshold and the goal for each figure."""
 
 from collections.abc import Mapping
 
@@ -59,7 +59,7 @@ MARKS: Mapping[str, Mark] = {
 def missed(figures: Mapping[str, float]) -> list[str]:
     """Say which of the figures miss their marks."""
     return [
-        f"{key} is {figures[key]:g}, and must be {mark}"
+        f"{key} is {figures[key]:g}, expected {mark}"
         for key, mark in MARKS.items()
         if key in figures and not mark.is_met_by(figures[key])
     ]

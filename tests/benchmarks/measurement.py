@@ -1,11 +1,10 @@
-"""Contenders measured in turn, in one run: on a shared machine only their ratios mean anything.
+"""Measure variants in rotating order. Only their ratios are meaningful on a shared machine.
 
     round 1   a b c
-    round 2   b c a        each starts a round as often as the others
+    round 2   b c a        each variant goes first equally often
     round 3   c a b
 
-A ratio is the median over the rounds of the ratio within each round: what slows the machine
-down for a while slows both sides of it.
+A ratio is the median of the per-round ratios, so a temporary slowdown affects both sides.
 """
 
 import gc

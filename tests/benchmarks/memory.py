@@ -1,4 +1,4 @@
-"""A million rows drained in constant memory, by a process that does nothing else."""
+"""Memory use of a dedicated process that drains a million rows."""
 
 import itertools
 import multiprocessing

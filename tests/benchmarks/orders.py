@@ -1,4 +1,4 @@
-"""The business that the benchmarks do: orders that are changed, with or without an event."""
+"""The benchmark domain: orders that change with or without raising an event."""
 
 import sqlalchemy as sa
 from sqlalchemy.orm import registry

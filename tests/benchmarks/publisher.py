@@ -1,4 +1,4 @@
-"""Publishing that costs nothing, so that what is measured is everything else."""
+"""A no-op publisher that excludes broker cost from measurements."""
 
 import datetime as dt
 from collections.abc import Callable

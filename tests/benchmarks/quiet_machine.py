@@ -1,6 +1,6 @@
-"""Nothing runs beside what is measured: of this checkout's servers, those alone that it needs.
+"""Stop the servers of this checkout that a benchmark does not need.
 
-A broker that nobody talks to takes up to a third of a core all the same.
+Even an idle broker uses up to a third of a core.
 """
 
 from collections.abc import Iterator

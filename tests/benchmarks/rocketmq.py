@@ -1,7 +1,7 @@
-"""Sending to a real broker: the relay beside a loop over the bare client.
+"""Relay throughput to RocketMQ, compared with the bare client.
 
-Both send the same events to one topic, from as many threads, each aggregate's in order. The loop
-has them in memory, and keeps what the broker answers there.
+Both send the same events to one topic with the same thread count, in order per aggregate. The
+baseline keeps its events and receipts in memory.
 """
 
 import datetime as dt

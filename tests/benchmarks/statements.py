@@ -1,8 +1,8 @@
-"""How many statements one round of the relay takes: a count that does not drift.
+"""Count the statements in one relay round.
 
-``statements_per_round`` counts what SQLAlchemy executes in one round of 200 rows, apart from what
-opens and ends a transaction. On MariaDB, what the driver sends to the server is counted, too:
-transactions, their isolation level and the pool's rollbacks are round trips there.
+``statements_per_round`` counts SQLAlchemy executions for 200 rows, excluding transaction control.
+On MariaDB, driver requests are also counted, because transaction control, isolation level changes
+and pool rollbacks each cost a round trip.
 """
 
 import logging
@@ -89,7 +89,7 @@ def without_opening(statements: Iterable[str]) -> list[str]:
 def _check(done: RelayRound, *, sent: int, failed: int, dead: int) -> None:
     if (done.sent, done.failed, done.dead) != (sent, failed, dead):
         raise BenchError(
-            f"the round was to send {sent}, with {failed} failed and {dead} dead: {done}"
+            f"expected {sent} sent, {failed} failed and {dead} dead-lettered, got {done}"
         )
 
 

@@ -1,8 +1,7 @@
-"""Storing an event: a unit of work that raises one beside the same transaction without it.
+"""The cost of storing an event, compared with the same transaction without one.
 
-Each contender works off blocks of transactions, each on an order of its own, from opening the
-session to having closed it. Nothing else is timed, nor is the first of a block; what an eager
-publisher has left to do is waited for between the blocks.
+Each variant runs blocks of transactions, each on a different order and timed from session open to
+close. The first transaction of a block is excluded. The eager publisher catches up between blocks.
 """
 
 import datetime as dt

@@ -1,4 +1,4 @@
-"""The figures of one part as a table for people."""
+"""Print the results of one part as a table."""
 
 from rich.console import Console
 from rich.table import Table
@@ -11,7 +11,7 @@ def show(part: str, findings: Findings, seconds: float, console: Console) -> Non
     """Print what a part has found out."""
     table = Table(title=f"{part} ({seconds:.0f} s)", title_justify="left")
     table.add_column("figure", no_wrap=True)
-    for title in ("value", "rounds", "must be (aim)"):
+    for title in ("value", "rounds", "threshold (goal)"):
         table.add_column(title, justify="right")
     table.add_column("")
     for key, value in findings.figures.items():

@@ -1,4 +1,4 @@
-"""The benchmarks' own arithmetic, without a clock."""
+"""Unit tests for the benchmark calculations."""
 
 from collections.abc import Iterator
 
