@@ -1,11 +1,11 @@
-"""Events over RocketMQ."""
+"""The event manager for RocketMQ's remoting protocol, using the native client."""
 
 from pragmatic_ddd import _moved_modules
-from pragmatic_ddd_rocketmq.client import leave_process
 from pragmatic_ddd_rocketmq.config import RocketMqConfig
 from pragmatic_ddd_rocketmq.errors import NativeLibraryError, RocketMqStartError
 from pragmatic_ddd_rocketmq.event_manager import RocketMqEventManager
 from pragmatic_ddd_rocketmq.messages import checked_topic
+from pragmatic_ddd_rocketmq.process import leave_process
 
 __all__ = [
     "NativeLibraryError",
@@ -16,5 +16,4 @@ __all__ = [
     "leave_process",
 ]
 
-
-_moved_modules.register(__name__, {"outgoing_message": "messages", "process_end": "client"})
+_moved_modules.register(__name__, {"outgoing_message": "messages", "process_end": "process"})

@@ -12,14 +12,14 @@ from pragmatic_ddd.application.arguments import check_type, of_type, redacted_ad
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq.dead_letters import SUFFIX
-from pragmatic_ddd_rocketmq.messages import HIGHEST_DELAY_LEVEL, LONGEST_TOPIC
+from pragmatic_ddd_rocketmq.messages import MAX_DELAY_LEVEL, MAX_TOPIC_LENGTH
 from pragmatic_ddd_rocketmq.remoting import Credentials
 from pragmatic_ddd_rocketmq.topology import NameServers
 
-_NOTHING = dt.timedelta()
+_ZERO = dt.timedelta()
 _MILLISECOND = dt.timedelta(milliseconds=1)
-_LONGEST = dt.timedelta(minutes=10)
-_LONGEST_GROUP = LONGEST_TOPIC - len(SUFFIX)
+_MAX_DURATION = dt.timedelta(minutes=10)
+_MAX_GROUP_LENGTH = MAX_TOPIC_LENGTH - len(SUFFIX)
 _GROUP = re.compile(r"[a-zA-Z0-9_-]+")
 _DEFAULT_GROUPS = frozenset({"DEFAULT_PRODUCER", "DEFAULT_CONSUMER"})
 
@@ -28,10 +28,10 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
     if value is None:
         return
     check_type(attribute.name, value, str)
-    if len(value) > _LONGEST_GROUP or not _GROUP.fullmatch(value) or value in _DEFAULT_GROUPS:
+    if len(value) > _MAX_GROUP_LENGTH or not _GROUP.fullmatch(value) or value in _DEFAULT_GROUPS:
         raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: 1 to {_LONGEST_GROUP} letters, digits, '_' or "
-            f"'-', and not one of {', '.join(sorted(_DEFAULT_GROUPS))}"
+            f"{attribute.name} = {safe_repr(value)}: must be 1 to {_MAX_GROUP_LENGTH} letters, "
+            f"digits, '_' or '-', and not one of {', '.join(sorted(_DEFAULT_GROUPS))}"
         )
 
 
@@ -51,42 +51,39 @@ def _text_unshown(_: object, attribute: "attrs.Attribute[Any]", value: object) -
 def _zero(_: object, attribute: "attrs.Attribute[int]", value: int) -> None:
     if value != 0:
         raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: must be 0: the outbox repeats sends, in order "
-            f"and with pauses; the client would repeat them at once, on another broker and out "
-            f"of order"
+            f"{attribute.name} = {safe_repr(value)}: must be 0: the outbox retries in order, but "
+            f"the client would retry on another broker and could reorder events"
         )
 
 
 @attrs.frozen(kw_only=True)
 class RocketMqConfig:
-    """How to reach RocketMQ. Keys are ``rocketmq.name-server`` and so on.
+    """The settings of ``RocketMqEventManager``. Their keys are ``rocketmq.name-server`` and so on.
 
     Attributes:
-        name_server: ``host:port`` of the name server, or several, separated by semicolons. Names
-            are resolved once, at the start: restart the process when addresses change.
-        producer_group: The producers that belong together.
-        consumer_group: The processes that share events among them; one for each service. Needed
-            where there are subscribers. Dead letters go to the topic ``<group>-dead-letter``.
-        send_msg_timeout: Longest wait for one confirmation.
-        retry_times_when_send_failed: 0 and nothing else: retries are the outbox's.
-        max_reconsume_times: How often an event is tried again after its first failure, before
-            it becomes a dead letter.
-        reconsume_backoff_base: Wait before the first of these; doubles with each further one.
-            The client looks every second (after 16 tries every 5 s), not more often.
-        reconsume_backoff_cap: Longest wait between two of them. Until an event is settled it
-            blocks its queue: that is what keeps the order.
-        consumer_threads: How many events are handled at once, each of another queue.
-        sends_side_by_side: How many events are worth sending at once. On two cores a relay sends
-            3,200 events a second with 8, and 3,500 with 16.
-        default_delay_level: The broker's delay level for subscribers with ``DELAYED`` delivery;
-            0 for none: they are called like all others.
-        shutdown_timeout: How long to wait for handlers at work.
-        check_at_start: Whether the start fails unless a name server answers with a broker.
-        library: File of librocketmq; else the one that the environment variable
-            ``PRAGMATIC_DDD_ROCKETMQ_LIBRARY`` names, else what the system's loader finds.
-        log_folder: Where librocketmq writes its log files; its own choice, where ``None``.
-        access_key: Name of the account, where the brokers ask for one.
-        secret_key: Its secret.
+        name_server: The ``host:port`` of each name server, separated by semicolons. Names are
+            resolved once, so restart the process if their addresses change.
+        producer_group: The RocketMQ producer group.
+        consumer_group: The name shared by a service's processes. Required if there are
+            subscribers. Dead letters go to the topic ``<group>-dead-letter``.
+        send_msg_timeout: The time allowed for one confirmation.
+        retry_times_when_send_failed: Must be 0, because the outbox does the retrying.
+        max_reconsume_times: The number of retries after the first failure, before an event is
+            dead-lettered.
+        reconsume_backoff_base: The backoff before the first retry. It doubles after each failure.
+            The client redelivers once per second, and every 5 s after 16 deliveries.
+        reconsume_backoff_cap: The maximum backoff. To preserve order, the whole queue waits.
+        consumer_threads: The number of queues whose events are handled concurrently.
+        sends_side_by_side: The number of concurrent publish calls.
+        default_delay_level: The broker's delay level for subscribers with ``DELAYED`` delivery.
+            Zero calls them immediately.
+        shutdown_timeout: How long ``shutdown`` waits for running handlers.
+        check_at_start: Whether ``start`` fails unless a name server lists a broker.
+        library: The path of librocketmq. The default is the environment variable
+            ``PRAGMATIC_DDD_ROCKETMQ_LIBRARY``, and then the system's search path.
+        log_folder: The folder for librocketmq's log files. ``None`` uses the library's default.
+        access_key: The access key, if the brokers require authentication.
+        secret_key: The secret key.
     """
 
     name_server: str = attrs.field(validator=_name_servers)
@@ -94,7 +91,11 @@ class RocketMqConfig:
     consumer_group: str | None = attrs.field(default=None, validator=_group)
     send_msg_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=3),
-        validator=[of_type(dt.timedelta), validators.ge(_MILLISECOND), validators.le(_LONGEST)],
+        validator=[
+            of_type(dt.timedelta),
+            validators.ge(_MILLISECOND),
+            validators.le(_MAX_DURATION),
+        ],
     )
     retry_times_when_send_failed: int = attrs.field(default=0, validator=[of_type(int), _zero])
     max_reconsume_times: int = attrs.field(
@@ -102,11 +103,11 @@ class RocketMqConfig:
     )
     reconsume_backoff_base: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=1),
-        validator=[of_type(dt.timedelta), validators.gt(_NOTHING), validators.le(_LONGEST)],
+        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
     )
     reconsume_backoff_cap: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=30),
-        validator=[of_type(dt.timedelta), validators.gt(_NOTHING), validators.le(_LONGEST)],
+        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
     )
     consumer_threads: int = attrs.field(
         default=8, validator=[of_type(int), validators.ge(1), validators.le(256)]
@@ -115,11 +116,11 @@ class RocketMqConfig:
         default=16, validator=[of_type(int), validators.ge(1), validators.le(64)]
     )
     default_delay_level: int = attrs.field(
-        default=0, validator=[of_type(int), validators.ge(0), validators.le(HIGHEST_DELAY_LEVEL)]
+        default=0, validator=[of_type(int), validators.ge(0), validators.le(MAX_DELAY_LEVEL)]
     )
     shutdown_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=10),
-        validator=[of_type(dt.timedelta), validators.ge(_NOTHING), validators.le(_LONGEST)],
+        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(_MAX_DURATION)],
     )
     check_at_start: bool = False
     library: str | None = None
@@ -129,14 +130,14 @@ class RocketMqConfig:
 
     def __attrs_post_init__(self) -> None:
         if (self.access_key is None) is not (self.secret_key is None):
-            raise ValueError("access_key and secret_key: both, or neither")
+            raise ValueError("access_key and secret_key must be set together")
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:
         """Read the keys ``rocketmq.*``.
 
         Raises:
-            ConfigurationError: A setting is wrong; names key, value and rule.
+            ConfigurationError: A setting is missing or invalid.
         """
         return bind(cls, source, prefix="rocketmq")
 

@@ -1,27 +1,11 @@
-"""A consumer of the native client: orderly, with one callback for all its topics.
+"""An orderly push consumer on the native client, with one callback for all topics.
 
-    NEW ──start──▶ RUNNING ──close──▶ CLOSING ──┬──▶ CLOSED    from librocketmq 2.2.0 on
-     ▲               │                          └──▶ STOPPED   stays until the process ends
-     └──── failed ───┘
+The library's concurrent consumer would reorder an aggregate's events, and retry a whole batch for
+one failure. With the orderly one, a failed message is redelivered and blocks its queue until it is
+handled or dead-lettered.
 
-Orderly, because the concurrent consumer of the library mixes up the events of an aggregate, and
-drags a whole batch along with one message that failed. Before 2.2.0 a consumer cannot be shut
-down (SIGSEGV): it stops taking messages, and the process must end soon, because until then no
-other member of the group is given its queues.
-
-What becomes of a received message: handled, tried again, or a dead letter.
-
-    handler ──succeeded──▶ settled
-       │ failed
-       ├──▶ not yet: it comes again, and is tried after its pause
-       └──▶ given up ──a dead letter, confirmed──▶ settled
-
-Nobody but the broker brings a message again: until it is settled it blocks its queue.
-
-Checks that the brokers accept a consumer's account.
-
-The native consumer starts with a wrong secret or without permission, receives nothing, and reports
-it only in its own log file. Reading the group's offset needs the same access as consuming.
+Before librocketmq 2.2.0, shutting a consumer down crashes the process. It is then only ``STOPPED``:
+it handles no more messages, but keeps its queues until the process exits.
 """
 
 import datetime as dt
@@ -44,20 +28,36 @@ from pragmatic_ddd.application.events import (
     report_dead_letter,
     report_failed_try,
 )
-from pragmatic_ddd_rocketmq.client import (
-    HelperThread,
-    MessageCallback,
-    NativeLibrary,
-    keep_until_end,
-    let_go,
-    refuse_after_fork,
-)
+from pragmatic_ddd_rocketmq.client import MessageCallback, NativeLibrary
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq.messages import ReceivedMessage, copied, message_id_of
+from pragmatic_ddd_rocketmq.process import (
+    HelperThread,
+    register_client,
+    reject_after_fork,
+    unregister_client,
+)
 from pragmatic_ddd_rocketmq.remoting import Credentials, request
 from pragmatic_ddd_rocketmq.topology import NameServers, NoRouteError, fetch_route
 
 _logger = logging.getLogger(__name__)
+
+_OK = 0
+_CONSUME_SUCCESS = 0
+_RECONSUME_LATER = 1
+_LOG_LEVEL_WARN = 3
+_ALL_TAGS = b"*"  # a group's filters must match, even during a rolling deploy
+_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=10)
+_EXIT_TIMEOUT = dt.timedelta(seconds=10)
+_POLL_SECONDS = 0.005
+_instances = itertools.count(1)
+_callbacks: list[Any] = []  # kept alive, because native threads may call them at any time
+_stopped_groups: set[str] = set()  # groups whose stopped consumer still holds queues
+
+_QUERY_CONSUMER_OFFSET = 14
+_NO_PERMISSION = 16
+_TIMEOUT_SECONDS = 3.0
+_INTERVAL_SECONDS = 30.0
 
 
 @attrs.frozen(kw_only=True)
@@ -115,19 +115,6 @@ class Settlement:
         return True
 
 
-_OK = 0
-_CONSUME_SUCCESS = 0
-_RECONSUME_LATER = 1
-_LOG_LEVEL_WARN = 3
-_ALL_TAGS = b"*"  # members of a group must subscribe alike, also while a deploy is rolling
-_SHUTDOWN_BOUND = dt.timedelta(seconds=10)
-_END_BOUND = dt.timedelta(seconds=10)
-_GLANCE_SECONDS = 0.005
-_instances = itertools.count(1)
-_callbacks: list[Any] = []  # what native threads may call, for as long as the process lives
-_stopped_groups: set[str] = set()  # groups of which a consumer in this process holds queues
-
-
 class _State(enum.Enum):
     NEW = "not started"
     STARTING = "being started"
@@ -143,20 +130,17 @@ def _never(_: BaseException) -> bool:
 
 @attrs.define(eq=False, kw_only=True)
 class NativeConsumer:
-    """Calls a handler for each message, in the order of each queue, on native threads.
+    """Handles messages on native threads, in the order of each queue.
 
     Attributes:
         library: The loaded library.
-        name_servers: Where routes are asked for.
-        group: The consumers that share the messages among them.
-        topics: What to consume; each must exist, or its messages come up to a minute late.
-        handler: Called with each message; whatever it raises means that it failed.
-        bury: Called with a message that is given up; whatever it raises keeps the message.
-        redeliveries: When a message is tried again, and when it is given up.
-        is_final: Whether an error of the handler makes further tries useless.
-        properties: Names of the properties that the handler wants.
-        threads: How many messages may be handled at once, each of another queue.
-        credentials: The account, where the brokers ask for one.
+        name_servers: The name servers.
+        group: The consumer group.
+        topics: The topics. One that is created later is discovered up to a minute late.
+        retries: Handles, retries and dead-letters messages.
+        properties: The names of the message properties to read.
+        threads: The number of queues that are handled concurrently.
+        credentials: The account, if any.
         shutdown_timeout: How long to wait for running handlers when the process exits.
     """
 
@@ -171,7 +155,7 @@ class NativeConsumer:
     properties: Sequence[str] = ()
     threads: int = attrs.field(default=8, validator=validators.ge(1))
     credentials: Credentials | None = None
-    shutdown_timeout: dt.timedelta = _END_BOUND
+    shutdown_timeout: dt.timedelta = _EXIT_TIMEOUT
     _settlement: Settlement = attrs.field(init=False, repr=False)
     _state: _State = attrs.field(default=_State.NEW, init=False)
     _handle: int | None = attrs.field(default=None, init=False, repr=False)
@@ -193,14 +177,13 @@ class NativeConsumer:
         )
 
     def start(self) -> None:
-        """Join the group and begin to consume.
+        """Join the group and start consuming.
 
         Raises:
-            RocketMqStartError: It did not start and may be started again; or it was started
-                before, here or before a fork; or a consumer of the group was stopped in this
-                process and still holds queues.
+            RocketMqStartError: The start failed and may be retried; this consumer, or any client
+                before a fork, was already started; or a stopped consumer still holds the queues.
         """
-        refuse_after_fork()
+        reject_after_fork()
         with self._lock:
             if self._state is not _State.NEW:
                 raise RocketMqStartError(f"consumer of {self.group} is {self._state.value}")
@@ -223,15 +206,13 @@ class NativeConsumer:
         self._helper.start()
 
     def close(self, *, within: dt.timedelta) -> bool:
-        """Take no more messages, wait for the handlers at work, and leave the group.
-
-        A second call does nothing.
+        """Stop consuming, wait for running handlers, and leave the group. Idempotent.
 
         Args:
-            within: How long to wait for the handlers; leaving may take 10 s more.
+            within: How long to wait for handlers. Leaving may take 10 s more.
 
         Returns:
-            Whether it has left; where not, it keeps its queues until the process ends.
+            Whether it left the group. If not, it keeps its queues until the process exits.
         """
         if self._pid != os.getpid():
             return False
@@ -247,14 +228,14 @@ class NativeConsumer:
         self._helper.stop()
         self._state = _State.CLOSED if left else _State.STOPPED
         if left:
-            let_go(self)
+            unregister_client(self)
         else:
             _stopped_groups.add(self.group)
             self._log_stop(idle=idle)
         return left
 
     def end(self) -> None:
-        """Close it, because the process ends, and keep native threads out of Python."""
+        """Close the consumer at process exit, and keep native threads out of Python."""
         if not self.close(within=self.shutdown_timeout) and not self._parked:
             self._gate.acquire()
             self._parked = True
@@ -262,7 +243,7 @@ class NativeConsumer:
     def _started_handle(self) -> int:
         native = self.library.functions
         name_servers = self.name_servers.resolved()
-        keep_until_end(self)
+        register_client(self)
         handle: int = native.CreatePushConsumer(self.group.encode())
         callback = MessageCallback(self._deliver)
         _callbacks.append(callback)
@@ -279,14 +260,16 @@ class NativeConsumer:
         self.library.register_orderly(handle, callback)
         if native.StartPushConsumer(handle) == _OK:
             return handle
-        let_go(self)  # its handle is left alone: destroying what failed to start is untried
+        unregister_client(
+            self
+        )  # the handle is leaked: destroying it after a failed start is untested
         raise RocketMqStartError(
             f"consumer of {self.group} at {self.name_servers} did not start: "
             f"{self.library.last_error()}"
         )
 
     def _deliver(self, _consumer: int | None, handle: int) -> int:
-        """Answer the library; anything but a status would be whatever lies on its stack."""
+        """Return a status to the library. An exception would leave the result undefined."""
         try:
             return self._consume(handle)
         except BaseException:
@@ -319,7 +302,7 @@ class NativeConsumer:
     def _becomes_idle(self, within: dt.timedelta) -> bool:
         deadline = time.monotonic() + within.total_seconds()
         while self._in_flight > 0 and time.monotonic() < deadline:
-            time.sleep(_GLANCE_SECONDS)
+            time.sleep(_POLL_SECONDS)
         return self._in_flight == 0
 
     def _shut_down(self) -> bool:
@@ -327,32 +310,28 @@ class NativeConsumer:
         native = self.library.functions
         handle = self._handle
         return self._helper.is_done(
-            lambda: native.ShutdownPushConsumer(handle), within=_SHUTDOWN_BOUND
+            lambda: native.ShutdownPushConsumer(handle), within=_SHUTDOWN_TIMEOUT
         )
 
     def _log_stop(self, *, idle: bool) -> None:
         if not idle:
             _logger.error(
-                "consumer of %s: a handler is still at work; its message will come again",
+                "consumer of %s: a handler is still running; its message will be redelivered",
                 self.group,
             )
         _logger.warning(
-            "consumer of %s takes no more messages, but keeps its queues until this process "
-            "ends (%s)",
+            "consumer of %s has stopped, but keeps its queues until this process ends (%s)",
             self.group,
             self.library.version_text,
         )
 
 
-_QUERY_CONSUMER_OFFSET = 14
-_NO_PERMISSION = 16
-_TIMEOUT_SECONDS = 3.0
-_INTERVAL_SECONDS = 30.0
-
-
 @attrs.define(eq=False, kw_only=True)
 class ConsumerAccess:
     """Checks access at start and then periodically, because brokers and accounts change.
+
+    With a wrong secret or permission, the native consumer starts, receives nothing, and logs only
+    to its own file. Reading the group's offset needs the same access as consuming.
 
     Attributes:
         name_servers: Where routes are fetched.

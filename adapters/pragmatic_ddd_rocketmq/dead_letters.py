@@ -1,9 +1,7 @@
-"""Where messages go that no subscriber could take: a topic of the consumer group's own.
+"""Writes a consumer group's dead letters to the topic ``<group>-dead-letter``.
 
-    <consumer group>-dead-letter    body, key, tag and properties of the message, and what happened
-
-The native client offers no dead-letter queue to an orderly consumer, so this is one of ours. A
-dead letter is an ordinary message: read it with any consumer, and publish it again from there.
+The native client has no dead-letter queue for orderly consumers, so this is an ordinary topic. To
+redrive a dead letter, read it with any consumer and publish it again.
 """
 
 import datetime as dt
@@ -15,8 +13,8 @@ from contextlib import suppress
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd_rocketmq.errors import RefusedMessageError
-from pragmatic_ddd_rocketmq.messages import LARGEST_BODY_BYTES, OutgoingMessage, ReceivedMessage
+from pragmatic_ddd_rocketmq.errors import RejectedMessageError
+from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES, OutgoingMessage, ReceivedMessage
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 
 SUFFIX = "-dead-letter"
@@ -32,7 +30,7 @@ ALTERED = "dead_letter_altered"
 
 _LONGEST_ERROR = 2000
 _SHORTEST_ERROR = 200
-_LONGEST_WORD = 255
+_MAX_WORD_LENGTH = 255
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
 _SEPARATORS = re.compile(r"[\s|]+")
 _NO_TEXT = "none"
@@ -40,28 +38,18 @@ _NO_TEXT = "none"
 
 @attrs.frozen(kw_only=True)
 class DeadLetters:
-    """Keeps what a consumer group has given up.
-
-    Attributes:
-        producer: Sends them; each is confirmed before its message is acknowledged.
-        group: The consumer group.
-    """
+    """Sends dead letters with the original body, key, tag and properties."""
 
     producer: NativeProducer
     group: str
 
     @property
     def topic(self) -> str:
-        """Where they go."""
+        """The dead-letter topic."""
         return self.group + SUFFIX
 
     def bury(self, message: ReceivedMessage, failure: Failure) -> None:
-        """Send a message to the dead letters; return when the broker has confirmed it.
-
-        Raises:
-            NotSentError: It was not sent.
-            NotConfirmedError: It may or may not have been sent.
-        """
+        """Send a dead letter and wait for its confirmation, or raise a ``SendError``."""
         self.producer.send(self._letter(message, failure))
 
     def _letter(self, message: ReceivedMessage, failure: Failure) -> OutgoingMessage:
@@ -72,10 +60,10 @@ class DeadLetters:
         error = _printable("".join(traceback.format_exception_only(failure.error)).strip())
         by_size = sorted(message.properties.items(), key=lambda item: len("".join(item)))
         kept = {_printable(name): _printable(value) for name, value in by_size}
-        with suppress(RefusedMessageError):
+        with suppress(RejectedMessageError):
             return self._letter_with(message, failure, kept, error[:_LONGEST_ERROR])
         while kept:
-            with suppress(RefusedMessageError):
+            with suppress(RejectedMessageError):
                 return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
             kept.popitem()
         return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
@@ -83,14 +71,14 @@ class DeadLetters:
     def _letter_with(
         self, message: ReceivedMessage, failure: Failure, properties: Mapping[str, str], error: str
     ) -> OutgoingMessage:
-        body = message.body[:LARGEST_BODY_BYTES] or b"null"  # RocketMQ rejects an empty body
+        body = message.body[:MAX_BODY_BYTES] or b"null"  # RocketMQ rejects an empty body
         message_id = _word(message.message_id) or _NO_TEXT
         altered = {"body": body != message.body, "properties": properties != message.properties}
         return OutgoingMessage(
             topic=self.topic,
             body=body,
             allow_nul=True,
-            sharding_key=_printable(message.sharding_key)[:_LONGEST_WORD] or message_id,
+            sharding_key=_printable(message.sharding_key)[:_MAX_WORD_LENGTH] or message_id,
             key=_word(next(iter(message.keys.split()), "")) or message_id,
             tag=_word(message.tag) or _NO_TEXT,
             properties={
@@ -112,4 +100,4 @@ def _printable(text: str) -> str:
 
 
 def _word(text: str) -> str:
-    return _SEPARATORS.sub("_", _printable(text).strip())[:_LONGEST_WORD]
+    return _SEPARATORS.sub("_", _printable(text).strip())[:_MAX_WORD_LENGTH]

@@ -1,11 +1,13 @@
-"""What can go wrong with the native client, and its translation into the errors of the ports.
+"""The adapter's errors, and their translation to those of the ports.
 
-    RefusedMessageError      EventRejectedError       it can never be sent; it was not
-    NotSentError             BrokerUnavailableError   this process cannot send now; it did not
-    NotConfirmedError        EventUnconfirmedError    it may or may not have been delivered
+::
 
-The native client gives every refusal and every outage the same text, so that what is final is
-found before sending, and everything else may be tried again.
+    RejectedMessageError     EventRejectedError       invalid message; not sent
+    NotSentError             BrokerUnavailableError   the producer is not usable; not sent
+    NotConfirmedError        EventUnconfirmedError    may have been stored
+
+The native client reports rejections and outages with the same text. Permanent errors are therefore
+detected before sending, and all others are retryable.
 """
 
 from collections.abc import Callable
@@ -37,19 +39,19 @@ class RocketMqStartError(InfrastructureError):
     retryable = True
 
 
-class RefusedMessageError(ValueError):
-    """A message breaks a rule of RocketMQ: no try can succeed."""
+class RejectedMessageError(ValueError):
+    """A message violates a limit of RocketMQ, so no retry can succeed."""
 
 
 class NotSentError(Exception):
-    """The client was in no state to send. Nothing left this process."""
+    """The producer is not usable. Nothing was sent."""
 
 
 class NotConfirmedError(Exception):
     """The broker did not confirm a message. It may or may not have been stored."""
 
 
-SendError = RefusedMessageError | NotSentError | NotConfirmedError
+SendError = RejectedMessageError | NotSentError | NotConfirmedError
 
 
 def check_confirmed(
@@ -64,10 +66,10 @@ def check_confirmed(
 
     Args:
         status: What the native call returned; 0 is success.
-        send_status: The status within the broker's answer; counts only after success.
-        has_route: Whether the client asked for a queue: without a route it never does.
+        send_status: The status in the broker's response, valid only if the call succeeded.
+        has_route: Whether the client called the queue selector, which needs a route.
         last_error: The native library's text, which is the same for most causes.
-        context: Asked, after a failure, where the message was going, for people.
+        context: Returns a description of the destination. Called only on failure.
 
     Raises:
         NotConfirmedError: Anything but SEND_OK.
@@ -80,23 +82,17 @@ def check_confirmed(
         raise NotConfirmedError(f"{meaning} ({where})")
     if has_route:
         raise NotConfirmedError(
-            f"no confirmation ({where}); the broker is busy, down or slow, or refuses the "
-            f"topic or the message; the client says: {last_error or status}"
+            f"no confirmation ({where}); the broker is busy, down or slow, or rejects the "
+            f"topic or the message; client error: {last_error or status}"
         )
     raise NotConfirmedError(
         f"no route ({where}): the name server is not reachable or no broker has the topic; "
-        f"it was not sent; the client says: {last_error or status}"
+        f"it was not sent; client error: {last_error or status}"
     )
 
 
 def translated(error: SendError, event_id: str, topic: str) -> EventPublishError:
-    """Return the error of ``IStoredEventPublisher`` for what sending one event has raised.
-
-    Args:
-        error: What was raised.
-        event_id: The event.
-        topic: Where it was going.
-    """
+    """Translate a send error to the error that ``IStoredEventPublisher`` specifies."""
     if isinstance(error, NotSentError):
         return BrokerUnavailableError(event_id, topic, str(error))
     if isinstance(error, NotConfirmedError):

@@ -1,4 +1,4 @@
-"""The event manager over RocketMQ's remoting protocol (4.x and 5.x brokers)."""
+"""The event manager for RocketMQ's remoting protocol (4.x and 5.x brokers)."""
 
 import datetime as dt
 import logging
@@ -22,14 +22,14 @@ from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.subscribers import Subscriber
-from pragmatic_ddd_rocketmq.client import NativeLibrary, load_native_library, refuse_after_fork
+from pragmatic_ddd_rocketmq.client import NativeLibrary, load_native_library
 from pragmatic_ddd_rocketmq.config import RocketMqConfig
 from pragmatic_ddd_rocketmq.consumer import ConsumerAccess, NativeConsumer
 from pragmatic_ddd_rocketmq.dead_letters import DeadLetters
 from pragmatic_ddd_rocketmq.errors import (
     NotConfirmedError,
     NotSentError,
-    RefusedMessageError,
+    RejectedMessageError,
     translated,
 )
 from pragmatic_ddd_rocketmq.messages import (
@@ -40,7 +40,8 @@ from pragmatic_ddd_rocketmq.messages import (
     outgoing,
     received,
 )
-from pragmatic_ddd_rocketmq.producer import LONGEST_WAIT, NativeProducer
+from pragmatic_ddd_rocketmq.process import reject_after_fork
+from pragmatic_ddd_rocketmq.producer import FIRST_SEND_TIMEOUT, NativeProducer
 from pragmatic_ddd_rocketmq.topology import Routes
 
 _logger = logging.getLogger(__name__)
@@ -50,8 +51,8 @@ _CHECK_TIMEOUT_SECONDS = 3.0
 SEND_OK = Durability(
     name="send-ok",
     sent_means=(
-        "The broker has answered SEND_OK: the message is in its memory and its operating system's "
-        "cache, and on disk or at a replica only where the broker waits for that (flushDiskType, "
+        "The broker has returned SEND_OK: the message is in its memory and its operating system's "
+        "cache, and on disk or on a replica only if the broker waits for that (flushDiskType, "
         "brokerRole)."
     ),
     survives_process_crash=True,
@@ -62,28 +63,25 @@ SEND_OK = Durability(
 
 @attrs.define(eq=False)
 class RocketMqEventManager(BrokerEventManager):
-    """Publishes events to RocketMQ, and brings those of other processes to its subscribers.
+    """Publishes events to RocketMQ and delivers received events to subscribers.
 
-    One event is one message on the event's topic; the aggregate's id chooses the queue, so that
-    the events of an aggregate keep their order. Subscribers are called on the native client's
-    threads, one event of a queue after the other; while one is tried again the queue waits. A
-    subscriber that succeeded is not called again because another one failed, as long as the
-    event stays in this process.
+    The aggregate id selects the queue, which keeps an aggregate's events in order. Subscribers run
+    on the native client's threads, in queue order, and a retry blocks the queue. A retry in the
+    same process skips the subscribers that have succeeded.
 
     Start it in the process that uses it, never before a fork. All processes of a consumer group
-    must have subscribers for events of the same topics: the brokers divide a topic's queues among
-    all of them, also among those that do not want it. A new topic is found within 30 s.
+    must subscribe to the same topics, because a topic's queues are divided among all of them. New
+    topics are discovered within 30 s.
 
-    A service that consumes ends its ``main`` with ``leave_process``: before librocketmq 2.2 a
-    consumer cannot be shut down, keeps its queues until the process ends, and the next member of
-    the group waits up to a minute for them.
+    End a consuming service's ``main`` with ``leave_process``. Before librocketmq 2.2 a consumer
+    keeps its queues until the process exits, and the next consumer waits up to a minute for them.
 
     Attributes:
-        config: How to reach the brokers.
-        serializer: Writes and reads events.
-        topics: Which event goes where.
-        metrics: What is counted.
-        source: Who sends: a URI reference.
+        config: The connection and consumer settings.
+        serializer: Serializes and deserializes events.
+        topics: Resolves the topic of each event.
+        metrics: Receives publish and consume counts.
+        source: The CloudEvents ``source`` of every message.
     """
 
     config_prefix: ClassVar[str] = "rocketmq"
@@ -99,12 +97,12 @@ class RocketMqEventManager(BrokerEventManager):
 
     @property
     def longest_call(self) -> dt.timedelta:
-        """The send timeout, and 1 s in which the first send to a topic may be waited for.
+        """The send timeout, plus 1 s of waiting for the first send to a topic.
 
-        A name server that accepts connections and never answers holds a call back for up to
-        37 s more, as long as the route to a topic is not known yet.
+        Until a topic's route is known, a name server that accepts connections but never responds
+        can add up to 37 s.
         """
-        return self.config.send_msg_timeout + LONGEST_WAIT
+        return self.config.send_msg_timeout + FIRST_SEND_TIMEOUT
 
     @property
     def side_by_side(self) -> int:
@@ -112,21 +110,21 @@ class RocketMqEventManager(BrokerEventManager):
 
     @property
     def durability(self) -> Durability:
-        """The one that there is: all else is set at the brokers, and not told to a client."""
+        """The only profile. Stronger durability is a broker setting that clients cannot read."""
         return SEND_OK
 
     def start(self) -> None:
-        """Connect, and begin to consume where there are subscribers; see ``ILifecycle``.
+        """Connect, and start consuming if there are subscribers; see ``ILifecycle``.
 
         Raises:
-            ConfigurationError: There are subscribers and no consumer group, or a topic of
-                theirs is not set or not allowed.
-            NativeLibraryError: The client or its library cannot be loaded; says what to install.
-            RocketMqStartError: It cannot connect now, the brokers deny the consumer access, or
+            ConfigurationError: There are subscribers but no consumer group, or a subscriber's
+                topic is unset or invalid.
+            NativeLibraryError: The client or its library cannot be loaded.
+            RocketMqStartError: The connection failed, the brokers deny the consumer access, or
                 RocketMQ was started before this process was forked.
             SubscriptionError: A subscriber depends on one that does not exist.
         """
-        refuse_after_fork()
+        reject_after_fork()
         super().start()
 
     @property
@@ -146,7 +144,7 @@ class RocketMqEventManager(BrokerEventManager):
         try:
             sent = outgoing(message, topic, addressee, source=self.source)
             receipt = self._producer.send(sent)
-        except (RefusedMessageError, NotSentError, NotConfirmedError) as error:
+        except (RejectedMessageError, NotSentError, NotConfirmedError) as error:
             # The route may have arrived during the send.
             broker = self._routes.broker_of(topic, message.aggregate_id)
             if isinstance(error, NotConfirmedError) and self._health.record_failure(broker, topic):

@@ -1,13 +1,11 @@
-"""Events as RocketMQ messages, and back: what goes into which property.
+"""Converts events to and from RocketMQ messages, and validates them before they are sent.
 
-body             the stored payload, byte for byte
-__SHARDINGKEY    the aggregate's id: its events share a queue, in order
-KEYS, TAGS       the event's id and type, for the broker's tools and for filters
-ce_...           the attributes of the wire format, one property each; see ``PROPERTIES``
+::
 
-A message on its way to a broker, checked for all that no broker would ever take.
-
-The native client does not say why a message was refused, so what is final is found here.
+    body             the stored payload, byte for byte
+    __SHARDINGKEY    the aggregate id, which selects the queue
+    KEYS, TAGS       the event id and type, for the broker's tools and filters
+    ce_...           one property per CloudEvents attribute
 """
 
 import ctypes
@@ -34,13 +32,13 @@ from pragmatic_ddd.application.events.wire_format import (
     TYPE,
 )
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_rocketmq.errors import RefusedMessageError
+from pragmatic_ddd_rocketmq.errors import RejectedMessageError
 
 SHARDING_KEY = "__SHARDINGKEY"
-LARGEST_BODY_BYTES = 4 * 1024 * 1024 - 64 * 1024  # the broker's 4 MiB count after compression
-LARGEST_PROPERTIES_BYTES = 31 * 1024  # of the broker's 32 KiB: client and broker add their own
-LONGEST_TOPIC = 127
-HIGHEST_DELAY_LEVEL = 18
+MAX_BODY_BYTES = 4 * 1024 * 1024 - 64 * 1024  # the broker's 4 MiB count after compression
+MAX_PROPERTIES_BYTES = 31 * 1024  # of the broker's 32 KiB: client and broker add their own
+MAX_TOPIC_LENGTH = 127
+MAX_DELAY_LEVEL = 18
 
 _SEPARATORS_BYTES = 2  # one after the name, one after the value
 _TOPIC = re.compile(r"[%a-zA-Z0-9_-]+")
@@ -56,7 +54,7 @@ _SYSTEM_TOPICS = frozenset(
 )
 _SYSTEM_PREFIXES = ("RMQ_SYS_", "rmq_sys_", "%RETRY%", "%DLQ%")
 
-# What client and broker read and write themselves (MessageConst of RocketMQ 5.3).
+# Reserved by the client and the broker (MessageConst of RocketMQ 5.3).
 _SYSTEM_PROPERTIES = frozenset(
     {
         "1ST_POP_TIME",
@@ -117,36 +115,43 @@ _SYSTEM_PROPERTIES = frozenset(
     }
 )
 
+_GET_BODY = "_ZNK8rocketmq9MQMessage7getBodyB5cxx11Ev"  # MQMessage::getBody(), with libstdc++
 
-@functools.lru_cache(maxsize=1024)  # a refusal is not remembered
+PREFIX = "ce_"
+PROPERTIES = (*(PREFIX + name for name in ATTRIBUTES), DEAD_LETTER_AT)
+
+_PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
+_NOT_IN_TAGS = re.compile(r"[\s|]+")
+
+
+@functools.lru_cache(maxsize=1024)  # errors are not cached
 def checked_topic(topic: str) -> str:
-    """Return a topic that may be sent to.
+    """Validate a topic name and return it. Use this as a topic resolver's ``broker_rule``.
 
     Raises:
-        RefusedMessageError: Its name is not allowed, or is RocketMQ's own.
+        ValueError: The name is invalid or reserved.
     """
-    if len(topic) > LONGEST_TOPIC or not _TOPIC.fullmatch(topic):
-        raise RefusedMessageError(
-            f"topic {topic!r}: 1 to {LONGEST_TOPIC} letters, digits, '%', '_' or '-'"
+    if len(topic) > MAX_TOPIC_LENGTH or not _TOPIC.fullmatch(topic):
+        raise RejectedMessageError(
+            f"topic {topic!r}: must be 1 to {MAX_TOPIC_LENGTH} letters, digits, '%', '_' or '-'"
         )
     if topic in _SYSTEM_TOPICS or topic.startswith(_SYSTEM_PREFIXES):
-        raise RefusedMessageError(f"topic {topic!r} is RocketMQ's own")
+        raise RejectedMessageError(f"topic {topic!r} is reserved by RocketMQ")
     return topic
 
 
 @attrs.frozen(kw_only=True)
 class OutgoingMessage:
-    """A message that RocketMQ can take. Every rule that it breaks is a ``RefusedMessageError``.
+    """A message to send. The constructor raises ``RejectedMessageError`` if it is invalid.
 
     Attributes:
-        topic: Where it goes.
-        body: Its content.
-        sharding_key: What it is kept in order with: all messages of one key share a queue.
-        key: What the broker's tools find it by; without blanks.
-        tag: What consumers may filter by; without blanks and ``|``.
-        properties: Names and values beside the content; an empty value is as good as none.
-        delay_level: How long the broker keeps it back, as it has configured its levels (1 s,
-            5 s, 10 s, 30 s, 1 min, ... by default, from 1 on); 0 for not at all.
+        topic: The topic.
+        body: The body.
+        sharding_key: The ordering key. Messages with the same key share a queue.
+        key: The lookup key for the broker's tools, without whitespace.
+        tag: The tag for consumer filters, without whitespace or ``|``.
+        properties: The user properties. Empty values are omitted.
+        delay_level: The broker's delay level, or 0. By default, 1 is 1 s, 2 is 5 s, and so on.
         allow_nul: Whether the body may contain NUL bytes, as a dead letter's may.
     """
 
@@ -163,12 +168,14 @@ class OutgoingMessage:
         checked_topic(self.topic)
         _check_body(self.body, allow_nul=self.allow_nul)
         size = _checked_names(tuple(self.properties)).size_bytes + self._checked_texts_bytes()
-        if size > LARGEST_PROPERTIES_BYTES:
-            raise RefusedMessageError(
-                f"properties: {size} bytes in all, at most {LARGEST_PROPERTIES_BYTES} can be sent"
+        if size > MAX_PROPERTIES_BYTES:
+            raise RejectedMessageError(
+                f"properties: {size} bytes in all, at most {MAX_PROPERTIES_BYTES} can be sent"
             )
-        if not 0 <= self.delay_level <= HIGHEST_DELAY_LEVEL:
-            raise RefusedMessageError(f"delay level {self.delay_level}: 0 to {HIGHEST_DELAY_LEVEL}")
+        if not 0 <= self.delay_level <= MAX_DELAY_LEVEL:
+            raise RejectedMessageError(
+                f"delay level {self.delay_level}: must be 0 to {MAX_DELAY_LEVEL}"
+            )
 
     @property
     def encoded_properties(self) -> list[tuple[bytes, bytes]]:
@@ -180,12 +187,12 @@ class OutgoingMessage:
         return encoded
 
     def _checked_texts_bytes(self) -> int:
-        """Check all but topic and body, and return how long it is."""
+        """Validate the keys, tag and property values, and return their size."""
         if not self.sharding_key:
-            raise RefusedMessageError("sharding_key: empty")
+            raise RejectedMessageError("sharding_key: must not be empty")
         values = self.properties.values()
         text = "".join((self.sharding_key, self.key, self.tag, *values))
-        if text.isascii() and text.isprintable():  # all at once: one by one takes ten times
+        if text.isascii() and text.isprintable():  # one fast check for the usual case
             size_bytes = len(text)
         else:
             size_bytes = self._checked_unusual_texts_bytes()
@@ -205,17 +212,19 @@ class OutgoingMessage:
 
 @attrs.frozen
 class _Names:
-    """Names of properties that are allowed."""
+    """Validated property names."""
 
     encoded: Sequence[bytes]
     size_bytes: int
 
 
-@functools.lru_cache(maxsize=256)  # one kind of message has the same ones, again and again
+@functools.lru_cache(maxsize=256)  # the same few sets of names recur
 def _checked_names(names: tuple[str, ...]) -> _Names:
     for name in names:
         if not name or name in _SYSTEM_PROPERTIES or name.startswith("__"):
-            raise RefusedMessageError(f"property {name!r}: empty, or a name of RocketMQ's own")
+            raise RejectedMessageError(
+                f"property {name!r}: the name is empty or reserved by RocketMQ"
+            )
         _check_text("name of property", name)
     encoded = [name.encode() for name in names]
     sizes = [len(name) + _SEPARATORS_BYTES for name in (*encoded, SHARDING_KEY)]
@@ -224,37 +233,34 @@ def _checked_names(names: tuple[str, ...]) -> _Names:
 
 def _check_body(body: bytes, *, allow_nul: bool) -> None:
     if not body:
-        raise RefusedMessageError("body: empty")
-    if len(body) > LARGEST_BODY_BYTES:
-        raise RefusedMessageError(
-            f"body: {len(body)} bytes, at most {LARGEST_BODY_BYTES} can be sent"
-        )
+        raise RejectedMessageError("body: must not be empty")
+    if len(body) > MAX_BODY_BYTES:
+        raise RejectedMessageError(f"body: {len(body)} bytes, at most {MAX_BODY_BYTES} can be sent")
     if not allow_nul and b"\0" in body:
-        raise RefusedMessageError("body: holds a NUL byte, at which the client's consumers cut it")
+        raise RejectedMessageError(
+            "body: contains a NUL byte, at which native consumers truncate it"
+        )
 
 
-@functools.lru_cache(maxsize=1024)  # a refusal is not remembered
+@functools.lru_cache(maxsize=1024)  # errors are not cached
 def _check_tag(tag: str) -> None:
     _check_word("tag", tag)
     if "|" in tag:
-        raise RefusedMessageError(f"tag {tag!r}: without '|', which separates tags")
+        raise RejectedMessageError(f"tag {tag!r}: must not contain '|', which separates tags")
 
 
 def _check_word(what: str, text: str) -> None:
     if text.split() != [text]:
-        raise RefusedMessageError(f"{what} {text!r}: one word, without blanks")
+        raise RejectedMessageError(f"{what} {text!r}: must be one word, without whitespace")
 
 
 def _check_text(what: str, text: str) -> None:
     if _CONTROL.search(text):
-        raise RefusedMessageError(f"{what} {text!r}: holds a control character")
+        raise RejectedMessageError(f"{what} {text!r}: contains a control character")
     try:
         text.encode()
     except UnicodeEncodeError as error:
-        raise RefusedMessageError(f"{what} {text!r}: cannot be written in UTF-8") from error
-
-
-_GET_BODY = "_ZNK8rocketmq9MQMessage7getBodyB5cxx11Ev"  # MQMessage::getBody(), with libstdc++
+        raise RejectedMessageError(f"{what} {text!r}: cannot be encoded as UTF-8") from error
 
 
 @attrs.frozen(kw_only=True)
@@ -262,16 +268,16 @@ class ReceivedMessage:
     """A received message.
 
     Attributes:
-        message_id: The id that the sending client gave it; another one after every resend.
-        topic: Where it came from.
-        body: Its content.
-        sharding_key: What it is kept in order with; empty where it has none.
-        keys: What the broker's tools find it by, separated by blanks.
-        tag: What consumers may filter by.
-        properties: Those that were asked for and are there.
-        queue_id: Its queue at its broker.
-        queue_offset: Its place in that queue.
-        stored_at: When the broker stored it, by the broker's clock.
+        message_id: The id assigned by the sending client. It changes with every resend.
+        topic: The topic.
+        body: The body.
+        sharding_key: The ordering key, or an empty string.
+        keys: The lookup keys, separated by spaces.
+        tag: The tag.
+        properties: The requested properties that are present.
+        queue_id: The queue's number on its broker.
+        queue_offset: The offset in that queue.
+        stored_at: When the broker stored it, on the broker's clock.
     """
 
     message_id: str
@@ -287,7 +293,7 @@ class ReceivedMessage:
 
     @property
     def where(self) -> str:
-        """Which message it is, for people."""
+        """A description of the message for logs and errors."""
         return (
             f"message {self.message_id} of {self.topic} (queue {self.queue_id}, "
             f"offset {self.queue_offset})"
@@ -353,13 +359,6 @@ def _time(milliseconds: int) -> dt.datetime:
     return dt.datetime(1970, 1, 1, tzinfo=dt.UTC) + dt.timedelta(milliseconds=milliseconds)
 
 
-PREFIX = "ce_"
-PROPERTIES = (*(PREFIX + name for name in ATTRIBUTES), DEAD_LETTER_AT)
-
-_PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
-_NOT_IN_TAGS = re.compile(r"[\s|]+")
-
-
 def outgoing(
     message: OutboxMessage,
     topic: str,
@@ -368,24 +367,13 @@ def outgoing(
     source: str = DEFAULT_SOURCE,
     delay_level: int = 0,
 ) -> OutgoingMessage:
-    """Return the RocketMQ message for an event.
-
-    Args:
-        message: The event as it was stored.
-        topic: Where it goes.
-        addressee: Whom it is for.
-        source: Who sends it: a URI reference.
-        delay_level: The broker's delay level; 0 for none.
-
-    Raises:
-        RefusedMessageError: RocketMQ can never take it.
-    """
+    """Return the message for an event, or raise ``RejectedMessageError`` if it is invalid."""
     attributes = attributes_of(message, addressee, source=source)
     return OutgoingMessage(
         topic=topic,
         body=message.payload,
         sharding_key=message.aggregate_id,
-        # Half a surrogate passes here, to be refused by name among the properties.
+        # A lone surrogate is rejected later, with the property's name.
         key=urllib.parse.quote(message.message_id, safe="-_.:~", errors="surrogatepass"),
         tag=_tag(message.event_type),
         properties={_PROPERTY_OF[name]: value for name, value in attributes.items()},
@@ -394,16 +382,12 @@ def outgoing(
 
 
 def event_type_of(message: ReceivedMessage) -> str:
-    """Return the stable name of the event in a message; empty where it is no event."""
+    """Return the message's event type, or an empty string if it is not an event."""
     return message.properties.get(_PROPERTY_OF[TYPE], "")
 
 
 def received(message: ReceivedMessage) -> ReceivedEvent:
-    """Return what a message says of the event in it.
-
-    Raises:
-        EventDeserializationError: A property does not say what it should.
-    """
+    """Parse a message's attributes, or raise ``EventDeserializationError``."""
     attributes = {
         name: message.properties[prefixed]
         for name, prefixed in _PROPERTY_OF.items()

@@ -1,32 +1,13 @@
-"""A producer of the native client, with a guard before each thing that would end the process.
+"""Sends messages through the native client, avoiding the calls that crash it.
 
-    NEW ──start──▶ RUNNING ──close──▶ CLOSING ──┬──▶ CLOSED
-     ▲               │                          └──▶ ABANDONED   a native call does not return
-     └──── failed ───┘
+Sending on an unstarted producer is a segmentation fault. So a send registers itself before it
+checks the state, and ``close`` changes the state before it waits for sends. This needs no lock,
+for which the sending threads would contend.
 
-A call before the start is a segmentation fault in the library, and two users of one producer
-would not know of each other's sends. So every send is counted before it looks whether it may go:
-whoever closes the producer forbids it first and counts then. Without a lock: for one, threads that
-send would wait for each other, and each of them for the interpreter once more.
-
-Producers that the native client has started: they stay so until the process ends.
-
-    start_or_reuse ──▶ in use ──▶ keep ──▶ idle ──start_or_reuse, with the same settings──▶ in use
-
-None is ever shut down, because that may end the process. The library interrupts its thread that
-asks for routes, every 30 s and a little after the start. Where that thread is just replacing a
-route, the interrupt leaves a destructor, which C++ answers with ``abort`` (librocketmq 2.1.0:
-``boost::thread_interrupted`` in ``~TopicPublishInfo``; after some 200 shutdowns of 60 producers
-that lived 15 s each on two busy cores). An idle one costs its threads and a heartbeat every 30 s.
-
-One attempt of the native client to send one message, with one timeout.
-
-The library would repeat it without a pause, on another broker, and out of order.
-
-The first send to a topic goes alone: side by side, the native client fails most of them.
-
-The route and the connection to the broker come with the first send. Threads that send before
-they are there fail at once, though nothing is wrong.
+Native producers are never shut down; idle ones are reused. A shutdown interrupts the route refresh
+thread, and aborts the process if that thread is in a destructor (``boost::thread_interrupted`` in
+the destructor of ``TopicPublishInfo``, in librocketmq 2.1.0). An idle producer costs its threads
+and a heartbeat every 30 s.
 """
 
 import ctypes
@@ -43,53 +24,64 @@ from contextlib import contextmanager
 
 import attrs
 
-from pragmatic_ddd_rocketmq.client import (
-    HelperEndedError,
-    HelperThread,
-    NativeLibrary,
-    QueueSelector,
-    SendResult,
-    is_main_thread,
-    keep_until_end,
-    let_go,
-    refuse_after_fork,
-)
+from pragmatic_ddd_rocketmq.client import NativeLibrary, QueueSelector, SendResult
 from pragmatic_ddd_rocketmq.errors import NotSentError, RocketMqStartError, check_confirmed
 from pragmatic_ddd_rocketmq.messages import OutgoingMessage
+from pragmatic_ddd_rocketmq.process import (
+    HelperEndedError,
+    HelperThread,
+    is_main_thread,
+    register_client,
+    reject_after_fork,
+    unregister_client,
+)
 from pragmatic_ddd_rocketmq.remoting import Credentials
 from pragmatic_ddd_rocketmq.topology import NameServers, java_hash_code, jump_consistent_hash
 
 _logger = logging.getLogger(__name__)
 
-LONGEST_WAIT = dt.timedelta(seconds=1)
+FIRST_SEND_TIMEOUT = dt.timedelta(seconds=1)
+
+_OK = 0
+_MAX_MESSAGE_BYTES = 4 * 1024 * 1024
+_LOG_LEVEL_WARN = 3
+_instances = itertools.count(1)
+
+_NO_RETRIES = 0
+
+_POLL_SECONDS = 0.005
 
 
 @attrs.define(eq=False)
 class FirstSends:
-    """Topics that were sent to, and a lock for each that was not."""
+    """Serializes sends to a topic until one has succeeded.
+
+    The first send fetches the route and connects. The native client fails concurrent sends
+    during that time.
+    """
 
     _known: set[str] = attrs.field(factory=set, init=False)
     _locks: dict[str, threading.Lock] = attrs.field(factory=dict, init=False)
     _guard: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
-    def are_over(self, topic: str) -> bool:
-        """Say whether a send to that topic has succeeded, so that none needs to be alone."""
+    def has_succeeded(self, topic: str) -> bool:
+        """Return whether a send to the topic has succeeded."""
         return topic in self._known
 
     @contextmanager
     def alone(self, topic: str) -> Iterator[None]:
-        """Let a send go; alone, as long as none to that topic has succeeded.
+        """Hold the topic's lock unless a send has succeeded.
 
         Raises:
-            NotSentError: The first one is under way for a second already; nothing was sent.
+            NotSentError: Another first send held the lock for a second. Nothing was sent.
         """
         if topic in self._known:
             yield
             return
         with self._guard:
             lock = self._locks.setdefault(topic, threading.Lock())
-        if not lock.acquire(timeout=LONGEST_WAIT.total_seconds()):
-            raise NotSentError(f"the first send to topic {topic} is still under way")
+        if not lock.acquire(timeout=FIRST_SEND_TIMEOUT.total_seconds()):
+            raise NotSentError(f"the first send to topic {topic} is still in flight")
         if topic in self._known:
             lock.release()
             yield
@@ -101,23 +93,9 @@ class FirstSends:
             lock.release()
 
 
-_OK = 0
-_LARGEST_MESSAGE_BYTES = 4 * 1024 * 1024
-_LOG_LEVEL_WARN = 3
-_instances = itertools.count(1)
-
-
 @attrs.frozen(kw_only=True)
 class ProducerSettings:
-    """What a producer is started with, and cannot be changed later.
-
-    Attributes:
-        library: The loaded library.
-        name_servers: Where routes are asked for, resolved.
-        group: The producers that belong together.
-        send_timeout: How long the broker may take to confirm.
-        credentials: The account, where the brokers ask for one.
-    """
+    """The immutable settings of a native producer, with resolved name servers."""
 
     library: NativeLibrary = attrs.field(eq=id)
     name_servers: NameServers
@@ -128,13 +106,7 @@ class ProducerSettings:
 
 @attrs.frozen(eq=False)
 class StartedProducer:
-    """A producer that is connected.
-
-    Attributes:
-        handle: What the library calls it.
-        settings: What it was started with.
-        first_sends: The topics that it knows the way to.
-    """
+    """The handle of a started native producer."""
 
     handle: int
     settings: ProducerSettings
@@ -143,7 +115,7 @@ class StartedProducer:
 
 @attrs.frozen
 class _Idle:
-    """The producers that nobody uses. Global, because the library's threads are."""
+    """The idle producers. Global, because the library's threads are."""
 
     producers: list[StartedProducer] = attrs.field(factory=list)
     lock: "threading.RLock" = attrs.field(factory=threading.RLock)  # a handler may shut down
@@ -153,20 +125,16 @@ _idle = _Idle()
 
 
 def start_or_reuse(settings: ProducerSettings) -> StartedProducer:
-    """Return a producer that nobody else uses.
-
-    Raises:
-        RocketMqStartError: It did not start.
-    """
+    """Return a producer for exclusive use, or raise ``RocketMqStartError``."""
     with _idle.lock:
-        for place, producer in enumerate(_idle.producers):
+        for index, producer in enumerate(_idle.producers):
             if producer.settings == settings:
-                return _idle.producers.pop(place)
+                return _idle.producers.pop(index)
     return StartedProducer(_started_handle(settings), settings)
 
 
 def keep(producer: StartedProducer) -> None:
-    """Keep a producer in which no call is under way for the next who needs one like it."""
+    """Keep a producer with no in-flight calls for reuse."""
     with _idle.lock:
         _idle.producers.append(producer)
 
@@ -178,7 +146,7 @@ def _started_handle(settings: ProducerSettings) -> int:
     native.SetProducerInstanceName(handle, instance.encode())
     native.SetProducerNameServerAddress(handle, str(settings.name_servers).encode())
     native.SetProducerSendMsgTimeout(handle, int(settings.send_timeout.total_seconds() * 1000))
-    native.SetProducerMaxMessageSize(handle, _LARGEST_MESSAGE_BYTES)
+    native.SetProducerMaxMessageSize(handle, _MAX_MESSAGE_BYTES)
     native.SetProducerLogLevel(handle, _LOG_LEVEL_WARN)
     if settings.credentials is not None:
         native.SetProducerSessionCredentials(handle, *settings.credentials.encoded())
@@ -187,35 +155,27 @@ def _started_handle(settings: ProducerSettings) -> int:
     reason = settings.library.last_error()
     native.DestroyProducer(handle)
     raise RocketMqStartError(
-        f"producer of {settings.group} at {settings.name_servers} did not start: {reason}; where "
-        f"this is about a file or folder, set rocketmq.log-folder to one that can be written"
+        f"producer of {settings.group} at {settings.name_servers} did not start: {reason}; if "
+        f"this is about a file or folder, set rocketmq.log-folder to a writable folder"
     )
-
-
-_NO_RETRIES = 0
 
 
 @attrs.frozen(kw_only=True)
 class SendReceipt:
-    """What the broker answered to a message that it has stored.
-
-    Attributes:
-        message_id: The id that the client gave it.
-        queue_offset: Its place in its queue.
-    """
+    """The id and queue offset of a stored message."""
 
     message_id: str
     queue_offset: int
 
 
 class _Selection(ctypes.Structure):
-    """What the selector is told about one send, and what it leaves behind."""
+    """The queue selector's input (the key's hash) and output (the queue count) for one send."""
 
     _fields_ = (("key_hash", ctypes.c_longlong), ("queues", ctypes.c_int))
 
 
 def _select(queues: int, _message: int | None, argument: int) -> int:
-    """Choose a queue; the library reads whatever memory a wrong answer points to."""
+    """Choose a queue. The library does not check that the index is in range."""
     selection = _Selection.from_address(argument)
     selection.queues = queues
     return jump_consistent_hash(selection.key_hash, queues)
@@ -227,16 +187,10 @@ _selector = QueueSelector(_select)  # one for all sends, never collected
 def attempt(
     library: NativeLibrary, producer: int, message: OutgoingMessage, name_servers: NameServers
 ) -> SendReceipt:
-    """Send a message, once.
-
-    Args:
-        library: The loaded library.
-        producer: Its handle of a producer that is started, and not shut down beside this.
-        message: What is sent.
-        name_servers: Where the producer asks for routes, for errors.
+    """Send a message once. The library's own retries use another broker, which breaks the order.
 
     Raises:
-        NotConfirmedError: The broker did not confirm; it may or may not have it.
+        NotConfirmedError: The broker did not confirm the message, but may have stored it.
     """
     make = library.messages
     result = SendResult()
@@ -272,29 +226,18 @@ def attempt(
     )
 
 
-_GLANCE_SECONDS = 0.005
-
-
 class _State(enum.Enum):
     NEW = "not started"
     STARTING = "being started"
     RUNNING = "running"
     CLOSING = "being shut down"
     CLOSED = "shut down"
-    ABANDONED = "given up: a native call does not return"
+    ABANDONED = "abandoned: a native call did not return"
 
 
 @attrs.define(eq=False, kw_only=True)
 class NativeProducer:
-    """Sends messages, one attempt each, from any number of threads.
-
-    Attributes:
-        library: The loaded library.
-        name_servers: Where routes are asked for.
-        group: The producers that belong together.
-        send_timeout: How long the broker may take to confirm.
-        credentials: The account, where the brokers ask for one.
-    """
+    """Sends messages with one attempt each. Thread-safe."""
 
     library: NativeLibrary
     name_servers: NameServers
@@ -310,13 +253,13 @@ class NativeProducer:
     _pid: int = attrs.field(factory=os.getpid, init=False)
 
     def start(self) -> None:
-        """Connect, in the process that is to send.
+        """Connect. Call this in the process that sends.
 
         Raises:
-            RocketMqStartError: It did not start and may be started again; or it was started
-                before, here or before a fork.
+            RocketMqStartError: The start failed and may be retried; or this producer, or any
+                client before a fork, was already started.
         """
-        refuse_after_fork()
+        reject_after_fork()
         with self._lock:
             if self._state is not _State.NEW:
                 raise RocketMqStartError(f"producer of {self.group} is {self._state.value}")
@@ -332,29 +275,19 @@ class NativeProducer:
         self._helper.start()
 
     def send(self, message: OutgoingMessage) -> SendReceipt:
-        """Hand over one message, once; return when the broker has confirmed it.
+        """Send one message and wait for its confirmation, or raise a ``SendError``.
 
-        Two sends of the same sharding key must not overlap: they would lose their order.
-
-        Raises:
-            NotSentError: This producer cannot send now; the message was not sent.
-            NotConfirmedError: The broker did not confirm; it may or may not have it.
+        Sends with the same sharding key must not overlap, or they can be reordered.
         """
-        self._refuse_other_process()
+        self._check_process()
         if is_main_thread():
             return self._send_for_main_thread(message)
         return self._send(message)
 
     def close(self, *, within: dt.timedelta) -> bool:
-        """Refuse new sends, and wait for those in flight. A second call does nothing.
+        """Reject new sends, and return whether in-flight ones finished in time. Idempotent.
 
-        The connection stays until the process ends: see ``started_producer``.
-
-        Args:
-            within: How long to wait for the sends in flight.
-
-        Returns:
-            Whether all of them have ended.
+        The native producer stays connected until the process exits.
         """
         if self._pid != os.getpid():
             return False
@@ -368,18 +301,18 @@ class NativeProducer:
         self._helper.stop()
         self._state = _State.CLOSED if idle else _State.ABANDONED
         if idle:
-            self._give_back()
-            let_go(self)
+            self._release()
+            unregister_client(self)
         else:
             _logger.error(
-                "producer of %s: a native call does not return; its threads stay until the "
+                "producer of %s: a native call did not return; its threads remain until the "
                 "process ends",
                 self.group,
             )
         return idle
 
     def end(self) -> None:
-        """Close it, because the process ends."""
+        """Close the producer at process exit."""
         self.close(within=self.send_timeout + dt.timedelta(seconds=1))
 
     def _start(self) -> StartedProducer:
@@ -390,14 +323,14 @@ class NativeProducer:
             send_timeout=self.send_timeout,
             credentials=self.credentials,
         )
-        keep_until_end(self)
+        register_client(self)
         try:
             return start_or_reuse(settings)
         except BaseException:
-            let_go(self)
+            unregister_client(self)
             raise
 
-    def _give_back(self) -> None:
+    def _release(self) -> None:
         started, self._started = self._started, None
         if started is not None:
             keep(started)
@@ -413,7 +346,7 @@ class NativeProducer:
         self._in_flight.append(None)
         try:
             started = self._check_running()
-            if started.first_sends.are_over(message.topic):
+            if started.first_sends.has_succeeded(message.topic):
                 return self._attempt(started, message)
             with started.first_sends.alone(message.topic):
                 return self._attempt(started, message)
@@ -428,16 +361,16 @@ class NativeProducer:
             raise NotSentError(f"producer of {self.group} is {self._state.value}")
         return self._started
 
-    def _refuse_other_process(self) -> None:
-        """Refuse before any lock: the parent may have held it while it forked."""
+    def _check_process(self) -> None:
+        """Check before taking a lock, which the parent may have held during the fork."""
         if self._pid != os.getpid():
             raise NotSentError(
-                f"producer of {self.group} was made before fork, in process {self._pid}; "
-                f"make and start it in the worker"
+                f"producer of {self.group} was created before a fork, in process {self._pid}; "
+                f"create and start it in the worker"
             )
 
     def _becomes_idle(self, within: dt.timedelta) -> bool:
         deadline = time.monotonic() + within.total_seconds()
         while self._in_flight and time.monotonic() < deadline:
-            time.sleep(_GLANCE_SECONDS)
+            time.sleep(_POLL_SECONDS)
         return not self._in_flight

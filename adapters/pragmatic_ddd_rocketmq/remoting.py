@@ -11,27 +11,21 @@ from collections.abc import Iterator, Mapping
 
 import attrs
 
-_CHANNEL = b""  # a notion of one vendor's cloud
+_CHANNEL = b""  # used only by one vendor's cloud service
+
+_MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 
 
 @attrs.frozen
 class Credentials:
-    """An account.
-
-    Attributes:
-        access_key: Its name.
-        secret_key: Its secret.
-    """
+    """A RocketMQ access key and its secret."""
 
     access_key: str
     secret_key: str = attrs.field(repr=False)
 
     def encoded(self) -> tuple[bytes, bytes, bytes]:
-        """Return what the native client asks for: name, secret and channel."""
+        """Return the native client's arguments: access key, secret and channel."""
         return self.access_key.encode(), self.secret_key.encode(), _CHANNEL
-
-
-_LARGEST_ANSWER_BYTES = 16 * 1024 * 1024
 
 
 @attrs.frozen
@@ -76,7 +70,7 @@ def request(
     with _connection(*address, timeout_seconds) as (connection, deadline):
         connection.sendall(struct.pack(">II", 4 + len(header), len(header)) + header)
         size = int.from_bytes(_receive(connection, 4, deadline))
-        if size > _LARGEST_ANSWER_BYTES:
+        if size > _MAX_RESPONSE_BYTES:
             raise ValueError("this is not a name server or broker")
         frame = _receive(connection, size, deadline)
     end = 4 + int.from_bytes(frame[1:4])
@@ -108,10 +102,10 @@ def _receive(connection: socket.socket, size: int, deadline: float) -> bytes:
     while len(received) < size:
         remaining = deadline - time.monotonic()
         if remaining <= 0:
-            raise TimeoutError("no answer in time")
+            raise TimeoutError("no response in time")
         connection.settimeout(remaining)
         chunk = connection.recv(size - len(received))
         if not chunk:
-            raise ConnectionResetError("closed within an answer")
+            raise ConnectionResetError("the connection was closed during the response")
         received += chunk
     return bytes(received)

@@ -1,22 +1,11 @@
-"""Topic routes: which broker holds an aggregate's queue, and whether that assignment is pinned.
+"""Name servers, topic routes, and the queue of each aggregate.
 
-The native client hashes an aggregate over the queues of the live brokers, so aggregates move when
-a broker stops. An order configuration on the name server pins the list of queues instead.
+An aggregate's queue is the jump consistent hash (Lamping and Veach, https://arxiv.org/abs/1406.2294)
+of its id's Java hash code. A 5.x proxy makes the same choice, so both adapters can publish one
+aggregate's events without reordering them.
 
-The name servers: their addresses, and a first look at whether they know a broker.
-
-The native client starts without any name server, and says nothing. Worse, a host name that does
-not resolve ends the whole process (an exception that nobody catches, on a thread of its own,
-within 30 s). So names are resolved here, and the client is given numbers.
-
-Which queue of a topic a sharding key belongs to: the same one that a 5.x proxy chooses.
-
-A proxy takes the jump consistent hash of the key's Java hash code. Any other choice would send
-an aggregate to another queue than a producer behind a proxy does, and its events would overtake
-each other while both send.
-
-John Lamping and Eric Veach: A Fast, Minimal Memory, Consistent Hash Algorithm. 2014.
-https://arxiv.org/abs/1406.2294
+The native client hashes over the queues of the live brokers, so aggregates move when a broker
+stops. An order configuration on the name server pins the list of queues instead.
 """
 
 import functools
@@ -43,48 +32,51 @@ _logger = logging.getLogger(__name__)
 _GET_BROKER_CLUSTER_INFO = 106
 _ADDRESS = re.compile(r"([A-Za-z0-9](?:[A-Za-z0-9._-]*[A-Za-z0-9])?):(\d{1,5})")
 _BROKER_ADDRESS = re.compile(rb'"?\d+"?\s*:\s*"([^"]+:\d+)"')
-_HIGHEST_PORT = 65535
+_MAX_PORT = 65535
+
+_MULTIPLIER = 2862933555777941757
+_32_BITS = (1 << 32) - 1
+_64_BITS = (1 << 64) - 1
+
+_GET_ROUTEINFO_BY_TOPIC = 105
+_WRITABLE = 2
+_MASTER = "0"
+_TIMEOUT_SECONDS = 3.0
+_REFRESH_SECONDS = 30.0  # the native client's interval
+_UNQUOTED_KEY = re.compile(rb'([{,])(\d+):(?=")')  # name servers write broker ids without quotes
 
 
 @attrs.frozen
 class NameServers:
-    """The name servers of a cluster.
-
-    Attributes:
-        addresses: Host and port of each. Their order, which DNS may rotate, makes no difference.
-    """
+    """The addresses of a cluster's name servers. Equality ignores their order."""
 
     addresses: tuple[tuple[str, int], ...] = attrs.field(eq=frozenset)
 
     @classmethod
     def parse(cls, text: str) -> "NameServers":
-        """Read ``host:port``, or several, separated by semicolons.
-
-        Raises:
-            ValueError: One of them is something else.
-        """
-        if "@" in text:  # what stands before it may be a password, with semicolons
+        """Parse ``host:port`` pairs separated by semicolons, or raise ``ValueError``."""
+        if "@" in text:  # it may follow a password that contains semicolons
             raise ValueError(f"{redacted_address(text)} is not host:port")
         addresses = []
         for part in filter(None, (part.strip() for part in text.split(";"))):
             found = _ADDRESS.fullmatch(part)
-            if found is None or not 0 < int(found[2]) <= _HIGHEST_PORT:
+            if found is None or not 0 < int(found[2]) <= _MAX_PORT:
                 raise ValueError(f"{part!r} is not host:port")
             addresses.append((found[1], int(found[2])))
         if not addresses:
-            raise ValueError("host:port, or several, separated by semicolons")
+            raise ValueError("expected host:port, or several separated by semicolons")
         return cls(tuple(addresses))
 
     def __str__(self) -> str:
         return ";".join(f"{host}:{port}" for host, port in self.addresses)
 
     def resolved(self) -> "NameServers":
-        """Return the same with numbers instead of names, as far as the names resolve.
+        """Return the IP addresses of those names that resolve.
 
-        A name that does not resolve is left out while another one does.
+        The native client aborts the process within 30 s if it is given a name that does not.
 
         Raises:
-            RocketMqStartError: None resolves.
+            RocketMqStartError: No name resolves.
         """
         numbers: dict[tuple[str, int], None] = {}
         problems = []
@@ -97,26 +89,23 @@ class NameServers:
                 numbers.update({(str(entry[4][0]), port): None for entry in found})
         if not numbers:
             raise RocketMqStartError(
-                f"no name server of {self} has an address ({'; '.join(problems)})"
+                f"cannot resolve any name server of {self} ({'; '.join(problems)})"
             )
         return NameServers(tuple(numbers))
 
     def brokers(self, *, timeout_seconds: float) -> list[str]:
-        """Ask one after the other for the brokers that it knows; the first answer counts.
+        """Return the broker addresses from the first name server that lists any.
 
-        Args:
-            timeout_seconds: Upper bound for each name server.
-
-        Returns:
-            Addresses, at least one.
+        The native client starts silently without a name server, so this is checked here. The
+        timeout applies to each name server.
 
         Raises:
-            RocketMqStartError: No name server answered with a broker.
+            RocketMqStartError: No name server listed a broker.
         """
         problems = []
         for host, port in self.addresses:
             try:
-                if brokers := _ask_for_brokers(host, port, timeout_seconds):
+                if brokers := _fetch_brokers(host, port, timeout_seconds):
                     return brokers
                 problems.append(f"{host}:{port} knows no broker")
             except (OSError, ValueError) as error:
@@ -124,15 +113,10 @@ class NameServers:
         raise RocketMqStartError(f"no name server has a broker ({'; '.join(problems)})")
 
 
-def _ask_for_brokers(host: str, port: int, timeout_seconds: float) -> list[str]:
+def _fetch_brokers(host: str, port: int, timeout_seconds: float) -> list[str]:
     body = request((host, port), _GET_BROKER_CLUSTER_INFO, {}, timeout_seconds=timeout_seconds).body
     table = body[body.find(b'"brokerAddrTable"') :]
     return sorted({address.decode(errors="replace") for address in _BROKER_ADDRESS.findall(table)})
-
-
-_MULTIPLIER = 2862933555777941757
-_32_BITS = (1 << 32) - 1
-_64_BITS = (1 << 64) - 1
 
 
 def java_hash_code(text: str) -> int:
@@ -151,17 +135,12 @@ def _code_units(text: str) -> Sequence[int]:
 
 @functools.lru_cache(maxsize=256)
 def _powers(count: int) -> tuple[int, ...]:
-    """Return the weights of that many code units, the first one's first."""
+    """Return the weight of each code unit in a string of that length."""
     return tuple(pow(31, exponent, 1 << 32) for exponent in reversed(range(count)))
 
 
 def jump_consistent_hash(key: int, buckets: int) -> int:
-    """Return the bucket of a key, from 0.
-
-    Args:
-        key: Any whole number; its lower 64 bits count.
-        buckets: How many there are, at least 1.
-    """
+    """Return the zero-based bucket for the lower 64 bits of a key."""
     state = key & _64_BITS
     bucket, candidate = 0, 0
     while candidate < buckets:
@@ -169,14 +148,6 @@ def jump_consistent_hash(key: int, buckets: int) -> int:
         state = (state * _MULTIPLIER + 1) & _64_BITS
         candidate = int((bucket + 1) / (((state >> 33) + 1) / (1 << 31)))
     return bucket
-
-
-_GET_ROUTEINFO_BY_TOPIC = 105
-_WRITABLE = 2
-_MASTER = "0"
-_TIMEOUT_SECONDS = 3.0
-_REFRESH_SECONDS = 30.0  # the native client's interval
-_UNQUOTED_KEY = re.compile(rb'([{,])(\d+):(?=")')  # name servers write broker ids without quotes
 
 
 class NoRouteError(Exception):

@@ -18,8 +18,7 @@ from pragmatic_ddd.errors import (
     EventRejectedError,
 )
 from pragmatic_ddd.ports import OutboxMessage, Receipt
-from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode
-from pragmatic_ddd_rabbitmq import confirms
+from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode, confirms
 from pragmatic_ddd_rabbitmq.confirms import Call, PublishingLink, SharedLink
 from pragmatic_ddd_rabbitmq.transport import FrameTransport
 from tests import servers

@@ -83,7 +83,9 @@ def test_what_is_there_and_different_stops_the_start(space: Space) -> None:
     with a_consumer(space, durability="classic"):
         pass
 
-    with pytest.raises(RabbitMqStartError, match=r"PRECONDITION_FAILED.*different arguments") as caught:
+    with pytest.raises(
+        RabbitMqStartError, match=r"PRECONDITION_FAILED.*different arguments"
+    ) as caught:
         a_consumer(space, durability="quorum").__enter__()
     assert space.group in str(caught.value)
     assert caught.value.retryable

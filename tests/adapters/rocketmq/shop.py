@@ -14,7 +14,7 @@ from pragmatic_ddd_rocketmq.client import NativeLibrary, load_native_library
 from pragmatic_ddd_rocketmq.config import RocketMqConfig
 from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError
 from pragmatic_ddd_rocketmq.event_manager import RocketMqEventManager
-from pragmatic_ddd_rocketmq.messages import HIGHEST_DELAY_LEVEL, OutgoingMessage
+from pragmatic_ddd_rocketmq.messages import MAX_DELAY_LEVEL, OutgoingMessage
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq.topology import NameServers
 from tests import servers
@@ -107,7 +107,7 @@ def warm_up(sender: NativeProducer | RocketMqEventManager, *topics: str) -> None
 def _send_for_much_later(producer: NativeProducer, topic: str) -> None:
     """Send what the broker keeps elsewhere for hours: the topic stays as empty as it was."""
     deadline = time.monotonic() + _WARM_UP_SECONDS
-    message = a_message(topic=topic, delay_level=HIGHEST_DELAY_LEVEL)
+    message = a_message(topic=topic, delay_level=MAX_DELAY_LEVEL)
     while True:
         try:
             producer.send(message)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pragmatic_ddd_rocketmq.messages import LARGEST_BODY_BYTES
+from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import OrderPaid, unique
 from tests.adapters.rocketmq.test_event_consumption import a_consumer
@@ -32,7 +32,7 @@ def test_any_message_can_be_dead_lettered(topic, group):
         send_unreadable_messages(topic, OrderPaid.event_type)
         consumer.wait_for_line("paid 7")
 
-    assert_all_are_dead_letters(group, max_body_bytes=LARGEST_BODY_BYTES)
+    assert_all_are_dead_letters(group, max_body_bytes=MAX_BODY_BYTES)
 
 
 def test_a_library_without_the_cpp_accessor_keeps_the_body_up_to_its_first_nul(topic, group):

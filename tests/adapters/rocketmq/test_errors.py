@@ -17,7 +17,7 @@ from pragmatic_ddd_rocketmq.errors import (
     NativeLibraryError,
     NotConfirmedError,
     NotSentError,
-    RefusedMessageError,
+    RejectedMessageError,
     RocketMqStartError,
     SendError,
     check_confirmed,
@@ -28,7 +28,7 @@ from pragmatic_ddd_rocketmq.errors import (
 @pytest.mark.parametrize(
     ("raised", "translation", "retryable"),
     [
-        (RefusedMessageError("body: empty"), EventRejectedError, False),
+        (RejectedMessageError("body: empty"), EventRejectedError, False),
         (NotSentError("producer is shut down"), BrokerUnavailableError, True),
         (NotConfirmedError("no confirmation"), EventUnconfirmedError, True),
     ],

@@ -22,7 +22,7 @@ from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, Contract
 from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_rocketmq import RocketMqEventManager
 from pragmatic_ddd_rocketmq import messages as outgoing_message
-from pragmatic_ddd_rocketmq.messages import LARGEST_BODY_BYTES, PREFIX
+from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES, PREFIX
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from tests import servers
 from tests.adapters.rocketmq.shop import a_config, a_library, a_message, name_servers, unique
@@ -179,7 +179,7 @@ class TestRocketMq(EventManagerContract, BrokerContract):
     patience: ClassVar[dt.timedelta] = dt.timedelta(seconds=90)
     attempts: ClassVar[int] = _ATTEMPTS
     delay: ClassVar[dt.timedelta | None] = _DELAY
-    largest_body_bytes: ClassVar[int | None] = LARGEST_BODY_BYTES
+    largest_body_bytes: ClassVar[int | None] = MAX_BODY_BYTES
     misnamed_topic: ClassVar[str | None] = "shop.events"
     error_of_unauthorised: ClassVar[type[EventPublishError]] = EventUnconfirmedError
     keeps_for_new_groups: ClassVar[bool] = False

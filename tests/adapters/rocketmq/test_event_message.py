@@ -8,7 +8,7 @@ import pytest
 
 from pragmatic_ddd.application.events import Addressee
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_rocketmq.errors import RefusedMessageError
+from pragmatic_ddd_rocketmq.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq.messages import (
     OutgoingMessage,
     ReceivedMessage,
@@ -80,13 +80,13 @@ def test_whom_it_is_for_comes_back(addressee: Addressee) -> None:
 def test_headers_that_do_not_fit_are_refused() -> None:
     headers = {f"header-{number}": "x" * 4096 for number in range(8)}
 
-    with pytest.raises(RefusedMessageError, match="properties"):
+    with pytest.raises(RejectedMessageError, match="properties"):
         outgoing(a_stored_event(headers=headers), "shop-events")
 
 
 @pytest.mark.parametrize("field", ["message_id", "aggregate_type", "aggregate_id", "event_type"])
 def test_half_a_surrogate_is_refused_wherever_it_stands(field: str) -> None:
-    with pytest.raises(RefusedMessageError, match="cannot be written in UTF-8"):
+    with pytest.raises(RejectedMessageError, match="cannot be written in UTF-8"):
         outgoing(a_stored_event(**{field: "half \ud800"}), "shop-events")
 
 

@@ -236,7 +236,7 @@ print(len(library.functions.calls))
 def test_a_shutdown_that_never_returns_is_given_up() -> None:
     lines = run("""
 from pragmatic_ddd_rocketmq import native_consumer
-native_consumer._SHUTDOWN_BOUND = timedelta(seconds=0.2)
+native_consumer._SHUTDOWN_TIMEOUT = timedelta(seconds=0.2)
 class Functions:
     def __init__(self, real):
         self.real = real

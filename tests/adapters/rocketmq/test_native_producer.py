@@ -13,7 +13,7 @@ import pytest
 
 from pragmatic_ddd_rocketmq.client import LOG_FOLDER_VARIABLE
 from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError, RocketMqStartError
-from pragmatic_ddd_rocketmq.messages import LARGEST_BODY_BYTES
+from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from pragmatic_ddd_rocketmq.topology import NameServers
 from tests.adapters.rocketmq import child
@@ -79,7 +79,7 @@ def test_messages_of_one_key_share_a_queue_and_others_spread(producer: NativePro
 def test_the_largest_body_is_sent_also_when_it_cannot_be_compressed(
     producer: NativeProducer,
 ) -> None:
-    body = os.urandom(LARGEST_BODY_BYTES).replace(b"\0", b"\1")
+    body = os.urandom(MAX_BODY_BYTES).replace(b"\0", b"\1")
 
     assert producer.send(a_message(topic=a_topic("large", producer), body=body)).message_id
 

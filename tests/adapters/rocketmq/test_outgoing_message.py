@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from pragmatic_ddd_rocketmq.errors import RefusedMessageError
+from pragmatic_ddd_rocketmq.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq.messages import (
-    LARGEST_BODY_BYTES,
-    LARGEST_PROPERTIES_BYTES,
+    MAX_BODY_BYTES,
+    MAX_PROPERTIES_BYTES,
     OutgoingMessage,
 )
 from tests.adapters.rocketmq.shop import a_message
@@ -26,7 +26,7 @@ from tests.adapters.rocketmq.shop import a_message
         ({"topic": "RMQ_SYS_TRACE_TOPIC"}, "RocketMQ's own"),
         ({"topic": "%DLQ%shop"}, "RocketMQ's own"),
         ({"body": b""}, "empty"),
-        ({"body": b"x" * (LARGEST_BODY_BYTES + 1)}, "at most"),
+        ({"body": b"x" * (MAX_BODY_BYTES + 1)}, "at most"),
         ({"body": b"a\0b"}, "NUL"),
         ({"sharding_key": ""}, "sharding_key: empty"),
         ({"sharding_key": "a\x02b"}, "control character"),
@@ -40,13 +40,13 @@ from tests.adapters.rocketmq.shop import a_message
         ({"properties": {"a\x01b": "x"}}, "control character"),
         ({"properties": {"a": "x\x02y"}}, "control character"),
         ({"properties": {"a": "\ud800"}}, "UTF-8"),
-        ({"properties": {"a": "x" * LARGEST_PROPERTIES_BYTES}}, "properties:"),
+        ({"properties": {"a": "x" * MAX_PROPERTIES_BYTES}}, "properties:"),
         ({"properties": {f"p{n}": "ü" * 500 for n in range(40)}}, "properties:"),
         ({"delay_level": 19}, "0 to 18"),
     ],
 )
 def test_a_message_that_breaks_a_rule_is_refused(changes: dict[str, Any], reason: str) -> None:
-    with pytest.raises(RefusedMessageError, match=reason):
+    with pytest.raises(RejectedMessageError, match=reason):
         a_message(**changes)
 
 
@@ -55,7 +55,7 @@ def test_a_message_that_breaks_a_rule_is_refused(changes: dict[str, Any], reason
     [
         {"topic": "%Shop_events-1"},
         {"topic": "x" * 127},
-        {"body": b"x" * LARGEST_BODY_BYTES},
+        {"body": b"x" * MAX_BODY_BYTES},
         {"sharding_key": "ein Kunde, 订单 😀"},
         {"properties": {"tenant": "Größe 订单 😀", "empty": ""}},
         {"properties": {"a": "x" * 31_000}},

@@ -88,7 +88,7 @@ def test_a_handler_shuts_down_what_the_main_thread_is_publishing_with() -> None:
 def test_a_handler_that_comes_at_the_worst_moment_of_a_send(step: str) -> None:
     result = child.run(
         f"""
-        from pragmatic_ddd_rocketmq.client import HelperThread
+        from pragmatic_ddd_rocketmq.process import HelperThread
         from pragmatic_ddd_rocketmq.producer import NativeProducer
         owner, name = {{
             "with the lock held": (NativeProducer, "_check_running"),
