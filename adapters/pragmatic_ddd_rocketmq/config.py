@@ -8,7 +8,14 @@ from typing import Any, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import check_type, of_type, redacted_address, safe_repr
+from pragmatic_ddd.application.arguments import (
+    between,
+    check_type,
+    of_type,
+    optional_secret,
+    redacted_address,
+    safe_repr,
+)
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq.dead_letters import SUFFIX
@@ -41,11 +48,6 @@ def _name_servers(_: object, attribute: "attrs.Attribute[str]", value: str) -> N
         NameServers.parse(value)
     except ValueError as error:
         raise ValueError(f"{attribute.name} = {redacted_address(value)}: {error}") from error
-
-
-def _text_unshown(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
-    if value is not None and not isinstance(value, str):
-        raise TypeError(f"{attribute.name}: give a str")  # what was given may be the secret
 
 
 def _zero(_: object, attribute: "attrs.Attribute[int]", value: int) -> None:
@@ -90,17 +92,10 @@ class RocketMqConfig:
     producer_group: str = attrs.field(default="pragmatic-ddd", validator=_group)
     consumer_group: str | None = attrs.field(default=None, validator=_group)
     send_msg_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=3),
-        validator=[
-            of_type(dt.timedelta),
-            validators.ge(_MILLISECOND),
-            validators.le(_MAX_DURATION),
-        ],
+        default=dt.timedelta(seconds=3), validator=between(_MILLISECOND, _MAX_DURATION)
     )
     retry_times_when_send_failed: int = attrs.field(default=0, validator=[of_type(int), _zero])
-    max_reconsume_times: int = attrs.field(
-        default=16, validator=[of_type(int), validators.ge(0), validators.le(1000)]
-    )
+    max_reconsume_times: int = attrs.field(default=16, validator=between(0, 1000))
     reconsume_backoff_base: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=1),
         validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
@@ -109,24 +104,17 @@ class RocketMqConfig:
         default=dt.timedelta(seconds=30),
         validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
     )
-    consumer_threads: int = attrs.field(
-        default=8, validator=[of_type(int), validators.ge(1), validators.le(256)]
-    )
-    sends_side_by_side: int = attrs.field(
-        default=16, validator=[of_type(int), validators.ge(1), validators.le(64)]
-    )
-    default_delay_level: int = attrs.field(
-        default=0, validator=[of_type(int), validators.ge(0), validators.le(MAX_DELAY_LEVEL)]
-    )
+    consumer_threads: int = attrs.field(default=8, validator=between(1, 256))
+    sends_side_by_side: int = attrs.field(default=16, validator=between(1, 64))
+    default_delay_level: int = attrs.field(default=0, validator=between(0, MAX_DELAY_LEVEL))
     shutdown_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=10),
-        validator=[of_type(dt.timedelta), validators.ge(_ZERO), validators.le(_MAX_DURATION)],
+        default=dt.timedelta(seconds=10), validator=between(_ZERO, _MAX_DURATION)
     )
     check_at_start: bool = False
     library: str | None = None
     log_folder: str | None = None
-    access_key: str | None = attrs.field(default=None, validator=_text_unshown)
-    secret_key: str | None = attrs.field(default=None, validator=_text_unshown, repr=False)
+    access_key: str | None = attrs.field(default=None, validator=optional_secret)
+    secret_key: str | None = attrs.field(default=None, validator=optional_secret, repr=False)
 
     def __attrs_post_init__(self) -> None:
         if (self.access_key is None) is not (self.secret_key is None):

@@ -15,19 +15,14 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.events import (
-    Failure,
-    Redeliveries,
-    report_dead_letter,
-    report_failed_try,
-)
+from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd_rocketmq.client import MessageCallback, NativeLibrary
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq.messages import ReceivedMessage, copied, message_id_of
@@ -60,61 +55,6 @@ _TIMEOUT_SECONDS = 3.0
 _INTERVAL_SECONDS = 30.0
 
 
-@attrs.frozen(kw_only=True)
-class Settlement:
-    """Brings a message as far as it gets in one try. Safe to use from many threads.
-
-    Attributes:
-        handler: Called with each message; whatever it raises means that it failed.
-        bury: Called with a message that is given up; whatever it raises keeps the message.
-        redeliveries: When a message is tried again, and when it is given up.
-        is_final: Whether an error of the handler makes further tries useless.
-    """
-
-    handler: Callable[[ReceivedMessage], None]
-    bury: Callable[[ReceivedMessage, Failure], None]
-    redeliveries: Redeliveries
-    is_final: Callable[[BaseException], bool]
-
-    def is_reached(self, message: ReceivedMessage) -> bool:
-        """Try a message, unless it is given up; say whether it need not come again."""
-        failure = self.redeliveries.given_up(message.message_id) or self._tried(message)
-        if failure is not None and not self._buried(message, failure):
-            return False
-        self.redeliveries.settled(message.message_id)
-        return True
-
-    def _tried(self, message: ReceivedMessage) -> Failure | None:
-        """Call the handler; return how it failed, if it did."""
-        try:
-            self.handler(message)
-        except BaseException as error:  # noqa: BLE001  # it is reported, and never swallowed
-            failure = self.redeliveries.failed(
-                message.message_id, error, is_final=self.is_final(error)
-            )
-            if not failure.is_final:
-                report_failed_try(_logger, message.where, failure, self.redeliveries)
-            return failure
-        return None
-
-    def _buried(self, message: ReceivedMessage, failure: Failure) -> bool:
-        """Make a dead letter of a message that is given up; say whether it is done."""
-        if not failure.is_final:
-            return False
-        try:
-            self.bury(message, failure)
-        except Exception:
-            self.redeliveries.postpone(failure)
-            _logger.exception(
-                "%s failed for good and could not be made a dead letter; it blocks its queue, "
-                "and will be tried again",
-                message.where,
-            )
-            return False
-        report_dead_letter(_logger, message.where, failure)
-        return True
-
-
 class _State(enum.Enum):
     NEW = "not started"
     STARTING = "being started"
@@ -122,10 +62,6 @@ class _State(enum.Enum):
     CLOSING = "being shut down"
     CLOSED = "shut down"
     STOPPED = "stopped"
-
-
-def _never(_: BaseException) -> bool:
-    return False
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -148,15 +84,11 @@ class NativeConsumer:
     name_servers: NameServers
     group: str
     topics: Sequence[str]
-    handler: Callable[[ReceivedMessage], None]
-    bury: Callable[[ReceivedMessage, Failure], None]
-    redeliveries: Redeliveries
-    is_final: Callable[[BaseException], bool] = _never
+    retries: RetryingHandler[ReceivedMessage]
     properties: Sequence[str] = ()
     threads: int = attrs.field(default=8, validator=validators.ge(1))
     credentials: Credentials | None = None
     shutdown_timeout: dt.timedelta = _EXIT_TIMEOUT
-    _settlement: Settlement = attrs.field(init=False, repr=False)
     _state: _State = attrs.field(default=_State.NEW, init=False)
     _handle: int | None = attrs.field(default=None, init=False, repr=False)
     _taking: bool = attrs.field(default=False, init=False)
@@ -167,14 +99,6 @@ class NativeConsumer:
     _gate: "threading.Lock" = attrs.field(factory=threading.Lock, init=False, repr=False)
     _parked: bool = attrs.field(default=False, init=False)
     _pid: int = attrs.field(factory=os.getpid, init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self._settlement = Settlement(
-            handler=self.handler,
-            bury=self.bury,
-            redeliveries=self.redeliveries,
-            is_final=self.is_final,
-        )
 
     def start(self) -> None:
         """Join the group and start consuming.
@@ -282,10 +206,10 @@ class NativeConsumer:
             self._gate.acquire()  # never released: the process is ending
         with self._counted() as taking:
             message_id = message_id_of(self.library.functions, handle)
-            if not taking or self.redeliveries.is_waiting(message_id):
+            if not taking or self.retries.redeliveries.is_waiting(message_id):
                 return _RECONSUME_LATER
             message = copied(self.library.functions, handle, self.properties)
-            return _CONSUME_SUCCESS if self._settlement.is_reached(message) else _RECONSUME_LATER
+            return _CONSUME_SUCCESS if self.retries.attempt(message) is None else _RECONSUME_LATER
 
     @contextmanager
     def _counted(self) -> Iterator[bool]:

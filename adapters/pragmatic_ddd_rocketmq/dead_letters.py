@@ -4,15 +4,14 @@ The native client has no dead-letter queue for orderly consumers, so this is an 
 redrive a dead letter, read it with any consumer and publish it again.
 """
 
-import datetime as dt
 import re
-import traceback
 from collections.abc import Mapping
 from contextlib import suppress
 
 import attrs
 
 from pragmatic_ddd.application.events import Failure
+from pragmatic_ddd.application.events.dead_letters import dead_letter_headers
 from pragmatic_ddd_rocketmq.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES, OutgoingMessage, ReceivedMessage
 from pragmatic_ddd_rocketmq.producer import NativeProducer
@@ -23,13 +22,8 @@ ORIGINAL_TOPIC = "dead_letter_topic"
 ORIGINAL_MESSAGE_ID = "dead_letter_message_id"
 ORIGINAL_QUEUE = "dead_letter_queue"
 ORIGINAL_OFFSET = "dead_letter_offset"
-ATTEMPTS = "dead_letter_attempts"
-ERROR = "dead_letter_error"
-DIED_AT = "dead_letter_at"
 ALTERED = "dead_letter_altered"
 
-_LONGEST_ERROR = 2000
-_SHORTEST_ERROR = 200
 _MAX_WORD_LENGTH = 255
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
 _SEPARATORS = re.compile(r"[\s|]+")
@@ -48,7 +42,7 @@ class DeadLetters:
         """The dead-letter topic."""
         return self.group + SUFFIX
 
-    def bury(self, message: ReceivedMessage, failure: Failure) -> None:
+    def send(self, message: ReceivedMessage, failure: Failure) -> None:
         """Send a dead letter and wait for its confirmation, or raise a ``SendError``."""
         self.producer.send(self._letter(message, failure))
 
@@ -57,19 +51,19 @@ class DeadLetters:
 
         If the properties do not fit, shorten the error, then drop the largest ones.
         """
-        error = _printable("".join(traceback.format_exception_only(failure.error)).strip())
         by_size = sorted(message.properties.items(), key=lambda item: len("".join(item)))
         kept = {_printable(name): _printable(value) for name, value in by_size}
         with suppress(RejectedMessageError):
-            return self._letter_with(message, failure, kept, error[:_LONGEST_ERROR])
+            return self._letter_with(message, kept, dead_letter_headers(failure))
+        short = dead_letter_headers(failure, short=True)
         while kept:
             with suppress(RejectedMessageError):
-                return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
+                return self._letter_with(message, kept, short)
             kept.popitem()
-        return self._letter_with(message, failure, kept, error[:_SHORTEST_ERROR])
+        return self._letter_with(message, kept, short)
 
     def _letter_with(
-        self, message: ReceivedMessage, failure: Failure, properties: Mapping[str, str], error: str
+        self, message: ReceivedMessage, properties: Mapping[str, str], headers: Mapping[str, str]
     ) -> OutgoingMessage:
         body = message.body[:MAX_BODY_BYTES] or b"null"  # RocketMQ rejects an empty body
         message_id = _word(message.message_id) or _NO_TEXT
@@ -87,9 +81,7 @@ class DeadLetters:
                 ORIGINAL_MESSAGE_ID: message_id,
                 ORIGINAL_QUEUE: str(message.queue_id),
                 ORIGINAL_OFFSET: str(message.queue_offset),
-                ATTEMPTS: str(failure.attempts),
-                ERROR: error,
-                DIED_AT: dt.datetime.now(dt.UTC).isoformat(),
+                **headers,
                 ALTERED: ",".join(part for part, is_altered in altered.items() if is_altered),
             },
         )

@@ -14,9 +14,9 @@ from pragmatic_ddd.application.events import (
     EventConsumption,
     ReceivedEvent,
     Redeliveries,
-    is_final,
 )
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
+from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd.errors import PartitionUnavailableError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -210,12 +210,12 @@ class RocketMqEventManager(BrokerEventManager):
         )
         consumption = self._consumption_of(group, producer)
 
-        def handle(message: ReceivedMessage) -> None:
+        def handle(message: ReceivedMessage, is_last: bool) -> None:  # noqa: FBT001  # a callback
             consumption.handle(
                 event_type_of(message),
                 lambda: received(message),
                 key=message.message_id,
-                final=redeliveries.is_last_try(message.message_id),
+                final=is_last,
                 where=message.where,
             )
 
@@ -224,10 +224,14 @@ class RocketMqEventManager(BrokerEventManager):
             name_servers=self.config.name_servers,
             group=group,
             topics=topics,
-            handler=handle,
-            bury=DeadLetters(producer=producer, group=group).bury,
-            redeliveries=redeliveries,
-            is_final=is_final,
+            retries=RetryingHandler(
+                handle=handle,
+                dead_letter=DeadLetters(producer=producer, group=group).send,
+                redeliveries=redeliveries,
+                key=lambda message: message.message_id,
+                describe=lambda message: message.where,
+                logger=_logger,
+            ),
             properties=PROPERTIES,
             threads=self.config.consumer_threads,
             credentials=self.config.credentials,
