@@ -64,6 +64,8 @@ def _tests_of_class(root: Path, file: Path, name: str) -> set[str]:
             return _tests_in(node.body).union(*inherited)
         if isinstance(node, ast.ImportFrom) and name in {alias.name for alias in node.names}:
             module = root / f"{(node.module or '').replace('.', '/')}.py"
+            if not module.is_file():
+                module = module.with_suffix("") / "__init__.py"
             return _tests_of_class(root, module, name) if module.is_file() else set()
     return set()
 

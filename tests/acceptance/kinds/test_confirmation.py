@@ -139,4 +139,4 @@ def test_a_subscriber_that_leaves_its_work_to_later_has_not_succeeded(
     assert (done.sent, done.failed) == (0, 1)
     assert entry is not None
     assert entry.status is OutboxStatus.PENDING
-    assert "later" in (entry.last_error or "")
+    assert "must finish their work" in (entry.last_error or "")

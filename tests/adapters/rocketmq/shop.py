@@ -1,12 +1,14 @@
 """A small shop on RocketMQ: its events, how they are written, and its event manager."""
 
 import json
+import logging
 import time
 import uuid
 from typing import Any
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
-from pragmatic_ddd.application.events import ConfigurableTopicResolver
+from pragmatic_ddd.application.events import ConfigurableTopicResolver, Redeliveries
+from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError, UnknownEventTypeError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -143,3 +145,13 @@ def a_message(**changes: Any) -> OutgoingMessage:  # noqa: ANN401
         "tag": "shop.order.paid",
     }
     return OutgoingMessage(**{**fields, **changes})
+
+
+def retrying(handler):
+    return RetryingHandler(
+        handle=lambda message, _: handler(message),
+        dead_letter=lambda *_: None,
+        redeliveries=Redeliveries(max_attempts=3),
+        key=lambda message: message.message_id,
+        logger=logging.getLogger(__name__),
+    )

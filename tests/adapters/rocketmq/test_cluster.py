@@ -9,7 +9,7 @@ from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_rocketmq import RocketMqStartError
-from pragmatic_ddd_rocketmq import consumer as consumer_access
+from pragmatic_ddd_rocketmq import consumer as consumer_module
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import (
@@ -83,7 +83,7 @@ def test_a_consumer_with_valid_credentials_consumes(cluster, settings):
 
 
 def test_a_denial_after_the_start_is_logged(cluster, settings, caplog, monkeypatch):
-    monkeypatch.setattr(consumer_access, "_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr(consumer_module, "_INTERVAL_SECONDS", 0.1)
     topic, config = unique("late"), a_config(**settings | {"secret_key": "wrong-secret"})
     access = consumer_access.ConsumerAccess(
         name_servers=config.name_servers,

@@ -82,7 +82,7 @@ def test_only_the_name_server_is_needed() -> None:
 def test_a_setting_of_another_type_is_named(name: str) -> None:
     make: Callable[..., object] = RocketMqConfig
 
-    with pytest.raises(TypeError, match=rf"^{name} = 1\.5: give an? "):
+    with pytest.raises(TypeError, match=rf"^{name} = 1\.5: expected an? "):
         make(**{"name_server": "ns:9876", name: 1.5})
 
 
@@ -90,17 +90,21 @@ def test_a_setting_of_another_type_is_named(name: str) -> None:
 def test_a_secret_of_another_type_is_not_shown(name: str) -> None:
     make: Callable[..., object] = RocketMqConfig
 
-    with pytest.raises(TypeError, match=f"^{name}: give a str$"):
+    with pytest.raises(TypeError, match=f"^{name} must be a str, got "):
         make(**{"name_server": "ns:9876", "access_key": "shop", "secret_key": "s", name: b"secret"})
 
 
 @pytest.mark.parametrize(
     ("name", "wrong", "problem"),
     [
-        ("config", {"name_server": "ns:9876"}, "<dict object>: give a RocketMqConfig$"),
-        ("serializer", EventTypeRegistry(), "<EventTypeRegistry object>: give an IEventSerializer"),
-        ("topics", "shop-events", "'shop-events': give an ITopicResolver; this has no resolve$"),
-        ("metrics", None, "None: give an IEventMetrics; this has no backlog, "),
+        ("config", {"name_server": "ns:9876"}, "<dict object>: expected a RocketMqConfig$"),
+        (
+            "serializer",
+            EventTypeRegistry(),
+            "<EventTypeRegistry object>: expected an IEventSerializer",
+        ),
+        ("topics", "shop-events", "'shop-events': expected an ITopicResolver; missing resolve$"),
+        ("metrics", None, "None: expected an IEventMetrics; missing backlog, "),
     ],
 )
 def test_a_wrong_part_is_named_when_the_event_manager_is_made(
@@ -132,7 +136,7 @@ def test_a_wrong_part_is_named_when_the_event_manager_is_made(
         ({"name_server": "ns:9876", "max_reconsume_times": "-1"}, "max_reconsume_times"),
         ({"name_server": "ns:9876", "consumer_threads": "0"}, "consumer_threads"),
         ({"name_server": "ns:9876", "default_delay_level": "19"}, "default_delay_level"),
-        ({"name_server": "ns:9876", "access_key": "shop"}, "both, or neither"),
+        ({"name_server": "ns:9876", "access_key": "shop"}, "must be set together"),
     ],
 )
 def test_a_wrong_setting_is_named(settings: dict[str, Any], reason: str) -> None:

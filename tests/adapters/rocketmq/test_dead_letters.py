@@ -5,7 +5,7 @@ import pytest
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import OrderPaid, unique
-from tests.adapters.rocketmq.test_event_consumption import a_consumer
+from tests.adapters.rocketmq.test_consumer_subscribers import a_consumer
 from tests.adapters.rocketmq.unreadable_messages import (
     assert_all_are_dead_letters,
     dead_letters,
@@ -37,8 +37,8 @@ def test_any_message_can_be_dead_lettered(topic, group):
 
 def test_a_library_without_the_cpp_accessor_keeps_the_body_up_to_its_first_nul(topic, group):
     wiring = f"""{_WIRING}
-from pragmatic_ddd_rocketmq import received_message
-received_message._GET_BODY = "missing"
+from pragmatic_ddd_rocketmq import messages
+messages._GET_BODY = "missing"
 """
     with child.started(a_consumer(topic, wiring, group=group)) as consumer:
         consumer.wait_for_line("started")

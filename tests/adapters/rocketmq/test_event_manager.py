@@ -83,7 +83,7 @@ def test_a_topic_that_rocketmq_does_not_allow_kills_no_event(topic: str) -> None
     """A setting is wrong, not the event: it may be published once that is mended."""
     with (
         an_event_manager(topic) as manager,
-        pytest.raises(EventPublishError, match=r"letters, digits|RocketMQ's own") as caught,
+        pytest.raises(EventPublishError, match=r"letters, digits|reserved by RocketMQ") as caught,
     ):
         manager.publish_stored(a_stored_event())
     assert caught.value.retryable
@@ -124,7 +124,7 @@ def test_before_the_start_and_after_the_shutdown_nothing_is_sent(topic: str) -> 
 
     with pytest.raises(BrokerUnavailableError, match="shut down"):
         manager.publish_stored(a_stored_event())
-    with pytest.raises(InfrastructureError, match="make a new one"):
+    with pytest.raises(InfrastructureError, match="create a new one"):
         manager.start()
 
 
@@ -135,7 +135,7 @@ def test_a_manager_that_was_never_started_is_shut_down(topic: str) -> None:
 
     with pytest.raises(BrokerUnavailableError, match="shut down"):
         manager.publish_stored(a_stored_event())
-    with pytest.raises(InfrastructureError, match="make a new one"):
+    with pytest.raises(InfrastructureError, match="create a new one"):
         manager.start()
 
 

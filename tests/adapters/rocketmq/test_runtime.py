@@ -64,4 +64,4 @@ def test_the_shutdown_timeout_applies_when_the_process_exits(topic):
         leave_process(0)
     """
 
-    assert "a handler is still at work" in child.run(script, timeout=120).stderr
+    assert "a handler is still running" in child.run(script, timeout=120).stderr

@@ -118,7 +118,7 @@ def test_any_other_error_leaves_it_open() -> None:
 @pytest.mark.parametrize("code", ["TOPIC_NOT_FOUND", "FORBIDDEN", "UNAUTHORIZED"])
 def test_what_an_operator_can_mend_says_what_to_look_at(code: str) -> None:
     assert any(
-        word in str(status_error(code, "", "topic t")) for word in ("create", "give", "look at")
+        word in str(status_error(code, "", "topic t")) for word in ("create", "grant", "check")
     )
 
 

@@ -104,12 +104,14 @@ def test_a_send_is_one_attempt_though_the_client_would_repeat_it(proxy: Service)
         _a_producer(f"127.0.0.1:{gate.port}") as producer,
     ):
         _sent_in_the_end(producer, topic)
-        with gate.answering(at_most_bytes=0):
-            with pytest.raises((NotConfirmedError, NotAvailableError)):
-                producer.send(a_message(topic=topic, key="second"))
+        gate.drop_open_connections(at_request=b"second")
+        with ThreadPoolExecutor() as pool:
+            sending = pool.submit(producer.send, a_message(topic=topic, key="second"))
             _wait_until(lambda: _count_of(topic, "second") > 0)
-            # Longer than the client's own repetitions would take.
-            _hold(dt.timedelta(seconds=4), lambda: _count_of(topic, "second") == 1)
+            gate.cut()
+        assert isinstance(sending.exception(), NotConfirmedError | NotAvailableError)
+        # Longer than the client's own retries would take.
+        _hold(dt.timedelta(seconds=4), lambda: _count_of(topic, "second") == 1)
         _sent_in_the_end(producer, topic)
 
     assert _count_of(topic, "second") == 1

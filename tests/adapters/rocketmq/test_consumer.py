@@ -17,12 +17,11 @@ logging.basicConfig(level=logging.WARNING, stream=sys.stdout, format="%(levelnam
 from pragmatic_ddd_rocketmq.topology import NameServers
 from pragmatic_ddd_rocketmq.consumer import NativeConsumer
 from pragmatic_ddd_rocketmq.producer import NativeProducer
-from pragmatic_ddd.application.events import Redeliveries
+from tests.adapters.rocketmq.shop import retrying
 handled = []
-def a_consumer(**changes):
+def a_consumer(handler=handled.append, **changes):
     settings = dict(library=a_library(), name_servers=name_servers(), group=unique("group"),
-                    topics=[TOPIC], handler=handled.append, bury=lambda *_: None,
-                    redeliveries=Redeliveries(max_attempts=3), threads=4)
+                    topics=[TOPIC], retries=retrying(handler), threads=4)
     return NativeConsumer(**{**settings, **changes})
 def a_producer():
     producer = NativeProducer(library=a_library(), name_servers=name_servers(), group="shop",
@@ -173,14 +172,14 @@ print("handled")
 
 def test_whatever_goes_wrong_inside_the_message_comes_again() -> None:
     lines = run("""
-from pragmatic_ddd_rocketmq import native_consumer
-copied, calls = native_consumer.copied, []
+from pragmatic_ddd_rocketmq import consumer as consumer_module
+copied, calls = consumer_module.copied, []
 def fail_first(*arguments):
     calls.append(arguments)
     if len(calls) == 1:
         raise KeyboardInterrupt
     return copied(*arguments)
-native_consumer.copied = fail_first
+consumer_module.copied = fail_first
 a_consumer().start()
 a_producer().send(a_message(topic=TOPIC))
 wait_for(lambda: handled)
@@ -235,8 +234,8 @@ print(len(library.functions.calls))
 
 def test_a_shutdown_that_never_returns_is_given_up() -> None:
     lines = run("""
-from pragmatic_ddd_rocketmq import native_consumer
-native_consumer._SHUTDOWN_TIMEOUT = timedelta(seconds=0.2)
+from pragmatic_ddd_rocketmq import consumer as consumer_module
+consumer_module._SHUTDOWN_TIMEOUT = timedelta(seconds=0.2)
 class Functions:
     def __init__(self, real):
         self.real = real

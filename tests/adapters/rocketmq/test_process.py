@@ -227,10 +227,10 @@ def test_where_the_c_library_cannot_keep_the_status_the_process_still_ends() -> 
     result = child.run(
         A_CONSUMER
         + """
-from pragmatic_ddd_rocketmq import process_end
+from pragmatic_ddd_rocketmq import process
 def missing():
     raise AttributeError("on_exit")
-process_end.leave_without_destructors = missing
+process.leave_without_destructors = missing
 """
     )
 

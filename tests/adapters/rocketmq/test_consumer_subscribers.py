@@ -140,15 +140,14 @@ events.register_subscriber("stock", OrderPaid, fail)
 """
     reader = f"""
 from pragmatic_ddd_rocketmq.consumer import NativeConsumer
-from pragmatic_ddd.application.events import Redeliveries
+from tests.adapters.rocketmq.shop import retrying
 def show(message):
     print("letter", ascii([message.body.decode(), message.sharding_key, message.keys,
                            message.tag, dict(message.properties)]), flush=True)
 names = ["dead_letter_" + name for name in
          ("topic", "message_id", "queue", "offset", "attempts", "error", "at")]
 NativeConsumer(library=a_library(), name_servers=name_servers(), group=unique("reader"),
-               topics=[{group + "-dead-letter"!r}], handler=show, bury=print,
-               redeliveries=Redeliveries(max_attempts=1),
+               topics=[{group + "-dead-letter"!r}], retries=retrying(show),
                properties=[*names, "ce_type", "ce_id"]).start()
 print("started", flush=True)
 time.sleep(100)
@@ -168,7 +167,7 @@ time.sleep(100)
         letter = letters.wait_for_line("letter")
 
     assert consumer.output.count("try") == 3
-    assert any(line.startswith("ERROR") and "dead letter" in line for line in consumer.output)
+    assert any(line.startswith("ERROR") and "was dead-lettered" in line for line in consumer.output)
     body, sharding_key, keys, tag, properties = eval(letter.removeprefix("letter "))
     assert '"total": 1' in body
     assert (sharding_key, keys, tag) == ("order-1", dead.event_id, "shop.order.paid")
@@ -194,9 +193,9 @@ events.register_subscriber("show", OrderPaid, lambda event: say("handled", event
         events.publish(OrderPaid(aggregate_id="order-1", total=3))
         lines = consumer.wait_for(lambda lines: "handled 3" in lines)
 
-    letters = [line for line in lines if "is a dead letter" in line]
-    assert "after 1 tries" in letters[0]
-    assert "after 2 tries" in letters[1]
+    letters = [line for line in lines if "was dead-lettered" in line]
+    assert "after 1 attempt" in letters[0]
+    assert "after 2 attempt" in letters[1]
 
 
 def test_a_message_is_kept_where_it_cannot_be_made_a_dead_letter(
@@ -205,13 +204,13 @@ def test_a_message_is_kept_where_it_cannot_be_made_a_dead_letter(
     wiring = """
 from pragmatic_ddd_rocketmq.dead_letters import DeadLetters
 from pragmatic_ddd_rocketmq.errors import NotConfirmedError
-bury, tries = DeadLetters.bury, []
+original, tries = DeadLetters.send, []
 def fail_first(self, message, failure):
     tries.append(message)
     if len(tries) < 3:
         raise NotConfirmedError("no confirmation")
-    bury(self, message, failure)
-DeadLetters.bury = fail_first
+    original(self, message, failure)
+DeadLetters.send = fail_first
 def fail(event):
     say("try", event.total)
     if event.total == 1:
@@ -227,7 +226,7 @@ events.register_subscriber("fails", OrderPaid, fail)
         lines = consumer.wait_for(lambda lines: "try 2" in lines)
 
     assert lines.count("try 1") == 1  # its tries are over: only the letter is tried again
-    assert sum("could not be made a dead letter" in line for line in lines) == 2
+    assert sum("could not be dead-lettered" in line for line in lines) == 2
 
 
 def test_what_nobody_subscribes_to_is_passed_over_and_said_once(
@@ -248,7 +247,7 @@ events.register_subscriber("show", OrderPaid, lambda event: say("handled", event
         lines = consumer.wait_for(lambda lines: "handled 3" in lines)
 
     assert sum("no subscriber for shop.unknown" in line for line in lines) == 1
-    assert sum("is no event" in line for line in lines) == 1
+    assert sum("not an event" in line for line in lines) == 1
 
 
 def _send_what_is_no_event(events: RocketMqEventManager, topic: str) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pragmatic_ddd_rocketmq import client as native_library
+from pragmatic_ddd_rocketmq import client
 from pragmatic_ddd_rocketmq.client import LIBRARY_VARIABLE, load_native_library
 from pragmatic_ddd_rocketmq.errors import NativeLibraryError
 from tests import servers
@@ -29,7 +29,7 @@ except Exception as error:
 
 @pytest.fixture(autouse=True)
 def _nothing_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(native_library, "_loaded", None)
+    monkeypatch.setattr(client, "_loaded", None)
 
 
 def test_a_file_that_is_not_there_is_named_with_what_to_install() -> None:
@@ -130,9 +130,9 @@ def test_without_the_python_package_the_extra_is_named() -> None:
         """
         import importlib.util
         sys.modules["rocketmq"] = None
-        from pragmatic_ddd_rocketmq import native_library
+        from pragmatic_ddd_rocketmq import client
         try:
-            native_library.load_native_library()
+            client.load_native_library()
         except Exception as error:
             print(type(error).__name__, error)
         """,
@@ -206,7 +206,7 @@ def test_a_log_folder_is_made_and_used(tmp_path: Path) -> None:
 def test_the_version_says_whether_a_consumer_can_be_shut_down(
     text: str, version: tuple[int, int, int] | None, works: bool
 ) -> None:
-    library = native_library.NativeLibrary(
+    library = client.NativeLibrary(
         functions=None,
         messages=None,  # type: ignore[arg-type]  # it is not called
         send_orderly=lambda: 0,

@@ -118,7 +118,7 @@ def test_another_kind_of_server_is_no_name_server(
 def test_a_name_server_that_never_answers_is_given_up_in_time() -> None:
     with (
         a_server(lambda connection: connection.recv(4096) and connection.recv(4096)) as silent,
-        pytest.raises(RocketMqStartError, match=r"no answer in time|timed out"),
+        pytest.raises(RocketMqStartError, match=r"no response in time|timed out"),
     ):
         silent.brokers(timeout_seconds=0.3)
 

@@ -35,7 +35,7 @@ def test_a_handler_shuts_down_what_the_main_thread_is_starting() -> None:
 def test_what_a_handler_has_shut_down_while_it_was_started_does_not_stay_connected() -> None:
     result = child.run(
         """
-        from pragmatic_ddd_rocketmq import process_end
+        from pragmatic_ddd_rocketmq import process
         from pragmatic_ddd_rocketmq.producer import NativeProducer
         manager = an_event_manager("events")
         start = NativeProducer.start
@@ -49,7 +49,7 @@ def test_what_a_handler_has_shut_down_while_it_was_started_does_not_stay_connect
         try:
             manager.start()
         except Exception as error:
-            print(type(error).__name__, len(process_end._process.clients))
+            print(type(error).__name__, len(process._process.clients))
         """,
         timeout=60,
     )

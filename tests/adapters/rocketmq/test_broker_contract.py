@@ -20,8 +20,7 @@ from pragmatic_ddd.errors import EventPublishError, EventUnconfirmedError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, ContractOutbox
 from pragmatic_ddd.testing.event_manager import EventManagerContract
-from pragmatic_ddd_rocketmq import RocketMqEventManager
-from pragmatic_ddd_rocketmq import messages as outgoing_message
+from pragmatic_ddd_rocketmq import RocketMqEventManager, messages
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES, PREFIX
 from pragmatic_ddd_rocketmq.producer import NativeProducer
 from tests import servers
@@ -172,7 +171,7 @@ class TestRocketMq(EventManagerContract, BrokerContract):
     A consumer goes on where it was when the broker is back, after half a minute: the request that
     was under way has to time out first. The client that tests have cannot shut a consumer down, so
     that a member hands over when its process ends; ``test_event_consumption`` and
-    ``test_native_consumer`` try that, in processes of their own. And it gives every refusal the
+    ``test_consumer`` try that, in processes of their own. And it gives every refusal the
     same text: a right that is missing looks like a broker that does not confirm.
     """
 
@@ -204,7 +203,7 @@ class TestRocketMq(EventManagerContract, BrokerContract):
     ) -> Iterator[RocketMqEventManager]:
         """One that is answered NO_PERMISSION, by a broker that keeps no accounts."""
         topic = "SELF_TEST_TOPIC"  # the broker's own, to which no client may write
-        monkeypatch.setattr(outgoing_message, "_SYSTEM_TOPICS", ())  # so that it gets there
+        monkeypatch.setattr(messages, "_SYSTEM_TOPICS", ())  # so that it gets there
         yield broker.manager(topic=topic)
         outgoing_message.checked_topic.cache_clear()
         assert not broker.messages(topic)
