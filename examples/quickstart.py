@@ -1,6 +1,6 @@
 """Place and pay an order, and deliver its events to a subscriber. Needs no server.
 
-In a clone: pip install ".[sqlalchemy,orjson]" && python examples/quickstart.py
+In a clone, run pip install ".[sqlalchemy,orjson]", then run this file with python.
 """
 
 import datetime as dt
