@@ -205,7 +205,7 @@ class TestRocketMq(EventManagerContract, BrokerContract):
         topic = "SELF_TEST_TOPIC"  # the broker's own, to which no client may write
         monkeypatch.setattr(messages, "_SYSTEM_TOPICS", ())  # so that it gets there
         yield broker.manager(topic=topic)
-        outgoing_message.checked_topic.cache_clear()
+        messages.checked_topic.cache_clear()
         assert not broker.messages(topic)
 
     @pytest.fixture

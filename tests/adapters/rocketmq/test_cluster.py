@@ -85,7 +85,7 @@ def test_a_consumer_with_valid_credentials_consumes(cluster, settings):
 def test_a_denial_after_the_start_is_logged(cluster, settings, caplog, monkeypatch):
     monkeypatch.setattr(consumer_module, "_INTERVAL_SECONDS", 0.1)
     topic, config = unique("late"), a_config(**settings | {"secret_key": "wrong-secret"})
-    access = consumer_access.ConsumerAccess(
+    access = consumer_module.ConsumerAccess(
         name_servers=config.name_servers,
         group="shop",
         topics=[topic],

@@ -94,7 +94,7 @@ wait_for(lambda: handled)
 print("handled")
 """)
 
-    assert lines[0].startswith("RocketMqStartError no name server")
+    assert lines[0].startswith("RocketMqStartError cannot resolve any name server")
     assert lines[1] == "handled"
 
 

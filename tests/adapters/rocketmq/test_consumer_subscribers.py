@@ -398,7 +398,7 @@ events.register_subscriber("work", OrderPaid, work)
         events.publish(OrderPaid(aggregate_id="order-1"))
         consumer.wait_for_line("begin")
         consumer.tell("")
-        line = consumer.wait_for_line("still at work")
+        line = consumer.wait_for_line("still running")
         assert line.startswith("ERROR")
         assert consumer.end() == 0
 

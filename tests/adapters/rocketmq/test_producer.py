@@ -191,7 +191,7 @@ def test_a_producer_that_was_never_started_is_closed() -> None:
 
 def test_a_start_that_failed_may_be_repeated() -> None:
     producer = a_producer(NameServers.parse("no-such-host.invalid:9876"))
-    with pytest.raises(RocketMqStartError, match="no name server"):
+    with pytest.raises(RocketMqStartError, match="cannot resolve any name server"):
         producer.start()
 
     producer.name_servers = name_servers()
