@@ -172,6 +172,18 @@ def message_key(aggregate: Any, aggregate_id: str) -> str:  # noqa: ANN401  # ma
     return text
 
 
+def omitted_key_columns(aggregate: Any, aggregate_id: str) -> list[str]:  # noqa: ANN401  # mapped
+    """Return the columns of a composite key whose values do not occur in a computed ``id``."""
+    mapper = aggregate.__mapper__
+    if "id" in mapper.column_attrs or not (key := _composite_key_of(aggregate)):
+        return []
+    return [
+        column.name
+        for column, value in zip(mapper.primary_key, key, strict=True)
+        if str(value) not in aggregate_id and _canonical(value) not in aggregate_id
+    ]
+
+
 def is_part_of_key(aggregate_id: str, key_text: str) -> bool:
     """Return whether an event's ``aggregate_id`` is consistent with a ``message_key``."""
     return (

@@ -21,7 +21,14 @@ from sqlalchemy.orm import Mapper, Session
 
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
-from pragmatic_ddd.domain.entity import UNIQUE, id_of, is_identified_by, is_unique, message_key
+from pragmatic_ddd.domain.entity import (
+    UNIQUE,
+    id_of,
+    is_identified_by,
+    is_unique,
+    message_key,
+    omitted_key_columns,
+)
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
 from pragmatic_ddd_sqlalchemy.connections.engine import (
@@ -75,6 +82,7 @@ class OutboxWriter:
     eager: IEagerPath | None = None
     places: EventPlaces | None = None
     _checked_classes: set[type] = attrs.field(factory=set, init=False)
+    _reported_ids: set[type] = attrs.field(factory=set, init=False)
     _statement: sa.Update = attrs.field(init=False, repr=False)
 
     @_statement.default
@@ -165,6 +173,8 @@ class OutboxWriter:
             self._check_mapping(state)
             _check_id_unchanged(aggregate, state, pin.built)
             key = message_key(aggregate, pin.built[0].aggregate_id)
+            if len(state.mapper.primary_key) > 1 and key == pin.built[0].aggregate_id:
+                self._check_computed_id(aggregate, key)
             change = aggregate.aggregate_name, key, version
             changes.setdefault(change, (aggregate, []))[1].extend(pin.built)
         return [
@@ -178,6 +188,21 @@ class OutboxWriter:
             self._checked_classes.add(state.class_)
             for problem in _mapping_problems(state.mapper):
                 _logger.warning("%s", problem)
+
+    def _check_computed_id(self, aggregate: AggregateRoot, aggregate_id: str) -> None:
+        kind = type(aggregate)
+        if kind in self._reported_ids:
+            return
+        if omitted := omitted_key_columns(aggregate, aggregate_id):
+            self._reported_ids.add(kind)
+            _logger.warning(
+                "%s.id %r omits the primary key column %s: rows with the same id count as one "
+                "aggregate, and a watermark inbox drops their events. Unless the id is unique "
+                "already, compute it from every key column",
+                kind.__qualname__,
+                aggregate_id,
+                ", ".join(omitted),
+            )
 
     def _store(
         self,

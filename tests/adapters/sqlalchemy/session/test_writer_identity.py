@@ -158,6 +158,20 @@ def test_a_composite_key_needs_no_id_column(model, alias):
     assert model.places_stored() == [("a/1", 1, 0)]
 
 
+@pytest.mark.parametrize(("template", "warnings"), [("INV-{1}", 1), ("INV-{0}-{1}", 0)])
+def test_a_computed_id_that_omits_a_key_column_is_reported_once(model, caplog, template, warnings):
+    computed = property(lambda order: template.format(order.tenant, order.number))
+    order = model.declare("orders", tenant=key(), number=key(sa.Integer), id=computed)
+    with model.sessions().begin() as session:
+        for tenant in "123":  # the first tenant equals the number, which hides the omission
+            invoice = order(tenant=tenant, number=1)
+            invoice.collect_event(Noted(aggregate_id=invoice.id))
+            session.add(invoice)
+
+    assert caplog.text.count("Orders.id 'INV-1' omits the primary key column tenant") == warnings
+    assert len(caplog.records) == warnings
+
+
 def test_a_key_may_have_another_name(model):
     order = model.declare("orders", number=key(sa.Integer))
     model.commit(order(number=1))
