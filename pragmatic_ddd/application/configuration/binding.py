@@ -32,8 +32,9 @@ _Field = tuple["attrs.Attribute[Any]", object]
 _UNSET = object()
 _MINUTES_OR_MONTHS = re.compile(r"[\d.\s]+M\s*")
 
-# Every unknown name under these is reported. Other prefixes are shared with other software
-# (KAFKA_HEAP_OPTS) or other config classes, so only near misses are.
+# Every unknown name under a built-in prefix is reported, except that the broker prefixes are shared
+# with other software in the environment (KAFKA_HEAP_OPTS). There, and under an application's own
+# prefixes, which several config classes may share, only near misses are.
 _RESERVED = ("OUTBOX", "OUTBOX_EAGER", "EVENT_LOCAL")
 _BUILT_IN = (*_RESERVED, "KAFKA", "RABBITMQ", "REDIS", "ROCKETMQ", "ROCKETMQ_GRPC")
 # Kubernetes sets these for every service, such as one named outbox-relay.
@@ -295,13 +296,13 @@ def warn_of_unknown_keys(
                 origin_of(source, key),
                 key,
             )
-        elif nearest := _intended_key(key, prefix, valid):
+        elif nearest := _intended_key(key, prefix, valid, is_shared=False):
             warn_of_unknown_key(key + origin_of(source, key), nearest)
     variables = set(map(variable_of, valid))
     for start, name in variables_of(source):
         if name in variables or _SERVICE_LINK.search(name):
             continue
-        if nearest := _intended_key(name, prefix, valid):
+        if nearest := _intended_key(name, prefix, valid, is_shared=not start):
             warn_of_unknown_key(start + name, f"{start}{variable_of(nearest)} ({nearest})")
 
 
@@ -310,7 +311,7 @@ def warn_of_unknown_key(name: str, nearest: str) -> None:
     _logger.warning("unknown setting %s is ignored; the nearest valid key is %s", name, nearest)
 
 
-def _intended_key(name: str, prefix: str, valid: Collection[str]) -> str | None:
+def _intended_key(name: str, prefix: str, valid: Collection[str], *, is_shared: bool) -> str | None:
     name, start = _normalized(name), _normalized(prefix)
     owner = max((each for each in _BUILT_IN if name.startswith(f"{each}_")), key=len, default="")
     if len(owner) > len(start):
@@ -321,9 +322,10 @@ def _intended_key(name: str, prefix: str, valid: Collection[str]) -> str | None:
         rest = name.removeprefix(f"{start}_")
         if ending and ending != rest and start not in _RESERVED:
             return None  # the same class under a longer prefix, such as kafka.eu.client-id
-        near = difflib.get_close_matches(
-            rest, keys, 1, 0 if start in _RESERVED else _MIN_SIMILARITY
-        )
+        is_ours = start in _RESERVED or (start in _BUILT_IN and not is_shared)
+        near = difflib.get_close_matches(rest, keys, 1, 0 if is_ours else _MIN_SIMILARITY)
+        if not near and start in _BUILT_IN:  # a shortened key, such as KAFKA_USERNAME
+            near = [each for each in keys if f"_{rest}_" in f"_{each}_"]
         return keys[near[0]] if near else None
     table = name.removesuffix(f"_{ending}")
     if ending and not table.startswith(start):

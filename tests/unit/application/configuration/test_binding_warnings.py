@@ -55,6 +55,7 @@ def toml(tmp_path, text, encoding="utf-8"):
         ("outbox.relay.batch-size", "outbox.batch-size"),
         ("outbox.Eager.workers", "outbox.eager.workers"),
         ("kafka.consumer.group", "kafka.consumer-group"),
+        ("kafka.group.id", "kafka.consumer-group"),
         ("rocketmq_grpc.secret-key", "rocketmq-grpc.secret-key"),
         ("shop.secret.key", "shop.secret-key"),
         ("Feature.cart.state", "feature.cart.state"),
@@ -78,6 +79,7 @@ def test_an_unknown_key_is_logged_with_the_nearest_valid_key(tmp_path, caplog, k
         ("OUTBOX__BATCH_SIZE", "APP_OUTBOX_BATCH_SIZE"),
         ("OUTBOX_EAGER_WORKER", "APP_OUTBOX_EAGER_WORKERS"),
         ("ROCKETMQ_GRPC_SECRETKEY", "APP_ROCKETMQ_GRPC_SECRET_KEY"),
+        ("KAFKA_GROUP_ID", "APP_KAFKA_CONSUMER_GROUP"),
         ("FEATURE_CART_STAT", "APP_FEATURE_CART_STATE"),
         ("EVENT_TOPICS_SHOP_ORDER_PAID", "event.topic.shop.order.paid"),
     ],
@@ -99,7 +101,6 @@ def test_nested_and_shared_prefixes_cause_no_warning(monkeypatch, caplog):
         "eu.outbox.batch-size",
         "inbox.retention",
         "kafka.eu.consumer-group",
-        "kafka.heap.opts",
         "rocketmq.secret-key",
         "rocketmq-grpc.secret-key",
         "shop.mail.host",
@@ -113,6 +114,24 @@ def test_nested_and_shared_prefixes_cause_no_warning(monkeypatch, caplog):
     bind_all(EnvironmentConfigurationSource(prefix="APP_"))
 
     assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    ("name", "nearest"),
+    [
+        ("KAFKA_GROUP", ["KAFKA_CONSUMER_GROUP"]),
+        ("ROCKETMQ_SECRET", ["ROCKETMQ_SECRET_KEY"]),
+        ("KAFKA_HEAP_OPTS", []),
+        ("ROCKETMQ_HOME", []),
+    ],
+)
+def test_a_variable_without_an_application_prefix_may_belong_to_other_software(
+    monkeypatch, caplog, name, nearest
+):
+    monkeypatch.setenv(name, "1")
+    bind_all(EnvironmentConfigurationSource())
+
+    assert [message.split()[-2] for message in caplog.messages if name in message] == nearest
 
 
 def test_an_array_of_tables_is_logged(tmp_path, caplog):
