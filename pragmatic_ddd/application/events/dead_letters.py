@@ -1,10 +1,10 @@
 """The headers that every broker's consumer adds to a dead letter."""
 
+import datetime as dt
 import re
 import traceback
 from typing import Final
 
-from pragmatic_ddd.application.clock import SystemClock
 from pragmatic_ddd.application.events.retries import Failure
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_AT
 
@@ -25,5 +25,5 @@ def dead_letter_headers(failure: Failure, *, short: bool = False) -> dict[str, s
     return {
         "dead_letter_attempts": str(failure.attempts),
         "dead_letter_error": _UNPRINTABLE.sub(" ", error)[:limit],
-        DEAD_LETTER_AT: SystemClock().now().isoformat(),
+        DEAD_LETTER_AT: dt.datetime.now(dt.UTC).isoformat(),
     }

@@ -18,7 +18,10 @@ from tests.databases import OutboxDatabase
 from tests.unit.application.outbox.builders import seconds
 
 _WALL_CLOCKS = {"now", "utcnow", "today", "time_ns", "localtime", "gmtime"}
-_THE_CLOCK = "clock.py"  # the port's: what an application asks for the time of its domain
+_NOT_THE_OUTBOX = {
+    "clock.py",  # the application's clock, for its domain
+    "events/dead_letters.py",  # the time in the header of a consumer's dead letter
+}
 
 
 def _wall_clock_readings(file: Path) -> list[str]:
@@ -36,7 +39,8 @@ def _wall_clock_readings(file: Path) -> list[str]:
 )
 def test_the_outbox_reads_no_wall_clock(package: object) -> None:
     (folder,) = package.__path__  # type: ignore[attr-defined]  # it is a package
-    files = [file for file in Path(folder).rglob("*.py") if file.name != _THE_CLOCK]
+    excluded = {Path(folder, name) for name in _NOT_THE_OUTBOX}
+    files = [file for file in Path(folder).rglob("*.py") if file not in excluded]
 
     assert len(files) > 5
     assert [reading for file in files for reading in _wall_clock_readings(file)] == []
