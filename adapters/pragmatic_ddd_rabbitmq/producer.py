@@ -105,7 +105,7 @@ class IndividualPublisher:
     def _usable_link(self, deadline: float) -> PublishingLink:
         if self._link is None or not self._link.is_usable:
             self._link = None
-            self._link = self.connect("refused messages", deadline)
+            self._link = self.connect("rejected messages", deadline)
         return self._link
 
     def _confirmed(

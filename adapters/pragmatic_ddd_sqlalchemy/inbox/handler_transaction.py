@@ -207,8 +207,8 @@ def _session_of(work: object) -> Session:
     if isinstance(work, Session):
         return work
     raise TypeError(
-        "begin must be a sessionmaker or a SqlAlchemyUnitsOfWork, but it returned "
-        f"{safe_repr(work)}"
+        f"begin must return a Session or a SqlAlchemyUnitOfWork, got {safe_repr(work)}: "
+        "pass a sessionmaker or a SqlAlchemyUnitsOfWork"
     )
 
 

@@ -226,7 +226,7 @@ class ResultClassifier:
     def dead_letter_if_exhausted(self, claimed: ClaimedMessage, outcome: BatchResults) -> bool:
         """Dead-letter a message if expired leases used up its attempts; return whether they did."""
         if claimed.taken_over and claimed.attempts >= self.max_attempts:
-            error = f"its lease ran out in {claimed.attempts} attempts: its process died or hung"
+            error = f"lease expired after {claimed.attempts} attempts: the sender crashed or hung"
             outcome.dead.append(FailedTry(claimed=claimed, error=error, counted=False))
             self.health.give_back_probe()
             return True

@@ -39,7 +39,7 @@ def log_slow_send(path: PublishPath, claimed: ClaimedMessage, timeout: dt.timede
     message = claimed.message
     _logger.warning(
         "outbox %s: message %s (%s) of %s %s is still being sent after %g s "
-        "(outbox.send-timeout); its aggregate waits for the result",
+        "(outbox.send-timeout); its aggregate and any others in its pipelined batch are waiting",
         path,
         message.message_id,
         message.event_type,

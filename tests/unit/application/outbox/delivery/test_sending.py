@@ -217,7 +217,7 @@ def test_a_taken_over_row_at_the_limit_is_buried_unsent(
     assert publisher.tried == []
     (dead,) = outcome.dead
     assert not dead.counted, "the lapsed lease was counted when it was taken over"
-    assert "its lease ran out in 10 attempts" in dead.error
+    assert "lease expired after 10 attempts" in dead.error
     assert rows(outcome.untried) == [2]
 
 
