@@ -52,6 +52,19 @@ jobs:
   minimum:
     name: tests with the oldest packages
     runs-on: ubuntu-24.04
+    services:
+      mariadb: # older SQLAlchemy versions report the drivers' autocommit mode differently
+        image: mariadb:10.11
+        env:
+          MYSQL_ROOT_PASSWORD: test
+          MYSQL_DATABASE: test
+        ports: ["33069:3306"]
+        options: >-
+          --health-cmd "bash -c 'echo > /dev/tcp/127.0.0.1/3306'"
+          --health-interval 2s --health-retries 60
+    env:
+      PRAGMATIC_DDD_SERVICES: mariadb
+      PRAGMATIC_DDD_MARIADB_URL: mysql+pymysql://root:test@127.0.0.1:33069/test?charset=utf8mb4
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6

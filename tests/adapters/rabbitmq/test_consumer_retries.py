@@ -143,3 +143,14 @@ def test_whatever_goes_wrong_nothing_is_lost(
     with caplog.at_level(logging.ERROR):
         assert a_handling(_Desk()).attempt(a_received()) is not None
     assert "no key" in caplog.text
+
+
+def test_a_poison_message_is_dead_lettered_before_the_delivery_limit_hits_healthy_ones() -> None:
+    desk = _Desk()
+    handler = attrs.evolve(a_handling(desk, max_attempts=50), delivery_limit=20)
+
+    assert not handler.is_suspect(a_received(returns=18))
+    assert handler.is_suspect(a_received(returns=19))
+    assert handler.attempt(a_received(returns=20, is_first=True)) is None
+    assert desk.tries == []
+    assert [type(error) for _, error, _ in desk.letters] == [ReturnedTooOftenError]

@@ -71,6 +71,17 @@ def test_a_service_that_moves_to_the_other_channel_and_back_keeps_the_order() ->
     assert all(totals[aggregate] == list(range(9)) for aggregate in _AGGREGATES)
 
 
+def test_a_body_that_the_remoting_client_compresses_reaches_a_grpc_consumer() -> None:
+    topic, calls = a_topic(_QUEUES), SubscriberCalls()
+    consumer = an_event_manager(topic, consumer_group=a_group())
+    consumer.register_subscriber("note", OrderPaid, lambda event: calls.add("note", event))
+    with consumer:
+        _publish_through_remoting(topic, "large", [7], padding=5000)
+        found = calls.wait_for(len(_AGGREGATES), 60)
+
+    assert {event.aggregate_id: event.total for _, event in found} == dict.fromkeys(_AGGREGATES, 7)
+
+
 def test_a_message_is_the_same_through_both_channels() -> None:
     topic = a_topic(1)
     _publish_through_remoting(topic, "event", range(1))
@@ -108,7 +119,9 @@ def _publish(events: RocketMqGrpcEventManager, prefix: str, numbers: Sequence[in
             )
 
 
-def _publish_through_remoting(topic: str, prefix: str, numbers: Sequence[int]) -> None:
+def _publish_through_remoting(
+    topic: str, prefix: str, numbers: Sequence[int], *, padding: int = 0
+) -> None:
     """Publish the same events in the environment that has the remoting client."""
     script = f"""
         import json
@@ -117,11 +130,12 @@ def _publish_through_remoting(topic: str, prefix: str, numbers: Sequence[int]) -
             warm_up(events)
             for number in {list(numbers)!r}:
                 for index, aggregate in enumerate({_AGGREGATES!r}):
+                    body = json.dumps({{"aggregate_id": aggregate, "total": number}})
                     events.publish_stored(a_stored_event(
                         message_id=f"{prefix}-{{number}}-{{index}}",
                         aggregate_id=aggregate,
                         event_type={OrderPaid.event_type!r},
-                        payload=json.dumps({{"aggregate_id": aggregate, "total": number}}).encode(),
+                        payload=(body + " " * {padding}).encode(),
                     ))
     """
     done = subprocess.run(

@@ -6,7 +6,6 @@ for its grace period unnecessarily.
 
 import datetime as dt
 import subprocess
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -302,11 +301,10 @@ _DIFFERS = ("the end of the script", "SIGTERM and then again")
 def test_what_is_queued_at_the_end_is_sent_or_given_back(processes: Processes, ending: str) -> None:
     if processes.database.engine.name != "sqlite" and ending not in _DIFFERS:
         pytest.skip("the same on every database")
-    begun = time.monotonic()
 
+    # A process that waited for the grace period would exceed the timeout of the run.
     processes.run(f"push_some('m', 40)\n{_ENDINGS[ending]}", **_SLOWLY)
 
-    assert time.monotonic() - begun < 30
     # SIGTERM may come between a commit and its announcement: nobody knows of that row.
     assert processes.owned() <= ("SIGTERM" in ending), "the next relay need not wait"
     expected = len(processes.committed())

@@ -776,7 +776,7 @@ def test_shutdown_does_not_wait_for_what_another_process_holds(
 
     assert eager.shutdown()
 
-    assert time.monotonic() - begun < 300
+    assert time.monotonic() - begun < 60
     assert metrics.count("left_to_relay") == 1
 
 
