@@ -79,7 +79,7 @@ WHERE {waits} AND o.due_at > UTC_TIMESTAMP(6)""",
 STATEMENTS = Statements(
     lock_due="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
-    o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS lapsed,
+    o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS expired,
     o.attempts > 0 AS tried, LENGTH(o.payload) AS payload_bytes, {small_claimed_columns}
 FROM {outbox} AS o FORCE INDEX ({due})
 WHERE o.due_sort <= UTC_TIMESTAMP(6) AND NOT (o.claim_token <=> :confirmed)
@@ -100,7 +100,7 @@ ORDER BY o.due_sort, o.id LIMIT :limit
 FOR UPDATE {of_o} SKIP LOCKED
 """,
     lock_ids="""
-SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS lapsed, 0 AS tried,
+SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS expired, 0 AS tried,
     0 AS payload_bytes, {claimed_columns}
 FROM {ids} {by_id}
 WHERE {waits}

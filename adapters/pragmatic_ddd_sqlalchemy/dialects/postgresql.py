@@ -59,7 +59,7 @@ WITH hindered AS MATERIALIZED (
     ORDER BY h.aggregate_type, h.aggregate_id, h.id LIMIT 10000
 )
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
-    o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS lapsed, o.attempts > 0 AS tried,
+    o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS expired, o.attempts > 0 AS tried,
     octet_length(o.payload) AS payload_bytes
 FROM {outbox} AS o
 WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= (SELECT clock_timestamp())
@@ -77,7 +77,7 @@ ORDER BY o.due_at, o.id LIMIT :limit
 FOR UPDATE OF o SKIP LOCKED
 """,
     lock_ids="""
-SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, false AS lapsed, false AS tried,
+SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, false AS expired, false AS tried,
     0 AS payload_bytes
 FROM {outbox} AS o
 WHERE o.id = ANY (ARRAY({ids})) AND {waits}

@@ -57,7 +57,7 @@ WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > {now}""",
 STATEMENTS = Statements(
     lock_due="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
-    o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS lapsed, o.attempts > 0 AS tried,
+    o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS expired, o.attempts > 0 AS tried,
     length(CAST(o.payload AS BLOB)) AS payload_bytes
 FROM {outbox} AS o
 WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= {now}
@@ -73,7 +73,7 @@ WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= {now}
 ORDER BY o.due_at, o.id LIMIT :limit
 """,
     lock_ids="""
-SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS lapsed, 0 AS tried, 0 AS payload_bytes
+SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS expired, 0 AS tried, 0 AS payload_bytes
 FROM {outbox} AS o WHERE o.id IN ({ids}) AND {waits}
 ORDER BY o.id
 """,

@@ -23,7 +23,7 @@ _PATIENCE_SECONDS = 90
 MOMENTS = {
     "idle": None,
     "pre_ping": None,
-    "claim": b"AS lapsed",
+    "claim": b"AS expired",
     "mark": b"b.receipt",
     "eager": b"b.receipt",
 }

@@ -67,7 +67,7 @@ _NO_CONFIRMATIONS: dict[str, Callable[[], Step]] = {
 
 @pytest.mark.parametrize("path", [PublishPath.EAGER, PublishPath.RELAY])
 @pytest.mark.parametrize("answer", _NO_CONFIRMATIONS)
-def test_whatever_is_no_receipt_is_a_failed_attempt(
+def test_any_result_other_than_a_receipt_is_a_failed_attempt(
     database: OutboxDatabase, path: PublishPath, answer: str
 ) -> None:
     store, publisher = database.store(), ScriptedPublisher()
@@ -123,9 +123,7 @@ _LATER: dict[str, Callable[[], object]] = {
 
 @pytest.mark.parametrize("result", _LATER)
 @pytest.mark.parametrize("kind", _MANAGERS)
-def test_a_subscriber_that_leaves_its_work_to_later_has_not_succeeded(
-    kind: str, result: str
-) -> None:
+def test_a_subscriber_that_defers_its_work_has_not_succeeded(kind: str, result: str) -> None:
     serializer = OrjsonEventSerializer(EventTypeRegistry(OrderPaid))
     manager = _MANAGERS[kind](serializer)
     manager.register_subscriber("mail", OrderPaid, lambda _: cast("None", _LATER[result]()))

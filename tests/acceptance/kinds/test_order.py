@@ -32,9 +32,7 @@ def _drain(relay: OutboxRelay) -> None:
 
 
 @pytest.mark.parametrize("step", [fails(), rejects()], ids=["once", "for good"])
-def test_a_failed_event_holds_up_its_own_aggregate_and_no_other(
-    virtual: VirtualTime, step: Step
-) -> None:
+def test_a_failed_event_blocks_only_its_own_aggregate(virtual: VirtualTime, step: Step) -> None:
     publisher = ScriptedPublisher(side_by_side=4)
     publisher.on("v1", step)
     relay = _relay(virtual, publisher)

@@ -85,7 +85,7 @@ def test_a_relay_leaves_alone_what_the_eager_publisher_is_sending(
     assert [message.message_id for message in publisher.tried] == ["m1"]
 
 
-def test_a_relay_that_took_over_from_a_hung_eager_publisher_has_the_last_word(
+def test_a_hung_eager_publisher_cannot_overwrite_the_result_of_a_relay(
     virtual: VirtualTime, gate: threading.Event
 ) -> None:
     store, metrics = virtual.store(), CountingMetrics()
@@ -116,7 +116,7 @@ def test_a_relay_that_took_over_from_a_hung_eager_publisher_has_the_last_word(
 
 
 @pytest.mark.parametrize("late", ["confirms", "fails", "releases"])
-def test_who_comes_back_after_its_lease_changes_nothing(
+def test_a_sender_that_resumes_after_its_lease_changes_nothing(
     virtual: VirtualTime, gate: threading.Event, late: str
 ) -> None:
     store, metrics = virtual.store(), CountingMetrics()
@@ -152,7 +152,7 @@ def _after(gate: threading.Event, step: Step) -> Step:
     return waiting
 
 
-def test_a_row_is_either_settled_by_its_late_owner_or_taken_over(database: OutboxDatabase) -> None:
+def test_a_row_is_either_updated_by_its_late_owner_or_taken_over(database: OutboxDatabase) -> None:
     store = database.store()
     rows = 60
     store.store([a_message(of=str(number)) for number in range(rows)])
@@ -183,7 +183,7 @@ def test_a_row_is_either_settled_by_its_late_owner_or_taken_over(database: Outbo
     assert settled | taken == {one.id for one in late}
 
 
-def test_nothing_is_sent_twice_because_it_stands_late_in_a_slow_batch(
+def test_the_last_messages_of_a_slow_batch_are_not_sent_twice(
     virtual: VirtualTime,
 ) -> None:
     """50 sends of 200 ms under a lease of 5 s, while another relay looks for work after each."""

@@ -57,7 +57,7 @@ def _deletions(engine: sa.Engine) -> Iterator[Deletions]:
         sa.event.remove(engine, "commit", deletions.committed)
 
 
-def test_a_purge_beside_producers_deletes_batch_by_batch_and_only_what_ended(
+def test_a_purge_during_writes_deletes_only_finished_rows_in_batches(
     database: OutboxDatabase,
 ) -> None:
     store = database.store()
@@ -102,7 +102,7 @@ def test_a_purge_beside_producers_deletes_batch_by_batch_and_only_what_ended(
     assert backlog.pending == 2 + producer.result()
 
 
-def test_a_purge_finds_what_ended_by_an_index(database: OutboxDatabase) -> None:
+def test_a_purge_finds_finished_rows_by_an_index(database: OutboxDatabase) -> None:
     store = database.store()
     store.store([a_message(of=str(number)) for number in range(2000)])
     store.mark_sent(delivered(*store.claim_pending(batch_size=2000, lease=A_MINUTE)))
@@ -171,9 +171,7 @@ def _oldest(store: WatchedStore) -> str:
 
 @pytest.mark.parametrize("held", [False, True], ids=["alone", "beside an old transaction"])
 @pytest.mark.service("postgresql")
-def test_each_row_is_written_three_times_and_probed_no_more_beside_an_old_transaction(
-    *, held: bool
-) -> None:
+def test_an_old_transaction_adds_no_writes_or_probes_per_row(*, held: bool) -> None:
     """Insert, claim, mark: each leaves one dead version that no vacuum takes meanwhile."""
     rows, batch = 2000, 200
     with outbox_database(postgresql_engine()) as database:

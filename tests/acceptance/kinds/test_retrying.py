@@ -35,7 +35,7 @@ def _counts(database: OutboxDatabase) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("outage", [unavailable(), goes_unconfirmed()], ids=["away", "silent"])
-def test_three_hours_without_a_broker_kill_no_message(virtual: VirtualTime, outage: Step) -> None:
+def test_a_three_hour_outage_dead_letters_no_message(virtual: VirtualTime, outage: Step) -> None:
     database, store = virtual.database, virtual.store()
     stored = [a_message(of=str(number)) for number in range(400)]
     store.store(stored)
@@ -96,7 +96,7 @@ def test_a_row_that_failed_very_often_is_due_within_the_cap(
     assert (entry.attempts, entry.status) == (1, OutboxStatus.PENDING)
 
 
-def test_a_message_that_the_broker_refuses_keeps_no_other_from_being_sent(
+def test_a_rejected_message_does_not_block_the_others(
     virtual: VirtualTime,
 ) -> None:
     store, publisher = virtual.store(), ScriptedPublisher()

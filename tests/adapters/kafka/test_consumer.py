@@ -25,7 +25,7 @@ pytestmark = pytest.mark.service("kafka")
 SECOND = dt.timedelta(seconds=1)
 
 
-def test_what_is_handled_is_committed(stage: Stage) -> None:
+def test_offsets_of_handled_records_are_committed(stage: Stage) -> None:
     stage.join()
     stage.publish([f"order-{number}" for number in range(10)], range(10))
     stage.recorded.wait_for(100)

@@ -72,7 +72,7 @@ def lying(topics: Topics, topic: str) -> dict[str, list[int]]:
     return found
 
 
-def test_what_was_stored_though_its_answer_was_lost_is_stored_once(
+def test_a_record_whose_acknowledgement_was_lost_is_stored_once(
     gated: GatedBroker,
     manager: KafkaEventManager,
     topics: Topics,

@@ -127,7 +127,7 @@ def test_threads_get_their_own_answers(producer: KafkaProducer, topics: Topics) 
         assert values(topics.read(name)) == [b"%d" % number for number in range(50)]
 
 
-def test_a_batch_that_is_too_large_condemns_no_record_that_is_not(
+def test_an_oversized_batch_fails_only_oversized_records(
     producer: KafkaProducer, topics: Topics
 ) -> None:
     """A broker refuses a batch as a whole; each of these would fit."""

@@ -95,7 +95,7 @@ def test_many_messages_get_their_answers_within_the_longest_call(
     ]
 
 
-def test_what_was_given_up_overtakes_nothing_when_the_broker_goes_on(
+def test_abandoned_records_do_not_reorder_events_when_the_broker_resumes(
     manager: KafkaEventManager, own_broker: Service, topics: Topics, topic: str
 ) -> None:
     """Each event is published until it is confirmed, and only then its successor."""
@@ -134,7 +134,7 @@ def test_what_was_given_up_overtakes_nothing_when_the_broker_goes_on(
         assert arrived[of] == sorted(arrived[of])
 
 
-def test_what_is_still_in_the_client_when_a_call_ends_is_never_sent(
+def test_records_still_queued_when_a_call_ends_are_never_sent(
     manager: KafkaEventManager, own_broker: Service, topics: Topics, topic: str
 ) -> None:
     """The client's own timeout is out of reach here, so that the call ends first."""

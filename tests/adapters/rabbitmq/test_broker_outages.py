@@ -173,7 +173,7 @@ def test_after_a_restart_the_first_event_goes_out_at_once(
     own_space.client.reconnect()
 
 
-def test_a_frozen_broker_holds_a_call_no_longer_than_it_may_and_doubles_nothing(
+def test_a_frozen_broker_causes_a_timeout_and_no_duplicates(
     own_broker: Service, own_space: Space, publisher: RabbitMqEventManager
 ) -> None:
     publisher.publish_stored(a_stored_event())

@@ -166,7 +166,7 @@ def test_what_keeps_failing_becomes_a_dead_letter_that_says_why(
     ids=["a time in milliseconds", "an id that is no text", "a time beyond all time"],
 )
 @pytest.mark.parametrize("body", [b"{}", b""])
-def test_a_message_that_the_client_cannot_read_is_a_dead_letter_and_ends_nothing(
+def test_an_unreadable_message_is_dead_lettered_and_the_consumer_continues(
     members: ExitStack, space: Space, properties: bytes, said: str, body: bytes
 ) -> None:
     warehouse = Warehouse()
@@ -186,7 +186,7 @@ def test_a_message_that_the_client_cannot_read_is_a_dead_letter_and_ends_nothing
     assert "field properties" in letter.headers["dead_letter_error"]
 
 
-def test_what_came_together_with_an_answer_is_not_left_until_the_next_heartbeat(
+def test_frames_received_with_a_response_are_processed_before_the_next_heartbeat(
     members: ExitStack, space: Space
 ) -> None:
     """Events that wait for a consumer come right behind the answer that it may consume."""

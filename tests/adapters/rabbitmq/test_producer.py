@@ -157,7 +157,7 @@ def test_an_unknown_exchange_is_declared_or_fails(topology: TopologyMode, space:
     assert expected in str(caught.value)
 
 
-def test_an_exchange_that_is_missing_in_the_midst_of_a_batch_fails_its_own_events_alone(
+def test_a_missing_exchange_fails_only_its_own_events_in_a_batch(
     space: Space,
 ) -> None:
     space.keep_everything()
@@ -186,7 +186,7 @@ def test_an_exchange_that_is_missing_in_the_midst_of_a_batch_fails_its_own_event
     assert set(found) >= expected
 
 
-def test_an_exchange_of_another_kind_is_no_fault_of_the_events(space: Space) -> None:
+def test_an_exchange_of_another_type_is_not_blamed_on_the_events(space: Space) -> None:
     space.keep_everything()
     other = space.also_exchange(unique("fanout"))
     space.client.exchange(other, "fanout")
@@ -474,7 +474,7 @@ def test_nothing_is_overtaken_by_the_retry_of_what_was_not_confirmed(
     assert ids_in(space, space.everything)[1:] == [first.message_id, second.message_id]
 
 
-def test_an_answer_that_never_comes_is_not_waited_for_for_ever(
+def test_waiting_for_a_missing_response_times_out(
     space: Space, gate: TcpGate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a new connection it is sent again, and nothing overtakes it."""

@@ -136,7 +136,7 @@ def test_a_killed_member_is_replaced_and_no_aggregate_is_out_of_order(
     assert duplicates <= _PARTITIONS  # what it had in hand in each of its streams
 
 
-def test_a_member_that_was_stopped_and_goes_on_reads_nothing_any_more(
+def test_a_member_that_resumes_after_a_suspension_stops_reading(
     client: "redis.Redis",
     topic: str,
     group: str,

@@ -54,7 +54,7 @@ def own_client(own: Service) -> Iterator["redis.Redis"]:
         yield client
 
 
-def test_a_server_without_an_append_only_file_is_refused(
+def test_a_server_without_an_append_only_file_is_rejected(
     own: Service, own_client: "redis.Redis"
 ) -> None:
     own_client.config_set("appendonly", "no")
@@ -63,9 +63,7 @@ def test_a_server_without_an_append_only_file_is_refused(
         an_event_manager("shop", url=own.url).start()
 
 
-def test_a_server_that_deletes_streams_when_it_is_full_is_refused(
-    own: Service, own_client: "redis.Redis"
-) -> None:
+def test_a_server_that_evicts_streams_is_rejected(own: Service, own_client: "redis.Redis") -> None:
     own_client.config_set("maxmemory-policy", "allkeys-lru")
     with an_event_manager("shop", url=own.url):
         pass  # it has no bound, so that it is never full

@@ -85,7 +85,7 @@ def test_a_handler_shuts_down_what_the_main_thread_is_publishing_with() -> None:
 
 
 @pytest.mark.parametrize("step", ["with the lock held", "before the hand-over"])
-def test_a_handler_that_comes_at_the_worst_moment_of_a_send(step: str) -> None:
+def test_a_signal_handler_may_interrupt_a_send_at_any_point(step: str) -> None:
     result = child.run(
         f"""
         from pragmatic_ddd_rocketmq.process import HelperThread

@@ -68,7 +68,7 @@ def test_a_shutdown_beside_a_send_that_hangs_is_bounded(manager: RocketMqEventMa
         manager.publish_stored(a_stored_event())
 
 
-def test_a_relay_takes_the_silence_for_an_outage(
+def test_a_relay_treats_an_unresponsive_broker_as_an_outage(
     manager: RocketMqEventManager, tmp_path: Path
 ) -> None:
     with outbox_database(sqlite_engine(tmp_path)) as database:

@@ -164,7 +164,7 @@ def test_a_connection_that_was_cut_is_replaced() -> None:
 
 
 @pytest.mark.service("mariadb")
-def test_what_is_too_large_for_a_packet_is_refused_and_the_pool_stays_healthy() -> None:
+def test_an_oversized_packet_is_rejected_and_the_pool_stays_healthy() -> None:
     with outbox_database(mariadb_engine()) as database:
         store = database.store()
         with database.engine.connect() as connection:

@@ -183,7 +183,7 @@ def test_every_awkward_value_comes_back_from_a_session(
 
 
 @pytest.mark.parametrize("field", ["message_id", "aggregate_id", "event_type"])
-def test_what_a_person_looks_for_is_plain_text(
+def test_columns_that_operators_search_are_plain_text(
     lasting_outbox: OutboxDatabase,  # noqa: F811
     field: str,
 ) -> None:

@@ -82,7 +82,7 @@ def test_microseconds_are_kept(lasting_outbox: OutboxDatabase) -> None:  # noqa:
     assert (entry.created_at, entry.due_at, entry.sent_at) == (_NEARLY_MIDNIGHT,) * 3
 
 
-def test_what_is_due_now_is_claimed_now_in_the_order_it_was_raised(
+def test_due_rows_are_claimed_immediately_in_the_order_they_were_raised(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
     """A thousand in far less than a second, each at once: no time is rounded into the future."""

@@ -31,7 +31,7 @@ def _recorded(field: str, value: object, *, of: str = "o1") -> ValuesRecorded:
     return ValuesRecorded(aggregate_id=of, **values)  # type: ignore[arg-type]  # any field
 
 
-def test_an_aggregate_s_event_is_refused_by_the_commit_and_the_session_goes_on(
+def test_an_invalid_event_fails_the_commit_and_the_session_stays_usable(
     any_shop: Shop,  # noqa: F811
 ) -> None:
     any_shop.place("o1")

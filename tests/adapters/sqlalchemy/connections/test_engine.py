@@ -167,7 +167,7 @@ def test_another_database_needs_no_help() -> None:
 
 
 @pytest.mark.parametrize("kind", [SqlAlchemyOutboxStore, SqlAlchemyTransactionOperations])
-def test_a_sqlite_engine_that_is_not_safe_is_refused(kind: type, tmp_path: Path) -> None:
+def test_an_unsafe_sqlite_engine_is_rejected(kind: type, tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="make_sqlite_safe"):
         kind(sa.create_engine(f"sqlite:///{tmp_path}/a.db"))
 

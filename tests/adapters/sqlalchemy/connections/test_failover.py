@@ -108,7 +108,7 @@ def failover(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Failove
         engine.dispose()
 
 
-def test_connections_that_have_become_read_only_are_replaced_and_nobody_notices(
+def test_connections_that_become_read_only_are_replaced_transparently(
     failover: Failover,
 ) -> None:
     store = failover.outbox.store()
@@ -166,7 +166,7 @@ def test_the_applications_own_sessions_do_not_meet_such_a_connection_for_ever(
         session.commit()
 
 
-def test_a_relay_goes_on_without_a_restart_once_writes_are_taken_again(
+def test_a_relay_resumes_when_the_database_accepts_writes_again(
     failover: Failover, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = failover.outbox.store()

@@ -92,7 +92,7 @@ def _check_refused(store: SqlAlchemyOutboxStore, advice: str) -> None:
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("sql_mode", [None, ""], ids=["strict", "lax"])
 @pytest.mark.parametrize("character_set", ["utf8", "latin1"])
-def test_a_connection_in_a_narrow_character_set_is_refused_with_advice(
+def test_a_connection_in_a_narrow_character_set_is_rejected_with_advice(
     character_set: str, sql_mode: str | None
 ) -> None:
     with outbox_database(mariadb_engine()) as database:

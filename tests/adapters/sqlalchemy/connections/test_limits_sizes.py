@@ -51,7 +51,7 @@ def _packet(database: OutboxDatabase) -> int:
 @pytest.mark.parametrize(
     ("character", "share"), [("x", 1.0), ("x", 2.5), ('"', 0.55), ("\N{GRINNING FACE}", 1.1)]
 )
-def test_a_payload_above_the_packet_is_refused_before_it_is_sent(
+def test_a_payload_above_the_packet_limit_is_rejected_before_it_is_sent(
     character: str, share: float
 ) -> None:
     """However large: the server would hang up in the middle, which looks like an outage."""

@@ -133,7 +133,7 @@ def test_a_connection_killed_between_claim_and_mark_costs_no_message_and_no_dupl
         assert (entry.status, entry.attempts) == (OutboxStatus.SENT, 0)
 
 
-def test_a_database_that_is_away_is_asked_less_and_less_often(
+def test_an_unavailable_database_is_retried_with_backoff(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, unreachable_engine: sa.Engine
 ) -> None:
     store = SqlAlchemyOutboxStore(unreachable_engine)

@@ -110,7 +110,7 @@ def test_a_deadlock_that_is_swallowed_undoes_the_whole_transaction(mariadb_shop:
 
 
 @on_mariadb
-def test_a_swallowed_deadlock_is_told_where_there_are_no_events_either(
+def test_a_swallowed_deadlock_is_reported_even_without_events(
     mariadb_shop: Shop,
 ) -> None:
     with mariadb_shop.sessions() as session:
@@ -128,7 +128,7 @@ def test_a_swallowed_deadlock_is_told_where_there_are_no_events_either(
 
 
 @on_postgresql
-def test_a_commit_that_postgresql_would_make_a_rollback_is_told_so() -> None:
+def test_a_commit_that_postgresql_would_roll_back_raises() -> None:
     with shop_on("postgresql") as shop:
         shop.place("o1")
         with shop.sessions() as session:
@@ -190,7 +190,7 @@ def test_what_sqlite_has_rolled_back_leaves_no_event(shop: Shop) -> None:
     assert shop.orders() == {"o1": (False, 1)}
 
 
-def test_what_sqlite_has_rolled_back_is_told_where_there_are_no_events_either(shop: Shop) -> None:
+def test_a_rollback_by_sqlite_is_reported_even_without_events(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions() as session:
         session.execute(sa.update(order_table).values(paid=True))

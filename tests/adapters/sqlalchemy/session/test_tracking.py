@@ -296,7 +296,7 @@ def test_a_bulk_insert_beside_an_aggregate_with_events_changes_nothing(shop: Sho
     assert shop.places()[1:] == [("order.paid", "o1", 2, 0)]
 
 
-def test_saving_aggregates_with_events_in_bulk_is_refused(shop: Shop) -> None:
+def test_saving_aggregates_with_events_in_bulk_is_rejected(shop: Shop) -> None:
     with shop.sessions.begin() as session:
         session.bulk_save_objects([Order(id="o1", version=1, lines=[])])
         with pytest.raises(UnitOfWorkError, match="add"):

@@ -78,7 +78,7 @@ def test_a_deferred_event_knows_the_id_that_the_database_gave(any_shop: Shop) ->
     assert any_shop.places() == [("happened", str(ticket_id), 1, 0)]
 
 
-def test_an_event_with_an_id_that_does_not_exist_yet_is_refused_when_raised() -> None:
+def test_an_event_with_an_unassigned_id_is_rejected_when_raised() -> None:
     ticket = Ticket(title="lamp")
     with pytest.raises(TypeError, match="collect_event_later"):
         ticket.collect_event(Happened(aggregate_id=ticket.id))  # type: ignore[arg-type]  # wrong on purpose

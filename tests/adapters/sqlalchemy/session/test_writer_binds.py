@@ -71,7 +71,7 @@ def test_rows_of_a_session_in_an_outer_transaction_have_no_owner(
     assert any_shop.eager.announced == []
 
 
-def test_an_aggregate_bound_to_another_engine_than_the_outbox_is_refused(
+def test_an_aggregate_bound_to_another_engine_than_the_outbox_is_rejected(
     shop: Shop, elsewhere: sa.Engine
 ) -> None:
     with shop.sessions(binds={Ticket: elsewhere}) as session:

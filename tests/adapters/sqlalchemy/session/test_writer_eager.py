@@ -64,7 +64,7 @@ def test_errors_of_the_eager_path_never_reach_the_caller(
     ]
 
 
-def test_when_it_is_announced_the_commit_is_visible_and_the_connection_given_back(
+def test_events_are_announced_after_the_commit_and_the_release_of_the_connection(
     any_shop: Shop,
 ) -> None:
     seen: list[tuple[list[str], int]] = []

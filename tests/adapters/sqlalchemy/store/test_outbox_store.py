@@ -398,7 +398,7 @@ def test_a_server_that_is_too_old_is_named() -> None:
 
 
 @pytest.mark.service("mariadb")
-def test_a_server_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_that_is_too_old_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with outbox_database(mariadb_engine()) as database:
         store = database.store()
         store.backlog()

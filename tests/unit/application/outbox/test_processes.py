@@ -96,7 +96,7 @@ def test_a_forked_child_pushes_and_shuts_down_though_the_parent_held_every_lock(
 
 
 @needs_fork
-def test_what_the_parent_had_queued_is_not_the_childs() -> None:
+def test_a_forked_child_does_not_send_the_queue_of_its_parent() -> None:
     done = run("""
         publisher.on("of the parent", waits_for(gate))
         push(eager, a_message("of the parent"))

@@ -75,7 +75,9 @@ def test_the_fault_of_a_message_counts_and_is_no_outage(
     assert health.failed("m", ValueError("a bug"))
 
 
-def test_no_answer_does_not_count_while_nothing_else_is_confirmed(health: BrokerHealth) -> None:
+def test_a_missing_response_uses_no_attempt_while_nothing_else_is_confirmed(
+    health: BrokerHealth,
+) -> None:
     for _ in range(20):
         assert not health.failed("m", unconfirmed())
 

@@ -131,7 +131,7 @@ def test_an_outage_is_not_counted(
     assert metrics.count("publish_failed", counted=False) == 1
 
 
-def test_what_is_out_of_its_lease_is_not_sent(
+def test_a_message_with_an_expired_lease_is_not_sent(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     almost_over = 100.0 + 3.0  # a send that takes the longest call would end with the lease
@@ -160,7 +160,7 @@ def test_nothing_more_is_sent_once_it_is_told_to_stop(delivery: LaneDelivery) ->
 
 
 @pytest.mark.parametrize("value", [None, True, "receipt", object()])
-def test_what_is_no_receipt_is_no_confirmation(
+def test_only_a_receipt_confirms_a_message(
     delivery: LaneDelivery, publisher: ScriptedPublisher, value: object
 ) -> None:
     publisher.next(returns(value))

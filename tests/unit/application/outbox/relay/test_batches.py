@@ -305,7 +305,7 @@ def test_what_has_lapsed_is_sent_when_all_marks_are_written(
     assert marked == [OutboxStatus.SENT]
 
 
-def test_nothing_is_claimed_beside_what_has_lapsed(
+def test_an_expired_row_is_claimed_alone(
     store: ConcurrentStore, publisher: ScriptedPublisher, clock: SettableClock
 ) -> None:
     store_expired(store, clock, *_NAMES)
@@ -322,7 +322,7 @@ def test_nothing_is_claimed_beside_what_has_lapsed(
     assert claims == claims_of(store) == 2, "the one whose lease has lapsed, and one more"
 
 
-def test_nothing_is_in_hand_beside_what_has_lapsed(
+def test_no_other_row_is_held_while_an_expired_one_is_sent(
     store: ConcurrentStore, publisher: ScriptedPublisher, clock: SettableClock
 ) -> None:
     store_expired(store, clock, "suspect")

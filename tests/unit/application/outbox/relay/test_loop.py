@@ -153,7 +153,7 @@ def test_rows_that_were_taken_over_come_apart_and_more_is_probably_due(
     assert sorted(publisher.delivered_ids()) == ["healthy", "lapsed"]
 
 
-def test_a_message_that_kills_its_process_ends_dead_without_another_try(
+def test_a_message_that_keeps_crashing_its_process_is_dead_lettered(
     relay: OutboxRelay,
     store: WatchedStore,
     clock: SettableClock,
@@ -371,7 +371,7 @@ def test_in_an_outage_with_nothing_to_probe_with_it_sleeps_until_something_is_du
     assert pauses_of(relay, rounds=1) == [seconds(20)]
 
 
-def test_the_thread_survives_errors_of_the_outbox_with_growing_pauses(
+def test_the_thread_survives_store_errors_with_backoff(
     relay: OutboxRelay,
     store: WatchedStore,
     metrics: CountingMetrics,
