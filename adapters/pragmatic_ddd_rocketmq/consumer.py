@@ -26,6 +26,7 @@ from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd_rocketmq.client import MessageCallback, NativeLibrary
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq.messages import ReceivedMessage, copied, message_id_of
+from pragmatic_ddd_rocketmq.offsets import QUERY_CONSUMER_OFFSET, store_initial_offsets
 from pragmatic_ddd_rocketmq.process import (
     HelperThread,
     register_client,
@@ -49,7 +50,6 @@ _instances = itertools.count(1)
 _callbacks: list[Any] = []  # kept alive, because native threads may call them at any time
 _stopped_groups: set[str] = set()  # groups whose stopped consumer still holds queues
 
-_QUERY_CONSUMER_OFFSET = 14
 _NO_PERMISSION = 16
 _TIMEOUT_SECONDS = 3.0
 _INTERVAL_SECONDS = 30.0
@@ -167,6 +167,7 @@ class NativeConsumer:
     def _started_handle(self) -> int:
         native = self.library.functions
         name_servers = self.name_servers.resolved()
+        store_initial_offsets(name_servers, self.group, self.topics, self.credentials)
         register_client(self)
         handle: int = native.CreatePushConsumer(self.group.encode())
         callback = MessageCallback(self._deliver)
@@ -184,9 +185,8 @@ class NativeConsumer:
         self.library.register_orderly(handle, callback)
         if native.StartPushConsumer(handle) == _OK:
             return handle
-        unregister_client(
-            self
-        )  # the handle is leaked: destroying it after a failed start is untested
+        # The handle is leaked: destroying it after a failed start is untested.
+        unregister_client(self)
         raise RocketMqStartError(
             f"consumer of {self.group} at {self.name_servers} did not start: "
             f"{self.library.last_error()}"
@@ -313,7 +313,7 @@ class ConsumerAccess:
     def _denial(self, address: tuple[str, int], topic: str) -> str:
         response = request(
             address,
-            _QUERY_CONSUMER_OFFSET,
+            QUERY_CONSUMER_OFFSET,
             {"consumerGroup": self.group, "topic": topic, "queueId": "0"},
             timeout_seconds=_TIMEOUT_SECONDS,
             credentials=self.credentials,

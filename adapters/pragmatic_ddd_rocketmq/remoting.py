@@ -36,11 +36,13 @@ class Response:
         code: 0 for success.
         remark: The server's error message, if any.
         body: The content.
+        fields: The header's named values.
     """
 
     code: int
     remark: str
     body: bytes
+    fields: Mapping[str, str]
 
 
 def request(
@@ -77,7 +79,9 @@ def request(
     found = json.loads(frame[4:end])
     if not isinstance(found, dict):
         raise ValueError("this is not a name server or broker")  # noqa: TRY004 - invalid data
-    return Response(found.get("code", 0), found.get("remark") or "", frame[end:])
+    return Response(
+        found.get("code", 0), found.get("remark") or "", frame[end:], found.get("extFields") or {}
+    )
 
 
 def _signed(fields: Mapping[str, str], credentials: Credentials) -> dict[str, str]:

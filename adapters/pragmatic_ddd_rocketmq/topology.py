@@ -161,12 +161,12 @@ class Route:
     Attributes:
         queues: The number of writable queues by broker name, in the native client's order.
         is_pinned: Whether ``queues`` stays the same when a broker stops.
-        masters: Host and port of each live master.
+        masters: The number of readable queues by host and port of each live master.
     """
 
     queues: Mapping[str, int]
     is_pinned: bool
-    masters: tuple[tuple[str, int], ...]
+    masters: Mapping[tuple[str, int], int]
 
     def broker_of(self, sharding_key: str) -> str:
         """Return the name of the broker that holds a key's queue; empty if none is writable."""
@@ -213,11 +213,16 @@ def _parse_route(body: bytes) -> Route:
             for each in data["queueDatas"]
             if each["perm"] & _WRITABLE
         )
-    masters = (each["brokerAddrs"].get(_MASTER, "").rpartition(":") for each in data["brokerDatas"])
+    readable = {each["brokerName"]: each["readQueueNums"] for each in data["queueDatas"]}
+    masters = {}
+    for each in data["brokerDatas"]:
+        host, _, port = each["brokerAddrs"].get(_MASTER, "").rpartition(":")
+        if host:
+            masters[host, int(port)] = readable.get(each["brokerName"], 0)
     return Route(
         queues={name: int(count) for name, count in queues},
         is_pinned=bool(pinned),
-        masters=tuple((host, int(port)) for host, _, port in masters if host),
+        masters=masters,
     )
 
 

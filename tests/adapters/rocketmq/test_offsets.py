@@ -1,0 +1,52 @@
+"""A new consumer group has a start position in every queue when its consumer has started."""
+
+import pytest
+
+from pragmatic_ddd_rocketmq.offsets import QUERY_CONSUMER_OFFSET, store_initial_offsets
+from pragmatic_ddd_rocketmq.remoting import request
+from tests.adapters.rocketmq import child
+from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager, name_servers, unique, warm_up
+from tests.services.admin import create_topic
+from tests.services.rocketmq import broker_port
+
+pytestmark = pytest.mark.service("rocketmq")
+
+
+def stored_offset(group, topic, queue):
+    fields = {"consumerGroup": group, "topic": topic, "queueId": str(queue)}
+    return request(
+        ("127.0.0.1", broker_port().number),
+        QUERY_CONSUMER_OFFSET,
+        fields | {"setZeroIfNotFound": "false"},
+        timeout_seconds=30,
+    ).fields.get("offset")
+
+
+def test_start_stores_an_offset_for_every_queue_of_a_new_group():
+    topic, group = unique("events"), unique("shop")
+    create_topic(topic, 3)
+    script = f"""
+        events = an_event_manager({topic!r}, consumer_group={group!r})
+        events.register_subscriber("show", OrderPaid, print)
+        events.start()
+        print("started")
+        sys.stdin.readline()
+    """
+    with child.started(script) as consumer:
+        consumer.wait_for_line("started")
+
+        assert [stored_offset(group, topic, queue) for queue in range(3)] == ["0", "0", "0"]
+
+
+def test_a_later_start_does_not_skip_unconsumed_events(caplog):
+    topic, group = unique("events"), unique("shop")
+    create_topic(topic, 1)
+    store_initial_offsets(name_servers(), group, [topic], None)
+    with an_event_manager(topic) as events:
+        warm_up(events)
+        events.publish(OrderPaid(aggregate_id="order-1"))
+
+    store_initial_offsets(name_servers(), group, [topic], None)
+
+    assert stored_offset(group, topic, 0) == "0"
+    assert "cannot check the offsets" not in caplog.text
