@@ -64,6 +64,9 @@ class Suite:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
+                # Linux shares the CPU equally between sessions, and each server has its own. In
+                # one session, all suites together would get no more than one starting JVM.
+                start_new_session=True,
             )
 
     def output(self) -> str:
@@ -103,7 +106,7 @@ def run(suites: Sequence[Suite], *, capacity: float) -> int:
     Installs signal handlers, so it must be called from the main thread.
     """
     signals: list[int] = []
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda received, _: signals.append(received))
     pending, failed = list(suites), []
     running: dict[Suite, subprocess.Popen[bytes]] = {}
@@ -121,16 +124,14 @@ def run(suites: Sequence[Suite], *, capacity: float) -> int:
                     running[suite] = suite.start()
             time.sleep(_POLL_SECONDS)
     finally:
-        # Ctrl-C reaches the whole process group. A second interrupt would abort the teardown.
-        _finish(list(running.values()), interrupt=signal.SIGINT not in signals)
+        _interrupt(list(running.values()))
     _print_failures(failed)
     return 128 + signals[0] if signals else int(bool(failed))
 
 
-def _finish(processes: Sequence[subprocess.Popen[bytes]], *, interrupt: bool) -> None:
-    if interrupt:
-        for process in processes:
-            process.send_signal(signal.SIGINT)
+def _interrupt(processes: Sequence[subprocess.Popen[bytes]]) -> None:
+    for process in processes:
+        os.killpg(process.pid, signal.SIGINT)
     for process in processes:
         process.wait()
 

@@ -84,8 +84,8 @@ def test_a_failed_suite_fails_the_run_and_the_others_still_run(tmp_path, failing
 
 @pytest.mark.parametrize(
     ("send", "number"),
-    [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM)],
-    ids=["Ctrl-C", "SIGTERM"],
+    [(os.killpg, signal.SIGINT), (os.kill, signal.SIGTERM), (os.kill, signal.SIGHUP)],
+    ids=["Ctrl-C", "SIGTERM", "SIGHUP"],
 )
 def test_a_signal_interrupts_running_suites_and_starts_no_more(tmp_path, send, number):
     def logs():
