@@ -73,7 +73,8 @@ WHERE o.status IN ('PENDING', 'PROCESSING') AND o.due_at <= {now}
 ORDER BY o.due_at, o.id LIMIT :limit
 """,
     lock_ids="""
-SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS expired, 0 AS tried, 0 AS payload_bytes
+SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS expired, 0 AS tried,
+    0 AS payload_bytes
 FROM {outbox} AS o WHERE o.id IN ({ids}) AND {waits}
 ORDER BY o.id
 """,

@@ -134,6 +134,10 @@ def _check(database: BenchDatabase, history: History, meter: ICostMeter) -> None
 @_histories
 def test_a_long_history_costs_nothing_on_postgresql(plans: str, history: History) -> None:
     with bench_database("postgresql") as database:
+        with database.engine.begin() as connection:  # the history defines the planner's statistics
+            connection.exec_driver_sql(
+                f"ALTER TABLE {database.outbox.name} SET (autovacuum_enabled = false)"
+            )
         _check(database, history, PostgreSqlMeter(plans))
 
 
