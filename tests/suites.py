@@ -106,8 +106,7 @@ def run(suites: Sequence[Suite], *, capacity: float) -> int:
     Installs signal handlers, so it must be called from the main thread.
     """
     signals: list[int] = []
-    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda received, _: signals.append(received))
+    _record_signals(signals)
     pending, failed = list(suites), []
     running: dict[Suite, subprocess.Popen[bytes]] = {}
     try:
@@ -124,16 +123,26 @@ def run(suites: Sequence[Suite], *, capacity: float) -> int:
                     running[suite] = suite.start()
             time.sleep(_POLL_SECONDS)
     finally:
-        _interrupt(list(running.values()))
+        _interrupt(list(running.values()), signals)
     _print_failures(failed)
     return 128 + signals[0] if signals else int(bool(failed))
 
 
-def _interrupt(processes: Sequence[subprocess.Popen[bytes]]) -> None:
-    for process in processes:
-        os.killpg(process.pid, signal.SIGINT)
-    for process in processes:
-        process.wait()
+def _record_signals(signals: list[int]) -> None:
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup
+            signal.signal(number, lambda received, _: signals.append(received))
+
+
+def _interrupt(processes: Sequence[subprocess.Popen[bytes]], signals: Sequence[int]) -> None:
+    """Interrupt the suites, again on each further signal, and wait for them to exit."""
+    forwarded = -1
+    while alive := [process for process in processes if process.poll() is None]:
+        if forwarded < len(signals):
+            forwarded = len(signals)
+            for process in alive:
+                os.killpg(process.pid, signal.SIGINT)
+        time.sleep(_POLL_SECONDS)
 
 
 def _print_result(suite: Suite, status: int) -> None:

@@ -15,10 +15,12 @@ from tests.script import ROOT, child_environment
 from tests.services.process import holds
 
 _RUN = """\
+import signal
 import sys
 from pathlib import Path
 from tests.suites import Suite, run
 
+signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup
 scripts, logs, capacity = eval(sys.argv[1])
 suites = [Suite(name, [sys.executable, "-c", scripts[name]], Path(logs, name)) for name in scripts]
 sys.exit(run(suites, capacity=capacity))
