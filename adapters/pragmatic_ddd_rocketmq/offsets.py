@@ -57,16 +57,21 @@ def _store_if_missing(
             address, code, fields, timeout_seconds=_TIMEOUT_SECONDS, credentials=credentials
         )
 
-    # Read the end first, so that a member that starts concurrently cannot store a later offset.
+    # Read the end first: it then precedes any event published after another member's start.
     end = send(_GET_MAX_OFFSET)
-    if send(QUERY_CONSUMER_OFFSET).code != _QUERY_NOT_FOUND:
+    found = send(QUERY_CONSUMER_OFFSET)
+    if found.code == 0:
         return
+    if found.code != _QUERY_NOT_FOUND:
+        raise ValueError(found.remark)
     if "offset" not in end.fields:
         raise ValueError(end.remark)
     stored = send(_UPDATE_CONSUMER_OFFSET, commitOffset=end.fields["offset"])
     if stored.code == _SUBSCRIPTION_GROUP_NOT_EXIST:
         # With autoCreateSubscriptionGroup, a lookup creates the group, as joining it would.
-        send(_GET_SUBSCRIPTIONGROUP_CONFIG, group=group)
+        lookup = send(_GET_SUBSCRIPTIONGROUP_CONFIG, group=group)
+        if lookup.code != 0:
+            raise ValueError(lookup.remark)
         stored = send(_UPDATE_CONSUMER_OFFSET, commitOffset=end.fields["offset"])
     if stored.code != 0:
         raise ValueError(stored.remark)

@@ -196,9 +196,9 @@ class OutboxWriter:
         if omitted := omitted_key_columns(aggregate, aggregate_id):
             self._reported_ids.add(kind)
             _logger.warning(
-                "%s.id %r omits the primary key column %s: rows with the same id count as one "
-                "aggregate, and a watermark inbox drops their events. Unless the id is unique "
-                "already, compute it from every key column",
+                "%s.id %r appears to omit the primary key column %s: rows with the same id count "
+                "as one aggregate, and a watermark inbox drops their events. Unless the id is "
+                "unique already, compute it from every key column",
                 kind.__qualname__,
                 aggregate_id,
                 ", ".join(omitted),

@@ -10,6 +10,7 @@ from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_rocketmq import RocketMqStartError
 from pragmatic_ddd_rocketmq import consumer as consumer_module
+from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import (
@@ -80,6 +81,16 @@ def test_a_consumer_with_valid_credentials_consumes(cluster, settings):
         consumer.wait_for_line("total 7")
 
     assert "denied" not in "".join(consumer.output)
+
+
+@pytest.mark.parametrize(("secret", "warnings"), [({}, 0), ({"secret_key": "wrong-secret"}, 1)])
+def test_offsets_that_cannot_be_stored_are_reported(cluster, settings, caplog, secret, warnings):
+    topic, config = unique("events"), a_config(**settings | secret)
+    cluster.create_topic(topic, "broker-a")
+
+    store_initial_offsets(config.name_servers, unique("shop"), [topic], config.credentials)
+
+    assert caplog.text.count("a new group can miss events") == warnings
 
 
 def test_a_denial_after_the_start_is_logged(cluster, settings, caplog, monkeypatch):

@@ -168,7 +168,10 @@ def test_a_computed_id_that_omits_a_key_column_is_reported_once(model, caplog, t
             invoice.collect_event(Noted(aggregate_id=invoice.id))
             session.add(invoice)
 
-    assert caplog.text.count("Orders.id 'INV-1' omits the primary key column tenant") == warnings
+    assert (
+        caplog.text.count("Orders.id 'INV-1' appears to omit the primary key column tenant")
+        == warnings
+    )
     assert len(caplog.records) == warnings
 
 
