@@ -12,7 +12,7 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd.application.events.dead_letters import dead_letter_headers
+from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd_kafka.errors import RejectedMessageError
 from pragmatic_ddd_kafka.messages import Delivery, OutgoingRecord, ReceivedRecord
 from pragmatic_ddd_kafka.producer import KafkaProducer

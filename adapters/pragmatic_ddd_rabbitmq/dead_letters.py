@@ -12,7 +12,7 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd.application.events.dead_letters import dead_letter_headers
+from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd_rabbitmq.errors import RejectedMessageError
 from pragmatic_ddd_rabbitmq.messages import (
     JSON,

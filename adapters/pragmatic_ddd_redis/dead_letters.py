@@ -9,7 +9,7 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd.application.events.dead_letters import dead_letter_headers
+from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd_redis.client import Command, RedisConnections, checked
 from pragmatic_ddd_redis.durability import Confirmation

@@ -11,7 +11,7 @@ from contextlib import suppress
 import attrs
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd.application.events.dead_letters import dead_letter_headers
+from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd_rocketmq.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES, OutgoingMessage, ReceivedMessage
 from pragmatic_ddd_rocketmq.producer import NativeProducer

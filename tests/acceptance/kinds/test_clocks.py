@@ -20,7 +20,7 @@ from tests.unit.application.outbox.builders import seconds
 _WALL_CLOCKS = {"now", "utcnow", "today", "time_ns", "localtime", "gmtime"}
 _NOT_THE_OUTBOX = {
     "clock.py",  # the application's clock, for its domain
-    "events/dead_letters.py",  # the time in the header of a consumer's dead letter
+    "events/dead_letter_headers.py",  # the time in the header of a consumer's dead letter
 }
 
 

@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 
 from pragmatic_ddd.application.events import Failure
-from pragmatic_ddd.application.events.dead_letters import dead_letter_headers
+from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 
 
 def test_the_headers_give_attempts_time_and_a_printable_error():
