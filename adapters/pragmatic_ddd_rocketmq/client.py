@@ -34,6 +34,9 @@ _REMOTING_CLIENT = "rocketmq-client-python"
 _LIBRARY_NAME = "rocketmq"
 _LOAD_TIMEOUT_SECONDS = 60.0
 _CONSUMER_SHUTDOWN_WORKS_SINCE = (2, 2, 0)
+_LOG_FORMAT_FIXED_SINCE = (2, 2, 0)
+# printf conversions that dereference their argument.
+_POINTER_CONVERSION = re.compile(r"%[-0-9I]*[hlLqjzZt]*[nsS]")
 _VERSION_PATTERN = re.compile(r"VERSION:\s*(\d+)\.(\d+)\.(\d+)")
 _ADVICE = (
     "install Apache's rocketmq-client-cpp 2.2 or newer so that the system's loader finds "
@@ -123,6 +126,11 @@ class NativeLibrary:
     def can_shut_down_consumers(self) -> bool:
         """Whether shutting a consumer down works: before 2.2.0 it ends the process (SIGSEGV)."""
         return self.version is not None and self.version >= _CONSUMER_SHUTDOWN_WORKS_SINCE
+
+    def can_log(self, topic: str) -> bool:
+        """Whether logging a topic is safe: before 2.2.0, its name ends up in a printf format."""
+        is_fixed = self.version is not None and self.version >= _LOG_FORMAT_FIXED_SINCE
+        return is_fixed or not _POINTER_CONVERSION.search(topic)
 
     def last_error(self) -> str:
         """Return the library's last error message for this thread."""

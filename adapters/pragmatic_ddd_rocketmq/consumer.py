@@ -165,6 +165,7 @@ class NativeConsumer:
             self._parked = True
 
     def _started_handle(self) -> int:
+        self._report_unsafe_names()
         native = self.library.functions
         name_servers = self.name_servers.resolved()
         store_initial_offsets(name_servers, self.group, self.topics, self.credentials)
@@ -191,6 +192,20 @@ class NativeConsumer:
             f"consumer of {self.group} at {self.name_servers} did not start: "
             f"{self.library.last_error()}"
         )
+
+    def _report_unsafe_names(self) -> None:
+        """Log and continue, because some of these consumers run without crashing."""
+        for topic in (*self.topics, f"%RETRY%{self.group}"):
+            if not self.library.can_log(topic):
+                _logger.error(
+                    "consumer of %s can crash this process: librocketmq before 2.2 (%s) reads "
+                    "the topic name %s as a printf format. Install 2.2 or newer, or use a group "
+                    "name such as app-%s and no %% in names",
+                    self.group,
+                    self.library.version_text,
+                    topic,
+                    self.group,
+                )
 
     def _deliver(self, _consumer: int | None, handle: int) -> int:
         """Return a status to the library. An exception would leave the result undefined."""
@@ -244,7 +259,8 @@ class NativeConsumer:
                 self.group,
             )
         _logger.warning(
-            "consumer of %s has stopped, but keeps its queues until this process ends (%s)",
+            "consumer of %s has stopped, but keeps its queues until this process ends; "
+            "releasing them needs librocketmq 2.2 or newer and no running handler (%s)",
             self.group,
             self.library.version_text,
         )

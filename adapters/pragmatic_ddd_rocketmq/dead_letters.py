@@ -1,7 +1,6 @@
 """Writes a consumer group's dead letters to the topic ``<group>-dead-letter``.
 
-The native client has no dead-letter queue for orderly consumers, so this is an ordinary topic. To
-redrive a dead letter, read it with any consumer and publish it again.
+The native client has no dead-letter queue for orderly consumers, so this is an ordinary topic.
 """
 
 import re

@@ -24,7 +24,7 @@ class Settings:
 
     database_url: str = attrs.field(default="sqlite:///shipping.db", repr=False)
     broker_url: str = attrs.field(repr=False)
-    consumer_group: str = "shipping"
+    consumer_group: str = "fulfilment"
 
     @classmethod
     def from_environment(cls) -> Self:

@@ -43,15 +43,15 @@ class Services:
         self.folder = folder
         self.orders, self.shipping = folder / "orders.db", folder / "shipping.db"
         url, group = url or _URLS[name](), secrets.token_hex(4)
-        for service in ("shop", "shipping"):
+        for service in ("warehouse", "fulfilment"):
             broker(name).create_group(f"{service}-{group}")
         self.environment = os.environ | {
             "SHOP_DATABASE_URL": f"sqlite:///{self.orders}",
             "SHOP_BROKER_URL": url,
-            "SHOP_CONSUMER_GROUP": f"shop-{group}",
+            "SHOP_CONSUMER_GROUP": f"warehouse-{group}",
             "SHIPPING_DATABASE_URL": f"sqlite:///{self.shipping}",
             "SHIPPING_BROKER_URL": url,
-            "SHIPPING_CONSUMER_GROUP": f"shipping-{group}",
+            "SHIPPING_CONSUMER_GROUP": f"fulfilment-{group}",
             "ROCKETMQ_CLIENT_LOG_DIR": str(folder),
         }
         library = servers.rocketmq_library()

@@ -33,7 +33,7 @@ class TestRocketMq(BroadcastMessengerContract):
     @pytest.fixture
     def received(self, destinations: tuple[str, str]) -> Iterator[Received]:
         def manager_at(topic: ITopicResolver, their: OrjsonEventSerializer) -> RocketMqEventManager:
-            return RocketMqEventManager(a_config(consumer_group=unique("shipping")), their, topic)
+            return RocketMqEventManager(a_config(consumer_group=unique("warehouse")), their, topic)
 
         with receivers(destinations, manager_at) as received:
             yield received

@@ -57,7 +57,7 @@ def topic(cluster):
     ids=["wrong-secret", "unknown-account", "no-account"],
 )
 def test_a_consumer_with_invalid_credentials_does_not_start(topic, settings, account):
-    manager = an_event_manager(topic, consumer_group=unique("shop"), **settings | account)
+    manager = an_event_manager(topic, consumer_group=unique("warehouse"), **settings | account)
     manager.register_subscriber("show", OrderPaid, print)
 
     with pytest.raises(RocketMqStartError, match=r"denied .* rocketmq\.secret-key") as caught:
@@ -70,7 +70,7 @@ def test_a_consumer_with_valid_credentials_consumes(cluster, settings):
     topic = unique("events")
     cluster.create_topic(topic, "broker-b")
     script = f"""
-        events = an_event_manager({topic!r}, consumer_group=unique("shop"), **{settings!r})
+        events = an_event_manager({topic!r}, consumer_group=unique("warehouse"), **{settings!r})
         events.register_subscriber("show", OrderPaid, lambda event: print("total", event.total))
         events.start()
         warm_up(events)
@@ -88,7 +88,7 @@ def test_offsets_that_cannot_be_stored_are_reported(cluster, settings, caplog, s
     topic, config = unique("events"), a_config(**settings | secret)
     cluster.create_topic(topic, "broker-a")
 
-    store_initial_offsets(config.name_servers, unique("shop"), [topic], config.credentials)
+    store_initial_offsets(config.name_servers, unique("warehouse"), [topic], config.credentials)
 
     assert caplog.text.count("a new group can miss events") == warnings
 

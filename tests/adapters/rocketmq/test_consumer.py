@@ -2,11 +2,15 @@
 
 from collections.abc import Mapping
 
+import attrs
 import pytest
 
+from pragmatic_ddd_rocketmq import RocketMqStartError
+from pragmatic_ddd_rocketmq.consumer import NativeConsumer
+from pragmatic_ddd_rocketmq.topology import NameServers
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.heap import COUNTED, needs_a_counted_heap
-from tests.adapters.rocketmq.shop import unique
+from tests.adapters.rocketmq.shop import a_library, retrying, unique
 from tests.services.admin import create_topic
 
 pytestmark = pytest.mark.service("rocketmq")
@@ -96,6 +100,26 @@ print("handled")
 
     assert lines[0].startswith("RocketMqStartError cannot resolve any name server")
     assert lines[1] == "handled"
+
+
+@pytest.mark.parametrize(
+    ("name", "is_unsafe"),
+    [("shop", True), ("notifications", True), ("ls", True), ("a%s", True), ("warehouse", False)],
+)
+def test_a_group_name_that_can_crash_an_old_library_is_reported(name, is_unsafe, caplog):
+    for version in ("2.2.0", "2.1.0"):
+        library = attrs.evolve(a_library(), version_text=f"CPP CORE VERSION: {version}")
+        consumer = NativeConsumer(
+            library=library,
+            name_servers=NameServers.parse("no-such-host.invalid:9876"),  # stops before it joins
+            group=name,
+            topics=["events"],
+            retries=retrying(print),
+        )
+        with pytest.raises(RocketMqStartError):
+            consumer.start()
+
+        assert ("can crash this process" in caplog.text) == (is_unsafe and version == "2.1.0")
 
 
 def test_a_message_is_copied_whole() -> None:

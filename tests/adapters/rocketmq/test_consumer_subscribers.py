@@ -30,7 +30,7 @@ lock = threading.Lock()
 def say(*words):
     with lock:
         print(*words, flush=True)
-events = an_event_manager({topic!r}, consumer_group={group or unique("shop")!r}, {settings})
+events = an_event_manager({topic!r}, consumer_group={group or unique("warehouse")!r}, {settings})
 {wiring}
 events.start()
 warm_up(events)
@@ -128,7 +128,7 @@ events.register_subscriber("after", OrderPaid, lambda event: say("after", event.
 def test_an_event_that_keeps_failing_becomes_a_dead_letter(
     events: RocketMqEventManager, topic: str
 ) -> None:
-    group = unique("shop")
+    group = unique("warehouse")
     create_topic(f"{group}-dead-letter")
     wiring = """
 def fail(event):

@@ -21,7 +21,7 @@ _WIRING = 'events.register_subscriber("show", OrderPaid, lambda event: say("paid
 
 @pytest.fixture
 def group():
-    group = unique("shop")
+    group = unique("warehouse")
     create_topic(f"{group}-dead-letter", 1)
     return group
 

@@ -23,7 +23,7 @@ def stored_offset(group, topic, queue):
 
 
 def test_start_stores_an_offset_for_every_queue_of_a_new_group():
-    topic, group = unique("events"), unique("shop")
+    topic, group = unique("events"), unique("warehouse")
     create_topic(topic, 3)
     script = f"""
         events = an_event_manager({topic!r}, consumer_group={group!r})
@@ -39,7 +39,7 @@ def test_start_stores_an_offset_for_every_queue_of_a_new_group():
 
 
 def test_a_later_start_does_not_skip_unconsumed_events(caplog):
-    topic, group = unique("events"), unique("shop")
+    topic, group = unique("events"), unique("warehouse")
     create_topic(topic, 1)
     store_initial_offsets(name_servers(), group, [topic], None)
     with an_event_manager(topic) as events:

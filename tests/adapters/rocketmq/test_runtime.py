@@ -14,7 +14,7 @@ def test_it_publishes_and_consumes_under_gevent(topic):
         def handle(event):
             time.sleep(0.001)
             seen.add(event.aggregate_id)
-        events = an_event_manager({topic!r}, consumer_group=unique("shop"))
+        events = an_event_manager({topic!r}, consumer_group=unique("warehouse"))
         events.register_subscriber("note", OrderPaid, handle)
         with events:
             warm_up(events)
@@ -54,7 +54,7 @@ def test_the_shutdown_timeout_applies_when_the_process_exits(topic):
             running.set()
             time.sleep(8)
         events = an_event_manager(
-            {topic!r}, consumer_group=unique("shop"), shutdown_timeout=timedelta()
+            {topic!r}, consumer_group=unique("warehouse"), shutdown_timeout=timedelta()
         )
         events.register_subscriber("slow", OrderPaid, handle)
         events.start()
