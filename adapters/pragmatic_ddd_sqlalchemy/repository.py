@@ -82,7 +82,7 @@ class Repository(Generic[AggregateT]):
         self._write(aggregate)
 
     def find_by_id(self, aggregate_id: object) -> AggregateT | None:
-        self._ids(aggregate_id)
+        key_values(self._mapper, aggregate_id)
         with _errors_translated():
             return self.session.get(self.aggregate_type, aggregate_id)
 
@@ -97,7 +97,7 @@ class Repository(Generic[AggregateT]):
         return self.current_version(aggregate_id) is not None
 
     def current_version(self, aggregate_id: object) -> int | None:
-        ids = zip(self._mapper.primary_key, self._ids(aggregate_id), strict=True)
+        ids = zip(self._mapper.primary_key, key_values(self._mapper, aggregate_id), strict=True)
         conditions = (self._attribute(column) == one for column, one in ids)
         version = self._attribute(self._mapper.version_id_col)
         with _errors_translated():
@@ -131,18 +131,19 @@ class Repository(Generic[AggregateT]):
         if _is_new(aggregate):
             raise UnitOfWorkError(f"{_describe(aggregate)} is new: insert() it first")
 
-    def _ids(self, aggregate_id: object) -> tuple[object, ...]:
-        ids = aggregate_id if isinstance(aggregate_id, tuple) else (aggregate_id,)
-        key = self._mapper.primary_key
-        if len(ids) != len(key):
-            columns = ", ".join(column.name for column in key)
-            raise ValueError(
-                f"aggregate_id must have one value for each of {columns}, got {aggregate_id!r}"
-            )
-        return ids
-
     def _attribute(self, column: Any) -> Any:  # noqa: ANN401  # as in SQLAlchemy
         return getattr(self.aggregate_type, self._mapper.get_property_by_column(column).key)
+
+
+def key_values(mapper: Mapper[Any], aggregate_id: object) -> tuple[object, ...]:
+    """Return the value of each primary key column, or raise ``ValueError``."""
+    values = aggregate_id if isinstance(aggregate_id, tuple) else (aggregate_id,)
+    if len(values) != len(mapper.primary_key):
+        columns = ", ".join(column.name for column in mapper.primary_key)
+        raise ValueError(
+            f"aggregate_id must have one value for each of {columns}, got {aggregate_id!r}"
+        )
+    return values
 
 
 def delete(session: Session, aggregate: AggregateRoot) -> None:

@@ -17,8 +17,8 @@ from typing import Any, Self, TypeVar
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Session, attributes, sessionmaker
+from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
+from sqlalchemy.orm import Session, attributes, class_mapper, sessionmaker
 
 from pragmatic_ddd.application.arguments import check_class, check_type, safe_repr
 from pragmatic_ddd.application.registered_work import RegisteredWork, Registration
@@ -32,7 +32,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translated,
     unknown_outcome,
 )
-from pragmatic_ddd_sqlalchemy.repository import Repository, delete
+from pragmatic_ddd_sqlalchemy.repository import Repository, delete, key_values
 from pragmatic_ddd_sqlalchemy.session.tracking import NOT_ATTACHED, OutboxSession, SessionWork
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
@@ -76,8 +76,10 @@ class SqlAlchemyUnitOfWork:
         check_class("aggregate_type", aggregate_type, AggregateRoot)
         try:
             found = self.session.get(aggregate_type, aggregate_id)
-        except Exception:
+        except Exception as error:
             _check_mapped("aggregate_type", aggregate_type)
+            if type(error) is InvalidRequestError and not isinstance(aggregate_id, dict | list):
+                key_values(class_mapper(aggregate_type), aggregate_id)
             with translated(), conflicts_translated():
                 raise
         if found is None:

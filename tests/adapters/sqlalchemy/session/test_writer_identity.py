@@ -188,6 +188,17 @@ def test_a_key_may_have_another_name(model):
         noted(order(number=2))
 
 
+@pytest.mark.parametrize("wrong", [1, "a/1", ("a", 1, 2)])
+def test_a_key_of_the_wrong_shape_is_an_invalid_argument(model, wrong):
+    order = model.declare("orders", tenant=key(), id=key(sa.Integer))
+    model.commit(order(tenant="a", id=1))
+
+    with db.SqlAlchemyUnitsOfWork(model.sessions())() as work:
+        with pytest.raises(ValueError, match="one value for each of tenant, id, got"):
+            work.get(order, wrong)
+        assert work.get(order, ("a", 1)) is work.get(order, {"tenant": "a", "id": 1})
+
+
 def test_a_key_with_another_name_may_not_change_after_an_event(model):
     order = noted(model.declare("orders", number=key(sa.Integer))(number=1))
     order.number = 2
