@@ -1,7 +1,6 @@
 """Writes a consumer group's dead letters to the topic ``<group>-dead-letter``.
 
-A dead letter has the original key, value and headers, plus ``dead_letter_*`` headers. To redrive
-it, read it with any consumer and publish it again.
+A dead letter has the original key, value and headers, plus ``dead_letter_*`` headers.
 """
 
 import datetime as dt

@@ -1,7 +1,6 @@
 """Writes a consumer group's dead letters to the stream ``<group>-dead-letter``.
 
-A dead letter has the original fields, plus ``dead_letter_*`` fields. To redrive it, read it with
-any client and add it to its topic again.
+A dead letter has the original fields, plus ``dead_letter_*`` fields.
 """
 
 from typing import Final

@@ -112,7 +112,10 @@ def _change(
 
 
 def _state(entry: OutboxEntry | None) -> str:
-    return "not found in the outbox" if entry is None else f"its status is {entry.status}"
+    if entry is None:
+        return "not found in the outbox"
+    hint = "; only replay --out-of-order resends it" if entry.status is OutboxStatus.SKIPPED else ""
+    return f"its status is {entry.status}{hint}"
 
 
 def _columns(entry: OutboxEntry) -> str:

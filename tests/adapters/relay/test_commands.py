@@ -187,7 +187,7 @@ def test_what_was_not_replayed_is_said_and_fails_the_command(operator: Operator)
     assert done.returncode == 1
     assert done.stdout.startswith("replayed 1 of 3;")
     assert done.stderr.splitlines() == [
-        "m2: ignored, its status is SKIPPED",
+        "m2: ignored, its status is SKIPPED; only replay --out-of-order resends it",
         r"m\n9: ignored, not found in the outbox",
     ]
 

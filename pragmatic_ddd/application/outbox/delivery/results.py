@@ -134,7 +134,8 @@ class BatchResults:
         message = failed.claimed.message
         metrics.dead_lettered(message.event_type)
         _logger.error(
-            "message %s (%s) of %s %s is FAILED after %d attempts and blocks its aggregate: %s",
+            "message %s (%s) of %s %s is FAILED after %d attempt(s) and blocks its aggregate "
+            "until you replay or skip it: %s",
             message.message_id,
             message.event_type,
             message.aggregate_type,

@@ -160,8 +160,8 @@ def test_a_dead_letter_is_an_error_with_its_ids(
     (record,) = caplog.records
     assert record.levelno == logging.ERROR
     assert record.getMessage() == (
-        "message m0 (shop.order.paid) of shop.order 0 is FAILED after 1 attempts and blocks its "
-        "aggregate: EventRejectedError: too large"
+        "message m0 (shop.order.paid) of shop.order 0 is FAILED after 1 attempt(s) and blocks its "
+        "aggregate until you replay or skip it: EventRejectedError: too large"
     )
 
 
