@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from pragmatic_ddd.errors import ConcurrencyError, OutboxStoreError
+from pragmatic_ddd.errors import CommitOutcomeUnknownError, ConcurrencyError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitsOfWork
 from tests.acceptance.faults.actors import account_of
 from tests.acceptance.faults.equipment import Equipment
@@ -81,7 +81,8 @@ class _Work:
             try:
                 self._change_once(account_id, before)
             except (ConcurrencyError, OutboxStoreError) as error:
-                if not error.retryable:
+                # The next attempt first checks whether a commit of unknown outcome took effect.
+                if not (error.retryable or isinstance(error, CommitOutcomeUnknownError)):
                     raise
                 self.retries += 1
                 time.sleep(random.uniform(0.0, _LONGEST_RETRY_PAUSE_SECONDS))
