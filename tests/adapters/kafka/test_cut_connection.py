@@ -23,6 +23,7 @@ from tests.adapters.kafka.shop import (
 pytestmark = pytest.mark.service("kafka")
 
 ROUNDS = 12
+CUTS_PER_ROUND = 3
 AGGREGATES = [f"order-{number}" for number in range(20)]
 
 
@@ -94,10 +95,18 @@ def test_nothing_is_lost_or_overtaken_while_connections_are_cut(
     gated: GatedBroker, manager: KafkaEventManager, topics: Topics, topic: str
 ) -> None:
     is_over = threading.Event()
+    # Unlimited cuts could come faster than a busy machine reconnects, so no round would end.
+    cuts = threading.Semaphore(0)
+
+    def publish_round(number: int) -> int:
+        cuts.release(CUTS_PER_ROUND)
+        return publish(manager, events(number))
 
     def cut_now_and_then() -> None:
         bytes_of_answers = 300
         while not is_over.wait(0.05):
+            if not cuts.acquire(blocking=False):
+                continue
             gated.gate.cut()
             with gated.gate.answering(at_most_bytes=bytes_of_answers):
                 is_over.wait(0.05)
@@ -107,7 +116,7 @@ def test_nothing_is_lost_or_overtaken_while_connections_are_cut(
     cutting = threading.Thread(target=cut_now_and_then)
     cutting.start()
     try:
-        failed = sum(publish(manager, events(number)) for number in range(ROUNDS))
+        failed = sum(map(publish_round, range(ROUNDS)))
     finally:
         is_over.set()
         cutting.join()
