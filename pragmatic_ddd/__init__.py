@@ -1,4 +1,7 @@
-"""Domain-driven design with a transactional outbox that stores state and events atomically."""
+"""Domain-driven design with a transactional outbox that stores state and events atomically.
+
+.. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
+"""
 
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Entity
 from pragmatic_ddd.errors import DomainError, PragmaticError

@@ -364,6 +364,8 @@ class EventPublishError(InfrastructureError):
         self.reason = reason
 
     def __str__(self) -> str:
+        if self.topic == "in-process":  # the local event managers have no broker
+            return f"event {self.event_id} was not delivered in-process: {self.reason}"
         return (
             f"broker did not confirm event {self.event_id} on topic {self.topic!r}: {self.reason}"
         )

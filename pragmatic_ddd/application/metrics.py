@@ -1,9 +1,14 @@
-"""A no-op metrics implementation."""
+"""A no-op metrics implementation, and calls to the optional methods of ``IEventMetrics``."""
+
+import logging
+from collections.abc import Sequence
 
 import attrs
 
-from pragmatic_ddd.ports.metrics import PublishPath
-from pragmatic_ddd.ports.outbox_message import Backlog
+from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
+from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
+
+_logger = logging.getLogger(__name__)
 
 
 @attrs.frozen
@@ -27,3 +32,24 @@ class NoMetrics:
     def relay_failed(self) -> None: ...
 
     def backlog(self, backlog: Backlog) -> None: ...
+
+
+def report_confirmed(
+    metrics: IEventMetrics, confirmed: Sequence[Delivered], path: PublishPath
+) -> None:
+    """Call ``sends_confirmed`` if the class of ``metrics`` defines it."""
+    if confirmed:
+        _call_optional(metrics, "sends_confirmed", confirmed, path)
+
+
+def report_round(metrics: IEventMetrics) -> None:
+    """Call ``relay_round_finished`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "relay_round_finished")
+
+
+def _call_optional(metrics: IEventMetrics, name: str, *arguments: object) -> None:
+    if callable(getattr(type(metrics), name, None)):
+        try:
+            getattr(metrics, name)(*arguments)
+        except Exception:  # an older class may use the name for something else
+            _logger.exception("failed to record metrics with %s", name)

@@ -5,8 +5,9 @@ state. Business code does not need them.
 """
 
 import copy
+import inspect
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import attrs
 
@@ -15,6 +16,7 @@ from pragmatic_ddd.domain.callables import check_synchronous, synchronous_result
 from pragmatic_ddd.domain.entity import Entity, id_of, is_identified_by
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.model import ORM_STATE, is_pydantic_model
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.domain.operations import (
     EntityOperation,
@@ -26,12 +28,12 @@ from pragmatic_ddd.domain.operations import (
 )
 from pragmatic_ddd.errors import ForeignEventError
 
-# Instance attributes that hold the pending state of a unit of work.
-_EVENTS = "_triggered_events"
-_OPERATIONS = "_triggered_operations"
-_BROKEN_RULES = "_broken_rules"
-_OBSERVER = "_collection_observer"
-WORK_UNIT_STATE = frozenset({_EVENTS, _OPERATIONS, _BROKEN_RULES, _OBSERVER})
+# Keys in an aggregate's __dict__. Encoders such as FastAPI's skip those that start with "_sa".
+_PENDING = "_sa_pragmatic_ddd"
+_OBSERVER = "_sa_pragmatic_ddd_observer"  # separate, so loading an aggregate allocates nothing
+# The keys in an aggregate that an earlier release has pickled.
+_PICKLED = ("_triggered_events", "_triggered_operations", "_broken_rules", "_collection_observer")
+WORK_UNIT_STATE = frozenset({_PENDING, _OBSERVER, *_PICKLED})
 
 EventFactory = Callable[[], DomainEvent]
 EventsMark = tuple[DomainEvent | EventFactory, ...]
@@ -100,6 +102,17 @@ class TriggeredEvents:
         del self._items[count:]
 
 
+@attrs.define(eq=False)
+class _Pending:
+    """What an aggregate has collected in a unit of work."""
+
+    default_observer: ClassVar["CollectionObserver | None"] = None
+
+    events: TriggeredEvents
+    operations: TriggeredOperations | None = None
+    broken_rules: tuple[BrokenRule, ...] = ()
+
+
 class AggregateRoot(Entity):
     """The root entity of a consistency boundary, stored as a unit and referenced only by id.
 
@@ -126,7 +139,11 @@ class AggregateRoot(Entity):
     - ``operations``: An ``OperationRegistry``; subclasses inherit it. If set, unregistered
       operations and events without an operation are rejected.
 
+    SQLModel and Flask-SQLAlchemy do not pass these keywords on. Set the class attributes instead.
+
     Attributes:
+        aggregate_name: The ``name`` keyword, as a class attribute.
+        operation_registry: The ``operations`` keyword, as a class attribute.
         version: Version of the last stored change, starting at 1, or 0 for a new aggregate.
             Repositories and the ORM increment it; application code must not.
     """
@@ -134,33 +151,41 @@ class AggregateRoot(Entity):
     aggregate_name: ClassVar[str] = ""
     operation_registry: ClassVar[type[OperationRegistry] | None] = None
 
-    version: int = 0
+    if TYPE_CHECKING:
+        version: int | Any = 0  # Any lets a mapped class declare it as Mapped[int]
+    else:
+        version: int = 0
 
     def __init_subclass__(
-        cls, *, name: str | None = None, operations: type[OperationRegistry] | None = None
+        cls,
+        *,
+        name: str | None = None,
+        operations: type[OperationRegistry] | None = None,
+        init: bool | None = None,
     ) -> None:
         if name is not None:
             cls.aggregate_name = checked_name(name, cls.__qualname__)
+        else:
+            _check_name_attribute(cls)
+        if operations is None:
+            operations = vars(cls).get("operation_registry")
         if operations is not None:
             cls.operation_registry = checked_registry(operations, cls.__qualname__)
         check_synchronous(f"{cls.__qualname__}.trigger_data_sync_hook", cls.trigger_data_sync_hook)
-        super().__init_subclass__()
+        if is_pydantic_model(cls):
+            _separate_pydantic_copies(cls)
+        super().__init_subclass__(init=init)
 
     def __getstate__(self) -> Any:  # noqa: ANN401  # a dict, or a pair if a subclass has slots
         """Give a copy its own pending events, operations and broken rules."""
         state: Any = super().__getstate__() or {}
         match state:
             case dict():
-                fields, slots = state, None
-            case (dict(), dict()):
-                fields, slots = state
+                return _for_copy(state)
+            case (dict() as fields, dict() as slots):
+                return _for_copy(fields), slots
             case _:  # a mixin's own format
                 return state
-        fields = dict(fields)
-        fields.pop(_OBSERVER, None)  # the copy is not in the session of the original
-        for name in fields.keys() & {_EVENTS, _OPERATIONS, _BROKEN_RULES}:
-            fields[name] = copy.copy(fields[name])
-        return fields if slots is None else (fields, slots)
 
     @property
     def is_new(self) -> bool:
@@ -195,8 +220,8 @@ class AggregateRoot(Entity):
         If there are any, units of work and SQLAlchemy sessions with the outbox attached reject the
         commit.
         """
-        found: list[BrokenRule] = self.__dict__.get(_BROKEN_RULES, [])
-        return tuple(found)
+        pending = _find_pending(self.__dict__)
+        return () if pending is None else pending.broken_rules
 
     def add_broken_rule(self, message: MessageCode, **parameters: object) -> None:
         """Record a broken rule without raising, so that later rules are also checked.
@@ -206,15 +231,15 @@ class AggregateRoot(Entity):
         """
         broken = BrokenRule(message, parameters)
         self._before_collecting()
-        self.__dict__.setdefault(_BROKEN_RULES, []).append(broken)
+        _pending_of(self).broken_rules += (broken,)
 
     @property
     def triggered_operations(self) -> TriggeredOperations:
         """The operations recorded since the aggregate was stored or its events were discarded."""
-        operations: TriggeredOperations | None = self.__dict__.get(_OPERATIONS)
-        if operations is None:
-            operations = self.__dict__[_OPERATIONS] = TriggeredOperations()
-        return operations
+        pending = _pending_of(self)
+        if pending.operations is None:
+            pending.operations = TriggeredOperations()
+        return pending.operations
 
     def record_operation(self, operation: EntityOperation | str) -> None:
         """Record a business operation as the cause of the events collected after it.
@@ -230,11 +255,7 @@ class AggregateRoot(Entity):
     @property
     def triggered_events(self) -> TriggeredEvents:
         """The events that have been raised but not yet stored or discarded."""
-        # Created here, not in __init__, which an ORM does not call when it loads an instance.
-        events: TriggeredEvents | None = self.__dict__.get(_EVENTS)
-        if events is None:
-            events = self.__dict__[_EVENTS] = TriggeredEvents()
-        return events
+        return _pending_of(self).events
 
     def collect_event(
         self, event: DomainEvent, *, operation: EntityOperation | str | None = None
@@ -254,11 +275,12 @@ class AggregateRoot(Entity):
             TypeError: ``event`` is not a ``DomainEvent``, or the aggregate's class has no name.
         """
         self._check(event)
-        recorded = self._last_operation
+        pending = self.__dict__.get(_PENDING) or _pending_of(self)
+        recorded = None if pending.operations is None else pending.operations.last
         if operation is not None or recorded is not None or self.operation_registry is not None:
             event = self._caused(event, operation, recorded)
         self._before_collecting()
-        self.triggered_events.add(snapshot_of(event))
+        pending.events.add(snapshot_of(event))
 
     def collect_event_later(
         self, factory: EventFactory, *, operation: EntityOperation | str | None = None
@@ -275,7 +297,8 @@ class AggregateRoot(Entity):
                 only detected when the event is built.
             TypeError: The aggregate's class has no name, or the factory is not synchronous.
         """
-        recorded = self._last_operation
+        operations = _pending_of(self).operations
+        recorded = None if operations is None else operations.last
 
         def build() -> DomainEvent:
             event = synchronous_result("event factory", factory())
@@ -302,22 +325,22 @@ class AggregateRoot(Entity):
 
         Custom persistence code calls this after storing the aggregate. Unstored events are lost.
         """
-        self.triggered_events.cut_back(0)
-        self.__dict__.pop(_OPERATIONS, None)
-        self.__dict__.pop(_BROKEN_RULES, None)
+        if pending := _find_pending(self.__dict__):
+            pending.events.cut_back(0)
+            pending.operations, pending.broken_rules = None, ()
 
     def __repr__(self) -> str:
         return f"{Entity.__repr__(self)[:-1]}, version={getattr(self, 'version', None)!r})"
 
     def _before_collecting(self) -> None:
-        observer: Callable[[AggregateRoot], None] | None = getattr(self, _OBSERVER, None)
+        fields = self.__dict__
+        if _OBSERVER in fields:
+            observer = fields[_OBSERVER]
+        else:
+            is_in_session = getattr(fields.get(ORM_STATE), "session_id", None)
+            observer = _Pending.default_observer if is_in_session else None
         if observer is not None:
             observer(self)
-
-    @property
-    def _last_operation(self) -> str | None:
-        operations: TriggeredOperations | None = self.__dict__.get(_OPERATIONS)
-        return None if operations is None else operations.last
 
     def _caused(
         self, event: DomainEvent, named: EntityOperation | str | None, recorded: str | None
@@ -329,7 +352,8 @@ class AggregateRoot(Entity):
         return checked_operation(operation, self.operation_registry, self.aggregate_name)
 
     def _check(self, event: DomainEvent) -> None:
-        self._check_name()
+        if not self.aggregate_name:  # saves a call for each event
+            self._check_name()
         if not isinstance(event, DomainEvent):
             raise TypeError(f"{self.aggregate_name} can only collect a DomainEvent, got {event!r}")
         if not is_identified_by(self, event.aggregate_id):
@@ -342,19 +366,85 @@ class AggregateRoot(Entity):
             cls = type(self).__name__
             raise TypeError(
                 f"{cls} has no name, so it cannot raise events: "
-                f'declare it as class {cls}(AggregateRoot, name="...")'
+                f'declare it as class {cls}(AggregateRoot, name="..."), or add '
+                'aggregate_name: ClassVar[str] = "..." to the class'
             )
 
 
 CollectionObserver = Callable[[AggregateRoot], None]
 
 
+def _check_name_attribute(cls: type[AggregateRoot]) -> None:
+    name = inspect.getattr_static(cls, "aggregate_name")
+    # Any string is accepted, because only the outbox and broadcasts restrict the characters.
+    if not (name is None or isinstance(name, str) or hasattr(name, "__get__")):
+        raise TypeError(
+            f'{cls.__qualname__}.aggregate_name must be a string such as "shop.order", got {name!r}'
+        )
+    if not is_pydantic_model(cls):
+        return
+    if "ClassVar" not in str(inspect.get_annotations(cls).get("aggregate_name", ClassVar)):
+        raise TypeError(
+            f"{cls.__qualname__}.aggregate_name would become a column: annotate it as ClassVar[str]"
+        )
+
+
+def _separate_pydantic_copies(cls: Any) -> None:  # noqa: ANN401  # a pydantic model class
+    """Give the copies of a model their own pending state. pydantic overrides ``__getstate__``."""
+    get_state, get_copy = cls.__getstate__, cls.__copy__
+
+    def get_separate_state(self: object) -> object:
+        state = get_state(self)
+        if isinstance(state, dict) and "__dict__" in state:
+            return state | {"__dict__": _for_copy(state["__dict__"])}
+        return state
+
+    def get_separate_copy(self: object) -> object:
+        copied = get_copy(self)
+        object.__setattr__(copied, "__dict__", _for_copy(vars(copied)))
+        return copied
+
+    type.__setattr__(cls, "__getstate__", get_separate_state)
+    type.__setattr__(cls, "__copy__", get_separate_copy)
+
+
+def _for_copy(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes for a copy, which has its own pending state and is in no session."""
+    fields = dict(fields)
+    pending = _find_pending(fields)
+    fields.pop(_OBSERVER, None)
+    fields.pop(_PENDING, None)
+    if pending is not None and (pending.events or pending.operations or pending.broken_rules):
+        fields[_PENDING] = _Pending(
+            copy.copy(pending.events), copy.copy(pending.operations), pending.broken_rules
+        )
+    return fields
+
+
+def _find_pending(fields: dict[str, Any]) -> _Pending | None:
+    """Return the pending state in an aggregate's ``__dict__`` without creating an empty one."""
+    pending: _Pending | None = fields.get(_PENDING)
+    if pending is None and not fields.keys().isdisjoint(_PICKLED):
+        events, operations, broken_rules, _ = (fields.pop(name, None) for name in _PICKLED)
+        pending = fields[_PENDING] = _Pending(
+            events or TriggeredEvents(), operations, tuple(broken_rules or ())
+        )
+    return pending
+
+
+def _pending_of(aggregate: AggregateRoot) -> _Pending:
+    """Return the pending state. It is created lazily, because an ORM does not call ``__init__``."""
+    fields = aggregate.__dict__
+    pending = fields.get(_PENDING) or _find_pending(fields)
+    if pending is None:
+        pending = fields[_PENDING] = _Pending(TriggeredEvents())
+    return pending
+
+
 def has_collected(aggregate: AggregateRoot) -> bool:
     """Return whether the aggregate has pending events, operations or broken rules."""
-    held = vars(aggregate)
-    events: TriggeredEvents | None = held.get(_EVENTS)
-    operations: TriggeredOperations | None = held.get(_OPERATIONS)
-    return bool(events) or bool(operations) or _BROKEN_RULES in held
+    held = _find_pending(aggregate.__dict__)
+    return held is not None and bool(held.events or held.operations or held.broken_rules)
 
 
 def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | None) -> None:
@@ -363,20 +453,22 @@ def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | 
     A session uses this to keep the aggregate alive and to note its event count, so that rolling
     back a savepoint discards the events raised inside it. ``None`` removes the observer.
     """
-    vars(aggregate)[_OBSERVER] = observer
+    aggregate.__dict__[_OBSERVER] = observer
 
 
 def observe_by_default(observer: CollectionObserver) -> None:
-    """Use ``observer`` for every aggregate that was not passed to ``observe_collection``."""
-    setattr(AggregateRoot, _OBSERVER, staticmethod(observer))
+    """Use ``observer`` for aggregates in an ORM session that ``observe_collection`` omitted."""
+    _Pending.default_observer = observer
 
 
 def pull_broken_rules(aggregate: AggregateRoot) -> tuple[BrokenRule, ...]:
     """Remove and return the broken rules. The caller is responsible for reporting them."""
-    found: list[BrokenRule] = vars(aggregate).pop(_BROKEN_RULES, [])
-    return tuple(found)
+    if broken_rules := aggregate.broken_rules:
+        _pending_of(aggregate).broken_rules = ()
+    return broken_rules
 
 
 def forget_operations(aggregate: AggregateRoot) -> None:
     """Discard the recorded operations after their change was stored or rolled back."""
-    vars(aggregate).pop(_OPERATIONS, None)
+    if pending := _find_pending(aggregate.__dict__):
+        pending.operations = None

@@ -45,6 +45,19 @@ def is_async(function: object) -> bool:
     )
 
 
+def takes_arguments(function: object, count: int) -> bool:
+    """Return whether it can be called with this many positional arguments."""
+    if not callable(function):
+        return False
+    try:
+        inspect.signature(function).bind(*range(count))
+    except TypeError:
+        return False
+    except ValueError:  # a built-in without a signature
+        pass
+    return True
+
+
 def warn_if_async(name: str, function: object) -> None:
     """Warn instead of raising, where the result goes back to a caller that could await it."""
     if is_async(function):

@@ -12,7 +12,7 @@ from typing import Any, cast
 from urllib.parse import quote
 
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH
-from pragmatic_ddd.domain.model import MutableModel
+from pragmatic_ddd.domain.model import MutableModel, hide_from_pydantic, is_pydantic_model
 
 # Entity attributes that can be stored but are not attrs fields.
 AUDIT_ATTRIBUTES = ("is_deleted", "created_at", "created_by", "updated_at", "updated_by")
@@ -53,6 +53,12 @@ class Entity(MutableModel):
     updated_at = cast("dt.datetime | None", None)
     updated_by = cast("str | None", None)
 
+    def __init_subclass__(cls, *, init: bool | None = None) -> None:
+        super().__init_subclass__(init=init)
+        if is_pydantic_model(cls):
+            defaults = {name: getattr(Entity, name) for name in AUDIT_ATTRIBUTES}
+            hide_from_pydantic(cls, fields=("id", "version"), defaults=defaults)
+
     def mark_created(self, at: dt.datetime, *, by: str | None = None) -> None:
         """Set ``created_at`` and ``created_by``, as well as ``updated_at`` and ``updated_by``.
 
@@ -64,8 +70,7 @@ class Entity(MutableModel):
             ValueError: ``at`` is not a timezone-aware datetime. Nothing was changed.
         """
         self.mark_modified(at, by=by)
-        self.created_at = at
-        self.created_by = by
+        _assign(self, created_at=at, created_by=by)
 
     def mark_modified(self, at: dt.datetime, *, by: str | None = None) -> None:
         """Set ``updated_at`` and ``updated_by``.
@@ -77,12 +82,11 @@ class Entity(MutableModel):
         Raises:
             ValueError: ``at`` is not a timezone-aware datetime. Nothing was changed.
         """
-        self.updated_at = _aware(at)
-        self.updated_by = by
+        _assign(self, updated_at=_aware(at), updated_by=by)
 
     def mark_deleted(self) -> None:
         """Set ``is_deleted``. Your queries must filter out soft-deleted entities."""
-        self.is_deleted = True
+        _assign(self, is_deleted=True)
 
     def __repr__(self) -> str:
         # Only declarative classes inherit this; attrs generates the method for the others.
@@ -105,6 +109,14 @@ class Entity(MutableModel):
         """Hash by class and id. The hash changes when the id is set, so add to sets after that."""
         identity = id_of(self)
         return object.__hash__(self) if identity is None else hash((type(self), identity))
+
+
+def _assign(entity: Any, **values: object) -> None:  # noqa: ANN401  # may be a pydantic model
+    for name, value in values.items():
+        if is_pydantic_model(type(entity)) and name not in type(entity).model_fields:
+            vars(entity)[name] = value  # pydantic rejects assignments to anything but fields
+        else:
+            setattr(entity, name, value)
 
 
 def _aware(at: object) -> dt.datetime:
@@ -141,6 +153,8 @@ def _composite_key_of(entity: object) -> tuple[object, ...]:
 def is_identified_by(entity: object, aggregate_id: str) -> bool:
     """Return whether an event with this ``aggregate_id`` may belong to the entity."""
     identity = id_of(entity)
+    if type(identity) is str:
+        return identity == aggregate_id
     if identity is None:
         return False
     if isinstance(identity, tuple) and not hasattr(entity, "id"):

@@ -17,6 +17,7 @@ import attrs
 
 from pragmatic_ddd.domain.entity import Entity
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.model import is_pydantic_model
 
 EventT = TypeVar("EventT", bound=DomainEvent)
 
@@ -32,21 +33,17 @@ def snapshot_of(event: EventT) -> EventT:
 
     Entities, mapped objects and objects that compare by identity are references: not copied.
     """
-    if _is_flat_and_immutable(event):
+    for value in event.__dict__.values():
+        kind = type(value)
+        if not (kind in _IMMUTABLE or (kind is tuple and _IMMUTABLE.issuperset(map(type, value)))):
+            break
+    else:
         return event
     try:
         snapshot: EventT = _snapshot(event, {})
     except RecursionError:  # cyclic or too deep: the serializer rejects it and names the field
         return event
     return snapshot
-
-
-def _is_flat_and_immutable(event: DomainEvent) -> bool:
-    for value in vars(event).values():
-        kind = type(value)
-        if not (kind in _IMMUTABLE or (kind is tuple and _IMMUTABLE.issuperset(map(type, value)))):
-            return False
-    return True
 
 
 def _snapshot(value: object, memo: _Memo) -> Any:  # noqa: ANN401  # same type as the argument
@@ -70,10 +67,14 @@ def _copier(kind: type[Any]) -> _Copier | None:
     is_hashable = issubclass(kind, Hashable)
     is_frozen = is_hashable and _overrides(kind, "__setattr__")
     if attrs.has(kind):
-        return _fields_copier(list(attrs.fields_dict(kind)), is_frozen=is_frozen)
-    if dataclasses.is_dataclass(kind):
-        return _fields_copier([each.name for each in dataclasses.fields(kind)], is_frozen=is_frozen)
-    return None if is_hashable else _copy_other
+        names = list(attrs.fields_dict(kind))
+    elif dataclasses.is_dataclass(kind):
+        names = [each.name for each in dataclasses.fields(kind)]
+    elif is_hashable and is_pydantic_model(kind):  # a frozen model may still hold a list
+        names, is_frozen = list(kind.model_fields), kind.model_config.get("frozen", False)
+    else:
+        return None if is_hashable else _copy_other
+    return _fields_copier(names, is_frozen=is_frozen)
 
 
 def _is_entity(kind: type) -> bool:

@@ -1,6 +1,8 @@
 """Domain events: immutable business facts with a stable name."""
 
+import dataclasses
 import datetime as dt
+import uuid
 from typing import ClassVar, Self
 
 import attrs
@@ -10,6 +12,24 @@ from pragmatic_ddd.domain.model import FrozenModel
 from pragmatic_ddd.domain.names import checked_name
 
 MAX_ID_LENGTH = 200
+
+# Includes None for type checkers, because a database-generated id is often declared as optional.
+_GivenId = str | int | uuid.UUID | None
+
+# mypy, and only mypy, treats this name as true. It ignores the converter of aggregate_id, so it
+# gets the constructor argument and the attribute as two declarations.
+MYPY = False
+if MYPY:
+
+    class _IdAttribute:
+        @property
+        def aggregate_id(self) -> str: ...
+
+    class _EventBase(_IdAttribute, FrozenModel):
+        aggregate_id: dataclasses.InitVar[_GivenId]
+
+else:
+    _EventBase = FrozenModel
 
 
 def _now() -> dt.datetime:
@@ -25,16 +45,34 @@ def is_text_id(event: object, attribute: "attrs.Attribute[str]", value: object) 
     """
     where = f"{type(event).__name__}.{attribute.name}"
     if not isinstance(value, str):
-        raise TypeError(
-            f"{where} must be a string, got {value!r}: pass str(id) for an integer or a UUID, or "
-            f"use collect_event_later() if the database has not assigned the id yet"
-        )
+        raise TypeError(f"{where} must be a string, got {value!r}")
     # Some databases treat "x" and "x " as the same key.
     if not value or value != value.strip() or len(value) > MAX_ID_LENGTH or not value.isprintable():
         raise ValueError(
             f"{where} must be 1 to {MAX_ID_LENGTH} printable characters without leading or "
             f"trailing spaces, got {value!r}"
         )
+
+
+def _id_as_text(value: _GivenId) -> str:
+    if type(value) is not str and isinstance(value, int | uuid.UUID) and type(value) is not bool:
+        return str(value)
+    return value  # type: ignore[return-value]  # _is_aggregate_id rejects other types
+
+
+def _is_aggregate_id(event: object, attribute: "attrs.Attribute[str]", value: object) -> None:
+    if not isinstance(value, str):
+        name = type(event).__name__
+        advice = (
+            "if the database generates the id, flush the session first or use "
+            f"self.collect_event_later(lambda: {name}(aggregate_id=self.id, ...))"
+            if value is None
+            else "pass str(id) for any other type"
+        )
+        raise TypeError(
+            f"{name}.aggregate_id must be a string, an integer or a UUID, got {value!r}: {advice}"
+        )
+    is_text_id(event, attribute, value)
 
 
 def _aware(event: object, attribute: "attrs.Attribute[dt.datetime]", value: object) -> None:
@@ -55,7 +93,7 @@ def _check_aliases(aliases: object, owner: str) -> None:
         raise TypeError(f"aliases of {owner} must be a tuple of names, got {aliases!r}")
 
 
-class DomainEvent(FrozenModel):
+class DomainEvent(_EventBase):
     """An immutable business fact, named in the past tense.
 
     Subclass it with a ``name`` and declare the data as annotated fields::
@@ -73,7 +111,8 @@ class DomainEvent(FrozenModel):
     - ``aliases``: Former names that are still accepted when deserializing.
 
     Attributes:
-        aggregate_id: Id of the aggregate that raised the event, as a string.
+        aggregate_id: Id of the aggregate that raised the event, as a string. The constructor
+            also accepts an integer or a UUID.
         event_id: A UUIDv7 string that stays the same on redelivery. Consumers deduplicate by it.
         occurred_at: Timezone-aware time of the event. Defaults to the current system time.
         operation_code: The business operation that caused the event, if any.
@@ -86,7 +125,8 @@ class DomainEvent(FrozenModel):
     event_version: ClassVar[int] = 1
     event_aliases: ClassVar[tuple[str, ...]] = ()
 
-    aggregate_id: str = attrs.field(validator=is_text_id)
+    if not MYPY:
+        aggregate_id: str = attrs.field(converter=_id_as_text, validator=_is_aggregate_id)
     event_id: str = attrs.field(factory=uuid7_text, validator=is_text_id)
     occurred_at: dt.datetime = attrs.field(factory=_now, validator=_aware)
     operation_code: str | None = None

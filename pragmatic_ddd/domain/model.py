@@ -3,13 +3,22 @@
 The attrs options that an entity needs (no slots, no value equality, keyword-only) are easy to get
 wrong, so the base class sets them.
 
-SQLAlchemy declarative classes already have a constructor and are left unchanged. They are detected
-by an attribute name, without importing SQLAlchemy.
+SQLAlchemy declarative classes, including SQLModel classes, keep their own constructor. They are
+detected by attribute names, without importing SQLAlchemy or pydantic.
 """
 
-from typing import dataclass_transform
+import contextlib
+import functools
+import inspect
+import warnings
+from collections.abc import Callable, Collection
+from typing import Any, ClassVar, dataclass_transform
 
 import attrs
+
+ORM_STATE = "_sa_instance_state"  # the attribute in which SQLAlchemy keeps an InstanceState
+
+_NOT_A_FIELD: object = ClassVar[Any]
 
 
 @dataclass_transform(kw_only_default=True, eq_default=False, field_specifiers=(attrs.field,))
@@ -18,9 +27,12 @@ class MutableModel:
 
     No slots, because an ORM adds attributes to instances; no generated ``__eq__``, because
     identity decides whether two entities are equal.
+
+    Type checkers derive a constructor from the annotations, even for a declarative class. The class
+    keyword ``init=False`` makes them use the inherited constructor instead.
     """
 
-    def __init_subclass__(cls) -> None:
+    def __init_subclass__(cls, *, init: bool | None = None) -> None:
         is_declarative = _is_declarative(cls)
         # Check this first: SQLAlchemy wraps the constructor when it maps the class.
         if is_declarative and not _is_declarative(_constructor_owner(cls)):
@@ -30,7 +42,10 @@ class MutableModel:
             )
         super().__init_subclass__()
         if not is_declarative:
-            attrs.define(slots=False, eq=False, kw_only=True)(cls)
+            options: dict[str, Any] = {} if init is None else {"init": init}
+            attrs.define(slots=False, eq=False, kw_only=True, **options)(cls)
+        if "__repr__" in vars(cls):
+            type.__setattr__(cls, "__repr__", safe_when_unloaded(vars(cls)["__repr__"]))
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(attrs.field,))
@@ -40,6 +55,74 @@ class FrozenModel:
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         attrs.frozen(slots=False, kw_only=True)(cls)
+
+
+def safe_when_unloaded(describe: Callable[[Any], str]) -> Callable[[Any], str]:
+    """Wrap a ``__repr__`` so that it shows the primary key if the ORM cannot load an attribute."""
+
+    @functools.wraps(describe)
+    def describe_safely(self: object) -> str:
+        state = vars(self).get(ORM_STATE)
+        if state is None or state.identity is None or not state.unloaded:
+            return describe(self)
+        # An AsyncSession cannot load implicitly, and trying to may cost it the connection.
+        if not (state.expired_attributes and state.async_session):
+            with contextlib.suppress(Exception):  # detached, deleted, or the transaction has failed
+                return describe(self)
+        key = state.identity[0] if len(state.identity) == 1 else state.identity
+        return f"{type(self).__name__}(id={key!r}, <not loaded>)"
+
+    return describe_safely
+
+
+def is_pydantic_model(cls: object) -> bool:
+    """Return whether ``cls`` is a subclass of pydantic 2's ``BaseModel``."""
+    return isinstance(cls, type) and hasattr(cls, "__pydantic_fields_set__")
+
+
+def hide_from_pydantic(
+    cls: type[Any], *, fields: Collection[str], defaults: dict[str, Any]
+) -> None:
+    """Keep inherited attributes out of the fields of a model, and so out of a SQLModel table.
+
+    Call this from ``__init_subclass__``, which runs before pydantic collects the fields.
+
+    Args:
+        cls: The pydantic model.
+        fields: Inherited attrs fields. The model gets only those that it declares itself.
+        defaults: Inherited class attributes, which pydantic would use as the defaults of fields.
+    """
+    declared = {
+        name
+        for owner in cls.__mro__
+        if "__attrs_attrs__" not in vars(owner)
+        for name, annotation in inspect.get_annotations(owner).items()
+        if annotation is not _NOT_A_FIELD
+    }
+    cls.__class_vars__ -= declared.intersection(fields)
+    cls.__annotations__.update({name: _NOT_A_FIELD for name in fields if name not in declared})
+    for name, default in defaults.items():
+        if inspect.getattr_static(cls, name) is default and name not in vars(cls):
+            type.__setattr__(cls, name, _InstanceDefault(default))
+    # pydantic has no option for this warning, and these attributes are meant to be redeclared.
+    warnings.filterwarnings(
+        "ignore",
+        f'Field name "({"|".join([*fields, *defaults])})" in .* shadows an attribute in parent '
+        '"(Entity|AggregateRoot|Versioned)"',
+        UserWarning,
+    )
+
+
+@attrs.frozen
+class _InstanceDefault:
+    """A default that instances have, but their class does not."""
+
+    value: object
+
+    def __get__(self, instance: object, owner: object = None) -> object:
+        if instance is None:
+            raise AttributeError("only instances have this attribute")
+        return self.value
 
 
 def _constructor_owner(cls: type) -> type:

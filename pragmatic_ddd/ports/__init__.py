@@ -10,6 +10,7 @@ from pragmatic_ddd.ports.commands import (
     IEntityPropertyResolver,
 )
 from pragmatic_ddd.ports.configuration import IConfigurationSource
+from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter, IDeadLetterQueue
 from pragmatic_ddd.ports.event_place import EventPlace
 from pragmatic_ddd.ports.events import (
     Durability,
@@ -17,6 +18,7 @@ from pragmatic_ddd.ports.events import (
     IEventPublisher,
     ILifecycle,
     IPipelinedEventPublisher,
+    IRunPublisher,
     IStoredEventPublisher,
     ITopicPublisher,
     ITopicResolver,
@@ -77,6 +79,7 @@ __all__ = [
     "Arrival",
     "Backlog",
     "ClaimedMessage",
+    "ConsumerDeadLetter",
     "Delivered",
     "Delivery",
     "DryRunResult",
@@ -94,6 +97,7 @@ __all__ = [
     "ICommandExecutor",
     "IConfigurationSource",
     "ICountQuery",
+    "IDeadLetterQueue",
     "IEntityPropertyResolver",
     "IEventManager",
     "IEventMetrics",
@@ -119,6 +123,7 @@ __all__ = [
     "IReadModelVersionResolver",
     "IReconcileDedup",
     "IRepository",
+    "IRunPublisher",
     "IScrollQuery",
     "IStoredEventPublisher",
     "ISubscriberRegistry",

@@ -89,6 +89,51 @@ class IPipelinedEventPublisher(IStoredEventPublisher, Protocol):
         """
 
 
+class IRunPublisher(IStoredEventPublisher, Protocol):
+    """A publisher that sends several messages of one aggregate in one round trip. Optional.
+
+    A run is a sequence of consecutive messages of one aggregate. Implement this port only if the
+    broker stores a whole run or a prefix of it, in order: no message may be stored unless all
+    before it were. ``longest_call`` also bounds ``publish_runs``.
+
+    The relay and the eager publisher both use it. A subclass that overrides ``publish_stored`` or
+    ``publish_many`` gets runs only if it also defines ``publish_runs``. See ``BrokerContract``.
+    """
+
+    @property
+    @abstractmethod
+    def publishes_runs(self) -> bool:
+        """Whether to use ``publish_runs``. It may depend on the settings or the client.
+
+        It is read before each batch, so ``publish_runs`` must still work, or report errors, just
+        after it has become false.
+        """
+
+    @abstractmethod
+    def publish_runs(
+        self, runs: Sequence[Sequence[OutboxMessage]]
+    ) -> Sequence[Sequence[Receipt | Exception]]:
+        """Publish runs of different aggregates, and wait until each is confirmed or fails.
+
+        This method does not retry. A failed run does not block the others.
+
+        Args:
+            runs: One or more non-empty runs, at most one per aggregate.
+
+        Returns:
+            For each run, the results of a non-empty prefix: the receipts of the confirmed
+            messages, followed by at most one error, which ``publish_stored`` would raise for the
+            next message. If there is no error, the remaining messages were not sent, for example
+            because of a size limit, and the caller passes them again. After an error that leaves
+            the outcome unknown, the remaining messages may have been stored too. An error for
+            the run as a whole must be retryable: the caller then retries its first message alone.
+
+        Raises:
+            BrokerUnavailableError: The outcome of every message is unknown. After this or any other
+                exception, each may have been delivered, and none is considered the cause.
+        """
+
+
 class ITopicPublisher(Protocol):
     """Publishes to an explicit topic. Thread-safe. Every broker event manager implements it."""
 

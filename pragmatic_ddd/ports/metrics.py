@@ -21,6 +21,13 @@ class IEventMetrics(Protocol):
     Labels have bounded cardinality: event types, paths and subscriber codes, but never ids. Each
     stored message is eventually counted by ``published`` or ``dead_lettered``, and again after a
     replay. The count is lost if the process is killed just after recording the result.
+
+    A class may also define these optional methods:
+
+    - ``sends_confirmed(confirmed: Sequence[Delivered], path: PublishPath)`` receives each batch of
+      outbox messages that ``published`` has counted, to measure their retries and latency.
+    - ``relay_round_finished()`` is called after each relay round that did not raise, even if
+      nothing was due or the broker is unavailable.
     """
 
     @abstractmethod

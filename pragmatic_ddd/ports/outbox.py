@@ -131,7 +131,8 @@ class IOutboxStore(IOutboxOperations, Protocol):
 
     The relay and the eager publisher pass a timeout and a byte limit in ``current_store_call``. If
     a store has a true attribute ``has_single_connection``, the relay waits for a slow batch instead
-    of calling the store from another thread.
+    of calling the store from another thread. If it has a method ``listening(wake)``, a running
+    relay enters the context manager that it returns, and polls whenever the store calls ``wake()``.
 
     Implementations must be thread-safe and pass ``OutboxStoreContract``.
     """

@@ -11,6 +11,7 @@ They follow a message through its lifecycle::
 
 import datetime as dt
 import enum
+import time
 from collections.abc import Mapping
 
 import attrs
@@ -100,6 +101,8 @@ class ClaimedMessage:
         failures: All failed sends, whether or not they count as attempts. Determines the backoff.
         taken_over: Whether the previous owner's lease expired. The message may already have been
             sent, or may have crashed that process.
+        stored_at: When the row was stored, on the scale of ``time.monotonic()``, or ``None`` if
+            the store does not report it. Used only for metrics.
     """
 
     id: int
@@ -109,6 +112,7 @@ class ClaimedMessage:
     attempts: int = 0
     failures: int = 0
     taken_over: bool = False
+    stored_at: float | None = attrs.field(default=None, eq=False, repr=False)
 
 
 @attrs.frozen(kw_only=True)
@@ -133,10 +137,12 @@ class Delivered:
     Attributes:
         claimed: The message.
         receipt: The broker's confirmation.
+        confirmed_at: When it arrived, by ``time.monotonic()``. Used only for metrics.
     """
 
     claimed: ClaimedMessage
     receipt: str
+    confirmed_at: float = attrs.field(factory=time.monotonic, eq=False, repr=False)
 
 
 @attrs.frozen(kw_only=True)

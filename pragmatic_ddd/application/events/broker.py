@@ -17,7 +17,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import TracebackType
-from typing import ClassVar, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
 import attrs
 
@@ -202,7 +202,8 @@ class BrokerEventManager(BrokerPublisher):
     Decorate a subclass with ``@attrs.define(eq=False)`` and declare ``config``, ``serializer`` and
     ``topics`` in that order, so that they are its first arguments. Set ``config_prefix`` and
     implement the abstract members. Pass received messages to the result of ``_consumption``. If
-    the client can pipeline sends, also implement ``publish_many``, using ``_topic_of``.
+    the client can pipeline sends, also implement ``publish_many``, using ``_topic_of``. If the
+    broker can store several messages in order or stop at the first failure, see ``IRunPublisher``.
 
     Attributes:
         config_prefix: The prefix of the adapter's settings, such as ``kafka``. Used in errors.
@@ -385,3 +386,20 @@ class BrokerEventManager(BrokerPublisher):
     def _topics_of(self, name: str, event_type: str) -> list[str]:
         codes = (None, *self._registry.of(event_type))
         return [self.topics.resolve(name, subscriber=code) for code in codes]
+
+
+if TYPE_CHECKING:
+
+    @attrs.define(eq=False, slots=False)
+    class _Config:
+        config: Any
+
+    @attrs.define(eq=False)
+    class ConfiguredEventManager(BrokerEventManager, _Config):
+        """A ``BrokerEventManager`` whose first argument is ``config``, for type checkers.
+
+        attrs moves a redeclared field to its new position, but pyright keeps the inherited one.
+        """
+
+else:
+    ConfiguredEventManager = BrokerEventManager

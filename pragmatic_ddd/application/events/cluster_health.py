@@ -47,7 +47,7 @@ class ClusterHealth:
         if broker is None or not broker.is_failing:
             return True
         with self._lock:
-            if topic not in broker.next_probe or not self._has_healthy_broker():
+            if topic not in broker.next_probe or not self.has_healthy_broker():
                 return True
             if self.monotonic() < broker.next_probe[topic]:
                 return False
@@ -74,7 +74,8 @@ class ClusterHealth:
             broker.is_failing = True
             if previous == broker.confirmations:
                 broker.next_probe.setdefault(topic, self.monotonic() + _PROBE_INTERVAL_SECONDS)
-            return previous in (None, broker.confirmations) and self._has_healthy_broker()
+            return previous in (None, broker.confirmations) and self.has_healthy_broker()
 
-    def _has_healthy_broker(self) -> bool:
+    def has_healthy_broker(self) -> bool:
+        """Return whether any broker has not failed since its last confirmation."""
         return not all(broker.is_failing for broker in tuple(self._brokers.values()))

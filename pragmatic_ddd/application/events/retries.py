@@ -21,6 +21,7 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.events.consumption import SubscribersFailedError, is_final
+from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 
 MessageT = TypeVar("MessageT")
 
@@ -130,6 +131,7 @@ class RetryingHandler(Generic[MessageT]):
         key: Returns the id under which a message's attempts are counted.
         describe: Returns the description of a message for the log.
         logger: The adapter's logger.
+        group: The consumer group, whose dead-letter topic is named in the log.
         transport_errors: Errors of ``handle`` that are the broker's fault. They propagate and use
             no attempt.
         dead_letter_errors: Errors of ``dead_letter`` that are logged and retried after a backoff.
@@ -142,6 +144,7 @@ class RetryingHandler(Generic[MessageT]):
     key: Callable[[MessageT], str]
     describe: Callable[[MessageT], str] = str
     logger: logging.Logger
+    group: str | None = None
     transport_errors: tuple[type[Exception], ...] = ()
     dead_letter_errors: tuple[type[Exception], ...] = (Exception,)
 
@@ -185,7 +188,7 @@ class RetryingHandler(Generic[MessageT]):
                 self.describe(message),
             )
             return False
-        report_dead_letter(self.logger, self.describe(message), failure)
+        report_dead_letter(self.logger, self.describe(message), failure, group=self.group)
         return True
 
 
@@ -210,17 +213,21 @@ def report_failed_try(
     )
 
 
-def report_dead_letter(logger: logging.Logger, where: object, failure: Failure) -> None:
+def report_dead_letter(
+    logger: logging.Logger, where: object, failure: Failure, *, group: str | None = None
+) -> None:
     """Log an error, with a traceback, for a message that was dead-lettered.
 
     Args:
         logger: The logger to use.
         where: Describes the message; its ``str`` is logged.
         failure: The message's last failure.
+        group: The consumer group, whose dead-letter topic is named.
     """
     logger.error(
-        "%s was dead-lettered after %s attempt(s): %s",
+        "%s was dead-lettered%s after %s attempt(s): %s",
         where,
+        "" if group is None else f" to {group}{DEAD_LETTER_SUFFIX}",
         failure.attempts,
         _line(failure.error),
         exc_info=failure.error,

@@ -63,6 +63,8 @@ class RelayErrors:
 
     def reset(self) -> None:
         """Reset the backoff after a successful round."""
+        if self.in_a_row:
+            _logger.info("outbox relay has recovered after %d failed rounds", self.in_a_row)
         self.in_a_row = 0
 
     def record(self, error: BaseException) -> dt.timedelta:

@@ -57,9 +57,14 @@ class OutboxRelayConfig:
             another thread continues with them; the send itself is not cancelled.
         store_timeout: How long a call to the store may take before its connection is replaced.
             ``None`` means a quarter of the lease, but at least 2 s.
+        stall_timeout: How long the relay may make no progress, or one send may take, before the
+            relay is not live. ``None`` means twice the lease. Must exceed the event manager's
+            ``longest_call``.
         backoff_base: The delay after the first failure; it doubles with each further failure.
         backoff_cap: The maximum delay between two attempts.
         retention: How long SENT and SKIPPED rows are kept.
+        notify: Whether writers wake the relays of other processes. ``Application`` passes it to
+            its store; a relay rejects a store that was created without it.
     """
 
     poll_interval: dt.timedelta = _duration(dt.timedelta(minutes=5))
@@ -75,9 +80,16 @@ class OutboxRelayConfig:
             [of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)]
         ),
     )
+    stall_timeout: dt.timedelta | None = attrs.field(
+        default=None,
+        validator=validators.optional(
+            [of_type(dt.timedelta), validators.gt(_ZERO), validators.le(dt.timedelta(days=1))]
+        ),
+    )
     backoff_base: dt.timedelta = _duration(dt.timedelta(seconds=1))
     backoff_cap: dt.timedelta = _duration(dt.timedelta(minutes=5))
     retention: dt.timedelta = _duration(dt.timedelta(days=7), dt.timedelta(days=36_500))
+    notify: bool = attrs.field(default=False, validator=of_type(bool))
 
     @classmethod
     def default_config(cls) -> Self:
@@ -99,13 +111,13 @@ class OutboxRelayConfig:
         return Backoff(base=self.backoff_base, cap=self.backoff_cap)
 
     def check_against(self, longest_call: dt.timedelta) -> None:
-        """Check that the lease and the grace period safely cover one call to the broker.
+        """Check that the lease, grace period and stall timeout cover one call to the broker.
 
         Args:
             longest_call: The maximum duration of one call to the event manager.
 
         Raises:
-            ConfigurationError: Either is too short. The error gives the required minimum.
+            ConfigurationError: One is too short. The error gives the required minimum.
         """
         minimum = longest_call + _MARGIN
         problems = [
@@ -114,6 +126,11 @@ class OutboxRelayConfig:
             for name, value in (("lease", self.lease), ("grace", self.grace))
             if value <= minimum
         ]
+        if self.stall_timeout is not None and self.stall_timeout <= longest_call:
+            problems.append(
+                f"outbox.stall-timeout = {self.stall_timeout}: must be longer than the event "
+                f"manager's longest call of {longest_call}, or an outage would look like a stall"
+            )
         if problems:
             raise ConfigurationError(problems)
 

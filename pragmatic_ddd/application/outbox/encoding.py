@@ -21,6 +21,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 
 MAX_HEADER_LENGTH = 4096
+LARGEST_PAYLOAD_BYTES = 4 * 1024 * 1024 - 64 * 1024
 
 HeaderSource = Callable[[], Mapping[str, str]]
 
@@ -48,7 +49,7 @@ class EventEncoding:
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     headers: HeaderSource = attrs.field(default=_no_headers, validator=is_callable())
     largest_payload_bytes: int = attrs.field(
-        default=4 * 1024 * 1024 - 64 * 1024, validator=[of_type(int), validators.ge(1)]
+        default=LARGEST_PAYLOAD_BYTES, validator=[of_type(int), validators.ge(1)]
     )
 
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
@@ -117,9 +118,11 @@ class EventEncoding:
         raise EventSerializationError(
             event.event_type,
             "",
-            f"{size} bytes of JSON, at most {limit} are allowed: make the event smaller or "
-            f"increase largest_payload_bytes",
+            f"{size} bytes of JSON, at most {limit} are allowed: {self._size_advice()}",
         )
+
+    def _size_advice(self) -> str:
+        return "make the event smaller or increase largest_payload_bytes"
 
     def _headers_of(self, event: DomainEvent) -> dict[str, str]:
         headers = dict(self.headers())

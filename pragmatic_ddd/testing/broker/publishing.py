@@ -1,5 +1,7 @@
 """Broker contract tests for publishing: confirmations, limits and permissions."""
 
+from collections.abc import Sequence
+
 import attrs
 import pytest
 
@@ -11,6 +13,7 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import (
     IEventManager,
     IPipelinedEventPublisher,
+    IRunPublisher,
     OutboxMessage,
     OutboxStatus,
     Receipt,
@@ -157,6 +160,61 @@ class BrokerPublishingContract(BrokerBinding):
         assert rejected.event_id == messages[2].message_id
         assert len(broker.messages()) == 4
 
+    def test_runs_are_stored_in_order_and_as_single_messages_are(
+        self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
+    ) -> None:
+        publisher = self._started_run_publisher(manager)
+        lengths = {"a": 40, "b": 1, "c": 3}
+        runs = [[stored(one) for one in parcels(name, count)] for name, count in lengths.items()]
+        runs[0][1] = attrs.evolve(runs[0][1], headers={"tenant": "Zürich 订单"})
+
+        results = _publish_to_the_end(publisher, runs)
+        manager.publish_stored(runs[0][1])
+
+        assert [[type(one) for one in own] for own in results] == [
+            [Receipt] * len(run) for run in runs
+        ]
+        assert len({one for own in results for one in own}) == sum(lengths.values())
+        found = broker.messages()
+        for run, expected in zip(runs, ([*runs[0], runs[0][1]], *runs[1:]), strict=True):
+            assert _ids_of(run[0].aggregate_id, found) == [one.message_id for one in expected]
+        in_run, alone = (one for one in found if one.attributes["id"] == runs[0][1].message_id)
+        assert _content(in_run) == _content(alone)
+
+    def test_a_run_ends_at_a_rejected_message_and_other_runs_continue(
+        self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
+    ) -> None:
+        publisher = self._started_run_publisher(manager)
+        runs = [[stored(one) for one in parcels(name, 4)] for name in "abc"]
+        for run, index in ((runs[0], 2), (runs[1], 0)):
+            run[index] = attrs.evolve(run[index], payload=self._too_large())
+
+        results = _publish_to_the_end(publisher, runs)
+
+        assert [[type(one) for one in own] for own in results] == [
+            [Receipt, Receipt, EventRejectedError],
+            [EventRejectedError],
+            [Receipt] * 4,
+        ]
+        assert getattr(results[0][2], "event_id", None) == runs[0][2].message_id
+        found = broker.messages()
+        for run, count in zip(runs, (2, 0, 4), strict=True):
+            assert _ids_of(run[0].aggregate_id, found) == [one.message_id for one in run[:count]]
+
+    def test_a_run_after_shutdown_is_an_outage(
+        self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
+    ) -> None:
+        publisher = self._started_run_publisher(manager)
+        manager.shutdown()
+
+        try:
+            ((result,),) = publisher.publish_runs([[stored(one) for one in parcels("a", 2)]])
+        except BrokerUnavailableError as error:
+            result = error
+
+        assert isinstance(result, BrokerUnavailableError)
+        assert not broker.messages()
+
     def test_a_body_that_is_too_large_is_refused_for_good(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
@@ -228,6 +286,13 @@ class BrokerPublishingContract(BrokerBinding):
             pytest.skip("this event manager does not support pipelined batches")
         return manager  # type: ignore[return-value]  # publish_many was checked above
 
+    def _started_run_publisher(self, manager: IEventManager) -> IRunPublisher:
+        if hasattr(manager, "publish_runs"):
+            manager.start()
+        if not getattr(manager, "publishes_runs", False):
+            pytest.skip("this event manager does not publish runs")
+        return manager  # type: ignore[return-value]  # checked above
+
     def _too_large(self) -> bytes:
         if self.largest_body_bytes is None:
             pytest.skip("this binding declares no body size limit")
@@ -285,6 +350,27 @@ class BrokerRefusingContract(BrokerBinding):
         if manager is None:
             pytest.skip("this binding provides no unauthorised event manager")
         return manager
+
+
+def _publish_to_the_end(
+    publisher: IRunPublisher, runs: Sequence[Sequence[OutboxMessage]]
+) -> list[list[Receipt | Exception]]:
+    """Pass the rest of each run again, as the relay does, until it is confirmed or has failed."""
+    results: list[list[Receipt | Exception]] = [[] for _ in runs]
+    while unfinished := [
+        (run[len(own) :], own)
+        for run, own in zip(runs, results, strict=True)
+        if len(own) < len(run) and all(isinstance(one, Receipt) for one in own)
+    ]:
+        returned = publisher.publish_runs([rest for rest, _ in unfinished])
+        for (rest, own), new in zip(unfinished, returned, strict=True):
+            assert 0 < len(new) <= len(rest)
+            own.extend(new)
+    return results
+
+
+def _ids_of(aggregate_id: str, found: Sequence[BrokerMessage]) -> list[str]:
+    return [one.attributes["id"] for one in found if one.attributes["subject"] == aggregate_id]
 
 
 def _with_position_and_headers(message: OutboxMessage) -> OutboxMessage:

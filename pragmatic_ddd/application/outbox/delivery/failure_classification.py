@@ -305,6 +305,8 @@ class ResultClassifier:
             claimed.attempts + counted,
             self.max_attempts,
             _describe(error),
+            # The cause of this class is the error of an in-process subscriber, if any.
+            exc_info=error.__cause__ if type(error) is EventPublishError else None,
         )
 
 

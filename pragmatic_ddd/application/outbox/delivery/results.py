@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from pragmatic_ddd.application.metrics import report_confirmed
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, FailedTry
@@ -88,6 +89,7 @@ class BatchResults:
             self._report_lost(accepted, sent, metrics, path)
             for delivered in recorded:
                 metrics.published(delivered.claimed.message.event_type, path)
+            report_confirmed(metrics, recorded, path)
         if self.untried:
             accepted = store.release(self.untried)
             untried, self.untried = self.untried, []
@@ -175,6 +177,7 @@ class Batch:
             group, and an aggregate is never split across groups.
         concurrency: The number of concurrent senders that the event manager supports.
         stopped: Returns whether sending must stop.
+        is_pipelined: Whether a group may hold several aggregates.
         senders: Every thread that has worked on the batch.
         outcome: The results of ``deliver_batch``, complete when it returns.
         started_at: When the batch was created, by ``time.monotonic()``.
@@ -184,6 +187,7 @@ class Batch:
     waiting: deque[list[ClaimedMessage]]
     concurrency: int
     stopped: Callable[[], bool]
+    is_pipelined: bool = False
     senders: list[Sender] = attrs.field(factory=list, init=False)
     outcome: BatchResults = attrs.field(factory=BatchResults, init=False)
     started_at: float = attrs.field(factory=time.monotonic, init=False)

@@ -1,7 +1,7 @@
 """Sends claimed messages to the event manager, preserving the order within each aggregate.
 
-A lane is the sequence of one aggregate's messages. A message is sent only after its predecessor
-was confirmed, and after a failure the rest of the lane is released untried::
+A lane is the sequence of one aggregate's messages. No message can be stored before its predecessor,
+and after a failure the rest of the lane is released untried::
 
     aggregate 1   a ── b ── c
     aggregate 2   d ── e
@@ -9,13 +9,15 @@ was confirmed, and after a failure the rest of the lane is released untried::
 
 ``LaneDelivery`` makes one call per message, and sends lanes concurrently from several threads.
 ``PipelinedDelivery`` sends the heads of all lanes in one call: (a, d, f), then (b, e), then (c).
+An ``IRunPublisher`` stores only prefixes, so it gets whole lanes as runs: (a b c, d e, f).
 """
 
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from typing import TypeGuard
+from collections.abc import Callable, Iterable, Sequence, Sized
+from itertools import islice
+from typing import TypeGuard, cast
 
 import attrs
 
@@ -26,12 +28,20 @@ from pragmatic_ddd.application.outbox.delivery.failure_classification import (
 from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults, Sender
 from pragmatic_ddd.application.threads import StartTask, Task, start_task
 from pragmatic_ddd.errors import BrokerUnavailableError, EventUnconfirmedError
-from pragmatic_ddd.ports.events import IPipelinedEventPublisher, IStoredEventPublisher
-from pragmatic_ddd.ports.outbox_message import ClaimedMessage
+from pragmatic_ddd.ports.events import (
+    IPipelinedEventPublisher,
+    IRunPublisher,
+    IStoredEventPublisher,
+)
+from pragmatic_ddd.ports.outbox_message import ClaimedMessage, OutboxMessage
 
 _logger = logging.getLogger(__name__)
 
 _Lane = deque[ClaimedMessage]
+
+# Bounds the work per call if a publisher accepts only a few messages of each run.
+_MAX_RUN_LENGTH = 500
+_BYPASSED_BY_RUNS = frozenset({"publish_stored", "publish_many", "_send"})
 
 
 def lanes(claimed: Iterable[ClaimedMessage]) -> list[list[ClaimedMessage]]:
@@ -54,6 +64,9 @@ def ends_in_lease(claimed: ClaimedMessage, longest_call_seconds: float, now: flo
 class LaneDelivery:
     """Sends one message per call. Threads may use it concurrently for different aggregates.
 
+    It delegates to ``PipelinedDelivery`` while the event manager publishes runs, which may be
+    known only after that has started.
+
     Attributes:
         publisher: The event manager.
         classifier: Turns its responses into results.
@@ -66,6 +79,13 @@ class LaneDelivery:
     monotonic: Callable[[], float] = time.monotonic
     start: StartTask = start_task
     _longest_call_seconds: float = attrs.field(init=False)
+    _pipelined: "PipelinedDelivery" = attrs.field(init=False)
+
+    @_pipelined.default
+    def _default_pipelined(self) -> "PipelinedDelivery":
+        return PipelinedDelivery(
+            publisher=self.publisher, classifier=self.classifier, monotonic=self.monotonic
+        )
 
     @_longest_call_seconds.default
     def _default_longest_call(self) -> float:
@@ -85,11 +105,16 @@ class LaneDelivery:
         messages are reported as untried.
         """
         sender = sender or Sender()
-        self._deliver(lane, sender, stopped)
+        if len(lane) > 1 and publishes_runs(self.publisher):
+            self._pipelined.deliver(lane, sender, stopped)
+        else:
+            self._deliver(lane, sender, stopped)
         return sender.results
 
     def batch_of(self, claimed: Sequence[ClaimedMessage], stopped: Callable[[], bool]) -> Batch:
         """Return a batch in which each aggregate may go to a different thread."""
+        if publishes_runs(self.publisher):
+            return self._pipelined.batch_of(claimed, stopped)
         return Batch(claimed, deque(lanes(claimed)), max(1, self._concurrency()), stopped)
 
     def deliver_batch(self, batch: Batch) -> BatchResults:
@@ -126,9 +151,10 @@ class LaneDelivery:
         def is_stopped() -> bool:
             return outcome.interrupt is not None or stopped()
 
+        deliver = self._pipelined.deliver if batch.is_pipelined else self._deliver
         try:
-            while (lane := batch.take()) is not None:
-                self._deliver(lane, sender, is_stopped)
+            while (group := batch.take()) is not None:
+                deliver(group, sender, is_stopped)
                 if own.interrupt is not None:
                     outcome.interrupt = own.interrupt
         finally:
@@ -230,17 +256,35 @@ def is_pipelined(publisher: IStoredEventPublisher) -> TypeGuard[IPipelinedEventP
     return callable(getattr(type(publisher), "publish_many", None))
 
 
+def publishes_runs(publisher: IStoredEventPublisher) -> bool:
+    """Return whether ``publish_runs`` may be called now, and would bypass no override.
+
+    A subclass or wrapper that intercepts another publishing method must define ``publish_runs``
+    too. Otherwise it gets no runs, so that it still sees every message.
+    """
+    try:
+        own = getattr(publisher, "__dict__", {})
+        for members in (own, *map(vars, type(publisher).__mro__)):
+            if "publish_runs" in members:
+                return cast("IRunPublisher", publisher).publishes_runs is True
+            if not _BYPASSED_BY_RUNS.isdisjoint(members):
+                break
+    except Exception:  # the claimed messages must still be sent or released
+        _logger.exception("outbox: publishes_runs raised an error; sending without runs")
+    return False
+
+
 @attrs.frozen(kw_only=True)
 class PipelinedDelivery:
-    """Sends pipelined batches, each holding the next message of every lane.
+    """Sends pipelined batches, each holding the next message or run of every lane.
 
     Attributes:
-        publisher: The event manager.
+        publisher: An ``IPipelinedEventPublisher``, an ``IRunPublisher`` or both.
         classifier: Turns its responses into results.
         monotonic: The clock that lease deadlines refer to, in seconds.
     """
 
-    publisher: IPipelinedEventPublisher
+    publisher: IStoredEventPublisher
     classifier: ResultClassifier
     monotonic: Callable[[], float] = time.monotonic
     _longest_call_seconds: float = attrs.field(init=False)
@@ -251,7 +295,7 @@ class PipelinedDelivery:
 
     def batch_of(self, claimed: Sequence[ClaimedMessage], stopped: Callable[[], bool]) -> Batch:
         """Return a batch that one thread sends as a whole."""
-        return Batch(claimed, deque([list(claimed)]), 1, stopped)
+        return Batch(claimed, deque([list(claimed)]), 1, stopped, is_pipelined=True)
 
     def deliver_batch(self, batch: Batch) -> BatchResults:
         """Send a batch and return its results; a failure in one lane is never raised.
@@ -268,19 +312,21 @@ class PipelinedDelivery:
     def work_on(self, batch: Batch, sender: Sender) -> None:
         """Send a batch in this thread, unless another thread has taken it."""
         try:
-            self._deliver(batch.take() or [], sender, batch.stopped)
+            self.deliver(batch.take() or [], sender, batch.stopped)
         finally:
             sender.is_done = True
 
-    def _deliver(
+    def deliver(
         self, claimed: Sequence[ClaimedMessage], sender: Sender, stopped: Callable[[], bool]
     ) -> None:
+        """Send messages and append to ``sender.results``, which only this thread modifies."""
         outcome = sender.results
         waiting = [deque(lane) for lane in lanes(claimed)]
         try:
+            limit = _MAX_RUN_LENGTH if publishes_runs(self.publisher) else 1
             while waiting and not stopped():
                 sender.call = waiting[0][0], time.monotonic()
-                waiting = self._send_heads(waiting, outcome)
+                waiting = self._send_runs(waiting, limit, outcome)
         except Exception as error:  # keep the confirmations so far
             _logger.exception(
                 "outbox %s failed; releasing the remaining messages", self.classifier.path
@@ -294,14 +340,19 @@ class PipelinedDelivery:
             outcome.interrupt = interrupt
         outcome.untried += outcome.missing(claimed)
 
-    def _send_heads(self, waiting: Sequence[_Lane], outcome: BatchResults) -> list[_Lane]:
-        """Send the first message of each lane and return the lanes that can continue."""
+    def _send_runs(
+        self, waiting: Sequence[_Lane], limit: int, outcome: BatchResults
+    ) -> list[_Lane]:
+        """Send up to ``limit`` messages of each lane and return the lanes that can continue."""
         sendable = [lane for lane in waiting if self._may_be_sent(lane[0], outcome)]
-        responses = self._publish([lane[0] for lane in sendable]) if sendable else []
+        runs = [self._run_of(lane, limit) for lane in sendable]
         remaining = []
-        for lane, response in zip(sendable, responses, strict=True):
-            if self._classify(lane[0], response, outcome):
+        for lane, responses in zip(sendable, self._publish(runs) if runs else [], strict=True):
+            for response in responses:
+                if not self._classify(lane[0], response, outcome):
+                    break
                 lane.popleft()
+            else:
                 if lane:
                     remaining.append(lane)
         return remaining
@@ -324,22 +375,42 @@ class PipelinedDelivery:
             return False
         return ends_in_lease(claimed, self._longest_call_seconds, self.monotonic())
 
-    def _publish(self, claimed: Sequence[ClaimedMessage]) -> Sequence[object]:
-        """Return exactly one response per message, even if the event manager misbehaves."""
+    def _run_of(self, lane: _Lane, limit: int) -> list[OutboxMessage]:
+        """Return the head of a lane and the successors that may be sent with it."""
+        run = [lane[0].message]
+        if min(limit, len(lane)) == 1 or _must_go_alone(lane[0]) or self.classifier.health.is_away:
+            return run
+        now = self.monotonic()
+        for one in islice(lane, 1, limit):
+            if _must_go_alone(one) or not ends_in_lease(one, self._longest_call_seconds, now):
+                break
+            run.append(one.message)
+        return run
+
+    def _publish(self, runs: Sequence[Sequence[OutboxMessage]]) -> Sequence[Sequence[object]]:
+        """Return responses to a non-empty prefix of each run, even if the publisher misbehaves."""
+        publisher, method = self.publisher, "publish_runs"
+        responses: list[list[object]]
         try:
-            responses = list(self.publisher.publish_many([one.message for one in claimed]))
+            if is_pipelined(publisher) and all(len(run) == 1 for run in runs):
+                method = "publish_many"
+                responses = [[one] for one in publisher.publish_many([run[0] for run in runs])]
+            else:
+                responses = [
+                    list(one) for one in cast("IRunPublisher", publisher).publish_runs(runs)
+                ]
         except BaseException as error:  # including SystemExit
             if is_user_interrupt(error):
                 raise
             if isinstance(error, BrokerUnavailableError):
-                return [error] * len(claimed)
-            _logger.exception("outbox %s: publish_many raised", self.classifier.path)
-            return _unconfirmed(claimed, f"publish_many raised {type(error).__name__}")
-        if len(responses) == len(claimed):
+                return [[error]] * len(runs)
+            _logger.exception("outbox %s: %s raised", self.classifier.path, method)
+            return _unconfirmed(runs, f"{method} raised {type(error).__name__}")
+        mismatch = _mismatch(runs, responses)
+        if mismatch is None:
             return responses
-        reason = f"publish_many returned {len(responses)} results for {len(claimed)} messages"
-        _logger.error("outbox %s: %s", self.classifier.path, reason)
-        return _unconfirmed(claimed, reason)
+        _logger.error("outbox %s: %s returned %s", self.classifier.path, method, mismatch)
+        return _unconfirmed(runs, f"{method} returned {mismatch}")
 
 
 Delivery = LaneDelivery | PipelinedDelivery
@@ -359,9 +430,25 @@ def delivery_for(
     )
 
 
-def _unconfirmed(claimed: Sequence[ClaimedMessage], reason: str) -> list[EventUnconfirmedError]:
-    """Report every message as unconfirmed, since the failure cannot be attributed to one."""
-    return [
-        EventUnconfirmedError(one.message.message_id, one.message.event_type, reason)
-        for one in claimed
-    ]
+def _must_go_alone(claimed: ClaimedMessage) -> bool:
+    """Return whether a message has failed before.
+
+    The failure of a whole run is recorded on its first message, which may not be the cause. Its
+    retry is sent without successors, so that it never uses up attempts because of them.
+    """
+    return claimed.failures > 0 or claimed.attempts > 0 or claimed.taken_over
+
+
+def _mismatch(runs: Sequence[Sized], responses: Sequence[Sized]) -> str | None:
+    """Describe why the responses cannot be matched to the messages, if they cannot."""
+    if len(responses) != len(runs):
+        return f"{len(responses)} results for {len(runs)} aggregates"
+    for run, results in zip(runs, responses, strict=True):
+        if not 0 < len(results) <= len(run):
+            return f"{len(results)} results for a run of {len(run)} messages"
+    return None
+
+
+def _unconfirmed(runs: Sequence[Sequence[OutboxMessage]], reason: str) -> list[list[Exception]]:
+    """Report every run as unconfirmed, since the failure cannot be attributed to one message."""
+    return [[EventUnconfirmedError(run[0].message_id, run[0].event_type, reason)] for run in runs]

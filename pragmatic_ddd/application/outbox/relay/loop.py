@@ -10,6 +10,7 @@ One thread drives the loop, although different aggregates may be sent concurrent
 coordinate only through their claims, so any number can run on any number of hosts.
 """
 
+import contextlib
 import datetime as dt
 import logging
 import threading
@@ -21,7 +22,8 @@ from typing import Self
 import attrs
 
 from pragmatic_ddd.application.arguments import check_type, implements, of_type
-from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.metrics import NoMetrics, report_round
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.failure_classification import (
@@ -31,6 +33,7 @@ from pragmatic_ddd.application.outbox.delivery.failure_classification import (
 from pragmatic_ddd.application.outbox.delivery.sending import Delivery, delivery_for
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
+from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
 from pragmatic_ddd.application.outbox.relay.maintenance import OutboxMaintenance
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.threads import (
@@ -39,6 +42,7 @@ from pragmatic_ddd.application.threads import (
     WakeUp,
     in_main_thread,
 )
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore
@@ -64,7 +68,8 @@ class OutboxRelay:
         metrics: Receives the publishing and backlog metrics.
 
     Raises:
-        ConfigurationError: The lease or grace period is too short for ``publisher.longest_call``.
+        ConfigurationError: The lease or grace period is too short for ``publisher.longest_call``,
+            or ``config.notify`` is set but the store does not notify.
         TypeError: An argument has the wrong type.
     """
 
@@ -77,6 +82,7 @@ class OutboxRelay:
     metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
     monotonic: Callable[[], float] = time.monotonic
     _limited_store: IOutboxStore = attrs.field(init=False, repr=False)
+    _heartbeat: Heartbeat = attrs.field(init=False, repr=False)
     _maintenance: OutboxMaintenance = attrs.field(init=False)
     _pace: "RelayPace" = attrs.field(init=False)
     _wake_up: WakeUp = attrs.field(init=False)
@@ -89,7 +95,16 @@ class OutboxRelay:
 
     def __attrs_post_init__(self) -> None:
         self.config.check_against(self.publisher.longest_call)
-        self._limited_store = with_limits(self.store, self.config, self.metrics, PublishPath.RELAY)
+        if self.config.notify and not getattr(self.store, "notify", False):
+            problem = (
+                "outbox.notify is set, but the store does not notify: create it with "
+                "SqlAlchemyOutboxStore(..., notify=True)"
+            )
+            raise ConfigurationError([problem])
+        self._heartbeat = Heartbeat(self.config, self.health)
+        self._limited_store = self._heartbeat.watch_store(
+            with_limits(self.store, self.config, self.metrics, PublishPath.RELAY)
+        )
         self._maintenance = OutboxMaintenance(
             store=self._limited_store,
             metrics=self.metrics,
@@ -110,10 +125,11 @@ class OutboxRelay:
         self._running = threading.RLock()
         self._is_running = False
         self._thread = None
+        self._heartbeat.reset()
         threads = ReusedThreads()
         self._rounds = RelayRounds(
             store=self._limited_store,
-            delivery=self._new_delivery(threads),
+            delivery=self._heartbeat.watch_delivery(self._new_delivery(threads)),
             threads=threads,
             metrics=self.metrics,
             health=self.health,
@@ -149,9 +165,11 @@ class OutboxRelay:
         if self._is_running or not self._running.acquire(blocking=False):
             raise RuntimeError("this relay is already running")
         try:
-            return self._rounds.once()
+            done = self._rounds.once()
         finally:
             self._running.release()
+        report_round(self.metrics)
+        return done
 
     def run_maintenance(self) -> None:
         """Delete all rows past retention, reschedule blocked rows and report the backlog.
@@ -187,11 +205,24 @@ class OutboxRelay:
                 return  # shutdown() took the lock just before the first round
             raise RuntimeError("this relay is already running")
         try:
+            self._heartbeat.reset()
             self._is_running = True
             self._run()
         finally:
             self._is_running = False
             self._running.release()
+
+    def check_health(self) -> ComponentHealth:
+        """Return the relay's liveness and readiness, from any thread and without blocking.
+
+        It is not live unless ``start`` or ``run`` is running it, or if it has stalled for
+        ``config.stall_timeout``. During a broker or database outage it is live, but not ready.
+        """
+        if self._is_running:
+            return self._heartbeat.check()
+        if self._thread is not None and self._thread.is_alive():
+            return ComponentHealth.not_ready("stopping" if self._stopping else "starting")
+        return ComponentHealth.not_live("not running")
 
     def wake(self) -> None:
         """End the relay's current sleep. This only reduces latency; polling finds every message."""
@@ -242,30 +273,37 @@ class OutboxRelay:
     def _run(self) -> None:
         size, interval = self.config.batch_size, self.config.poll_interval
         _logger.info("outbox relay started: batch size %d, poll interval %s", size, interval)
-        try:
-            self._run_rounds()
-        finally:  # also after Ctrl-C
+        listening = getattr(self.store, "listening", None)
+        with contextlib.nullcontext() if listening is None else listening(self.wake):
             try:
-                self._rounds.end()
-            except Exception:
-                _logger.exception("outbox relay could not write all results before stopping")
+                self._run_rounds()
+            finally:  # also after Ctrl-C
+                try:
+                    self._rounds.end()
+                except Exception:
+                    _logger.exception("outbox relay could not write all results before stopping")
         _logger.info("outbox relay has stopped")
 
     def _run_rounds(self) -> None:
         errors = RelayErrors(poll_interval=self.config.poll_interval, metrics=self.metrics)
         while not self._stopping:
             self._wake_up.clear()
+            self._heartbeat.expect_round_in(0.0)
             try:
                 delay = self._after_round(self._rounds.next())
                 errors.reset()
+                self._heartbeat.round_ended()
             except BaseException as error:  # the thread's outermost frame
                 if not isinstance(error, Exception) and in_main_thread():
                     raise  # Ctrl-C, or SystemExit from a signal handler
+                self._heartbeat.round_ended(error)
                 delay = errors.record(error)
+            self._heartbeat.expect_round_in(delay.total_seconds())
             self._sleep(delay, may_be_woken=not errors.in_a_row)
 
     def _after_round(self, done: RelayRound) -> dt.timedelta:
-        self._maintenance.step(round_was_full=done.full)
+        report_round(self.metrics)
+        self._maintenance.step(round_was_full=done.full, claimed=done.claimed)
         return self._pace.delay_after(done)
 
     def _sleep(self, delay: dt.timedelta, *, may_be_woken: bool) -> None:

@@ -17,7 +17,10 @@ _logger = logging.getLogger(__name__)
 
 _ERROR_BACKOFF = Backoff(base=dt.timedelta(seconds=2), cap=dt.timedelta(minutes=5))
 _RESCHEDULE_EVERY_FULL_ROUNDS = 20
-_NEXT_PURGE_BATCH = dt.timedelta(seconds=1)
+# After a large round, one purge batch is not enough to keep up.
+_PURGED_PER_CLAIMED = 2
+_MAX_PURGE_SECONDS = 0.5
+_SINGLE_WRITER_PURGE_INTERVAL = dt.timedelta(seconds=1)
 # A rate limit: a relay that is woken for each commit never has a full round.
 _MIN_RESCHEDULE_INTERVAL = dt.timedelta(seconds=1)
 # If this many rows were rescheduled at once, there are probably more.
@@ -36,11 +39,15 @@ class OutboxMaintenance:
     load cannot starve them. A job that fails is retried with backoff and affects neither sending
     nor the other jobs: a database role without the DELETE privilege must still be able to send.
 
+    While rows are past retention, each purge step is followed by an equally long time without
+    one. The purge therefore scales with the database, and leaves half of the time to sending. A
+    store with a single writer, such as SQLite, gets one step per second.
+
     Attributes:
         store: The outbox store.
         metrics: Receives the backlog measurements.
         retention: How long SENT and SKIPPED rows are kept.
-        purge_batch: The maximum number of rows deleted in one step.
+        purge_batch: The maximum number of rows deleted in one transaction.
         measure_every: The interval between backlog measurements.
         purge_every: The interval between purges once nothing is left to delete.
     """
@@ -57,12 +64,12 @@ class OutboxMaintenance:
     _next: dict[str, float] = attrs.field(factory=dict, init=False)
     _errors: dict[str, int] = attrs.field(factory=dict, init=False)
 
-    def step(self, *, round_was_full: bool) -> None:
-        """Run the jobs that are due after a relay round. Never raises."""
+    def step(self, *, round_was_full: bool, claimed: int = 0) -> None:
+        """Run the jobs that are due after a round that claimed ``claimed`` rows. Never raises."""
         self._full_rounds = self._full_rounds + 1 if round_was_full else 0
         if self._full_rounds % _RESCHEDULE_EVERY_FULL_ROUNDS == 0 or self._has_more_to_reschedule:
             self._run_if_due(_RESCHEDULING, self._reschedule)
-        self._run_if_due(_PURGE, self._purge)
+        self._run_if_due(_PURGE, lambda: self._purge(claimed * _PURGED_PER_CLAIMED))
         self._run_if_due(_MEASURING, self._measure)
 
     def catch_up(self, *, stopped: Callable[[], bool]) -> None:
@@ -98,8 +105,16 @@ class OutboxMaintenance:
         self._has_more_to_reschedule = self.store.tidy() >= _MANY_ROWS
         return _ZERO if self._has_more_to_reschedule else _MIN_RESCHEDULE_INTERVAL
 
-    def _purge(self) -> dt.timedelta:
-        return _NEXT_PURGE_BATCH if self._purge_one_batch() else self.purge_every
+    def _purge(self, wanted: int) -> dt.timedelta:
+        started = self.monotonic()
+        while self._purge_one_batch():
+            wanted -= self.purge_batch
+            took = self.monotonic() - started
+            if wanted <= 0 or took >= _MAX_PURGE_SECONDS:
+                if not self.store.settles_beside_claims:  # several relays would starve the writers
+                    return max(dt.timedelta(seconds=took), _SINGLE_WRITER_PURGE_INTERVAL)
+                return dt.timedelta(seconds=took)
+        return self.purge_every
 
     def _purge_one_batch(self) -> bool:
         """Return whether more rows may be past retention."""

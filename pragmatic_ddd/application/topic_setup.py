@@ -1,0 +1,76 @@
+"""The options and results of ``pragmatic-ddd topics create``, which broker adapters implement."""
+
+import enum
+from collections.abc import Iterable
+
+import attrs
+from attrs import validators
+
+from pragmatic_ddd.application.arguments import between, check_non_blank, of_type
+
+__all__ = ["SetupResult", "SetupStatus", "TopicOptions"]
+
+
+def _broker_names(names: Iterable[str]) -> tuple[str, ...]:
+    if isinstance(names, str):
+        raise TypeError(f"broker_names must be a list of names, got the string {names!r}")
+    found = set(names)
+    for name in found:
+        check_non_blank("broker_names", name)
+    return tuple(sorted(found))
+
+
+@attrs.frozen(kw_only=True)
+class TopicOptions:
+    """How missing topics are created. Existing ones are only compared with these options.
+
+    Attributes:
+        queues: The number of Kafka partitions (default 12), or of RocketMQ queues on each broker
+            (default 8).
+        replication: Kafka's replication factor. The default is the cluster's.
+        broker_names: The RocketMQ brokers that hold new topics. Required if there are several
+            brokers. A topic on more than one is pinned.
+        dry_run: Whether to report without creating anything.
+    """
+
+    queues: int | None = attrs.field(default=None, validator=validators.optional(between(1, 1024)))
+    replication: int | None = attrs.field(
+        default=None, validator=validators.optional(between(1, 32))
+    )
+    broker_names: tuple[str, ...] = attrs.field(default=(), converter=_broker_names)
+    dry_run: bool = attrs.field(default=False, validator=of_type(bool))
+
+
+class SetupStatus(enum.StrEnum):
+    """What happened to a topic or consumer group.
+
+    Attributes:
+        CREATED: It was missing and has been created.
+        MISSING: It would be created, but this is a dry run.
+        EXISTS: It already exists.
+        DIFFERS: It exists and is usable, but does not match the options. It was not changed.
+        FAILED: It could not be created, or it exists in a form that the application cannot use.
+    """
+
+    CREATED = "created"
+    MISSING = "missing"
+    EXISTS = "exists"
+    DIFFERS = "differs"
+    FAILED = "failed"
+
+
+@attrs.frozen
+class SetupResult:
+    """The result for one topic or consumer group.
+
+    Attributes:
+        kind: ``topic`` or ``group``.
+        name: Its name on the broker.
+        status: What happened.
+        detail: Its layout, and any difference or error.
+    """
+
+    kind: str
+    name: str
+    status: SetupStatus
+    detail: str
