@@ -1,4 +1,7 @@
-"""In-memory and thread-pool adapters for tests and prototypes."""
+"""In-memory and thread-pool adapters for tests and prototypes.
+
+.. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
+"""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_local.broadcast_messenger import Broadcast, InMemoryBroadcastMessenger

@@ -1,6 +1,7 @@
 """The rows of the in-memory outbox and the ordering rules for claiming them."""
 
 import datetime as dt
+import time
 from bisect import insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -114,7 +115,9 @@ class OutboxRow:
         self.failures += 1
         self.last_error = storable(error)
 
-    def claimed(self, deadline: float, *, taken_over: bool = False) -> ClaimedMessage:
+    def claimed(
+        self, deadline: float, now: dt.datetime, *, taken_over: bool = False
+    ) -> ClaimedMessage:
         """Return the row as a ``ClaimedMessage`` for its owner."""
         assert self.claim_token is not None  # noqa: S101  # it was just claimed
         return ClaimedMessage(
@@ -125,6 +128,7 @@ class OutboxRow:
             attempts=self.attempts,
             failures=self.failures,
             taken_over=taken_over,
+            stored_at=time.monotonic() - (now - self.created_at).total_seconds(),
         )
 
     def entry(self) -> OutboxEntry:

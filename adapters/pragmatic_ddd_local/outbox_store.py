@@ -200,7 +200,7 @@ class InMemoryOutboxStore:
         if reservation is not None and self._can_claim_on_insert(message, reservation):
             row.own(reservation.claim_token, now, reservation.grace)
             self._horizon = max(self._horizon, reservation.grace)
-            claim = row.claimed(begun + reservation.grace.total_seconds())
+            claim = row.claimed(begun + reservation.grace.total_seconds(), now)
         staged.rows.append(row)
         return StoredMessage(id=row.id, message=message, claim=claim)
 
@@ -226,7 +226,7 @@ class InMemoryOutboxStore:
         for row in rows:
             was_owned = row.claim_token is not None
             row.claim(token, now, lease)
-            claims.append(row.claimed(deadline, taken_over=was_owned))
+            claims.append(row.claimed(deadline, now, taken_over=was_owned))
         return claims
 
     def _owned(self, claimed: ClaimedMessage) -> OutboxRow | None:

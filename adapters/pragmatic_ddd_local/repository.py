@@ -1,7 +1,7 @@
 """An in-memory repository."""
 
 import copy
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 import attrs
 
@@ -94,6 +94,9 @@ class InMemoryRepository(Generic[AggregateT]):
 
     def _check_type(self, aggregate: AggregateT) -> None:
         check_type("aggregate", aggregate, self.aggregate_type)
+        if not hasattr(aggregate, "version"):
+            name = type(aggregate).__name__
+            raise TypeError(f"aggregate: {name} is mapped without a version: add Versioned to it")
 
     def _check_version(self, aggregate: AggregateT) -> None:
         key, name = id_of(aggregate), self._describe(aggregate)
@@ -102,9 +105,10 @@ class InMemoryRepository(Generic[AggregateT]):
                 raise ConcurrencyError(f"another transaction is changing {name}")
         stored = self._seen(key)
         version = 0 if stored is None else stored.version
-        if version != aggregate.version:
+        expected = aggregate.old_version  # a mapped version is None until it is set
+        if version != expected:
             raise ConcurrencyError(
-                f"{name} is stored at version {version}, not {aggregate.version}: reload and retry"
+                f"{name} is stored at version {version}, not {expected}: reload and retry"
             )
 
     def _seen(self, key: object) -> AggregateT | None:
@@ -132,7 +136,7 @@ class _StagedAggregates(Generic[AggregateT]):
 
     def save(self, aggregate: AggregateT) -> None:
         self._versions.append((aggregate, aggregate.version))
-        aggregate.version += 1
+        aggregate.version = aggregate.new_version
         self.writes[id_of(aggregate)] = _copy(aggregate)
 
     def remove(self, aggregate: AggregateT) -> None:
@@ -153,6 +157,12 @@ class _StagedAggregates(Generic[AggregateT]):
 def _copy(aggregate: AggregateT) -> AggregateT:
     """Copy an aggregate, excluding unit of work state such as collected events."""
     copied = object.__new__(type(aggregate))
-    state = {name: value for name, value in vars(aggregate).items() if name not in WORK_UNIT_STATE}
-    vars(copied).update(copy.deepcopy(state))
+    state: Any = object.__getstate__(aggregate)  # a pair if it has slots, as pydantic models do
+    fields, slots = state if isinstance(state, tuple) else (state, {})
+    fields = {name: value for name, value in fields.items() if name not in WORK_UNIT_STATE}
+    # The ORM's instance state and the children refer back to the aggregate.
+    fields, slots = copy.deepcopy((fields, slots), {id(aggregate): copied})
+    vars(copied).update(fields)
+    for name, value in slots.items():
+        object.__setattr__(copied, name, value)
     return copied

@@ -1,4 +1,4 @@
-"""Hooks for attrs classes and dataclasses, including generic ones, and for unions."""
+"""Hooks for attrs classes, dataclasses and pydantic models, including generic ones, and unions."""
 
 import contextlib
 import dataclasses
@@ -13,6 +13,7 @@ from cattrs import ClassValidationError, Converter
 from cattrs.gen import make_dict_structure_fn_from_attrs, make_dict_unstructure_fn_from_attrs
 
 from pragmatic_ddd.domain import Entity
+from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd_orjson.containers import checked_hooks
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
@@ -23,9 +24,13 @@ from pragmatic_ddd_orjson.hooks import (
     Write,
     first_read_error,
     origin_of,
+    type_arguments,
+    type_hints,
     unexpected,
     unwrap,
+    with_arguments,
 )
+from pragmatic_ddd_orjson.members import is_typed_dict, members_of, model_hooks
 
 _TAG, _VALUE = "_type", "_value"
 _UNTAGGED = (str, bool, int, float)
@@ -41,6 +46,8 @@ def has_fields(kind: object) -> bool:
 def class_hooks(annotation: Annotation, converter: Converter) -> Hooks:
     """Return hooks that convert a class to and from a JSON object with one member per field."""
     owner = origin_of(annotation)
+    if is_pydantic_model(owner):
+        return _exact_class_hooks(owner, *model_hooks(owner, converter))
     fields = fields_of(annotation)
     for field in fields:
         checked_hooks(field.type, converter, f".{field.name}")
@@ -49,10 +56,6 @@ def class_hooks(annotation: Annotation, converter: Converter) -> Hooks:
     write_fields = make_dict_unstructure_fn_from_attrs(fields, owner, converter, names)
     read_fields = make_dict_structure_fn_from_attrs(fields, owner, converter, names)
 
-    return _exact_class_hooks(owner, write_fields, read_fields)
-
-
-def _exact_class_hooks(owner: type, write_fields: Write, read_fields: Read) -> Hooks:
     def write_exact(value: object) -> object:
         written = write_fields(value)
         for name, field in written.items():
@@ -60,6 +63,10 @@ def _exact_class_hooks(owner: type, write_fields: Write, read_fields: Read) -> H
                 return field.at(f".{name}")
         return written
 
+    return _exact_class_hooks(owner, write_exact, read_fields)
+
+
+def _exact_class_hooks(owner: type, write_exact: Write, read_fields: Read) -> Hooks:
     # Writing takes one stack frame more than reading, so what was written can be read back.
     def write(value: object) -> object:
         if type(value) is owner:
@@ -91,6 +98,12 @@ def has_hidden_field(annotation: Annotation) -> bool:
                 return True
             with contextlib.suppress(ConversionError):  # a class that has a TextFormat instead
                 parts += [field.type for field in fields_of(each)]
+        elif is_pydantic_model(owner) or is_typed_dict(owner):
+            with contextlib.suppress(ConversionError):  # as above
+                members = members_of(each)
+                if any(member.is_hidden for member in members):
+                    return True
+                parts += [member.type for member in members]
         found.extend(part for part in map(unwrap, parts) if part not in found)
     return False
 
@@ -104,13 +117,8 @@ def fields_of(annotation: Annotation) -> list[_Field]:
     owner = origin_of(annotation)
     if issubclass(owner, Entity):
         raise ConversionError(f"{owner.__name__} is an entity: use its id or a copy of its values")
-    try:
-        hints = typing.get_type_hints(owner)
-    except NameError as error:
-        raise ConversionError(
-            f"{error}: annotations of {owner.__name__} must refer to module-level names"
-        ) from error
-    arguments = _type_arguments(annotation)
+    hints = type_hints(owner)
+    arguments = type_arguments(annotation)
     made = {raw.name: _field(raw, hints, arguments) for raw in _raw_fields(owner)}
     fields = list(attrs.fields(attrs.make_class("Fields", made, init=False)))
     _check_constructor(owner, fields)
@@ -136,7 +144,7 @@ def _field(raw: _Field, hints: Mapping[str, object], arguments: Mapping[object, 
         raise ConversionError("has no annotation", f".{raw.name}")
     if not raw.init:
         raise ConversionError("is not a constructor argument; make it a property", f".{raw.name}")
-    annotation: Annotation = _with_arguments(hints.get(raw.name, raw.type), arguments)
+    annotation: Annotation = with_arguments(hints.get(raw.name, raw.type), arguments)
     missing = (attrs.NOTHING, dataclasses.MISSING)
     defaults = (raw.default, getattr(raw, "default_factory", dataclasses.MISSING))
     is_required = all(any(default is each for each in missing) for default in defaults)
@@ -146,25 +154,6 @@ def _field(raw: _Field, hints: Mapping[str, object], arguments: Mapping[object, 
         default=attrs.NOTHING if is_required else None,
         kw_only=True,
     )
-
-
-def _type_arguments(annotation: Annotation) -> dict[object, object]:
-    """Map the type variables of a generic class and its bases to their arguments."""
-    owner = origin_of(annotation)
-    found: dict[object, object] = {}
-    for parent in getattr(owner, "__orig_bases__", ()):
-        found |= _type_arguments(parent)
-    parameters = getattr(owner, "__parameters__", ())
-    return found | dict(zip(parameters, typing.get_args(annotation), strict=False))
-
-
-def _with_arguments(annotation: Annotation, arguments: Mapping[object, object]) -> object:
-    while annotation in arguments:
-        annotation = arguments[annotation]
-    parameters = getattr(annotation, "__parameters__", ())
-    if not parameters or isinstance(annotation, type):
-        return annotation
-    return annotation[tuple(_with_arguments(each, arguments) for each in parameters)]
 
 
 def _subclass_error(owner: type, kind: type) -> ConversionError:
@@ -180,7 +169,7 @@ def union_hooks(arguments: tuple[Annotation, ...], converter: Converter) -> Hook
     ``X | None`` needs no tag. Values of a union such as ``Card | Transfer`` are written as::
 
         None, str, bool, float, int     untagged, because JSON distinguishes them
-        an attrs class or dataclass     {"_type": "Card", "number": "42"}
+        a class with fields             {"_type": "Card", "number": "42"}
         anything else, large integers   {"_type": "Decimal", "_value": "1.10"}
 
     The tag is the unqualified class name. It is looked up only among the union's members.
@@ -206,7 +195,10 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
     by_kind = dict(members)
     by_tag = {kind.__name__: hooks for kind, hooks in members}
     if not len(members) == len(by_kind) == len(by_tag):
-        raise ConversionError("two of the union's types have the same class or the same class name")
+        raise ConversionError(
+            "two of the union's types have the same class or the same class name"
+            + (" (a TypedDict is a dict)" if dict in by_kind else "")
+        )
     expected = " or ".join(by_tag)
     if float in by_kind:
         by_kind.setdefault(int, by_kind[float])  # a float field may hold an int
@@ -239,6 +231,11 @@ def _member(annotation: Annotation, converter: Converter) -> tuple[type, Hooks]:
         raise ConversionError(f"{annotation!r} cannot be part of a union")
     write = converter.get_unstructure_hook(annotation)
     read = converter.get_structure_hook(annotation)
+    if is_typed_dict(kind):
+        kind = dict
+    # A model is written as a string if it has a TextFormat. Its fields cannot clash with the tag.
+    if is_pydantic_model(kind) and kind not in getattr(converter, "scalar_types", ()):
+        return kind, Hooks(lambda value: _with_fields(kind, write(value)), read)
     if has_fields(kind):
         if any(field.name == _TAG for field in fields_of(unwrap(annotation))):
             raise ConversionError(

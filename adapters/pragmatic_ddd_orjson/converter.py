@@ -17,6 +17,7 @@ import attrs
 from cattrs import Converter
 
 from pragmatic_ddd.domain.callables import check_synchronous
+from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd.ports.serialization import ValueCodec
 from pragmatic_ddd_orjson.classes import class_hooks, has_fields, has_hidden_field, union_hooks
 from pragmatic_ddd_orjson.containers import CONTAINERS, PLAIN, Key, container_hooks
@@ -29,6 +30,7 @@ from pragmatic_ddd_orjson.hooks import (
     unwrap,
 )
 from pragmatic_ddd_orjson.limits import TOO_DEEP
+from pragmatic_ddd_orjson.members import is_typed_dict, typed_dict_hooks, url_hooks
 from pragmatic_ddd_orjson.scalars import KEYS, SCALARS, enum_hooks, literal_hooks, text_hooks
 
 T = TypeVar("T")
@@ -168,13 +170,18 @@ class ValueCodecs(Converter):
     def _class(self, annotation: Annotation, owner: Annotation) -> Hooks:
         if isinstance(owner, type) and issubclass(owner, enum.Enum):
             return enum_hooks(owner)
-        if has_fields(owner):
+        if has_fields(owner) or is_pydantic_model(owner):
             return class_hooks(annotation, self)
+        if is_typed_dict(owner):
+            return typed_dict_hooks(annotation, self)
+        if hooks := url_hooks(owner):
+            return hooks
         if inspect.isabstract(owner) and issubclass(owner, Iterable):
             raise ConversionError(f"{annotation!r} is abstract: annotate the field as {_CONCRETE}")
         raise ConversionError(
             f"{annotation!r} is not a supported type: "
-            f"use an attrs class or a dataclass, or register a TextFormat"
+            f"use an attrs class, a dataclass, a pydantic model or a TypedDict, "
+            f"or register a TextFormat"
         )
 
 

@@ -4,9 +4,10 @@ A reader raises a ``ConversionError`` and a writer returns one. Each container s
 error and adds its part of the path, so rejecting a value costs no more than accepting it.
 """
 
+import datetime as dt
 import reprlib
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Self
 
 from cattrs import ClassValidationError
@@ -17,6 +18,14 @@ Write = Callable[[Any], Any]
 Read = Callable[[Any, Any], Any]
 
 _MAX_REASON_LENGTH = 500
+
+# pydantic annotations whose values have another class.
+_PYDANTIC_ALIASES = {
+    ("pydantic.networks", "EmailStr"): str,
+    ("pydantic.types", "AwareDatetime"): dt.datetime,
+    ("pydantic.types", "PastDate"): dt.date,
+    ("pydantic.types", "PastDatetime"): dt.datetime,
+}
 
 
 class Hooks(NamedTuple):
@@ -119,8 +128,40 @@ def unwrap(annotation: Annotation) -> Annotation:
             annotation = annotation.__supertype__
         elif type(annotation).__name__ == "TypeAliasType":  # from Python 3.12
             annotation = annotation.__value__
+        elif isinstance(annotation, type):
+            return _PYDANTIC_ALIASES.get((annotation.__module__, annotation.__name__), annotation)
         else:
             return annotation
+
+
+def type_arguments(annotation: Annotation) -> dict[object, object]:
+    """Map the type variables of a generic class and its bases to their arguments."""
+    owner = origin_of(annotation)
+    found: dict[object, object] = {}
+    for parent in getattr(owner, "__orig_bases__", ()):
+        found |= type_arguments(parent)
+    parameters = getattr(owner, "__parameters__", ())
+    return found | dict(zip(parameters, typing.get_args(annotation), strict=False))
+
+
+def with_arguments(annotation: Annotation, arguments: Mapping[object, object]) -> object:
+    """Replace the type variables in an annotation."""
+    while annotation in arguments:
+        annotation = arguments[annotation]
+    parameters = getattr(annotation, "__parameters__", ())
+    if not parameters or isinstance(annotation, type):
+        return annotation
+    return annotation[tuple(with_arguments(each, arguments) for each in parameters)]
+
+
+def type_hints(owner: type, *, include_extras: bool = False) -> dict[str, Annotation]:
+    """Return the evaluated annotations of a class, or raise ``ConversionError``."""
+    try:
+        return typing.get_type_hints(owner, include_extras=include_extras)
+    except NameError as error:
+        raise ConversionError(
+            f"{error}: annotations of {owner.__name__} must refer to module-level names"
+        ) from error
 
 
 def first_write_error(written: object) -> ConversionError | None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import attrs
 
+from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd_orjson.containers import CONTAINERS
 
 MAX_DEPTH = 254  # the limit of orjson.dumps
@@ -53,7 +54,7 @@ def exceeds_size(event: object, limit_bytes: int, scalars: Container[type]) -> b
 
 
 @functools.lru_cache(maxsize=1024)
-def _field_names(kind: type) -> tuple[tuple[str, ...], int]:
+def _field_names(kind: type[Any]) -> tuple[tuple[str, ...], int]:
     names: tuple[str, ...] = ()
     if issubclass(kind, enum.Enum):
         return names, 0
@@ -61,4 +62,6 @@ def _field_names(kind: type) -> tuple[tuple[str, ...], int]:
         names = tuple(attrs.fields_dict(kind))
     elif dataclasses.is_dataclass(kind):
         names = tuple(field.name for field in dataclasses.fields(kind))
+    elif is_pydantic_model(kind):
+        names = tuple(kind.model_fields)
     return names, sum(len(f'"{name}":,') for name in names)

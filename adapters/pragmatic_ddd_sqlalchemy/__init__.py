@@ -1,4 +1,7 @@
-"""SQLAlchemy adapter: outbox store, session integration, unit of work, inboxes and queries."""
+"""SQLAlchemy adapter: outbox store, session integration, unit of work, inboxes and queries.
+
+.. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
+"""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_sqlalchemy.column_types import (
@@ -36,6 +39,8 @@ from pragmatic_ddd_sqlalchemy.tables import (
     inbox_ddl,
     inbox_table,
     metadata,
+    outbox_archive_ddl,
+    outbox_archive_table,
     outbox_message,
     outbox_table,
     watermark_ddl,
@@ -43,6 +48,7 @@ from pragmatic_ddd_sqlalchemy.tables import (
 )
 from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork, SqlAlchemyUnitsOfWork
+from pragmatic_ddd_sqlalchemy.versioned import Versioned
 
 __all__ = [
     "EnumValueType",
@@ -63,6 +69,7 @@ __all__ = [
     "SqlAlchemyWatermarkInbox",
     "UtcInstantType",
     "ValueObjectType",
+    "Versioned",
     "create_memory_engine",
     "create_sqlite_engine",
     "ddl",
@@ -75,6 +82,8 @@ __all__ = [
     "is_commit_outcome_unknown",
     "make_sqlite_safe",
     "metadata",
+    "outbox_archive_ddl",
+    "outbox_archive_table",
     "outbox_message",
     "outbox_table",
     "read_only",

@@ -3,7 +3,7 @@
 Sessions need no further calls::
 
     outbox = SqlAlchemyOutbox(store=store, encoding=EventEncoding(serializer=serializer))
-    outbox.attach(sessions)  # a sessionmaker or an async_sessionmaker
+    outbox.attach(sessions)  # any session factory, or an engine
 
     with sessions.begin() as session:
         session.get_one(Order, order_id).pay()
@@ -30,12 +30,12 @@ log a warning, or raise with ``strict=True``.
 """
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 import attrs
 import sqlalchemy as sa
 from attrs.validators import optional
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.arguments import implements, of_type, safe_repr
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
@@ -50,26 +50,16 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
+from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle, attach_to
 from pragmatic_ddd_sqlalchemy.session.commit_checks import (
     register_outbox,
     watch_unattached_sessions,
 )
-from pragmatic_ddd_sqlalchemy.session.hooks import SessionHook
-from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.tracking import Attachment, OutboxSession
 from pragmatic_ddd_sqlalchemy.session.writer import IEagerPath, OutboxWriter
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 
 MessageWriter = Callable[[OutboxMessage], object]
-
-
-class IAsyncSessions(Protocol):
-    """The part of ``async_sessionmaker`` used here. Importing that class requires greenlet."""
-
-    class_: Any  # AsyncSession or a class derived from it
-    kw: dict[str, Any]
-
-    def configure(self, **new_kw: object) -> None:
-        """Change the arguments for new sessions."""
 
 
 class IAsyncSession(Protocol):
@@ -83,7 +73,7 @@ class SqlAlchemyOutbox:
     """Stores the events of aggregates in the transaction that stores the aggregates.
 
     Attributes:
-        store: The outbox store. It needs a sync engine even if the sessions are async.
+        store: The outbox store.
         encoding: How events are encoded.
         eager: Publishes events right after the commit. With ``None``, the relay publishes all
             events.
@@ -111,29 +101,28 @@ class SqlAlchemyOutbox:
         register_outbox(self.store.engine, strict=self.strict)
         watch_unattached_sessions()
 
-    def attach(self, sessions: sessionmaker[Any] | IAsyncSessions) -> None:
-        """Attach the outbox to every session that the sessionmaker creates from now on.
+    def attach(self, sessions: object) -> None:
+        """Attach the outbox to the sessions that are created from now on.
+
+        Attaching again replaces the earlier outbox, so an application factory may run twice. A
+        factory's or a class's outbox takes precedence over that of an engine.
 
         A session that is bound to a connection, as in a test that rolls everything back, stores
         events but leaves them to the relay. It cannot know whether or when the connection commits.
 
+        Args:
+            sessions: A ``sessionmaker``, ``async_sessionmaker``, ``scoped_session`` or
+                ``async_scoped_session``; your own subclass of ``Session`` or ``AsyncSession``; or
+                an ``Engine`` or ``AsyncEngine``, for every session on it.
+
         Raises:
-            UnitOfWorkError: The sessionmaker already has an outbox.
-            TypeError: ``sessions`` is not a sessionmaker.
+            TypeError: ``sessions`` is none of these.
         """
-        if isinstance(sessions, sessionmaker):
-            sessions.class_ = self._hooked(sessions.class_)
-        elif hasattr(getattr(sessions, "class_", None), "sync_session_class"):
-            self._attach_async(sessions)
-        else:
-            raise TypeError(
-                "sessions must be a sessionmaker or an async_sessionmaker, got "
-                f"{safe_repr(sessions)}"
-            )
-        # Its URL may differ from the store's, for example behind a connection pooler.
-        bind = sessions.kw.get("bind")
-        engine = getattr(bind, "sync_engine", bind)
-        if isinstance(engine, sa.Engine):
+        writer = OutboxWriter(
+            store=self.store, encoding=self.encoding, eager=self.eager, places=self.places
+        )
+        engine = attach_to(sessions, Attachment(self, self.store.table, writer))
+        if engine is not None:  # its URL may differ from the store's, as behind a pooler
             register_outbox(engine, strict=self.strict)
 
     def recorder(self, target: Session | IAsyncSession | sa.Connection) -> OutboxRecorder:
@@ -155,28 +144,10 @@ class SqlAlchemyOutbox:
             raise TypeError(
                 f"target must be a session or a sync connection, got {safe_repr(target)}"
             )
-        if not isinstance(session, OutboxSession) or session.outbox is not self:
+        adopt_idle(session)
+        if not isinstance(session, OutboxSession) or session.outbox_attachment.outbox is not self:
             raise UnitOfWorkError("this outbox is not attached to the session's sessionmaker")
         return OutboxRecorder(encoding=self.encoding, write=_session_writer(session))
-
-    def _attach_async(self, sessions: IAsyncSessions) -> None:
-        inner = sessions.kw.get("sync_session_class") or sessions.class_.sync_session_class
-        if isinstance(inner, sessionmaker):
-            self.attach(inner)
-        else:
-            sessions.configure(sync_session_class=self._hooked(inner))
-
-    def _hooked(self, session_class: type[Session]) -> type[OutboxSession]:
-        """Return a new subclass, so that the listeners do not affect other sessions."""
-        if issubclass(session_class, OutboxSession):
-            raise UnitOfWorkError("an outbox is already attached to this sessionmaker")
-        bases = (OutboxSession, session_class)
-        hooked = type(session_class.__name__, bases, {"outbox": self})
-        writer = OutboxWriter(
-            store=self.store, encoding=self.encoding, eager=self.eager, places=self.places
-        )
-        SessionHook(writer).listen_to(hooked)
-        return hooked
 
 
 def _check_same_table(store: SqlAlchemyOutboxStore, eager_store: object) -> None:

@@ -131,13 +131,15 @@ def message_of(values: Sequence[Any]) -> OutboxMessage:
     )
 
 
-def claimed_of(row: Row, *, claim_token: str, deadline: float, taken_over: bool) -> ClaimedMessage:
-    """Build a claimed message from a row of ``CLAIMED_COLUMNS``.
+def claimed_of(
+    row: Row, *, claim_token: str, claimed_at: float, deadline: float, taken_over: bool
+) -> ClaimedMessage:
+    """Build a claimed message from a row of ``CLAIMED_COLUMNS`` followed by its age in seconds.
 
     Raises:
         ValueError: The row is unreadable.
     """
-    row_id, attempts, failures, *message = row
+    row_id, attempts, failures, *message, age = row
     return ClaimedMessage(
         id=row_id,
         message=message_of(message),
@@ -146,6 +148,7 @@ def claimed_of(row: Row, *, claim_token: str, deadline: float, taken_over: bool)
         attempts=attempts,
         failures=failures,
         taken_over=taken_over,
+        stored_at=None if age is None else claimed_at - age,
     )
 
 

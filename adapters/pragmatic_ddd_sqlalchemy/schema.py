@@ -1,4 +1,4 @@
-"""Start-up validation of the live outbox table.
+"""Start-up validation of the live outbox table and the library's other tables.
 
 A table that was created by hand, by an old migration or with different server defaults fails late
 and silently: payloads are truncated, times are rounded, distinct keys compare equal, ids are
@@ -19,14 +19,16 @@ from pragmatic_ddd_sqlalchemy.connections.engine import check_sync_engine, read_
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
-from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.errors import DDL, translated
 from pragmatic_ddd_sqlalchemy.tables import (
     BLOCKING,
     DUE,
     FAILED,
     GENERATED,
     GENERATED_KEYS,
+    OUTBOX_DDL,
     UNSENT,
+    dialect_named,
     index_name,
     outbox_message,
 )
@@ -80,11 +82,12 @@ Reflected = Mapping[str, Any]
 
 
 def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None:
-    """Check that the live outbox table meets the outbox's requirements. Changes nothing.
+    """Check that a live table meets the library's requirements. Changes nothing.
 
     Args:
-        engine: The engine that the outbox store uses.
-        table: The table that the outbox store uses.
+        engine: An engine for the database that holds the table.
+        table: A table from ``outbox_table``, ``outbox_archive_table``, ``inbox_table``,
+            ``watermark_table``, ``event_places_table`` or ``id_segment_table``.
 
     Raises:
         OutboxSchemaError: The table is missing or invalid. The error lists all problems.
@@ -95,17 +98,21 @@ def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None
     check_sync_engine(engine)
     check_type("table", table, sa.Table)
     with translated(), read_only(engine).connect() as connection:
-        dialect = outbox_dialect(table, connection.dialect)
-        if not dialect.supports(connection.dialect):
-            version = ".".join(map(str, connection.dialect.server_version_info or ()))
-            problems = [f"the outbox requires {dialect.min_server_version} or newer, got {version}"]
-        else:
-            problems = list(_problems(connection, table))
+        problems = list(_version_problems(connection)) or list(_problems(connection, table))
     if problems:
         raise OutboxSchemaError(problems)
 
 
+def _version_problems(connection: sa.Connection) -> Iterator[str]:
+    dialect = outbox_dialect(outbox_message, connection.dialect)
+    if not dialect.supports(connection.dialect):
+        version = ".".join(map(str, connection.dialect.server_version_info or ()))
+        yield f"the outbox requires {dialect.min_server_version} or newer, got {version}"
+
+
 def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    statements = table.info.get(DDL, OUTBOX_DDL)
+    key = table.primary_key.columns.keys()
     schema = schema_of(table, connection)
     if schema != table.schema:  # reflection does not apply schema_translate_map
         columns_only = (sa.Column(one.name, one.type, nullable=one.nullable) for one in table.c)
@@ -114,10 +121,21 @@ def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     try:
         columns = inspector.get_columns(table.name, schema=table.schema)
     except NoSuchTableError:
-        yield f"table {table.fullname} does not exist: create it with the statements from ddl()"
+        yield (
+            f"table {table.fullname} does not exist: create it with metadata.create_all(engine) "
+            "(with an async engine, in connection.run_sync), "
+            "or with a migration (alembic revision --autogenerate, or the statements from "
+            f"{statements}())"
+        )
         return
     live = {column["name"]: dict(column) for column in columns}
-    yield from _column_problems(table, live, connection.dialect.name)
+    if statements != OUTBOX_DDL:
+        yield from (
+            f"table {table.fullname}: {problem}"
+            for problem in _plain_table_problems(connection, table, live, key)
+        )
+        return
+    yield from _column_problems(table, live, connection.dialect.name, "an outbox")
     yield from _key_problems(inspector, table)
     indexes = inspector.get_indexes(table.name, schema=table.schema)
     if connection.dialect.name in ("mysql", "mariadb"):
@@ -127,8 +145,20 @@ def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     yield from _catalog_check(connection.dialect.name)(connection, table)
 
 
+def _plain_table_problems(
+    connection: sa.Connection, table: sa.Table, live: Mapping[str, Reflected], key: list[str]
+) -> Iterator[str]:
+    """Check a table other than the outbox. Its primary key is what detects duplicates."""
+    yield from _column_problems(table, live, connection.dialect.name, "a library")
+    primary = sa.inspect(connection).get_pk_constraint(table.name, schema=table.schema)
+    if set(primary["constrained_columns"]) != set(key):
+        yield f"the primary key must be ({', '.join(key)})"
+    if connection.dialect.name in ("mysql", "mariadb"):
+        yield from _mysql_storage_problems(connection, table)
+
+
 def _column_problems(
-    table: sa.Table, live: Mapping[str, Reflected], dialect_name: str
+    table: sa.Table, live: Mapping[str, Reflected], dialect_name: str, owner: str
 ) -> Iterator[str]:
     for column in table.columns:
         found = live.get(column.name)
@@ -143,7 +173,7 @@ def _column_problems(
     for name, found in live.items():
         has_value = found["nullable"] or found["default"] or found.get("computed")
         if name not in table.columns and not has_value:
-            yield f"column {name} is not an outbox column, so it must be nullable or have a default"
+            yield f"column {name} is not {owner} column, so it must be nullable or have a default"
 
 
 def _key_problems(inspector: sa.Inspector, table: sa.Table) -> Iterator[str]:
@@ -236,15 +266,20 @@ def _postgresql_problems(connection: sa.Connection, table: sa.Table) -> Iterator
     yield from limits_of(connection).problems
 
 
-def _mysql_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+def _mysql_storage_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     where = {"schema": table.schema, "name": table.name}
     engine = connection.execute(_MYSQL_ENGINE, where).scalar_one()
     if engine != "InnoDB":
         yield f"the table must use InnoDB, not {engine}: the outbox requires transactions"
+    for column in connection.execute(_MYSQL_COLUMNS, where).all():
+        if column.name in table.columns and column.collation is not None:
+            yield from _collation_problems(column.name, str(column.collation))
+
+
+def _mysql_problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
+    yield from _mysql_storage_problems(connection, table)
+    where = {"schema": table.schema, "name": table.name}
     columns = {row.name: row for row in connection.execute(_MYSQL_COLUMNS, where)}
-    for name, column in columns.items():
-        if name in table.columns and column.collation is not None:
-            yield from _collation_problems(name, str(column.collation))
     for name, (kind, value) in GENERATED.items():
         live = columns.get(name)
         is_stored = live is not None and "STORED" in str(live.extra).upper()
@@ -271,13 +306,13 @@ def _type_problem(column: "sa.Column[Any]", live: AnyType, dialect_name: str) ->
     """Describe the problem with a live column's type, or return ``None`` if there is none."""
     if dialect_name == "sqlite" or _is_sufficient(column, live, dialect_name):
         return None
-    wanted = column.type.compile(dialect=_dialect(dialect_name))
+    wanted = column.type.compile(dialect=dialect_named(dialect_name))
     return f"column {column.name} is {live!r}, but must be {wanted}"
 
 
 def _is_sufficient(column: "sa.Column[Any]", live: AnyType, dialect_name: str) -> bool:
     # Only the MySQL variants of the text types specify a length.
-    wanted = column.type.dialect_impl(_dialect("mysql"))
+    wanted = column.type.dialect_impl(dialect_named("mysql"))
     if isinstance(wanted, sa.DateTime):
         if dialect_name == "postgresql":
             return isinstance(live, sa.DateTime) and live.timezone
@@ -300,8 +335,3 @@ def _is_unbounded_text(live: AnyType, dialect_name: str) -> bool:
 
 def _length(wanted: AnyType) -> int:
     return (isinstance(wanted, sa.String) and wanted.length) or 0
-
-
-def _dialect(name: str) -> sa.Dialect:
-    driver = "psycopg" if name == "postgresql" else "pymysql"
-    return sa.make_url(f"{name}+{driver}://").get_dialect()()

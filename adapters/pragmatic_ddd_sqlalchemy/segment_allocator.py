@@ -23,6 +23,7 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
 from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, refuse_unsafe
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
+from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
 from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH, id_segment_table
 from pragmatic_ddd_sqlalchemy.transactions import back_off
@@ -64,6 +65,7 @@ class SqlAlchemySegmentAllocator:
     def __attrs_post_init__(self) -> None:
         refuse_unsafe(self.engine)
         enable_failover(self.engine)
+        enable_safe_reset(self.engine)
         if self.engine.dialect.name == "sqlite":
             self._writers = SqliteWriters.of(self.engine)
         reset_in_child(self._reset_pool_after_fork)
@@ -158,7 +160,7 @@ class SqlAlchemySegmentAllocator:
     def _once(self, work: Callable[[sa.Connection], T]) -> T:
         with self.engine.connect() as connection:
             if self._writers is None:
-                connection.execution_options(isolation_level="READ COMMITTED")
+                set_isolation_level(connection, "READ COMMITTED")
             with connection.begin():
                 return work(connection)
 

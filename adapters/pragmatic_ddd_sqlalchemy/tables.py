@@ -1,7 +1,8 @@
-"""Table definitions and DDL for the outbox, sequence positions, id sequences and inboxes.
+"""Table definitions and DDL for the outbox, its archive, sequence positions, ids and inboxes.
 
 Each ``*_table`` function defines a table in the application's metadata, for Alembic or
-``create_all``. The matching DDL function returns statements for a hand-written migration::
+``create_all``. Calling it again returns the same table. The matching DDL function returns
+statements for a hand-written migration::
 
     for statement in ddl("postgresql"):
         op.execute(statement)
@@ -13,6 +14,8 @@ indexed after the table is created.
 """
 
 import datetime as dt
+import importlib
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -22,6 +25,10 @@ from sqlalchemy.dialects import mysql
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.errors import DDL
+
+OUTBOX_DDL = "ddl"  # the outbox's value of ``Table.info[DDL]``
+ARCHIVE_DDL = "outbox_archive_ddl"
+PARTIAL_INDEX = "pragmatic_ddd.partial"  # key in ``Index.info``: MySQL and MariaDB omit the index
 
 MAX_KEY_LENGTH = 200
 MAX_TOKEN_LENGTH = 64
@@ -46,7 +53,7 @@ GENERATED_KEYS = {
     "hindered": ("hindered", "aggregate_type", "aggregate_id", "id"),
 }
 
-_MYSQL = ("mysql", "mariadb")
+MYSQL = ("mysql", "mariadb")
 _PARTIAL = ("postgresql", "sqlite")
 _DIALECT_URLS = {
     "postgresql": "postgresql+psycopg://",
@@ -60,6 +67,9 @@ def outbox_table(
     metadata: sa.MetaData, name: str = "outbox_message", schema: str | None = None
 ) -> sa.Table:
     """Define the outbox table in your metadata; its indexes are named after the table."""
+    _extend_alembic()
+    if (existing := _existing(metadata, name, schema, OUTBOX_DDL)) is not None:
+        return existing
     table: sa.Table = sa.Table(
         name,
         metadata,
@@ -93,6 +103,7 @@ def outbox_table(
         sa.UniqueConstraint("message_id", name=f"{name}_message_id"),
         sa.CheckConstraint(_STATES, name=f"{name}_status"),
         schema=schema,
+        info={DDL: OUTBOX_DDL},
         sqlite_autoincrement=True,
         **_innodb(),
     )
@@ -118,6 +129,51 @@ def ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
     return list(_outbox_statements(chosen, dialect))
 
 
+def outbox_archive_table(
+    metadata: sa.MetaData, name: str = "outbox_archive", schema: str | None = None
+) -> sa.Table:
+    """Define a table for purged outbox rows in your metadata. Pass it to the store as ``archive``.
+
+    It has the outbox's columns, except ``due_at``, ``claim_token`` and ``claimed_at``, and must be
+    in the same database. The library never deletes from it.
+    """
+    if (existing := _existing(metadata, name, schema, ARCHIVE_DDL)) is not None:
+        return existing
+    columns = [
+        sa.Column(one.name, one.type, nullable=one.nullable)
+        for one in outbox_message.columns
+        if one.name not in ("due_at", "claim_token", "claimed_at")
+    ]
+    return sa.Table(
+        name,
+        metadata,
+        *columns,
+        # A purged message can be stored again, and a recreated outbox reuses ids.
+        sa.PrimaryKeyConstraint("message_id", "id"),
+        sa.Index(f"{name}_aggregate", "aggregate_type", "aggregate_id", "id"),
+        sa.Index(f"{name}_ended", "sent_at"),
+        schema=schema,
+        info={DDL: ARCHIVE_DDL},
+        **_innodb(),
+    )
+
+
+def outbox_archive_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
+    """Return the SQL statements that create the archive table.
+
+    Args:
+        dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
+        table: A table from ``outbox_archive_table``. If omitted, the default table name is used.
+
+    Raises:
+        TypeError: ``table`` is not a table.
+        ValueError: The database is not supported.
+    """
+    return _create_statements(
+        outbox_archive_table(sa.MetaData()) if table is None else table, dialect_name
+    )
+
+
 def event_places_table(
     metadata: sa.MetaData, name: str = "event_places", schema: str | None = None
 ) -> sa.Table:
@@ -127,6 +183,8 @@ def event_places_table(
     outbox. A row outlives its aggregate: a new aggregate with the same id continues from it in a
     new epoch.
     """
+    if (existing := _existing(metadata, name, schema, "event_places_ddl")) is not None:
+        return existing
     return sa.Table(
         name,
         metadata,
@@ -163,6 +221,8 @@ def id_segment_table(
     metadata: sa.MetaData, name: str = "id_segment", schema: str | None = None
 ) -> sa.Table:
     """Define the table of id sequences in your metadata. Each row holds the last reserved id."""
+    if (existing := _existing(metadata, name, schema, "id_segment_ddl")) is not None:
+        return existing
     return sa.Table(
         name,
         metadata,
@@ -198,6 +258,8 @@ def inbox_table(
 
     It must be in the database that the handlers write to.
     """
+    if (existing := _existing(metadata, name, schema, "inbox_ddl")) is not None:
+        return existing
     return sa.Table(
         name,
         metadata,
@@ -232,6 +294,8 @@ def watermark_table(
 
     It must be in the database that the handlers write to.
     """
+    if (existing := _existing(metadata, name, schema, "watermark_ddl")) is not None:
+        return existing
     return sa.Table(
         name,
         metadata,
@@ -282,21 +346,42 @@ def index_name(table: sa.Table, suffix: str) -> str:
 def exact_text(length: int) -> sa.types.TypeEngine[str]:
     """Return a short text type with exact comparison. Only MySQL and MariaDB limit its length."""
     return sa.Text().with_variant(
-        mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin"), *_MYSQL
+        mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin"), *MYSQL
     )
 
 
 def long_text() -> sa.types.TypeEngine[str]:
     """Return an unbounded text type with exact comparison."""
     return sa.Text().with_variant(
-        mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin"), *_MYSQL
+        mysql.LONGTEXT(charset="utf8mb4", collation="utf8mb4_bin"), *MYSQL
     )
 
 
 def instant() -> sa.types.TypeEngine[dt.datetime]:
     """Return a timestamp type with microseconds. Only PostgreSQL returns aware values."""
     # Without fsp=6, MySQL rounds to whole seconds and MariaDB truncates.
-    return sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), *_MYSQL)
+    return sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), *MYSQL)
+
+
+def _extend_alembic() -> None:
+    """Register the autogenerate support, unless this process does not use Alembic."""
+    if "alembic.operations" in sys.modules:
+        importlib.import_module("pragmatic_ddd_sqlalchemy.autogenerate")
+
+
+def _existing(metadata: sa.MetaData, name: str, schema: str | None, kind: str) -> sa.Table | None:
+    """Return the table from an earlier call. Raise ``ValueError`` if another table has its name."""
+    check_type("metadata", metadata, sa.MetaData)
+    chosen = metadata.schema if schema is None else schema
+    table = metadata.tables.get(f"{chosen}.{name}" if isinstance(chosen, str) else name)
+    if table is not None and table.info.get(DDL) != kind:
+        function = "outbox_table" if kind == OUTBOX_DDL else kind.replace("_ddl", "_table")
+        raise ValueError(
+            f"metadata already has a table {table.fullname!r} that {function}() did not define: "
+            f"rename that table, or pass another name, as in {function}(metadata, name=...); if "
+            f"the table was reflected, call {function}() before metadata.reflect()"
+        )
+    return table
 
 
 def _key_text() -> sa.types.TypeEngine[str]:
@@ -306,7 +391,7 @@ def _key_text() -> sa.types.TypeEngine[str]:
 def _innodb() -> dict[str, Any]:
     """Return the options that make a table transactional on MySQL and MariaDB."""
     options = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}
-    return {f"{dialect}_{key}": value for dialect in _MYSQL for key, value in options.items()}
+    return {f"{dialect}_{key}": value for dialect in MYSQL for key, value in options.items()}
 
 
 def _index_partially(table: sa.Table) -> None:
@@ -323,6 +408,7 @@ def _index_partially(table: sa.Table) -> None:
             *columns,
             postgresql_where=predicate,
             sqlite_where=predicate,
+            info={PARTIAL_INDEX: True},
         ).ddl_if(callable_=_has_partial_indexes)
     ended = table.c.sent_at
     where = ended.is_not(None)
@@ -334,7 +420,7 @@ def _has_partial_indexes(*_: object, dialect: sa.Dialect, **__: object) -> bool:
 
 
 def _has_generated_columns(*_: object, dialect: sa.Dialect, **__: object) -> bool:
-    return dialect.name in _MYSQL
+    return dialect.name in MYSQL
 
 
 def _index_by_generated_columns(table: sa.Table) -> None:
@@ -367,7 +453,7 @@ def _outbox_statements(table: sa.Table, dialect: sa.Dialect) -> Iterator[str]:
         creation = sa.schema.CreateIndex(index)
         if dialect.name in _PARTIAL or index.name == index_name(table, "ended"):
             yield _compiled(creation, dialect)
-    if dialect.name in _MYSQL:
+    if dialect.name in MYSQL:
         yield _compiled(_generated_columns(table), dialect)
 
 

@@ -2,7 +2,6 @@
 
 import random
 import threading
-import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
@@ -17,9 +16,12 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     check_engine,
     is_autocommit,
 )
+from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
+from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
 from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
+from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
 from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
@@ -133,6 +135,17 @@ class SqlAlchemyTransactionOperations:
         return current
 
 
+class NoSharedTransactions(SqlAlchemyTransactionOperations):
+    """The transactions of a store on an async engine, whose connections belong to no thread."""
+
+    def __attrs_post_init__(self) -> None: ...
+
+    def execute(self, work: Callable[[], T]) -> T:
+        raise UnitOfWorkError(
+            "store.transactions needs a sync engine: with an async engine, use an AsyncSession"
+        )
+
+
 @attrs.frozen
 class StoreTransactions:
     """Runs each store operation in a separate short transaction on a pooled connection.
@@ -145,6 +158,9 @@ class StoreTransactions:
     engine: sa.Engine
     dialect: IOutboxDialect
     table: sa.Table
+    pool: StorePool = attrs.field(
+        default=attrs.Factory(lambda self: StorePool(self.engine), takes_self=True)
+    )
     _connections: InterruptibleConnections = attrs.field(
         default=attrs.Factory(lambda self: InterruptibleConnections(self.engine), takes_self=True),
         init=False,
@@ -152,6 +168,7 @@ class StoreTransactions:
 
     def __attrs_post_init__(self) -> None:
         enable_failover(self.engine)
+        enable_safe_reset(self.engine)
 
     def write(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work``, commit, and return its result.
@@ -185,18 +202,20 @@ class StoreTransactions:
         options: Mapping[str, Any],
         opening: Sql | None = None,
     ) -> T:
-        level = self.dialect.isolation_level
-        if level is not None:
-            options = {**options, "isolation_level": level}
-        with self._connections.connect() as connection:
-            self._check_server(connection)
-            self._check_not_autocommit(connection)
-            connection.execution_options(**options)
-            with connection.begin():
-                check_character_set(connection)
-                if opening is not None:
-                    opening.execute(connection)
-                return work(connection)
+        def transaction(engine: sa.Engine) -> T:
+            with self._connections.connect(engine) as connection:
+                self._check_server(connection)
+                self._check_not_autocommit(connection)
+                connection.execution_options(**options)
+                if self.dialect.isolation_level is not None:
+                    set_isolation_level(connection, self.dialect.isolation_level)
+                with connection.begin():
+                    check_character_set(connection)
+                    if opening is not None:
+                        opening.execute(connection)
+                    return work(connection)
+
+        return self.pool.run(transaction)
 
     def _check_server(self, connection: sa.Connection) -> None:
         if not self.dialect.supports(connection.dialect):
@@ -213,7 +232,7 @@ class StoreTransactions:
 
 def back_off(attempt: int) -> None:
     """Sleep before a retry, with exponential backoff and jitter."""
-    time.sleep(random.uniform(0, _BASE_BACKOFF_SECONDS * 2**attempt))  # noqa: S311  # jitter
+    sleep(random.uniform(0, _BASE_BACKOFF_SECONDS * 2**attempt))  # noqa: S311  # jitter
 
 
 def _roll_back(connection: sa.Connection, transaction: sa.RootTransaction) -> None:

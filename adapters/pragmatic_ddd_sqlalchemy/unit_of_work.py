@@ -11,6 +11,7 @@ SQLAlchemy or its errors::
 """
 
 import copy
+import uuid
 from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -18,7 +19,7 @@ from typing import Any, Self, TypeVar
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
-from sqlalchemy.orm import Session, attributes, class_mapper, sessionmaker
+from sqlalchemy.orm import Mapper, Session, attributes, class_mapper, sessionmaker
 
 from pragmatic_ddd.application.arguments import check_class, check_type, safe_repr
 from pragmatic_ddd.application.registered_work import RegisteredWork, Registration
@@ -26,6 +27,7 @@ from pragmatic_ddd.domain import AggregateRoot, IRuleValidator
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import AggregateNotFoundError, UnitOfWorkError
 from pragmatic_ddd.ports import DryRunResult, IRepository
+from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
 from pragmatic_ddd_sqlalchemy.errors import (
     conflicts_translated,
     is_commit_outcome_unknown,
@@ -33,6 +35,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     unknown_outcome,
 )
 from pragmatic_ddd_sqlalchemy.repository import Repository, delete, key_values
+from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle
 from pragmatic_ddd_sqlalchemy.session.tracking import NOT_ATTACHED, OutboxSession, SessionWork
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
@@ -42,7 +45,10 @@ _OTHER_SESSION = (
     "with work.session, or omit it"
 )
 
-_NOT_SYNC = "units of work require sync sessions: use an AsyncSession directly instead"
+_NOT_SYNC = (
+    "SqlAlchemyUnitsOfWork requires sync sessions: use an AsyncSession directly, or the async unit "
+    "of work of pragmatic_ddd_app.Application"
+)
 
 
 @attrs.define(eq=False)
@@ -68,6 +74,8 @@ class SqlAlchemyUnitOfWork:
     def __attrs_post_init__(self) -> None:
         if not isinstance(self.session, OutboxSession):
             check_type("session", self.session, Session)
+            adopt_idle(self.session)
+        if not isinstance(self.session, OutboxSession):
             raise UnitOfWorkError(NOT_ATTACHED)
         self._work = self.session.outbox_work
 
@@ -75,7 +83,7 @@ class SqlAlchemyUnitOfWork:
         self._check_open()
         check_class("aggregate_type", aggregate_type, AggregateRoot)
         try:
-            found = self.session.get(aggregate_type, aggregate_id)
+            found = self.session.get(aggregate_type, _key(aggregate_type, aggregate_id))
         except Exception as error:
             _check_mapped("aggregate_type", aggregate_type)
             if type(error) is InvalidRequestError and not isinstance(aggregate_id, dict | list):
@@ -185,8 +193,11 @@ class SqlAlchemyUnitOfWork:
     def _may_be_committed(self, error: BaseException) -> bool:
         """Return whether a database error occurred during COMMIT or in a listener after it."""
         stack = self._work.stack
-        if stack is None or not stack.is_sealed or not isinstance(error, SQLAlchemyError):
+        if stack is None or not stack.is_sealed:
             return False
+        if not isinstance(error, SQLAlchemyError):
+            # asyncpg's connection errors are not DB-API errors.
+            return isinstance(error, ConnectionError) and can_await()
         return stack.is_committed or is_commit_outcome_unknown(error)
 
     def _save_registered(self) -> None:
@@ -252,7 +263,7 @@ class SqlAlchemyUnitsOfWork:
             check_type("sessions", self.sessions, sessionmaker)
         elif not issubclass(session_class, Session):
             raise UnitOfWorkError(_NOT_SYNC)
-        elif not issubclass(session_class, OutboxSession):
+        elif not issubclass(session_class, OutboxSession) and not adopt_idle(self.sessions()):
             raise UnitOfWorkError(NOT_ATTACHED)
 
     def __call__(self) -> SqlAlchemyUnitOfWork:
@@ -263,6 +274,22 @@ class SqlAlchemyUnitsOfWork:
         requires ``eager_defaults=True`` in the mapping.
         """
         return SqlAlchemyUnitOfWork(self.sessions(expire_on_commit=False))
+
+
+def _key(aggregate_type: type[AggregateRoot], aggregate_id: object) -> object:
+    """Convert an event's ``aggregate_id``, which is text, for an integer or UUID primary key."""
+    mapper: Mapper[Any] | None = getattr(aggregate_type, "__mapper__", None)
+    if mapper is None or not isinstance(aggregate_id, str) or len(mapper.primary_key) > 1:
+        return aggregate_id
+    column_type = mapper.primary_key[0].type
+    try:
+        if isinstance(column_type, sa.Integer):
+            return int(aggregate_id)
+        if isinstance(column_type, sa.Uuid) and column_type.as_uuid:
+            return uuid.UUID(aggregate_id)
+    except ValueError:
+        raise AggregateNotFoundError(aggregate_type.aggregate_name, aggregate_id) from None
+    return aggregate_id
 
 
 def _check_mapped(name: str, aggregate_type: type) -> None:

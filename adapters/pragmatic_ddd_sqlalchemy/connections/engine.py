@@ -14,19 +14,21 @@ import contextlib
 import datetime as dt
 import sqlite3
 import threading
+import time
 from pathlib import Path
 from typing import Protocol, Self, TypeVar, runtime_checkable
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
-from sqlalchemy.engine.interfaces import DBAPIConnection
+from sqlalchemy.engine.interfaces import DBAPIConnection, DBAPICursor
 from sqlalchemy.pool import ConnectionPoolEntry, StaticPool
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactSqliteCompiler
+from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
 from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
 
 _READ_ONLY_OPTION = "sqlite_read_only"
@@ -34,6 +36,11 @@ READ_ONLY = {_READ_ONLY_OPTION: True}
 
 _BUSY_TIMEOUT = dt.timedelta(seconds=30)
 _ENGINE_ADVICE = "pass the result of create_engine()"
+
+# Under concurrent use, StaticPool would commit half a claim, and AssertionPool would raise.
+SINGLE_CONNECTION_POOLS = (sa.StaticPool, sa.AssertionPool)
+
+_PREPARED = "pragmatic_ddd.prepared"
 
 _FAMILY = {"mariadb": "mysql"}
 
@@ -110,16 +117,16 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     in_memory = is_in_memory(engine)
     milliseconds = int(busy_timeout / dt.timedelta(milliseconds=1))
 
-    def prepare(connection: DBAPIConnection, _: ConnectionPoolEntry) -> None:
+    def prepare(connection: DBAPIConnection, entry: ConnectionPoolEntry, *_: object) -> None:
+        if entry.info.get(_PREPARED):
+            return
         # Turn off the driver's implicit BEGIN. ``_begin`` starts transactions instead.
         connection.isolation_level = None
         with contextlib.closing(connection.cursor()) as cursor:
-            for pragma in (
-                f"busy_timeout = {milliseconds}",
-                "journal_mode = WAL",
-                "synchronous = FULL",
-            ):
-                cursor.execute(f"PRAGMA {pragma}")
+            cursor.execute(f"PRAGMA busy_timeout = {milliseconds}")
+            _enable_wal(cursor, busy_timeout)
+            cursor.execute("PRAGMA synchronous = FULL")
+        entry.info[_PREPARED] = True
 
     if engine.dialect.statement_compiler is SQLiteCompiler:
         engine.dialect.statement_compiler = ExactSqliteCompiler
@@ -128,6 +135,9 @@ def make_sqlite_safe(engine: sa.Engine, *, busy_timeout: dt.timedelta = _BUSY_TI
     sa.event.listen(engine, "invalidate", _release_locks)
     if not in_memory:
         fork_gate().hold_while_in_use(engine)
+    if in_memory or engine.dialect.is_async:  # open connections cannot be closed here
+        sa.event.listen(engine, "checkout", prepare)
+    else:
         engine.dispose()
     return engine
 
@@ -157,7 +167,9 @@ def reads_only(connection: sa.Connection) -> bool:
 
 def is_safe(engine: sa.Engine) -> bool:
     """Return false for a SQLite engine that ``make_sqlite_safe`` has not prepared."""
-    return engine.dialect.name != "sqlite" or sa.event.contains(engine, "begin", _begin)
+    return engine.dialect.name != "sqlite" or any(
+        sa.event.contains(one, "begin", _begin) for one in (engine, root_engine(engine))
+    )
 
 
 def is_in_memory(engine: sa.Engine) -> bool:
@@ -169,15 +181,32 @@ def is_in_memory(engine: sa.Engine) -> bool:
     return not name or ":memory:" in name or names_memory
 
 
-def check_engine(engine: sa.Engine) -> None:
+def has_single_connection(engine: sa.Engine) -> bool:
+    """Return whether all users of the engine share one connection."""
+    return isinstance(engine.pool, SINGLE_CONNECTION_POOLS) or is_in_memory(engine)
+
+
+def root_engine(engine: sa.Engine) -> sa.Engine:
+    """Return the engine of which this one is an ``execution_options()`` view, or itself."""
+    while hasattr(engine, "_proxied"):
+        engine = engine._proxied  # noqa: SLF001  # SQLAlchemy has no public name for it
+    return engine
+
+
+def check_engine(engine: sa.Engine, *, allow_async: bool = False) -> None:
     """Check that the outbox can use an engine.
+
+    Args:
+        engine: The engine.
+        allow_async: Whether it may be the ``sync_engine`` of an ``AsyncEngine``.
 
     Raises:
         ConfigurationError: The engine is async, in AUTOCOMMIT, read-only, or a SQLite engine
             without ``make_sqlite_safe``.
         TypeError: ``engine`` is not an engine.
     """
-    check_sync_engine(engine)
+    if not allow_async or not isinstance(engine, sa.Engine):
+        check_sync_engine(engine)
     if _default_isolation_level(engine) == "AUTOCOMMIT":
         raise _configuration_error(
             f"{engine.url} is in AUTOCOMMIT, so aggregates and their events would not be stored "
@@ -202,12 +231,11 @@ def check_sync_engine(engine: sa.Engine) -> None:
         TypeError: ``engine`` is not an engine.
     """
     dialect = getattr(engine, "dialect", None)
-    if isinstance(dialect, sa.Dialect) and dialect.is_async:
+    if isinstance(dialect, sa.Dialect) and dialect.is_async and not can_await():
         raise _configuration_error(
-            f"the outbox store needs a sync engine, but {dialect.name}+{dialect.driver} is async: "
-            "keep writing through your AsyncSession, and give the outbox store, eager publisher, "
-            "relay and validate_schema() a separate engine, such as "
-            "create_engine('postgresql+psycopg://...')"
+            f"this needs a sync engine, but {dialect.name}+{dialect.driver} is async: pass one "
+            "such as create_engine('postgresql+psycopg://...'), or use "
+            "pragmatic_ddd_app.Application, which takes an AsyncEngine"
         )
     if not isinstance(engine, sa.Engine):
         raise _not_an_engine(engine, _ENGINE_ADVICE)
@@ -220,7 +248,7 @@ def refuse_unsafe(engine: sa.Engine) -> None:
         ConfigurationError: Another thread would see a different database, or could commit this
             thread's unfinished transaction.
     """
-    check_engine(engine)
+    check_engine(engine, allow_async=True)
     if is_in_memory(engine):
         raise _configuration_error(
             f"{engine.url} is an in-memory database: another thread would see no tables, or "
@@ -243,8 +271,7 @@ def check_same_database(engine: sa.Engine, store_engine: sa.Engine) -> None:
         UnitOfWorkError: The databases differ, or the writer uses a SQLite engine without
             ``make_sqlite_safe``.
     """
-    # Engine.execution_options() returns a proxy. The listeners are on the original engine.
-    if not is_safe(getattr(engine, "_proxied", engine)):
+    if not is_safe(engine):
         raise UnitOfWorkError(
             f"{engine.url!r} would begin transactions too late: call make_sqlite_safe(engine) "
             "first; for an AsyncEngine, pass its sync_engine"
@@ -347,6 +374,21 @@ def _default_isolation_level(engine: sa.Engine) -> object:
     return given or getattr(engine.dialect, "_on_connect_isolation_level", None)
 
 
+def _enable_wal(cursor: DBAPICursor, timeout: dt.timedelta) -> None:
+    """Switch to WAL mode. SQLite ignores its busy timeout if another writer prevents that."""
+    deadline = time.monotonic() + timeout.total_seconds()
+    while True:
+        try:
+            cursor.execute("PRAGMA journal_mode = WAL")
+        except sqlite3.OperationalError as error:
+            if "database is locked" not in str(error) or time.monotonic() >= deadline:
+                raise
+            cursor.execute("BEGIN IMMEDIATE")  # waits for the writer, without blocking a loop
+            cursor.execute("ROLLBACK")
+        else:
+            return
+
+
 def _release_locks(connection: DBAPIConnection, *_: object) -> None:
     """Roll back before a connection is closed after Ctrl-C or ``sys.exit()`` in a statement.
 
@@ -358,7 +400,15 @@ def _release_locks(connection: DBAPIConnection, *_: object) -> None:
 
 
 def _begin(connection: sa.Connection) -> None:
-    connection.exec_driver_sql("BEGIN" if reads_only(connection) else "BEGIN IMMEDIATE")
+    try:
+        connection.exec_driver_sql("BEGIN" if reads_only(connection) else "BEGIN IMMEDIATE")
+    except sa.exc.OperationalError as error:
+        if "database is locked" in str(error.orig):
+            error.add_detail(
+                "another transaction holds SQLite's write lock, even if it only reads: close its "
+                "session sooner, or bind it to read_only(engine)"
+            )
+        raise
 
 
 def _driver_commits(connection: sa.Connection) -> bool:

@@ -61,7 +61,8 @@ class ForkGate:
         _watch(engine.pool, self, gates_checkouts=True)
         sa.event.listen(engine, "checkout", lambda _, entry, __: self.enter(entry))
         sa.event.listen(engine, "detach", lambda _, entry: self.inside.pop(entry, None))
-        self._to_close.add(engine)
+        if not engine.dialect.is_async:  # only their event loop can close async connections
+            self._to_close.add(engine)
 
     def enter(self, purpose: object) -> None:
         """Enter the gate as soon as no fork is pending."""

@@ -4,9 +4,12 @@ The socket is shut down, so the driver reports a lost connection and SQLAlchemy 
 connections, as after any disconnect. The server may never notice and keep the transaction's row
 locks, so that server session is terminated over another connection.
 
+An async driver does not expose its socket, so its task is cancelled instead.
+
 The hooks on the engine act only inside a ``StoreCall``, never on the application's own work.
 """
 
+import asyncio
 import contextlib
 import functools
 import logging
@@ -29,6 +32,7 @@ from pragmatic_ddd_sqlalchemy.errors import server_code
 _logger = logging.getLogger(__name__)
 
 _MYSQL_UNKNOWN_THREAD = 1094
+_CANCEL_AGAIN_SECONDS = 0.5
 _SESSION_KEY = "pragmatic_ddd.server_session"
 _HOOKED = "_pragmatic_ddd_interruptible"
 
@@ -56,9 +60,14 @@ class _Checkout:
     timeout_seconds: float
     connection: DBAPIConnection | None = None
     interrupted: DBAPIConnection | None = None
+    task: "asyncio.Task[Any] | None" = None
+    is_cancelled: bool = False
     lock: threading.Lock = attrs.field(factory=threading.Lock)
 
     def interrupt(self) -> bool:
+        if (task := self.task) is not None:
+            task.get_loop().call_soon_threadsafe(self._cancel)
+            return True
         with self.lock:
             if self.connection is None or not _shut_down_socket(self.connection):
                 return False
@@ -68,6 +77,12 @@ class _Checkout:
     def end(self) -> None:
         with self.lock:
             self.connection = None
+
+    def _cancel(self) -> None:
+        """Cancel repeatedly, because a driver's clean-up waits for the same silent server."""
+        if self.task is not None:
+            self.is_cancelled = self.task.cancel()
+            self.task.get_loop().call_later(_CANCEL_AGAIN_SECONDS, self._cancel)
 
 
 _checkout: ContextVar[_Checkout | None] = ContextVar("outbox_checkout", default=None)
@@ -85,28 +100,40 @@ class InterruptibleConnections:
             _install_hooks(self.engine)
 
     @contextlib.contextmanager
-    def connect(self) -> Iterator[sa.Connection]:
-        """Do what ``Engine.connect`` does, within the limits of the current store call."""
-        if self.engine.dialect.name == "sqlite":  # which has its busy timeout
-            with self.engine.connect() as connection:
+    def connect(self, engine: sa.Engine) -> Iterator[sa.Connection]:
+        """Do what ``Engine.connect`` does, within the limits of the current store call.
+
+        Args:
+            engine: The store's engine, or its copy with a separate pool.
+        """
+        if engine.dialect.name == "sqlite":  # which has its busy timeout
+            with engine.connect() as connection:
                 yield connection
             return
         session = checkout = None
         try:
-            with _interruptible() as checkout, self.engine.connect() as connection:
+            with interruptible(engine) as checkout, engine.connect() as connection:
                 session = _session_of(connection)
                 self._terminate_abandoned(connection)
                 yield connection
-        except DBAPIError as error:
-            if session is not None and error.connection_invalidated:
+        except (DBAPIError, asyncio.CancelledError) as error:
+            if session is not None and getattr(error, "connection_invalidated", True):
                 self._abandoned.add(session)
-                if checkout is not None and checkout.interrupted is not None:
-                    self._release_locks_now()
+                if checkout is not None and (checkout.interrupted or checkout.is_cancelled):
+                    self._release_locks_now(engine)
             raise
 
-    def _release_locks_now(self) -> None:
+    def _release_locks_now(self, engine: sa.Engine) -> None:
         """Try at once, because there may be no next call: ``run --once`` exits on the error."""
-        with contextlib.suppress(SQLAlchemyError), _interruptible(), self.engine.connect() as other:
+        if engine.dialect.is_async:
+            # Replace the other connections too, as SQLAlchemy does after a disconnect. Closing
+            # them with dispose() would wait for the silent server.
+            engine.pool._invalidate(None)  # type: ignore[arg-type]  # noqa: SLF001  # no public name
+        with (
+            contextlib.suppress(SQLAlchemyError),
+            interruptible(engine),
+            engine.connect() as other,
+        ):
             self._terminate_abandoned(other)
 
     def _terminate_abandoned(self, connection: sa.Connection) -> None:
@@ -116,7 +143,7 @@ class InterruptibleConnections:
 
 
 @contextlib.contextmanager
-def _interruptible() -> Iterator[_Checkout | None]:
+def interruptible(engine: sa.Engine) -> Iterator[_Checkout | None]:
     """Let the current store call, if any, interrupt the connection that the block checks out."""
     call = current_store_call.get()
     if call is None:
@@ -124,11 +151,14 @@ def _interruptible() -> Iterator[_Checkout | None]:
         return
     checkout = _Checkout(call.timeout.total_seconds())
     call.interrupt = checkout.interrupt
+    if engine.dialect.is_async:
+        checkout.task = asyncio.current_task()
     token = _checkout.set(checkout)
     try:
         yield checkout
     finally:
         checkout.end()
+        checkout.task = None
         _checkout.reset(token)
 
 
@@ -219,7 +249,7 @@ def _session_of(connection: sa.Connection) -> _ServerSession | None:
     if _SESSION_KEY not in connection.info:
         found = None
         with _optional(connection, "identify the server session"):
-            session_id = _handshake_id(connection.connection.dbapi_connection)
+            session_id = _handshake_id(connection.connection.driver_connection)
             if marker := _marker_of(connection, session_id, is_own=True):
                 found = _ServerSession(session_id, marker)
         connection.info[_SESSION_KEY] = found
@@ -229,8 +259,9 @@ def _session_of(connection: sa.Connection) -> _ServerSession | None:
 
 def _handshake_id(connection: Any) -> int:  # noqa: ANN401  # differs by driver
     """Return the session id that the driver was given at login, or 0; a pooler makes one up."""
-    if callable(getattr(connection, "thread_id", None)):
-        return int(connection.thread_id())
+    for name in ("thread_id", "get_server_pid"):  # MySQL drivers, asyncpg
+        if callable(method := getattr(connection, name, None)):
+            return int(method())
     if pg8000_key := getattr(connection, "_backend_key_data", None):
         return int.from_bytes(pg8000_key[:4], signed=True)
     return int(getattr(getattr(connection, "info", None), "backend_pid", 0))

@@ -31,7 +31,7 @@ class LockedRow(NamedTuple):
         lease_expired: Whether the row had a claim that expired.
         tried: Whether an earlier attempt was counted.
         payload_bytes: The payload size, or 0 for a claim by id, which has no byte limit.
-        claimed: The ``CLAIMED_COLUMNS``, on databases whose UPDATE cannot return them.
+        claimed: The ``CLAIMED_COLUMNS`` and the age, on databases whose UPDATE cannot return them.
     """
 
     id: int
@@ -230,6 +230,9 @@ class IOutboxDialect(Protocol):
         isolation_level: The level to set on connections for the store's transactions. ``None`` if
             the database has only one level, or if ``opening`` sets it.
         opening: The first statement of each write transaction, if any.
+        lock_due_from: Like ``lock_due``, but only for rows due at ``:due_from`` or later that are
+            unclaimed and have never failed, whether or not an older row blocks them. ``None`` if
+            resuming gains nothing on this database.
         has_concurrent_writers: Whether two transactions can write concurrently.
         min_server_version: The minimum server version, for error messages.
     """
@@ -245,6 +248,10 @@ class IOutboxDialect(Protocol):
     @property
     @abstractmethod
     def opening(self) -> Sql | None: ...
+
+    @property
+    @abstractmethod
+    def lock_due_from(self) -> Sql | None: ...
 
     @property
     @abstractmethod
@@ -287,7 +294,7 @@ class IOutboxDialect(Protocol):
         with ``confirmed_token`` count as SENT. Pass ``NO_TOKEN`` if there are none.
 
         Returns:
-            The ``CLAIMED_COLUMNS`` of the claimed rows, after the update.
+            The ``CLAIMED_COLUMNS`` of each claimed row after the update, then its age in seconds.
         """
 
     @abstractmethod

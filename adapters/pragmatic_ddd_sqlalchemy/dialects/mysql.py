@@ -40,6 +40,7 @@ FRAGMENTS = {
     "small_claimed_columns": ", ".join(
         _SMALL_PAYLOAD if column == "payload" else f"o.{column}" for column in CLAIMED_COLUMNS
     ),
+    "age": "TIMESTAMPDIFF(MICROSECOND, o.created_at, UTC_TIMESTAMP(6)) / 1e6 AS age",
     "by_id": "STRAIGHT_JOIN {outbox} AS o FORCE INDEX (PRIMARY) ON o.id = b.id",
     "ids": "JSON_TABLE(:batch, '$[*]' COLUMNS (id BIGINT PATH '$')) AS b",
     "texts": "JSON_TABLE(:batch, '$[*]' COLUMNS (value {key} PATH '$')) AS b",
@@ -80,7 +81,7 @@ STATEMENTS = Statements(
     lock_due="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at,
     o.status = 'PROCESSING' OR o.claim_token IS NOT NULL AS expired,
-    o.attempts > 0 AS tried, LENGTH(o.payload) AS payload_bytes, {small_claimed_columns}
+    o.attempts > 0 AS tried, LENGTH(o.payload) AS payload_bytes, {small_claimed_columns}, {age}
 FROM {outbox} AS o FORCE INDEX ({due})
 WHERE o.due_sort <= UTC_TIMESTAMP(6) AND NOT (o.claim_token <=> :confirmed)
     AND COALESCE((
@@ -101,7 +102,7 @@ FOR UPDATE {of_o} SKIP LOCKED
 """,
     lock_ids="""
 SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, 0 AS expired, 0 AS tried,
-    0 AS payload_bytes, {claimed_columns}
+    0 AS payload_bytes, {claimed_columns}, {age}
 FROM {ids} {by_id}
 WHERE {waits}
 FOR UPDATE {of_o} SKIP LOCKED
@@ -316,7 +317,7 @@ SET o.attempts = o.attempts + (o.status = 'PROCESSING' OR o.claim_token IS NOT N
     o.due_at = UTC_TIMESTAMP(6) + INTERVAL :lease SECOND, o.status = 'PROCESSING'
 """
 
-_READ = "SELECT {claimed_columns} FROM {ids} {by_id}"
+_READ = "SELECT {claimed_columns}, {age} FROM {ids} {by_id}"
 _PAYLOAD = CLAIMED_COLUMNS.index("payload")
 
 _LOCK_SUCCESSORS = """
@@ -433,9 +434,10 @@ class MySqlDialect:
 
     statements: Statements[Sql]
     # ``opening`` sets the level per transaction. Setting it on the connection takes two more
-    # statements to reset, and a connection lost in between is never returned to SQLAlchemy's pool.
+    # statements to reset.
     isolation_level: str | None = None
     opening: Sql | None = _OPENING
+    lock_due_from: Sql | None = None
     has_concurrent_writers: bool = True
     min_server_version: str = "MySQL 8.0.19 or MariaDB 10.6 (SKIP LOCKED, JSON_TABLE)"
     _insert: _MySqlInsert

@@ -35,6 +35,9 @@ WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > clock_times
     "ids": "SELECT CAST(value AS bigint) FROM json_array_elements_text(CAST(:batch AS json))",
     "texts": "SELECT value FROM json_array_elements_text(CAST(:batch AS json))",
     "waits": "o.status = 'PENDING' AND o.claim_token IS NULL AND o.failures = 0",
+    # An expression, so that it matches no partial index. With stale statistics, the planner would
+    # search the whole index on blocking rows for each id, instead of using the primary key.
+    "is_open": "o.status || '' IN ('PENDING', 'PROCESSING')",
     # The one-second tolerance separates a clock step from the delay between two clock readings.
     "ahead": """(o.claimed_at > clock_timestamp() + interval '1 second'
     OR (o.claim_token IS NULL AND o.failures = 0
@@ -111,7 +114,7 @@ WHERE o.id = b.id AND o.claim_token = b.claim_token
 UPDATE {outbox} AS o
 SET status = 'PENDING', claim_token = NULL, due_at = LEAST(o.created_at, clock_timestamp())
 FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text)
-WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
 """,
     retry_later="""
 UPDATE {outbox} AS o
@@ -120,7 +123,7 @@ SET status = 'PENDING', claim_token = NULL, attempts = o.attempts + b.counted,
     due_at = clock_timestamp() + make_interval(secs => LEAST(b.retry_in, CAST(:horizon AS float)))
 FROM json_to_recordset(CAST(:batch AS json))
     AS b (id bigint, claim_token text, error text, counted integer, retry_in float)
-WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
 """,
     mark_failed="""
 UPDATE {outbox} AS o
@@ -128,7 +131,7 @@ SET status = 'FAILED', claim_token = NULL, attempts = o.attempts + b.counted,
     failures = o.failures + 1, last_error = b.error
 FROM json_to_recordset(CAST(:batch AS json))
     AS b (id bigint, claim_token text, error text, counted integer)
-WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
 """,
     # Both CTEs are evaluated once, regardless of the planner's estimate of the table size.
     lock_blocked="""
@@ -236,15 +239,31 @@ SELECT o.id FROM {parked} FOR UPDATE OF o SKIP LOCKED
 UPDATE {outbox} AS o SET due_at = LEAST(o.created_at, clock_timestamp())
 WHERE o.id = ANY (ARRAY({ids}))
 """,
+    # Without the CASE, statistics from before any row was sent would lead to a table scan.
     lock_purgeable="""
 SELECT o.id FROM {outbox} AS o
 WHERE o.sent_at <= (SELECT clock_timestamp() - make_interval(secs => CAST(:older_than AS float)))
-    AND o.status IN ('SENT', 'SKIPPED')
+    AND CASE WHEN o.status IN ('SENT', 'SKIPPED') THEN true ELSE false END
 ORDER BY o.sent_at LIMIT :limit
 FOR UPDATE OF o SKIP LOCKED
 """,
     delete="DELETE FROM {outbox} AS o WHERE o.id = ANY (ARRAY({ids}))",
 )
+
+# Until the next vacuum, every sent row leaves dead entries in the indexes on due and on blocking
+# rows, and lock_due scans all their pages. This starts after them in the first index and does not
+# read the second: it locks no blocking row, so _TAKE leaves out every row behind one. The row
+# comparison and the CASE keep the planner from expecting few rows, which it would sort.
+_LOCK_DUE_FROM = """
+SELECT o.id, o.aggregate_type, o.aggregate_id, o.due_at, false AS expired, o.attempts > 0 AS tried,
+    octet_length(o.payload) AS payload_bytes
+FROM {outbox} AS o
+WHERE (o.due_at, o.id) >= ((SELECT CAST(CAST(:due_from AS text) AS timestamptz)), 0)
+    AND o.due_at <= (SELECT clock_timestamp()) AND o.status IN ('PENDING', 'PROCESSING')
+    AND CASE WHEN {waits} THEN true ELSE false END
+ORDER BY o.due_at, o.id LIMIT :limit
+FOR UPDATE OF o SKIP LOCKED
+"""
 
 # The predecessor check is a scalar subquery, which is probed per row. EXISTS could become a hash of
 # all unsent rows. The check is skipped above READ COMMITTED. At REPEATABLE READ, the snapshot may
@@ -305,7 +324,7 @@ _ONE_ROW = f"""(
 _TAKE = """
 WITH mine AS MATERIALIZED (
     SELECT m.id, m.aggregate_type, m.aggregate_id FROM {outbox} AS m
-    WHERE m.id = ANY (CAST(:ids AS bigint[]))
+    WHERE m.id = ANY (CAST(CAST(:ids AS text) AS bigint[]))
 ), gaps AS MATERIALIZED (
     SELECT a.aggregate_type, a.aggregate_id, (
         SELECT p.id FROM {outbox} AS p
@@ -330,7 +349,8 @@ SET status = 'PROCESSING', claim_token = CAST(:claim_token AS text),
 FROM mine JOIN gaps
     ON gaps.aggregate_type = mine.aggregate_type AND gaps.aggregate_id = mine.aggregate_id
 WHERE o.id = mine.id AND (gaps.id IS NULL OR mine.id < gaps.id)
-RETURNING {claimed_columns}
+RETURNING {claimed_columns},
+    date_part('epoch', statement_timestamp()) - date_part('epoch', o.created_at) AS age
 """
 
 _PARK_SUCCESSORS = """
@@ -397,6 +417,7 @@ class PostgreSqlDialect:
     statements: Statements[Sql]
     isolation_level: str | None = "READ COMMITTED"
     opening: Sql | None = None
+    lock_due_from: Sql
     has_concurrent_writers: bool = True
     min_server_version: str = "PostgreSQL 12 (AS MATERIALIZED)"
     _insert: _PostgreSqlInsert
@@ -410,6 +431,7 @@ class PostgreSqlDialect:
         return cls(
             statements=render_all(STATEMENTS, names),
             insert=_PostgreSqlInsert.for_table(table, dialect),
+            lock_due_from=render(_LOCK_DUE_FROM, names),
             take=render(_TAKE, names),
             park_successors=render(_PARK_SUCCESSORS, names),
         )

@@ -299,7 +299,7 @@ SET status = 'PROCESSING', claim_token = :claim_token, claimed_at = {now},
     attempts = o.attempts + (o.status = 'PROCESSING' OR o.claim_token IS NOT NULL)
 FROM mine JOIN gaps ON gaps.place = mine.place
 WHERE o.id = mine.id AND (gaps.id IS NULL OR mine.id < gaps.id)
-RETURNING {returned_columns}
+RETURNING {returned_columns}, (julianday('now') - julianday(created_at)) * 86400.0
 """
 
 _PARK_SUCCESSORS = """
@@ -321,6 +321,7 @@ class SqliteDialect:
     statements: Statements[Sql]
     isolation_level: str | None = None
     opening: Sql | None = None
+    lock_due_from: Sql | None = None
     has_concurrent_writers: bool = False
     min_server_version: str = "SQLite 3.35 (UPDATE … FROM … RETURNING)"
     _insert: Sql

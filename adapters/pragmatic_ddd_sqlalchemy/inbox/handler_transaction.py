@@ -47,6 +47,9 @@ _WRITES = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 
+# A key in ``Session.info``. The pytest plugin sets it on sessions whose commit is a savepoint.
+IN_TEST_TRANSACTION = "pragmatic_ddd.in_test_transaction"
+
 _MAX_ATTEMPTS = 8
 _CANNOT_JOIN = (
     "the inbox cannot join a transaction, because it must commit before it reports an event as "
@@ -69,6 +72,16 @@ class HandlerTransactions(Generic[WorkT]):
     begin: Callable[[], WorkT] = attrs.field(validator=is_callable())
     table: sa.Table
     _write: sa.Update = attrs.field(init=False, repr=False)
+
+    @begin.validator
+    def _reject_async_sessions(self, _: object, begin: object) -> None:
+        factory = getattr(begin, "session_factory", begin)
+        if hasattr(getattr(factory, "class_", factory), "sync_session_class"):
+            raise TypeError(
+                "begin must create sync sessions, got a factory of async sessions: for an "
+                "AsyncSession, use @app.subscriber(..., inbox=True) of "
+                "pragmatic_ddd_app.Application"
+            )
 
     @_write.default
     def _write_to_the_inbox(self) -> sa.Update:
@@ -137,7 +150,8 @@ class HandlerTransactions(Generic[WorkT]):
                 f"the session has no bind for the inbox: bind {self.table.fullname} to the engine "
                 "that the handlers write to"
             ) from error
-        if isinstance(bind, sa.Connection) and bind.in_transaction():
+        is_joined = isinstance(bind, sa.Connection) and bind.in_transaction()
+        if is_joined and not session.info.get(IN_TEST_TRANSACTION):
             raise UnitOfWorkError(
                 f"the session's connection is already in a transaction: {_CANNOT_JOIN}"
             )
@@ -149,7 +163,7 @@ class HandlerTransactions(Generic[WorkT]):
                 "the session's connection is in AUTOCOMMIT, so the inbox row and the handler's "
                 "changes would not be stored atomically"
             )
-        if not is_safe(getattr(connection.engine, "_proxied", connection.engine)):
+        if not is_safe(connection.engine):
             problem = f"{connection.engine.url!r} would begin transactions too late"
             raise ConfigurationError([f"{problem}: call make_sqlite_safe(engine) first"])
         return connection

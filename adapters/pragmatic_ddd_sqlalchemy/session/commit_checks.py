@@ -63,11 +63,11 @@ _CHECKS_KEY = "pragmatic_ddd.checked"  # a weak reference to a key of _checks
 
 _checks: "WeakKeyDictionary[sa.RootTransaction, list[Callable[[], None]]]" = WeakKeyDictionary()
 
-_HANDLES_EVENTS = "pragmatic_ddd.handles_events"
+HANDLES_EVENTS = "pragmatic_ddd.handles_events"
 _UNATTACHED_ADVICE = (
-    "the session has no outbox attached. Create it with a sessionmaker that was passed to "
-    "SqlAlchemyOutbox.attach(), or, if the application publishes these events itself, with "
-    f"info={{{_HANDLES_EVENTS!r}: True}}"
+    "the session has no outbox attached. Use the Application's engine, or a sessionmaker that was "
+    "passed to SqlAlchemyOutbox.attach(). If the application publishes these events itself, "
+    f"create the session with info={{{HANDLES_EVENTS!r}: True}}"
 )
 
 _by_session: "WeakKeyDictionary[Session, _UnattachedTransaction]" = WeakKeyDictionary()
@@ -327,7 +327,7 @@ def note_collection(aggregate: AggregateRoot) -> None:
 
 def _track(session: Session, aggregate: AggregateRoot, saved_as: object) -> None:
     """Track an aggregate; ``saved_as`` is ``None`` if its row is already written."""
-    if _is_attached(session) or session.info.get(_HANDLES_EVENTS):
+    if _is_attached(session) or session.info.get(HANDLES_EVENTS):
         return
     transaction = _by_session.setdefault(session, _UnattachedTransaction())
     collectors = transaction.flushed if saved_as is None else transaction.unflushed

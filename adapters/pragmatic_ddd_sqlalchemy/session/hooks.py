@@ -14,10 +14,12 @@ does not indicate which of the open transactions is committing. Closing a sessio
 them, nor ``after_rollback``. Only ``after_transaction_end`` always fires.
 """
 
-import attrs
+import functools
+from collections.abc import Callable
+
 from sqlalchemy import Connection, event
 from sqlalchemy.exc import OperationalError
-from sqlalchemy.orm import SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot
@@ -27,89 +29,106 @@ from pragmatic_ddd_sqlalchemy.session.commit_checks import track_connection, tra
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.versioning import restore_version, track_writes
-from pragmatic_ddd_sqlalchemy.session.writer import OutboxWriter
 
 
-@attrs.frozen
-class SessionHook:
-    """Connects the sessions of one class to an ``OutboxWriter``."""
+def listen(sessions: type[Session], *, only: type[OutboxSession] | None = None) -> None:
+    """Register the listeners on a session class.
 
-    writer: OutboxWriter
+    Args:
+        sessions: The class.
+        only: Restricts the listeners to sessions of this class. Each of them also needs
+            ``listen_to_commits``.
+    """
+    track_writes()
+    listeners: dict[str, Callable[..., None]] = {
+        "after_attach": _watch,
+        "loaded_as_persistent": _watch,
+        "persistent_to_detached": _leave,
+        "deleted_to_detached": _leave,
+        "pending_to_transient": _become_new,
+        "persistent_to_transient": _become_new,
+        "after_transaction_create": _begin,
+        "after_begin": _use_connection,
+        "before_flush": _before_flush,
+        "after_flush": _update_status,
+        "before_commit": _write,
+        "after_commit": _note_commit,
+        "after_transaction_end": _end,
+    }
+    if only is not None:
+        del listeners["before_commit"]
+    for name, listener in listeners.items():
+        call = listener if only is None else functools.partial(_call_for, only, listener)
+        # after_commit runs first, so that a failing listener cannot hide the commit.
+        event.listen(sessions, name, call, insert=name == "after_commit")
 
-    def listen_to(self, sessions: type[OutboxSession]) -> None:
-        """Register the listeners on a session class."""
-        track_writes()
-        for name in ("after_attach", "loaded_as_persistent"):
-            event.listen(sessions, name, _watch)
-        for name in ("persistent_to_detached", "deleted_to_detached"):
-            event.listen(sessions, name, _leave)
-        for name in ("pending_to_transient", "persistent_to_transient"):
-            event.listen(sessions, name, _become_new)
-        event.listen(sessions, "after_transaction_create", _begin)
-        event.listen(sessions, "after_begin", _use_connection)
-        event.listen(sessions, "before_flush", self._before_flush)
-        event.listen(sessions, "after_flush", _update_status)
-        event.listen(sessions, "before_commit", self._write)
-        # Run first, so that a failing listener cannot hide the commit.
-        event.listen(sessions, "after_commit", _note_commit, insert=True)
-        event.listen(sessions, "after_transaction_end", self._end)
 
-    def _before_flush(self, session: OutboxSession, _context: object, _instances: object) -> None:
-        session.outbox_work.trigger_hooks(session)
-        stack = session.outbox_work.stack
-        if stack is not None:
-            self.writer.before_flush(session, stack)
+def listen_to_commits(session: OutboxSession) -> None:
+    """Store one session's events after its class's listeners, which may raise more."""
+    event.listen(session, "before_commit", _write)
 
-    def _write(self, session: OutboxSession) -> None:
-        stack = session.outbox_work.stack
-        if stack is None:
-            return
-        if session.in_nested_transaction():
-            # This is either a savepoint release or the outermost commit, which first releases all
-            # open savepoints. ``_end`` finds out which.
-            stack.begin_commit()
-        else:
-            self._store_events(session, stack)
 
-    def _store_events(self, session: OutboxSession, stack: FrameStack) -> None:
-        if stack.is_sealed:  # commit() is called again after a later listener has failed
-            return
-        if stack.is_inserting:
-            raise UnitOfWorkError(
-                "an earlier commit() was interrupted while inserting the events, so they could "
-                "be stored twice: roll back and repeat the transaction"
-            )
-        try:
-            self.writer.write(session, stack)
-        except OutboxStoreError as error:
-            stack.is_inserting = False
-            cause = error.__cause__
-            if (
-                error.retryable
-                and isinstance(cause, OperationalError)
-                and cause.connection_invalidated
-            ):
-                # Without the parameters, which contain the payloads.
-                raise InsertDisconnectedError(
-                    cause.statement, None, cause.orig or cause, connection_invalidated=True
-                ) from cause
-            raise
+def _call_for(kind: type, listener: Callable[..., None], session: Session, *args: object) -> None:
+    if isinstance(session, kind):
+        listener(session, *args)
 
-    def _end(self, session: OutboxSession, transaction: SessionTransaction) -> None:
-        work = session.outbox_work
-        stack = work.end(transaction)
-        if stack is None:
-            if work.stack is not None and work.stack.resume_commit():
-                self._store_events(session, work.stack)
-            return
-        track_end(stack)
-        if not stack.is_committed:
-            stack.drop_events()
-        work.when_ended(lambda: self.writer.finish(stack))
+
+def _before_flush(session: OutboxSession, _context: object, _instances: object) -> None:
+    session.outbox_work.trigger_hooks(session)
+    stack = session.outbox_work.stack
+    if stack is not None:
+        session.outbox_work.attachment.writer.before_flush(session, stack)
+
+
+def _write(session: OutboxSession) -> None:
+    stack = session.outbox_work.stack
+    if stack is None:
+        return
+    if session.in_nested_transaction():
+        # This is either a savepoint release or the outermost commit, which first releases all
+        # open savepoints. ``_end`` finds out which.
+        stack.begin_commit()
+    else:
+        _store_events(session, stack)
+
+
+def _store_events(session: OutboxSession, stack: FrameStack) -> None:
+    if stack.is_sealed:  # commit() is called again after a later listener has failed
+        return
+    if stack.is_inserting:
+        raise UnitOfWorkError(
+            "an earlier commit() was interrupted while inserting the events, so they could "
+            "be stored twice: roll back and repeat the transaction"
+        )
+    try:
+        session.outbox_work.attachment.writer.write(session, stack)
+    except OutboxStoreError as error:
+        stack.is_inserting = False
+        cause = error.__cause__
+        if error.retryable and isinstance(cause, OperationalError) and cause.connection_invalidated:
+            # Without the parameters, which contain the payloads.
+            raise InsertDisconnectedError(
+                cause.statement, None, cause.orig or cause, connection_invalidated=True
+            ) from cause
+        raise
+
+
+def _end(session: OutboxSession, transaction: SessionTransaction) -> None:
+    work = session.outbox_work
+    stack = work.end(transaction)
+    if stack is None:
+        if work.stack is not None and work.stack.resume_commit():
+            _store_events(session, work.stack)
+        return
+    track_end(stack)
+    if not stack.is_committed:
+        stack.drop_events()
+    writer = work.attachment.writer
+    work.when_ended(lambda: writer.finish(stack))
 
 
 def _begin(session: OutboxSession, transaction: SessionTransaction) -> None:
-    session.outbox_work.begin(transaction)
+    session.outbox_work.begin(session, transaction)
 
 
 def _use_connection(session: OutboxSession, _: SessionTransaction, connection: Connection) -> None:

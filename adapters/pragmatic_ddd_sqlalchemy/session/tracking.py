@@ -3,10 +3,11 @@
 import contextlib
 import functools
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, ClassVar, TypeGuard, TypeVar, cast
+from typing import Any, Protocol, TypeGuard, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import attrs
+from sqlalchemy import Table
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, object_mapper, object_session
 from sqlalchemy.orm.attributes import instance_state
@@ -25,11 +26,29 @@ T = TypeVar("T")
 NOT_ATTACHED = "no outbox is attached to this sessionmaker: call SqlAlchemyOutbox.attach() first"
 
 
+class IWriter(Protocol):
+    """The methods of ``OutboxWriter``, which depends on this module."""
+
+    def before_flush(self, session: Session, stack: FrameStack) -> None: ...
+    def write(self, session: Session, stack: FrameStack) -> None: ...
+    def finish(self, stack: FrameStack) -> None: ...
+
+
+@attrs.frozen
+class Attachment:
+    """An outbox, its table, and the writer that stores its sessions' events."""
+
+    outbox: object
+    table: Table
+    writer: IWriter
+
+
 @attrs.define(eq=False)
 class SessionWork:
     """The outbox state of one session.
 
     Attributes:
+        attachment: The outbox of the open transaction. Attaching another does not change it.
         stack: The open transaction, if any.
         waiting: Aggregates that collected events while no transaction could begin, for example in
             an in-process handler right after a commit. The next transaction stores their events.
@@ -41,6 +60,7 @@ class SessionWork:
             run immediately.
     """
 
+    attachment: Attachment
     stack: FrameStack | None = None
     waiting: dict[State, AggregateRoot] = attrs.field(factory=dict)
     waiting_records: list[OutboxMessage] = attrs.field(factory=list)
@@ -49,9 +69,19 @@ class SessionWork:
     has_hooks: bool = False
     deferred: list[Callable[[], None]] | None = None
 
-    def begin(self, transaction: SessionTransaction) -> None:
+    def adopt(self, session: Session) -> None:
+        """Observe the aggregates that were in the session before it had an outbox."""
+        for one in list(session):
+            if isinstance(one, AggregateRoot):
+                observe_collection(one, _collecting)
+                self.has_hooks |= _has_hook(one)
+                if has_collected(one):
+                    self.waiting[instance_state(one)] = one
+
+    def begin(self, session: "OutboxSession", transaction: SessionTransaction) -> None:
         """Open a frame for an outermost transaction or a savepoint."""
         if transaction.parent is None:
+            self.attachment = session.outbox_attachment
             self.stack = FrameStack()
             self.stack.push(transaction)
             for aggregate in self.waiting.values():
@@ -219,15 +249,15 @@ class OutboxSession(Session):
     """A session with an outbox. ``SqlAlchemyOutbox.attach`` mixes it into the session class.
 
     Attributes:
-        outbox: The attached outbox.
+        outbox_attachment: The outbox, set on the class or on the instance.
     """
 
-    outbox: ClassVar[object]
+    outbox_attachment: Attachment
 
     @functools.cached_property
     def outbox_work(self) -> SessionWork:
         """The outbox state of this session."""
-        return SessionWork()
+        return SessionWork(self.outbox_attachment)
 
     def expire(self, instance: object, attribute_names: Iterable[str] | None = None) -> None:
         """Expire an instance, and drop the events of its unflushed changes."""

@@ -126,6 +126,11 @@ class OutboxWriter:
 
         Errors are logged and not raised, because they cannot change the transaction's outcome.
         """
+        if self.store.notify and stack.is_committed and stack.stored and stack.reservation is None:
+            # The store itself sees when a connection of its own engine has finished.
+            connection = stack.connection
+            if connection is not None and connection.engine.pool is not self.store.engine.pool:
+                self.store.notify_relays()
         if self.eager is None or stack.is_joined:
             return
         try:

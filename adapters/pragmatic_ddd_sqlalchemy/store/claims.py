@@ -10,6 +10,12 @@ A claim has two steps:
 Step 2 therefore sees any row that was skipped or has been claimed since step 1. Once every older
 row is sent or part of the same claim, order is guaranteed, because a sent row never becomes unsent.
 
+In a long backlog on PostgreSQL, step 1 resumes at the due time that the previous claim reached,
+except four times a second. It passes over retries, expired leases and rows that appear before that
+position, as after a late commit. Step 2 still sees them, so no successor overtakes them. The next
+claim from the start moves the position back, or suspends resuming while it finds retries or expired
+leases.
+
 A row that is unreadable, because it was edited by hand or by another program, is dead-lettered
 immediately so that other rows can still be claimed.
 """
@@ -39,8 +45,12 @@ from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
 
-# An empty claim is repeated if it rescheduled or dead-lettered a row.
+# An empty claim is repeated if it locked rows. It may have rescheduled or dead-lettered some, or a
+# concurrent claim may have skipped them and found nothing either, so that both relays would sleep.
 _MAX_ROUNDS = 3
+# Resuming pays off once this many rows have been claimed in consecutive full batches.
+_LONG_BACKLOG_ROWS = 10_000
+_RESUME_SECONDS = 0.25
 
 _id = itemgetter(0)
 _lease_expired = attrgetter("lease_expired")
@@ -56,6 +66,10 @@ class Claimer:
     # The number of rows at which the last batch reached its byte limit. The next claim starts with
     # twice as many, because MySQL and SQLite must read a payload to get its size.
     _cutoff: int | None = attrs.field(default=None, init=False)
+    # Concurrent claims may overwrite each other's values, which costs only time.
+    _rows_in_a_row: int = attrs.field(default=0, init=False)
+    _due_from: str | None = attrs.field(default=None, init=False)
+    _resume_until: float = attrs.field(default=0.0, init=False)
 
     def claim_pending(
         self, batch_size: int, lease_seconds: float, confirmed_token: str | None
@@ -68,17 +82,26 @@ class Claimer:
         """
         confirmed = confirmed_token or NO_TOKEN
 
-        def claim(connection: sa.Connection) -> tuple[list[ClaimedMessage], int]:
+        def claim(
+            connection: sa.Connection, due_from: str | None = None
+        ) -> tuple[list[ClaimedMessage], bool]:
             started = time.monotonic()
-            locked = self._lock_due(connection, batch_size, confirmed)
-            taken, moved = self._take(connection, locked, started, lease_seconds, confirmed)
-            if len(taken) < len(locked.rows):
-                moved += self._reschedule_stragglers(connection, locked, batch_size)
-            return taken, moved
+            locked = self._lock_due(connection, batch_size, confirmed, due_from)
+            taken = self._take(connection, locked, started, lease_seconds, confirmed)
+            # A resumed claim also locks rows behind a dead letter, whose tail must stay parked.
+            if len(taken) < len(locked.rows) and due_from is None:
+                self._reschedule_stragglers(connection, locked, batch_size)
+            if self.dialect.lock_due_from is not None:
+                self._note_position(locked, taken, batch_size, due_from)
+            return taken, bool(locked.rows)
 
+        if (due_from := self._due_from) is not None and time.monotonic() < self._resume_until:
+            taken, _ = self.transactions.write(lambda connection: claim(connection, due_from))
+            if taken:
+                return taken
         for _ in range(_MAX_ROUNDS):
-            taken, moved = self.transactions.write(claim)
-            if taken or not moved:
+            taken, has_locked = self.transactions.write(claim)
+            if taken or not has_locked:
                 return taken
         return []
 
@@ -89,21 +112,39 @@ class Claimer:
         def claim(connection: sa.Connection) -> list[ClaimedMessage]:
             started = time.monotonic()
             rows = _lock(connection, self.dialect.statements.lock_ids, {"batch": batch})
-            taken, _ = self._take(connection, Locked(rows), started, lease_seconds, NO_TOKEN)
-            return taken
+            return self._take(connection, Locked(rows), started, lease_seconds, NO_TOKEN)
 
         return self.transactions.write(claim) if ids else []
 
-    def _lock_due(self, connection: sa.Connection, batch_size: int, confirmed: str) -> Locked:
+    def _lock_due(
+        self, connection: sa.Connection, batch_size: int, confirmed: str, due_from: str | None
+    ) -> Locked:
         """Lock due rows, and return as many as fit the batch size and the byte limit."""
         limit = min(batch_size, 2 * (self._cutoff or batch_size))
+        statement, position = self.dialect.statements.lock_due, {}
+        if due_from is not None and self.dialect.lock_due_from is not None:
+            statement, position = self.dialect.lock_due_from, {"due_from": due_from}
         while True:
-            parameters = {"limit": limit, "confirmed": confirmed}
-            rows = _isolate_expired(_lock(connection, self.dialect.statements.lock_due, parameters))
+            parameters = {"limit": limit, "confirmed": confirmed, **position}
+            rows = _isolate_expired(_lock(connection, statement, parameters))
             cutoff = self._cutoff = batch_cutoff(map(_payload_bytes, rows))
             if cutoff or len(rows) < limit or limit == batch_size:
                 return Locked(rows[:cutoff])
             limit = batch_size
+
+    def _note_position(
+        self, locked: Locked, taken: Sequence[ClaimedMessage], batch_size: int, due_from: str | None
+    ) -> None:
+        """Decide whether the next claim may resume where this one began."""
+        in_a_row = self._rows_in_a_row + len(taken) if len(taken) == batch_size else 0
+        self._rows_in_a_row = in_a_row
+        if in_a_row < _LONG_BACKLOG_ROWS or any(one.failures or one.taken_over for one in taken):
+            self._due_from = None
+        elif due_from is None:
+            self._due_from = str(locked.rows[0].due_at)
+            self._resume_until = time.monotonic() + _RESUME_SECONDS
+        elif due_from == self._due_from:  # otherwise a concurrent claim may have moved it back
+            self._due_from = str(locked.rows[0].due_at)
 
     def _take(
         self,
@@ -112,10 +153,10 @@ class Claimer:
         started: float,
         lease_seconds: float,
         confirmed: str,
-    ) -> tuple[list[ClaimedMessage], int]:
-        """Return the claimed messages and the number of unreadable rows."""
+    ) -> list[ClaimedMessage]:
+        """Claim the locked rows that overtake no other, and dead-letter the unreadable ones."""
         if not locked.rows:
-            return [], 0
+            return []
         token = secrets.token_hex(16)
         rows = self.dialect.take(
             connection,
@@ -131,14 +172,20 @@ class Claimer:
         for row in sorted(rows, key=_id):
             try:
                 taken.append(
-                    claimed_of(row, claim_token=token, deadline=deadline, taken_over=taken_over)
+                    claimed_of(
+                        row,
+                        claim_token=token,
+                        claimed_at=started,
+                        deadline=deadline,
+                        taken_over=taken_over,
+                    )
                 )
             except ValueError as error:
                 unreadable[row[0]] = error
         if not unreadable:
-            return taken, 0
+            return taken
         released = self._dead_letter_unreadable(connection, locked, token, unreadable)
-        return [one for one in taken if one.id not in released], len(unreadable)
+        return [one for one in taken if one.id not in released]
 
     def _dead_letter_unreadable(
         self,
@@ -185,7 +232,7 @@ class Claimer:
 
     def _reschedule_stragglers(
         self, connection: sa.Connection, locked: Locked, batch_size: int
-    ) -> int:
+    ) -> None:
         """Move the due time of older rows up to that of the newer rows that they block.
 
         Otherwise the newer rows could fill every batch, and the older ones would never be claimed.
@@ -198,7 +245,6 @@ class Claimer:
         moves = [{"id": row_id, "due_at": str(due_at)} for row_id, due_at in stragglers]
         if moves:
             statements.move_due.execute(connection, {"batch": as_json(moves)})
-        return len(moves)
 
 
 def dead_letter(

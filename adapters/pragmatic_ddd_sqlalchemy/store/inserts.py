@@ -174,5 +174,6 @@ def _stored(
             message=message,
             claim_token=reservation.claim_token,
             deadline=started + reservation.grace.total_seconds(),
+            stored_at=started,
         )
     return StoredMessage(id=inserted.id, message=message, claim=claim)

@@ -29,6 +29,9 @@ _LOOKAHEAD_ROWS = 500
 # How many times to try again to wake rows that another transaction had locked.
 _MAX_WAKE_ATTEMPTS = 8
 
+# Below the drivers' parameter limits, and the 1,000 values at which MariaDB rewrites an IN list.
+_ARCHIVED_PER_STATEMENT = 500
+
 
 @attrs.frozen
 class Maintenance:
@@ -37,19 +40,28 @@ class Maintenance:
     statements: Statements[Sql]
     transactions: StoreTransactions
     horizon: dt.timedelta
+    archive: sa.Table | None = None
 
     def reschedule(self) -> int:
         """Park rows that a dead letter blocks, and correct due times after a clock step."""
         return self.transactions.write(self._park) + self._correct_clock_step()
 
     def purge(self, older_than: dt.timedelta, batch_size: int) -> int:
-        """Delete old SENT and SKIPPED rows."""
-        return self._change(
-            self.statements.lock_purgeable,
-            {"older_than": older_than.total_seconds(), "limit": batch_size},
-            self.statements.delete,
-            {},
-        )
+        """Delete old SENT and SKIPPED rows, and copy them to the archive in the same transaction.
+
+        The rows are locked first, so concurrent purges move different rows.
+        """
+        oldest = {"older_than": older_than.total_seconds(), "limit": batch_size}
+
+        def work(connection: sa.Connection) -> int:
+            ids = sorted(self.statements.lock_purgeable.execute(connection, oldest).scalars().all())
+            if ids:
+                if self.archive is not None:
+                    _copy(connection, self.transactions.table, self.archive, ids)
+                self.statements.delete.execute(connection, {"batch": as_json(ids)})
+            return len(ids)
+
+        return self.transactions.write(work)
 
     def replay(self, message_ids: Sequence[str], *, out_of_order: bool) -> int:
         """Set dead letters to PENDING and wake the rows that they blocked."""
@@ -176,6 +188,17 @@ class Maintenance:
         _logger.warning(
             "rows that the dead letters blocked may be sent up to an hour late: %s", problem
         )
+
+
+def _copy(connection: sa.Connection, outbox: sa.Table, archive: sa.Table, ids: list[int]) -> None:
+    names = [name for name in archive.columns.keys() if name in outbox.columns]  # noqa: SIM118
+    rows = sa.select(*(outbox.c[name] for name in names))
+    is_chosen: sa.ColumnElement[bool] = outbox.c.id.in_(sa.bindparam("ids"))
+    if connection.dialect.name == "postgresql":  # one parameter is faster to parse and to plan
+        is_chosen = outbox.c.id == sa.any_(sa.cast(sa.bindparam("ids"), sa.ARRAY(sa.BigInteger)))
+    copy = archive.insert().from_select(names, rows.where(is_chosen))
+    for start in range(0, len(ids), _ARCHIVED_PER_STATEMENT):
+        connection.execute(copy, {"ids": ids[start : start + _ARCHIVED_PER_STATEMENT]})
 
 
 def _aggregates(rows: Sequence[Row]) -> list[dict[str, Any]]:

@@ -2,6 +2,8 @@
 
 import datetime as dt
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Protocol, cast
 
 import attrs
 import sqlalchemy as sa
@@ -18,11 +20,20 @@ from pragmatic_ddd.ports.outbox_message import (
     Reservation,
     StoredMessage,
 )
-from pragmatic_ddd_sqlalchemy.connections.engine import check_engine, is_in_memory
+from pragmatic_ddd_sqlalchemy.connections.engine import (
+    SINGLE_CONNECTION_POOLS,
+    check_engine,
+    has_single_connection,
+    is_in_memory,
+)
 from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
+from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
+from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect, outbox_dialect
+from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.rows import (
     as_json,
     batches,
@@ -33,15 +44,45 @@ from pragmatic_ddd_sqlalchemy.rows import (
     fence_of,
     truncated,
 )
+from pragmatic_ddd_sqlalchemy.schema import validate_schema
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer, dead_letter
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
+from pragmatic_ddd_sqlalchemy.store.listener import Listener, check_can_listen
 from pragmatic_ddd_sqlalchemy.store.maintenance import Maintenance
-from pragmatic_ddd_sqlalchemy.tables import MAX_RECEIPT_LENGTH, outbox_message
-from pragmatic_ddd_sqlalchemy.transactions import SqlAlchemyTransactionOperations, StoreTransactions
+from pragmatic_ddd_sqlalchemy.store.notifications import Notifier
+from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, MAX_RECEIPT_LENGTH, outbox_message
+from pragmatic_ddd_sqlalchemy.transactions import (
+    NoSharedTransactions,
+    SqlAlchemyTransactionOperations,
+    StoreTransactions,
+)
 
 _MIN_WAIT = dt.timedelta(microseconds=1)
-# Under concurrent use, StaticPool would commit half a claim, and AssertionPool would raise.
-_SINGLE_CONNECTION_POOLS = (sa.StaticPool, sa.AssertionPool)
+
+
+class _AsyncEngine(Protocol):
+    """The part of ``AsyncEngine`` used here. Importing that class requires greenlet."""
+
+    sync_engine: sa.Engine
+
+
+def _sync_engine(engine: sa.Engine | _AsyncEngine) -> sa.Engine:
+    return cast("sa.Engine", getattr(engine, "sync_engine", engine))
+
+
+def _transactions(store: "SqlAlchemyOutboxStore") -> SqlAlchemyTransactionOperations:
+    engine: object = store.engine  # not validated yet
+    is_async = isinstance(engine, sa.Engine) and engine.dialect.is_async
+    return (NoSharedTransactions if is_async else SqlAlchemyTransactionOperations)(store.engine)
+
+
+def _check_archive(_store: object, _field: object, archive: sa.Table | None) -> None:
+    if archive is not None:
+        check_type("archive", archive, sa.Table)
+        if archive.info.get(DDL) != ARCHIVE_DDL:
+            raise ValueError(
+                f"archive must be a table from outbox_archive_table(), got {archive.fullname!r}"
+            )
 
 
 @attrs.define(eq=False)
@@ -49,27 +90,36 @@ class SqlAlchemyOutboxStore:
     """Stores outbox messages in a database table. Thread-safe.
 
     Attributes:
-        engine: A sync engine, whose pool serves the store's short transactions. A forked child
-            starts with an empty pool, so it never uses its parent's connections.
+        engine: The engine for the store's short transactions. A forked child starts with an empty
+            pool, so it never uses its parent's connections. With an ``AsyncEngine``, the methods
+            still block their caller: they use its driver on the store's own event loop and pool.
         table: A table from ``outbox_table``.
         transactions: Provides the transaction that ``store`` joins.
         horizon: How far in the future a row can be due. It must cover the longest lease, grace
             period, backoff and parking time (one hour). Retry delays are capped at the horizon.
             Rows that are due later, because the database clock stepped back, are rescheduled.
+        separate_pool: Use a separate pool with the engine's settings, so that the relay does not
+            compete with the application for connections. Call ``close`` when done.
+        archive: A table from ``outbox_archive_table``. ``purge`` then moves rows there, each batch
+            in one transaction. Set it in every process that purges or runs a relay.
+        notify: Wake relays in other processes with PostgreSQL's LISTEN/NOTIFY, in addition to their
+            polling. Set it in writers and relays. Needs psycopg, psycopg2 or asyncpg.
     """
 
-    engine: sa.Engine
+    engine: sa.Engine = attrs.field(converter=_sync_engine)
     table: sa.Table = attrs.field(default=outbox_message, validator=of_type(sa.Table))
     transactions: SqlAlchemyTransactionOperations = attrs.field(
-        default=attrs.Factory(
-            lambda store: SqlAlchemyTransactionOperations(store.engine), takes_self=True
-        ),
+        default=attrs.Factory(_transactions, takes_self=True),
         validator=of_type(SqlAlchemyTransactionOperations),
         kw_only=True,
     )
     horizon: dt.timedelta = attrs.field(
         default=dt.timedelta(hours=2), validator=of_type(dt.timedelta), kw_only=True
     )
+    separate_pool: bool = attrs.field(default=False, validator=of_type(bool), kw_only=True)
+    archive: sa.Table | None = attrs.field(default=None, validator=_check_archive, kw_only=True)
+    notify: bool = attrs.field(default=False, validator=of_type(bool), kw_only=True)
+    _notifier: Notifier | None = attrs.field(default=None, init=False, repr=False)
     _dialect: IOutboxDialect = attrs.field(init=False, repr=False)
     _inserter: Inserter = attrs.field(init=False, repr=False)
     _store_transactions: StoreTransactions = attrs.field(init=False, repr=False)
@@ -78,23 +128,32 @@ class SqlAlchemyOutboxStore:
     _parent_pool: sa.Pool | None = attrs.field(default=None, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
-        check_engine(self.engine)
+        check_engine(self.engine, allow_async=True)
         watch_errors(self.engine.dialect)
         self._dialect = outbox_dialect(self.table, self.engine.dialect)
         self._inserter = Inserter(
             self.table, self.horizon, self._dialect, TableLocation(self.engine, self.table)
         )
-        self._store_transactions = StoreTransactions(self.engine, self._dialect, self.table)
+        self._store_transactions = StoreTransactions(
+            self.engine, self._dialect, self.table, StorePool(self.engine, self.separate_pool)
+        )
         self._claimer = Claimer(self._dialect, self._store_transactions)
         self._maintenance = Maintenance(
-            self._dialect.statements, self._store_transactions, self.horizon
+            self._dialect.statements, self._store_transactions, self.horizon, self.archive
         )
+        if self.notify:
+            check_can_listen(self.engine)
+            self._notifier = Notifier(self._store_transactions)
         fork_gate().hold_while_connecting(self.engine)
         reset_in_child(self._reset_pool_after_fork)
 
     def store(
         self, messages: Sequence[OutboxMessage], *, reservation: Reservation | None = None
     ) -> list[StoredMessage]:
+        if self.engine.dialect.is_async:
+            return self._store_transactions.write(
+                lambda connection: self.store_in(connection, messages, reservation)
+            )
         operations = self.transactions
         return operations.execute(
             lambda: self.store_in(operations.connection, messages, reservation)
@@ -109,7 +168,24 @@ class SqlAlchemyOutboxStore:
         """Like ``store``, but in the open transaction of ``connection``."""
         if not messages:
             return []
-        return self._inserter.store(connection, messages, reservation)
+        stored = self._inserter.store(connection, messages, reservation)
+        if self._notifier is not None and reservation is None:  # or an eager publisher sends them
+            self._notifier.request_at_checkin(connection)
+        return stored
+
+    def notify_relays(self) -> None:
+        """Wake all relays of this table if ``notify`` is set. Never waits and never raises.
+
+        Storing, replaying and skipping messages do this themselves.
+        """
+        if self._notifier is not None:
+            self._notifier.request()
+
+    def listening(self, wake: Callable[[], None]) -> AbstractContextManager[None]:
+        """Return a context in which notifications call ``wake``. A running relay enters it."""
+        if self._notifier is None:
+            return nullcontext()
+        return Listener(self.engine, self.table, self._notifier, wake)
 
     def storing_with_commit(
         self,
@@ -127,11 +203,11 @@ class SqlAlchemyOutboxStore:
     @property
     def has_single_connection(self) -> bool:
         """Whether the database is reachable over only one connection, which handlers share."""
-        return isinstance(self.engine.pool, _SINGLE_CONNECTION_POOLS) or is_in_memory(self.engine)
+        return has_single_connection(self.engine)
 
     @property
     def settles_beside_claims(self) -> bool:
-        has_many = not isinstance(self.engine.pool, _SINGLE_CONNECTION_POOLS)
+        has_many = not isinstance(self.engine.pool, SINGLE_CONNECTION_POOLS)
         return has_many and self._dialect.has_concurrent_writers
 
     def claim_pending(
@@ -222,15 +298,49 @@ class SqlAlchemyOutboxStore:
         return entries[0] if entries else None
 
     def replay(self, message_ids: Sequence[str], *, out_of_order: bool = False) -> int:
-        return self._maintenance.replay(message_ids, out_of_order=out_of_order)
+        if replayed := self._maintenance.replay(message_ids, out_of_order=out_of_order):
+            self.notify_relays()
+        return replayed
 
     def skip(self, message_ids: Sequence[str], *, by: str, reason: str) -> int:
-        return self._maintenance.skip(message_ids, by=by, reason=reason)
+        if skipped := self._maintenance.skip(message_ids, by=by, reason=reason):
+            self.notify_relays()
+        return skipped
 
     def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
         check_type("older_than", older_than, dt.timedelta)
         check_count("batch_size", batch_size)
         return self._maintenance.purge(older_than, batch_size)
+
+    def purge_inbox(
+        self, table: sa.Table, *, older_than: dt.timedelta, batch_size: int = 1000
+    ) -> int:
+        """Like ``SqlAlchemyInbox.purge``, but on the store's connections, sync or async."""
+        check_type("table", table, sa.Table)
+        check_type("older_than", older_than, dt.timedelta)
+        check_count("batch_size", batch_size)
+        inbox, seconds = InboxSql(table), older_than.total_seconds()
+        return self._store_transactions.write(lambda it: inbox.purge(it, seconds, batch_size))
+
+    def validate_schema(self, table: sa.Table | None = None) -> None:
+        """Call ``validate_schema`` for a table, on a sync or async engine.
+
+        By default, it validates the outbox table and the archive, if there is one.
+        """
+
+        def validate(engine: sa.Engine) -> None:
+            with interruptible(engine):
+                validate_schema(engine, self.table if table is None else table)
+                if table is None and self.archive is not None:
+                    validate_schema(engine, self.archive)
+
+        self._store_transactions.pool.run(validate)
+
+    def close(self) -> None:
+        """Close the store's separate pool and threads, if any. The store remains usable."""
+        if self._notifier is not None:
+            self._notifier.close()
+        self._store_transactions.pool.close()
 
     def _reset_pool_after_fork(self) -> None:
         if not is_in_memory(self.engine):

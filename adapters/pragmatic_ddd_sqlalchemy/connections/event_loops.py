@@ -1,0 +1,139 @@
+"""Calls between threads and event loops.
+
+SQLAlchemy runs synchronous code on an async driver in a greenlet, which yields to the event loop
+whenever the driver waits. Such code must wait through the functions here, or it blocks the loop.
+"""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import sys
+import threading
+import time
+from collections.abc import Awaitable, Coroutine
+from typing import Any, TypeVar
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.util import concurrency
+
+from pragmatic_ddd.application.process import reset_in_child
+
+T = TypeVar("T")
+
+_POLL_SECONDS = 0.5
+_STOP_TIMEOUT_SECONDS = 5.0
+_CLOSE_TIMEOUT_SECONDS = 1.0
+
+
+def can_await() -> bool:
+    """Return whether SQLAlchemy runs the caller on an event loop, as in ``run_sync``."""
+    return "greenlet" in sys.modules and concurrency.in_greenlet()
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that this thread is running, if any."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def sleep(seconds: float) -> None:
+    """Sleep without blocking the event loop that SQLAlchemy may be running the caller on."""
+    if can_await():
+        concurrency.await_only(asyncio.sleep(seconds))
+    else:
+        time.sleep(seconds)
+
+
+def call_on(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on another thread's event loop, with the caller's context variables.
+
+    Raises:
+        RuntimeError: The loop was closed before the coroutine had finished.
+        concurrent.futures.CancelledError: The coroutine was cancelled.
+    """
+    try:
+        future = asyncio.run_coroutine_threadsafe(coroutine, loop)
+    except RuntimeError:
+        coroutine.close()
+        raise
+    if can_await():
+        return concurrency.await_only(asyncio.wrap_future(future))
+    while not concurrent.futures.wait([future], _POLL_SECONDS).done:
+        if loop.is_closed() and not future.done():
+            raise RuntimeError("the event loop was closed during the call")
+    return future.result()
+
+
+async def uninterrupted(awaitable: Awaitable[T]) -> T:
+    """Await something to its end, and only then raise any cancellation that came meanwhile."""
+    task = asyncio.ensure_future(awaitable)
+    cancellation = None
+    while not task.done():  # an anyio cancel scope cancels every await
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation from (None if task.cancelled() else task.exception())
+    return task.result()
+
+
+async def close_connections(pool: sa.Pool) -> None:
+    """Close an async driver's pooled connections, abandoning any whose server does not respond."""
+    while True:  # each timeout removes one connection
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CLOSE_TIMEOUT_SECONDS):
+                await concurrency.greenlet_spawn(pool.dispose)
+                return
+
+
+@attrs.define(eq=False)
+class LoopThread:
+    """An event loop in a daemon thread, started on first use in each process. Thread-safe.
+
+    Attributes:
+        name: The thread's name.
+    """
+
+    name: str
+    _running: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = attrs.field(init=False)
+    _lock: threading.Lock = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._reset()
+        reset_in_child(self._reset)
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The running loop."""
+        with self._lock:
+            if self._running is None:
+                loop = asyncio.new_event_loop()
+                thread = threading.Thread(target=_run, args=(loop,), name=self.name, daemon=True)
+                thread.start()
+                self._running = loop, thread
+            return self._running[0]
+
+    def stop(self) -> None:
+        """Cancel the loop's tasks and close it. The next use starts a new one."""
+        with self._lock:
+            running, self._running = self._running, None
+        if running is not None:
+            loop, thread = running
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join(_STOP_TIMEOUT_SECONDS)
+
+    def _reset(self) -> None:
+        self._running, self._lock = None, threading.Lock()
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    with asyncio.Runner(loop_factory=lambda: loop):  # cancels the remaining tasks on exit
+        while True:
+            # A task that calls sys.exit() ends run_forever(). Its caller gets the exception.
+            with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                loop.run_forever()
+                return

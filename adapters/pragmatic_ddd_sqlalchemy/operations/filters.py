@@ -1,0 +1,133 @@
+"""Filters on outbox messages, and their translation into SQL that can use the table's indexes."""
+
+import datetime as dt
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.ports.outbox_message import OutboxStatus
+from pragmatic_ddd_sqlalchemy.rows import truncated
+from pragmatic_ddd_sqlalchemy.tables import MYSQL, UNSENT, index_name
+
+_ENDED = frozenset({OutboxStatus.SENT, OutboxStatus.SKIPPED})
+
+
+def check_instant(name: str, value: dt.datetime) -> None:
+    """Raise ``TypeError`` or ``ValueError`` for anything but an aware ``datetime``."""
+    check_type(name, value, dt.datetime)
+    if value.utcoffset() is None:
+        raise ValueError(f"{name} must have a time zone, such as tzinfo=datetime.UTC, got {value}")
+
+
+def check_range(since: dt.datetime | None, until: dt.datetime | None, prefix: str = "") -> None:
+    """Check the ends of a time range, each of which may be open."""
+    for name, value in (("since", since), ("until", until)):
+        if value is not None:
+            check_instant(prefix + name, value)
+    if since is not None and until is not None and since > until:
+        raise ValueError(f"{prefix}since ({since}) must not be after {prefix}until ({until})")
+
+
+def _statuses(given: Iterable[OutboxStatus]) -> frozenset[OutboxStatus]:
+    values = [given] if isinstance(given, str) else list(given)
+    if unknown := [one for one in values if one not in list(OutboxStatus)]:
+        raise ValueError(
+            f"statuses must be among {', '.join(OutboxStatus)}, got {safe_repr(unknown[0])}"
+        )
+    return frozenset(map(OutboxStatus, values))
+
+
+@attrs.frozen(kw_only=True)
+class MessageFilter:
+    """Selects the messages that meet all given conditions. Time ranges include both ends.
+
+    Attributes:
+        statuses: Any of these statuses. If empty, any status.
+        event_type: The exact event name.
+        aggregate_type: The exact aggregate name.
+        aggregate_id: The exact aggregate id.
+        error: Text that the last error contains, ignoring the case of ASCII letters.
+        since: The earliest time at which the message was stored.
+        until: The latest such time.
+        sent_since: The earliest time at which the message was marked SENT or SKIPPED.
+        sent_until: The latest such time.
+
+    Raises:
+        TypeError: A condition has the wrong type.
+        ValueError: A text is empty, a time is naive, or a range ends before it starts.
+    """
+
+    statuses: Collection[OutboxStatus] = attrs.field(default=(), converter=_statuses)
+    event_type: str | None = None
+    aggregate_type: str | None = None
+    aggregate_id: str | None = None
+    error: str | None = None
+    since: dt.datetime | None = None
+    until: dt.datetime | None = None
+    sent_since: dt.datetime | None = None
+    sent_until: dt.datetime | None = None
+
+    def __attrs_post_init__(self) -> None:
+        for name in ("event_type", "aggregate_type", "aggregate_id", "error"):
+            if (text := getattr(self, name)) is not None:
+                check_type(name, text, str)
+                # An unset shell variable must not select everything.
+                if not text or truncated(text, len(text)) != text:
+                    raise ValueError(
+                        f"{name} must be non-empty text without NUL or lone surrogates, "
+                        f"got {safe_repr(text)}"
+                    )
+        check_range(self.since, self.until)
+        check_range(self.sent_since, self.sent_until, "sent_")
+
+
+@attrs.frozen
+class FilterSql:
+    """Builds filtered queries on one outbox table."""
+
+    table: sa.Table
+    dialect: sa.Dialect
+
+    def select(self, where: MessageFilter, *columns: sa.ColumnElement[Any]) -> "sa.Select[Any]":
+        """Return a query for columns of the matching rows."""
+        query = sa.select(*columns).select_from(self.table).where(*self.conditions(where))
+        if self._is_unsent(where) and self.dialect.name in MYSQL:
+            # For ORDER BY id, the optimizer would scan the primary key, including the SENT rows.
+            suffix = "hindered" if where.statuses == {OutboxStatus.FAILED} else "unsent"
+            index = self.dialect.identifier_preparer.quote(index_name(self.table, suffix))
+            query = query.with_hint(self.table, f"FORCE INDEX ({index})".replace("%", "%%"))
+            query = query.where(sa.text(f"{suffix} = 1"))
+        return query
+
+    def conditions(self, where: MessageFilter) -> Iterator[sa.ColumnElement[bool] | sa.TextClause]:
+        """Return the conditions of the WHERE clause."""
+        columns = self.table.c
+        # The planner uses a partial index only if it finds the predicate with literal values.
+        if where.statuses:
+            choices = " OR ".join(f"status = '{status}'" for status in sorted(where.statuses))
+            yield sa.text(f"({choices})")
+        if self._is_unsent(where):
+            yield sa.text(UNSENT)
+        for name in ("event_type", "aggregate_type", "aggregate_id"):
+            if (key := getattr(where, name)) is not None:
+                yield columns[name] == key
+        if where.error is not None:
+            yield columns.last_error.icontains(where.error, autoescape=True)
+        for column, since, until in (
+            (columns.created_at, where.since, where.until),
+            (columns.sent_at, where.sent_since, where.sent_until),
+        ):
+            if since is not None:
+                yield column >= self._stored(since)
+            if until is not None:
+                yield column <= self._stored(until)
+
+    def _is_unsent(self, where: MessageFilter) -> bool:
+        return bool(where.statuses) and _ENDED.isdisjoint(where.statuses)
+
+    def _stored(self, instant: dt.datetime) -> dt.datetime:
+        utc = instant.astimezone(dt.UTC)
+        return utc if self.dialect.name == "postgresql" else utc.replace(tzinfo=None)

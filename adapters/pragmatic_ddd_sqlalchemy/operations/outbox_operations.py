@@ -1,0 +1,417 @@
+"""The operator's view of an outbox, on which the command line and the console are built."""
+
+import array
+import datetime as dt
+import functools
+import logging
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, TypeVar
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import (
+    check_count,
+    check_non_blank,
+    check_type,
+    checked_ids,
+    of_type,
+)
+from pragmatic_ddd.ports.outbox_message import OutboxEntry, OutboxStatus
+from pragmatic_ddd_sqlalchemy.operations.activity import ActivityInterval, activity
+from pragmatic_ddd_sqlalchemy.operations.error_groups import DeadLetterSummary
+from pragmatic_ddd_sqlalchemy.operations.filters import (
+    FilterSql,
+    MessageFilter,
+    check_instant,
+    check_range,
+)
+from pragmatic_ddd_sqlalchemy.operations.status import (
+    StatusReport,
+    blocked_aggregates,
+    database_time,
+    drain_rate,
+    utc,
+)
+from pragmatic_ddd_sqlalchemy.rows import ENTRY_COLUMNS, as_json, entry_of
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
+
+_logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+Progress = Callable[[int], object]
+
+_EVERYTHING = MessageFilter()
+_IDS_PER_STATEMENT = 500
+_ROWS_PER_FETCH = 5000
+_MAX_WINDOW = dt.timedelta(days=366)
+
+
+def _no_progress(_: int) -> None: ...
+
+
+@attrs.frozen(kw_only=True)
+class MessagePage:
+    """One page of a search.
+
+    Attributes:
+        entries: The messages.
+        next_after_id: The ``after_id`` of the next page, or ``None`` on the last page.
+    """
+
+    entries: tuple[OutboxEntry, ...]
+    next_after_id: int | None
+
+
+@attrs.frozen(kw_only=True)
+class MessageDetail:
+    """A message and its neighbors.
+
+    Attributes:
+        entry: The message.
+        timeline: The nearest messages of its aggregate in any status, oldest first, including it.
+    """
+
+    entry: OutboxEntry
+    timeline: tuple[OutboxEntry, ...]
+
+
+@attrs.frozen
+class OutboxOperations:
+    """Inspects and repairs an outbox, also while relays are running. Thread-safe.
+
+    The methods block, with an async engine too, and raise ``OutboxStoreError`` if the database
+    fails. ``replay``, ``skip`` and ``resend`` commit batch by batch, and pass the number of rows
+    that each batch changed to ``on_progress``. If they are interrupted, call them again.
+
+    Attributes:
+        store: The outbox store.
+        batch_size: The number of rows per transaction in a bulk change.
+    """
+
+    store: SqlAlchemyOutboxStore = attrs.field(validator=of_type(SqlAlchemyOutboxStore))
+    batch_size: int = attrs.field(default=500, kw_only=True)
+
+    def __attrs_post_init__(self) -> None:
+        check_count("batch_size", self.batch_size)
+
+    def database_time(self) -> dt.datetime:
+        """Return the time on the database's clock, which stamps the rows, in UTC."""
+        return self._transactions.read(lambda it: database_time(it, self.store.table))
+
+    def status(self, *, limit: int = 20) -> StatusReport:
+        """Return the backlog, the drain rate and up to ``limit`` blocked aggregates.
+
+        Its cost grows with the number of unsent rows, but not with the number of SENT rows.
+        """
+        check_count("limit", limit)
+        backlog, table = self.store.backlog(), self.store.table
+        rate, (total, blocked) = self._transactions.read(
+            lambda it: (drain_rate(it, table), blocked_aggregates(it, table, limit))
+        )
+        return StatusReport(
+            pending=backlog.pending,
+            processing=backlog.processing,
+            failed=backlog.failed,
+            oldest_unsent_age=backlog.oldest_unsent_age,
+            sent_per_second=rate,
+            blocked_aggregates=total,
+            blocked=blocked,
+        )
+
+    def activity(
+        self, window: dt.timedelta = dt.timedelta(minutes=15), *, intervals: int = 30
+    ) -> tuple[ActivityInterval, ...]:
+        """Return throughput and latency in equal intervals of a window that ends now, oldest first.
+
+        Its cost grows with ``intervals``, but not with the number of SENT rows.
+        """
+        check_type("window", window, dt.timedelta)
+        check_count("intervals", intervals)
+        if not intervals <= window.total_seconds() <= _MAX_WINDOW.total_seconds():
+            raise ValueError(
+                f"window must be from one second per interval to {_MAX_WINDOW.days} days, "
+                f"got {window} for {intervals} intervals"
+            )
+        return self._transactions.read(lambda it: activity(it, self.store.table, window, intervals))
+
+    def search(
+        self,
+        where: MessageFilter = _EVERYTHING,
+        *,
+        limit: int = 50,
+        after_id: int | None = None,
+        newest_first: bool = False,
+    ) -> MessagePage:
+        """Return up to ``limit`` matching messages in the order of their row ids.
+
+        Args:
+            where: The filter. One that admits SENT rows may scan the table.
+            limit: The page size.
+            after_id: The ``next_after_id`` of the previous page.
+            newest_first: Reverses the order.
+        """
+        check_count("limit", limit)
+        columns = self.store.table.c
+        query = self._select(where, *columns[ENTRY_COLUMNS])
+        if after_id is not None:
+            check_type("after_id", after_id, int)
+            query = query.where(columns.id < after_id if newest_first else columns.id > after_id)
+        query = query.order_by(columns.id.desc() if newest_first else columns.id).limit(limit + 1)
+        rows = self._transactions.read(lambda it: it.execute(query).all())
+        entries = tuple(entry_of(row) for row in rows[:limit])
+        return MessagePage(
+            entries=entries, next_after_id=entries[-1].id if len(rows) > limit else None
+        )
+
+    def count(self, where: MessageFilter = _EVERYTHING) -> int:
+        """Return the number of matching messages."""
+        query = self._select(where, sa.func.count())
+        return int(self._transactions.read(lambda it: it.execute(query).scalar_one()))
+
+    def message(self, message_id: str, *, context: int = 10) -> MessageDetail | None:
+        """Return a message with up to ``context`` neighbors on each side; ``None`` if unknown.
+
+        SENT rows have no index by aggregate, so this may scan the table.
+        """
+        check_count("context", context)
+        entry = self.store.find(message_id)
+        if entry is None:
+            return None
+        message = entry.message
+        where = MessageFilter(
+            aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id
+        )
+        earlier = self.search(where, limit=context, after_id=entry.id, newest_first=True)
+        later = self.search(where, limit=context, after_id=entry.id)
+        return MessageDetail(entry=entry, timeline=(*earlier.entries[::-1], entry, *later.entries))
+
+    def dead_letters(
+        self, where: MessageFilter = _EVERYTHING, *, limit: int = 5000
+    ) -> list[DeadLetterSummary]:
+        """Return the oldest ``limit`` matching dead letters, such as for ``group_by_error``."""
+        check_type("where", where, MessageFilter)
+        check_count("limit", limit)
+        if where.statuses and OutboxStatus.FAILED not in where.statuses:
+            return []
+        columns = self.store.table.c
+        names = "message_id", "event_type", "aggregate_type", "aggregate_id"
+        query = self._select(
+            attrs.evolve(where, statuses=[OutboxStatus.FAILED]),
+            *columns[(*names, "last_error", "created_at")],
+        )
+        query = query.order_by(columns.id).limit(limit)
+        return [
+            DeadLetterSummary(
+                id=row.message_id,
+                error=row.last_error or "",
+                at=utc(row.created_at),
+                **{name: getattr(row, name) for name in names},
+            )
+            for row in self._transactions.read(lambda it: it.execute(query).all())
+        ]
+
+    def dead_letter_ids(
+        self, where: MessageFilter = _EVERYTHING, *, include_skipped: bool = False
+    ) -> list[str]:
+        """Return the ids of the matching dead letters, oldest first.
+
+        Pass them to ``replay`` or ``skip`` to change only what an operator has confirmed.
+        """
+        check_type("where", where, MessageFilter)
+        statuses = {OutboxStatus.FAILED, *([OutboxStatus.SKIPPED] if include_skipped else [])}
+        statuses.intersection_update(where.statuses or statuses)
+        if not statuses:
+            return []
+        columns = self.store.table.c
+        query = self._select(attrs.evolve(where, statuses=statuses), columns.message_id)
+        return self._transactions.read(lambda it: list(it.scalars(query.order_by(columns.id))))
+
+    def replay(
+        self,
+        messages: MessageFilter | Iterable[str],
+        *,
+        out_of_order: bool = False,
+        on_progress: Progress = _no_progress,
+    ) -> int:
+        """Requeue dead letters, and return their number.
+
+        Args:
+            messages: Message ids, or a filter. Messages in another status are ignored.
+            out_of_order: Also requeue SKIPPED messages, whose successors may have been sent.
+            on_progress: Called after each batch.
+        """
+        replay = functools.partial(self.store.replay, out_of_order=out_of_order)
+        changed = self._in_batches(messages, replay, on_progress, include_skipped=out_of_order)
+        _logger.info("replayed %d dead letters", changed)
+        return changed
+
+    def skip(
+        self,
+        messages: MessageFilter | Iterable[str],
+        *,
+        by: str,
+        reason: str,
+        on_progress: Progress = _no_progress,
+    ) -> int:
+        """Mark dead letters SKIPPED, which unblocks their aggregates, and return their number.
+
+        Args:
+            messages: Message ids, or a filter. Messages in another status are ignored.
+            by: The operator who made the decision. Stored in each row.
+            reason: The reason. Stored in each row.
+            on_progress: Called after each batch.
+        """
+        check_non_blank("by", by)
+        check_non_blank("reason", reason)
+        skip = functools.partial(self.store.skip, by=by, reason=reason)
+        changed = self._in_batches(messages, skip, on_progress, include_skipped=False)
+        _logger.info("%r skipped %d dead letters: %r", by, changed, reason)
+        return changed
+
+    def resend(
+        self,
+        *,
+        since: dt.datetime,
+        until: dt.datetime | None = None,
+        on_progress: Progress = _no_progress,
+    ) -> int:
+        """Requeue the messages that were marked SENT in a time range, and return their number.
+
+        A relay sends them again with the same ids. All selected messages of an aggregate are
+        requeued in one transaction, whatever ``batch_size`` is. They are therefore sent in their
+        original order, and before any message of the aggregate that has not been claimed yet.
+
+        A message that is sent again gets a new ``sent_at``, so a second call with the same
+        ``until`` continues an interrupted one.
+
+        Args:
+            since: The start of the range, on the database's clock.
+            until: Its end. Without it, messages that are sent during the call are repeated too,
+                so that they follow their aggregate's resent ones.
+            on_progress: Called after each batch.
+        """
+        check_instant("since", since)
+        check_range(since, until)
+        now = self.database_time()
+        end = now if until is None else min(until, now)
+        if since > end:
+            return 0
+        sent = MessageFilter(statuses=[OutboxStatus.SENT], sent_since=since)
+        sources, newest_id = [sent], None
+        if until is None:
+            query = sa.select(sa.func.max(self.store.table.c.id))
+            newest_id = self._transactions.read(lambda it: it.scalar(query)) or 0
+            # These may be sent before their batch is reached. Read first, so that none is missed.
+            unsent = [OutboxStatus.PENDING, OutboxStatus.PROCESSING]
+            sources.insert(0, MessageFilter(statuses=unsent))
+        else:
+            sent = sources[0] = attrs.evolve(sent, sent_until=end)
+        changed = purged = 0
+        for batch in self._whole_aggregates(sources):
+            count, missing = self._transactions.write(
+                functools.partial(self._requeue, sent, sorted(set(batch)), newest_id)
+            )
+            changed, purged = changed + count, purged + missing
+            on_progress(count)
+        if purged:
+            _logger.warning("%d messages were purged before they could be resent", purged)
+        _logger.info("requeued %d messages that were sent from %s to %s", changed, since, end)
+        return changed
+
+    @property
+    def _transactions(self) -> StoreTransactions:
+        return self.store._store_transactions  # noqa: SLF001  # internal to this adapter
+
+    def _select(self, where: MessageFilter, *columns: sa.ColumnElement[Any]) -> "sa.Select[Any]":
+        check_type("where", where, MessageFilter)
+        return FilterSql(self.store.table, self.store.engine.dialect).select(where, *columns)
+
+    def _in_batches(
+        self,
+        messages: MessageFilter | Iterable[str],
+        change: Callable[[Sequence[str]], int],
+        on_progress: Progress,
+        *,
+        include_skipped: bool,
+    ) -> int:
+        # The ids are read once, so that messages that fail meanwhile are left alone.
+        if isinstance(messages, MessageFilter):
+            ids = self.dead_letter_ids(messages, include_skipped=include_skipped)
+        else:
+            ids = list(dict.fromkeys(checked_ids("messages", messages)))
+        changed = 0
+        for start in range(0, len(ids), self.batch_size):
+            count = change(ids[start : start + self.batch_size])
+            changed += count
+            on_progress(count)
+        return changed
+
+    def _whole_aggregates(self, filters: Sequence[MessageFilter]) -> list[Sequence[int]]:
+        """Divide the ids of the rows that match any filter into batches of whole aggregates.
+
+        SENT rows have no index by aggregate, so they are read once and hashed, at 8 bytes per row.
+        """
+        size = max(1, math.ceil(sum(map(self.count, filters)) / self.batch_size))
+        batches = [array.array("q") for _ in range(size)]
+        columns = self.store.table.c["id", "aggregate_type", "aggregate_id"]
+
+        def divide(where: MessageFilter, connection: sa.Connection) -> None:
+            query = self._select(where, *columns).execution_options(yield_per=_ROWS_PER_FETCH)
+            with connection.execute(query) as rows:
+                for row_id, *aggregate in rows:
+                    batches[hash(tuple(aggregate)) % size].append(row_id)
+
+        for where in filters:
+            self._transactions.read(functools.partial(divide, where))
+        return [batch for batch in batches if batch]
+
+    def _requeue(
+        self,
+        where: MessageFilter,
+        ids: Sequence[int],
+        newest_id: int | None,
+        connection: sa.Connection,
+    ) -> tuple[int, int]:
+        """Requeue the rows that still match, and those of their aggregates above ``newest_id``.
+
+        Returns:
+            The number of rows changed, and the number of ``ids`` that no longer exist.
+        """
+        table = self.store.table
+        replay = self._transactions.dialect.statements.replay
+        # The filter is checked again under the lock: another resend may have handled the rows.
+        # It is a column, not a condition, so that the database reads by primary key.
+        matches = sa.and_(*FilterSql(table, connection.dialect).conditions(where))
+        aggregate = table.c["aggregate_type", "aggregate_id"]
+        query = sa.select(table.c.id, sa.case((matches, 1), else_=0), *aggregate)
+        query = query.order_by(table.c.id).with_for_update()
+        for name in ("mysql", "mariadb"):  # a scan would wait for the locks of a claim
+            query = query.with_hint(table, "FORCE INDEX (PRIMARY)", name)
+        changed: dict[int, tuple[str, str]] = {}
+
+        def requeue(chosen: Sequence[int]) -> int:
+            found = 0
+            for part in _parts(chosen):
+                rows = connection.execute(query.where(table.c.id.in_(part))).all()
+                locked = {row_id: (kind, key) for row_id, is_match, kind, key in rows if is_match}
+                replay.execute(connection, {"batch": as_json(list(locked))})
+                changed.update(locked)
+                found += len(rows)
+            return found
+
+        missing = len(ids) - requeue(ids)
+        if newest_id is not None:
+            resent = set(changed.values())
+            later = sa.select(table.c.id, *aggregate).where(table.c.id > newest_id, matches)
+            for keys in _parts(sorted({key for _, key in resent})):
+                rows = connection.execute(later.where(table.c.aggregate_id.in_(keys))).all()
+                requeue([row_id for row_id, kind, key in rows if (kind, key) in resent])
+        return len(changed), missing
+
+
+def _parts(values: Sequence[T]) -> Iterator[Sequence[T]]:
+    for start in range(0, len(values), _IDS_PER_STATEMENT):
+        yield values[start : start + _IDS_PER_STATEMENT]

@@ -1,0 +1,144 @@
+"""The status of an outbox. No query reads more than a fixed number of SENT rows."""
+
+import datetime as dt
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.ports.outbox_message import OutboxStatus
+from pragmatic_ddd_sqlalchemy.dialects.dialect import names_of, render
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
+from pragmatic_ddd_sqlalchemy.tables import BLOCKING, UNSENT
+
+_RATE_WINDOW = dt.timedelta(minutes=1)
+_MAX_RATE_ROWS = 10_000
+
+_BLOCKED = """
+SELECT h.id, count(*) OVER () AS total, (
+    SELECT count(*) FROM {outbox} AS w {unsent_rows}
+        AND w.aggregate_type = h.aggregate_type AND w.aggregate_id = h.aggregate_id AND w.id > h.id
+) AS waiting
+FROM (
+    SELECT aggregate_type, aggregate_id, min(id) AS id,
+        max(CASE WHEN status = 'FAILED' THEN 1 ELSE 0 END) AS is_dead
+    FROM {outbox} AS b {blocking_rows} AND (status = 'FAILED' OR failures > 0)
+    GROUP BY aggregate_type, aggregate_id
+) AS h
+ORDER BY h.is_dead DESC, waiting DESC, h.id LIMIT :limit
+"""
+_MYSQL_ROWS = {
+    "unsent_rows": "FORCE INDEX ({unsent}) WHERE unsent = 1",
+    "blocking_rows": "FORCE INDEX ({hindered}) WHERE hindered = 1",
+}
+_ROWS = {
+    "postgresql": {"unsent_rows": f"WHERE {UNSENT}", "blocking_rows": f"WHERE {BLOCKING}"},
+    "sqlite": {
+        "unsent_rows": f"INDEXED BY {{unsent}} WHERE {UNSENT}",
+        "blocking_rows": f"INDEXED BY {{hindered}} WHERE {BLOCKING}",
+    },
+    "mysql": _MYSQL_ROWS,
+    "mariadb": _MYSQL_ROWS,
+}
+
+
+@attrs.frozen(kw_only=True)
+class BlockedAggregate:
+    """An aggregate that waits for a dead letter, or for the retry of a failed send.
+
+    Attributes:
+        aggregate_type: The aggregate's name.
+        aggregate_id: The aggregate's id.
+        waiting: The number of unsent messages behind the blocking one.
+        message_id: The id of the blocking message.
+        event_type: Its event name.
+        status: FAILED for a dead letter. Otherwise the relay is still retrying it.
+        attempts: Its attempts so far.
+        error: Its last error.
+    """
+
+    aggregate_type: str
+    aggregate_id: str
+    waiting: int
+    message_id: str
+    event_type: str
+    status: OutboxStatus
+    attempts: int
+    error: str | None
+
+
+@attrs.frozen(kw_only=True)
+class StatusReport:
+    """What is unsent, and why.
+
+    Attributes:
+        pending: The number of PENDING messages.
+        processing: The number of PROCESSING messages.
+        failed: The number of dead letters.
+        oldest_unsent_age: The age of the oldest PENDING or PROCESSING message, or zero.
+        sent_per_second: The drain rate over the last minute, or since the 10,000th most recent
+            message was sent if that is shorter.
+        blocked_aggregates: The number of blocked aggregates, including those not in ``blocked``.
+        blocked: Those with a dead letter first, then by the number of waiting messages.
+    """
+
+    pending: int
+    processing: int
+    failed: int
+    oldest_unsent_age: dt.timedelta
+    sent_per_second: float
+    blocked_aggregates: int
+    blocked: tuple[BlockedAggregate, ...]
+
+
+def database_time(connection: sa.Connection, table: sa.Table) -> dt.datetime:
+    """Return the time on the database's clock, in UTC."""
+    statement = TableSql.portable(table, "SELECT {now}").on(connection)
+    return utc(statement.execute(connection).scalar_one())
+
+
+def drain_rate(connection: sa.Connection, table: sa.Table) -> float:
+    """Return the number of messages that were recently sent per second."""
+    now = database_time(connection, table)
+    where = MessageFilter(statuses=[OutboxStatus.SENT], sent_since=now - _RATE_WINDOW)
+    query = FilterSql(table, connection.dialect).select(where, table.c.sent_at)
+    recent = query.order_by(table.c.sent_at.desc()).limit(_MAX_RATE_ROWS).subquery()
+    totals = sa.select(sa.func.count(), sa.func.min(recent.c.sent_at))
+    count, earliest = connection.execute(totals).one()
+    window = now - utc(earliest) if count == _MAX_RATE_ROWS else _RATE_WINDOW
+    return float(count) / max(window.total_seconds(), 0.001)
+
+
+def blocked_aggregates(
+    connection: sa.Connection, table: sa.Table, limit: int
+) -> tuple[int, tuple[BlockedAggregate, ...]]:
+    """Return the number of blocked aggregates, and the first ``limit`` of them."""
+    names = _ROWS[connection.dialect.name] | names_of(table, connection.dialect)
+    heads = render(_BLOCKED, names).execute(connection, {"limit": limit}).all()
+    if not heads:
+        return 0, ()
+    # A separate statement, because PostgreSQL could plan a join as a scan of the whole table.
+    columns = "id", "aggregate_type", "aggregate_id", "message_id", "event_type", "status"
+    query = sa.select(*table.c[columns], table.c.attempts, table.c.last_error)
+    found = connection.execute(query.where(table.c.id.in_([head.id for head in heads])))
+    rows = {row.id: row for row in found}
+    return heads[0].total, tuple(
+        BlockedAggregate(
+            aggregate_type=row.aggregate_type,
+            aggregate_id=row.aggregate_id,
+            waiting=head.waiting,
+            message_id=row.message_id,
+            event_type=row.event_type,
+            status=OutboxStatus(row.status),
+            attempts=row.attempts,
+            error=row.last_error,
+        )
+        for head in heads
+        if (row := rows.get(head.id)) is not None
+    )
+
+
+def utc(value: dt.datetime | str) -> dt.datetime:
+    """Return a time that a driver has read, in UTC."""
+    instant = dt.datetime.fromisoformat(value) if isinstance(value, str) else value
+    return instant.replace(tzinfo=instant.tzinfo or dt.UTC).astimezone(dt.UTC)

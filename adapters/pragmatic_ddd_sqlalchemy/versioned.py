@@ -1,0 +1,95 @@
+"""The ``Versioned`` mixin: a version column and optimistic locking for a mapped class."""
+
+from typing import TYPE_CHECKING, Any
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapped, Mapper, SynonymProperty
+from sqlalchemy.orm.exc import UnmappedColumnError
+
+_VERSION = "version"
+
+
+class Versioned:
+    """Adds an integer column ``version`` and makes it the mapper's ``version_id_col``.
+
+    Put it before ``AggregateRoot``::
+
+        class Order(Base, Versioned, AggregateRoot, name="shop.order"):
+            __tablename__ = "orders"
+            id: Mapped[int] = mapped_column(primary_key=True)
+
+    It works with declarative, ``MappedAsDataclass``, Flask-SQLAlchemy and SQLModel classes, and
+    leaves ``__mapper_args__`` to the class. Subclasses share the column of their mapped base. A
+    class that declares ``version`` itself keeps its column.
+
+    Attributes:
+        version: 1 after the INSERT. SQLAlchemy increments it with every UPDATE.
+
+    Raises:
+        TypeError: The class has another version column, inherits a table without one, or uses the
+            attribute or the column ``version`` for other data.
+    """
+
+    if TYPE_CHECKING:
+        version: Mapped[int] | Any  # Any is compatible with AggregateRoot.version
+    else:
+        # A field with a default for SQLModel. The others ignore it, and the mapper replaces it.
+        version: int = 0
+
+
+# Not __mapper_args__, which a class's own would replace, and not __init_subclass__, which
+# DeclarativeBase calls after it has mapped the class.
+@sa.event.listens_for(Versioned, "instrument_class", propagate=True)
+def _add_version(mapper: Mapper[Any], cls: type) -> None:
+    existing = None if mapper.concrete else mapper.version_id_col  # explicit or inherited
+    if existing is not None:
+        is_declared = getattr(cls, _VERSION) is not Versioned.version
+        if not is_declared and getattr(existing, "key", None) != _VERSION:
+            raise TypeError(
+                f"{cls.__name__} already has the version_id_col {existing}: remove either that "
+                "mapper argument or Versioned"
+            )
+    elif mapper.inherits is not None and not mapper.concrete:
+        base = mapper.base_mapper.class_.__name__
+        raise TypeError(
+            f"{cls.__name__} inherits from {base}, which has no version: add Versioned to {base}"
+        )
+    else:
+        mapper.version_id_col = _version_column(mapper.local_table, cls)
+
+
+def _version_column(table: sa.FromClause, cls: type) -> sa.ColumnElement[Any] | None:
+    declared = getattr(cls, _VERSION)
+    column = getattr(declared, "column", declared)  # mapped_column() wraps a Column
+    if isinstance(column, sa.Column) and table.c.contains_column(column):
+        return column
+    named = next((each for each in table.c if _VERSION in (each.key, each.name)), None)
+    if named is None and isinstance(table, sa.Table):
+        table.append_column(named := sa.Column(_VERSION, sa.Integer, nullable=False))
+    return named
+
+
+# Only the finished mapper knows which attribute maps the column.
+@sa.event.listens_for(Versioned, "after_mapper_constructed", propagate=True)
+def _check_version(mapper: Mapper[Any], cls: type) -> None:
+    column, name = mapper.version_id_col, cls.__name__
+    if column is None:
+        return
+    try:
+        attribute = mapper.get_property_by_column(column).key
+    except UnmappedColumnError:
+        attribute = None
+    alias = mapper.get_property(_VERSION) if mapper.has_property(_VERSION) else None
+    expected = alias.name if isinstance(alias, SynonymProperty) else _VERSION
+    if attribute not in (None, expected) and alias is None:
+        raise TypeError(
+            f"Versioned would overwrite {name}.{attribute}, which maps the column {column.name!r}: "
+            'declare another column, as in version: Mapped[int] = mapped_column("lock_version")'
+        )
+    is_integer = isinstance(getattr(column.type, "impl_instance", column.type), sa.Integer)
+    if attribute != expected or not is_integer or column.primary_key or column.foreign_keys:
+        raise TypeError(
+            f"Versioned needs {name}.version for an integer counter that is not a key: map the "
+            'existing data under another attribute, as in release = mapped_column("version"), '
+            'and declare version: Mapped[int] = mapped_column("lock_version")'
+        )
