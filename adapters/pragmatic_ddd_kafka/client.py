@@ -121,6 +121,22 @@ def consumer_properties(config: KafkaConfig, group: str, *, member: int) -> Prop
     return properties
 
 
+def reader_properties(config: KafkaConfig, group: str) -> Properties:
+    """Return the properties of a consumer that is assigned partitions and commits nothing."""
+    return {
+        "receive.message.max.bytes": _NO_LIMIT_BYTES,
+        **_common(config),
+        "group.id": group,  # required by the client, which does not join the group
+        "enable.auto.commit": False,
+        "enable.auto.offset.store": False,
+        "enable.partition.eof": True,
+        "auto.offset.reset": "earliest",
+        "allow.auto.create.topics": False,
+        "fetch.min.bytes": 1,
+        "fetch.wait.max.ms": 10,  # a pending fetch delays that of the next assignment
+    }
+
+
 def admin_properties(config: KafkaConfig) -> Properties:
     """Return the properties of the admin client."""
     return _common(config)
@@ -191,6 +207,22 @@ class ClientErrors:
     def since(self, begun: float) -> str | None:
         """Return the latest error if it is unresolved or occurred after that monotonic time."""
         return self._text if self._noted_at >= begun or not self._has_recovered else None
+
+
+@attrs.define(eq=False)
+class LastError:
+    """Keeps a short-lived client's connection error for an exception, and logs nothing."""
+
+    _text: str | None = attrs.field(default=None, init=False)
+
+    def note(self, error: KafkaError) -> None:
+        """Record an error, unless it is less specific than the previous one."""
+        if error.code() != _ALL_DOWN or self._text is None:
+            self._text = _VARYING.sub("", error.str())
+
+    def explain(self, error: KafkaException) -> str:
+        """Describe a failed call, including its probable cause."""
+        return "; ".join(filter(None, [error.args[0].str(), self._text]))
 
 
 def check_cluster(properties: Properties, topics: Iterable[str]) -> None:

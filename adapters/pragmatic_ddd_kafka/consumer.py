@@ -16,6 +16,7 @@ import attrs
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from pragmatic_ddd.application.events.retries import RetryingHandler
+from pragmatic_ddd.application.health import ComponentHealth, consumer_health
 from pragmatic_ddd_kafka.client import ClientErrors, Properties
 from pragmatic_ddd_kafka.errors import KafkaStartError, start_error
 from pragmatic_ddd_kafka.messages import PartitionId, ReceivedRecord
@@ -181,6 +182,11 @@ class KafkaConsumer:
             commits=self._commits,
             errors=self._errors,
         )
+
+    def check_health(self) -> ComponentHealth:
+        """Return whether the consumer's thread is alive."""
+        # The client reports a lost connection, but not its recovery while the topics are idle.
+        return consumer_health(self._thread, is_reconnecting=False)
 
     def start(self) -> None:
         """Start the consumer thread. The brokers need not be reachable yet.

@@ -3,20 +3,23 @@
 import datetime as dt
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import ClassVar
 
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
+from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
-    BrokerEventManager,
     Redeliveries,
 )
+from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.events.retries import RetryingHandler
+from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.process import reject_gevent
+from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import EventPublishError, EventRejectedError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -32,8 +35,10 @@ from pragmatic_ddd_kafka.client import (
 )
 from pragmatic_ddd_kafka.config import KafkaConfig, warn_of_unused
 from pragmatic_ddd_kafka.consumer import KafkaConsumer, RecordHandler
+from pragmatic_ddd_kafka.dead_letter_queue import KafkaDeadLetterQueue
 from pragmatic_ddd_kafka.dead_letters import DeadLetters
 from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
+from pragmatic_ddd_kafka.diagnosis import diagnose
 from pragmatic_ddd_kafka.errors import RejectedMessageError, SendError, translated
 from pragmatic_ddd_kafka.messages import (
     Delivery,
@@ -44,13 +49,14 @@ from pragmatic_ddd_kafka.messages import (
     received,
 )
 from pragmatic_ddd_kafka.producer import KafkaProducer, longest_send
+from pragmatic_ddd_kafka.topic_setup import create_topics
 from pragmatic_ddd_kafka.topology import checked_topic
 
 _logger = logging.getLogger(__name__)
 
 
 @attrs.define(eq=False)
-class KafkaEventManager(BrokerEventManager):
+class KafkaEventManager(ConfiguredEventManager):
     """Publishes events to Kafka and delivers received events to subscribers.
 
     Each event is a record whose key is the aggregate id. The key selects the same partition as in
@@ -115,6 +121,25 @@ class KafkaEventManager(BrokerEventManager):
     @property
     def _consumer_group(self) -> str | None:
         return self.config.consumer_group
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumers, without a call to the broker."""
+        for consumer in self._consumers:
+            if not (health := consumer.check_health()).is_live:
+                return health
+        return ComponentHealth.ready("running; the connection is not monitored")
+
+    def dead_letter_queue(self) -> KafkaDeadLetterQueue:
+        """Return the group's dead letters, or raise ``ConfigurationError`` without a group."""
+        return KafkaDeadLetterQueue(self.config, oauth_callback=self.oauth_callback)
+
+    def diagnose(self, topics: Collection[str]) -> list[Finding]:
+        """Check the cluster and these topics, without changing anything."""
+        return diagnose(self.config, topics, self.oauth_callback)
+
+    def create_topics(self, topics: Collection[str], options: TopicOptions) -> list[SetupResult]:
+        """Create these topics and the group's, where missing; see ``Application.create_topics``."""
+        return create_topics(self.config, topics, options, self.oauth_callback)
 
     def _checked_topic(self, topic: str) -> str:
         return checked_topic(topic)
@@ -226,6 +251,7 @@ class KafkaEventManager(BrokerEventManager):
             key=lambda record: record.identity,
             describe=lambda record: f"record {record.where}",
             logger=_logger,
+            group=group,
         )
         return RecordHandler(retries=retries, seconds_left=copies.seconds_left if copies else None)
 

@@ -57,12 +57,13 @@ class Position:
 
 @attrs.frozen(kw_only=True)
 class OutgoingRecord:
-    """A record to send. Without a key, it goes to any partition."""
+    """A record to send. The key selects its partition, unless that is given (not -1)."""
 
     topic: str
     key: bytes | None
     value: bytes | None = attrs.field(repr=False)
     headers: Sequence[tuple[str, bytes | None]] = attrs.field(default=(), repr=False)
+    partition: int = -1
 
 
 @attrs.frozen
@@ -216,6 +217,11 @@ def received(record: ReceivedRecord) -> ReceivedEvent:
         topic=record.topic,
         redriven=redriven,
     )
+
+
+def header_of(attribute: str) -> str:
+    """Return the name of the header for a CloudEvents attribute."""
+    return _HEADER_OF.get(attribute, PREFIX + attribute)
 
 
 def _text(record: ReceivedRecord, header: str, value: bytes) -> str:

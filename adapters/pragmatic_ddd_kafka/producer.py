@@ -143,6 +143,7 @@ class ProducerConnection:
                 record.topic,
                 record.value,
                 record.key,
+                partition=record.partition,
                 headers=list(record.headers),
                 on_delivery=confirmations.callback(index),
             )

@@ -6,7 +6,7 @@ accepted it. The profiles describe the queues that this adapter declares.
 
 import datetime as dt
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final, Self
@@ -19,7 +19,7 @@ from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.events import Durability
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress, parse_addresses
-from pragmatic_ddd_rabbitmq.topology import TopologyMode
+from pragmatic_ddd_rabbitmq.topology import Binding, GroupTopology, TopologyMode
 
 QUORUM: Final = Durability(
     name="quorum",
@@ -182,6 +182,16 @@ class RabbitMqConfig:
             ConfigurationError: A setting is missing or invalid.
         """
         return bind(cls, source, prefix="rabbitmq")
+
+    def topology_of(self, group: str, bindings: Sequence[Binding] = ()) -> GroupTopology:
+        """Return the exchanges and queues that a group has with these settings."""
+        return GroupTopology(
+            group=group,
+            bindings=bindings,
+            queue_count=self.queues,
+            queue_type=self.durability,
+            delay=self.delay,
+        )
 
     @property
     def addresses(self) -> tuple[BrokerAddress, ...]:

@@ -32,6 +32,7 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
 )
 from pragmatic_ddd.application.events.retries import RetryingHandler
+from pragmatic_ddd.application.health import ComponentHealth, consumer_health
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
 from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
@@ -50,7 +51,13 @@ from pragmatic_ddd_rabbitmq.errors import (
 from pragmatic_ddd_rabbitmq.lanes import Lanes
 from pragmatic_ddd_rabbitmq.messages import ReceivedMessage, event_of, received
 from pragmatic_ddd_rabbitmq.producer import ConfirmingPublisher
-from pragmatic_ddd_rabbitmq.topology import NO_DELIVERY_LIMIT, GroupTopology, TopologyMode
+from pragmatic_ddd_rabbitmq.topology import (
+    DEFAULT_DELIVERY_LIMIT,
+    FIRST_WITH_DELIVERY_LIMIT,
+    GroupTopology,
+    TopologyMode,
+    delivery_limit_policy,
+)
 
 _logger = logging.getLogger(__name__)
 
@@ -64,8 +71,6 @@ _MAX_RECONNECT_SECONDS: Final = 5.0
 _CLOSE_SECONDS: Final = 2.0
 
 _FIRST_WITH_SAFE_QUORUM_QUEUES: Final = (3, 10)
-_FIRST_WITH_DELIVERY_LIMIT: Final = (4,)
-_DEFAULT_DELIVERY_LIMIT: Final = 20
 _HINTS: Final = {
     ACCESS_REFUSED: (
         "grant the user this permission, or create the topology separately and set "
@@ -163,6 +168,7 @@ def message_handler(
         ),
         key=lambda message: message.key,
         logger=_logger,
+        group=config.consumer_group,
         transport_errors=(NotConnectedError, NotConfirmedError, UndeliverableError),
     )
     return MessageHandler(retries=retries)
@@ -202,6 +208,10 @@ class Consumer:
 
     def __attrs_post_init__(self) -> None:
         self._lanes = Lanes(is_exclusive=self.handling.is_exclusive)
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumer, without a call to the broker."""
+        return consumer_health(self._reading, is_reconnecting=self._link is None)
 
     def start(self, *, with_broker: bool) -> None:
         """Start consuming.
@@ -358,8 +368,8 @@ class GroupPreparation:
             LinkLostError: The topology is missing, different or forbidden. The link is closed.
         """
         is_quorum = self.topology.queue_type == "quorum"
-        has_limit = is_quorum and link.server_version >= _FIRST_WITH_DELIVERY_LIMIT
-        limit = _DEFAULT_DELIVERY_LIMIT if has_limit else None
+        has_limit = is_quorum and link.server_version >= FIRST_WITH_DELIVERY_LIMIT
+        limit = DEFAULT_DELIVERY_LIMIT if has_limit else None
         if self.mode is TopologyMode.TRUST:
             return limit
         try:
@@ -397,14 +407,10 @@ class GroupPreparation:
         _logger.warning(
             "queues %s were declared without x-delivery-limit, so RabbitMQ removes a message, "
             "even a dead letter, that is requeued more than %s times. If they have a policy, "
-            "make sure that it sets delivery-limit. Otherwise run: rabbitmqctl set_policy -p '%s' "
-            "--apply-to queues %s-delivery-limit '^(%s)$' '{\"delivery-limit\": %s}'",
+            "make sure that it sets delivery-limit. Otherwise run: %s",
             ", ".join(queues),
-            _DEFAULT_DELIVERY_LIMIT,
-            virtual_host,
-            self.topology.group,
-            "|".join(queues).replace(".", r"\."),
-            NO_DELIVERY_LIMIT,
+            DEFAULT_DELIVERY_LIMIT,
+            delivery_limit_policy(self.topology.group, queues, virtual_host),
         )
 
     def _check_version(self, link: BrokerLink) -> None:
@@ -465,6 +471,10 @@ class GroupConsumer:
             threads=config.consumer_threads,
             connect_timeout=config.connect_timeout,
         )
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumer, without a call to the broker."""
+        return self._consumer.check_health()
 
     def start(self) -> None:
         """Start consuming. The group receives all events that are published from now on.

@@ -67,9 +67,9 @@ class DeadLetters:
             exchange=self.exchange,
             routing_key=message.routing_key,
             body=message.body,
-            message_id=_short(message.message_id or message.key),
-            type=_short(message.event_type),
-            content_type=_short(message.content_type or JSON),
+            message_id=short_string(message.message_id or message.key),
+            type=short_string(message.event_type),
+            content_type=short_string(message.content_type or JSON),
             headers={
                 **_copied_headers(message, header_bytes),
                 ORIGINAL_EXCHANGE: message.exchange,
@@ -84,7 +84,7 @@ def _copied_headers(message: ReceivedMessage, budget_bytes: float) -> dict[str, 
     """Return as text the headers that fit the budget; CloudEvents attributes have priority."""
     headers: dict[str, str] = {}
     for name in sorted(message.headers, key=lambda name: not name.startswith(_EVENT_PREFIXES)):
-        new_name = _RENAMED.get(name) or _short(name)
+        new_name = _RENAMED.get(name) or short_string(name)
         value = text_of(message.headers[name]).encode(errors="replace")
         size = len(new_name.encode()) + len(value) + _HEADER_OVERHEAD_BYTES
         if size <= budget_bytes:
@@ -95,6 +95,6 @@ def _copied_headers(message: ReceivedMessage, budget_bytes: float) -> dict[str, 
     return headers
 
 
-def _short(text: str) -> str:
+def short_string(text: str) -> str:
     """Return the text as a valid AMQP short string."""
     return text.encode(errors="replace")[:MAX_NAME_BYTES].decode(errors="ignore")

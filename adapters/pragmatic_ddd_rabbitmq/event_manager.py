@@ -2,13 +2,16 @@
 
 import contextlib
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import ClassVar
 
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
-from pragmatic_ddd.application.events import EVERYBODY, Addressee, BrokerEventManager
+from pragmatic_ddd.application.diagnosis import Finding
+from pragmatic_ddd.application.events import EVERYBODY, Addressee
+from pragmatic_ddd.application.events.broker import ConfiguredEventManager
+from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, EventRejectedError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -17,13 +20,14 @@ from pragmatic_ddd_rabbitmq.client import Connector
 from pragmatic_ddd_rabbitmq.config import PROFILES, RabbitMqConfig
 from pragmatic_ddd_rabbitmq.confirms import Confirmation
 from pragmatic_ddd_rabbitmq.consumer import GroupConsumer
+from pragmatic_ddd_rabbitmq.dead_letter_queue import RabbitMqDeadLetterQueue
 from pragmatic_ddd_rabbitmq.delayed_delivery import DelayedCopies
+from pragmatic_ddd_rabbitmq.diagnosis import diagnose
 from pragmatic_ddd_rabbitmq.errors import NotConnectedError, SendError, translated
 from pragmatic_ddd_rabbitmq.messages import OutgoingMessage, checked_exchange, outgoing
 from pragmatic_ddd_rabbitmq.producer import ConfirmingPublisher, longest_call
 from pragmatic_ddd_rabbitmq.topology import (
     Binding,
-    GroupTopology,
     TopologyMode,
     declare_topic_exchange,
 )
@@ -31,7 +35,7 @@ from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
 
 @attrs.define(eq=False)
-class RabbitMqEventManager(BrokerEventManager):
+class RabbitMqEventManager(ConfiguredEventManager):
     """Publishes events to RabbitMQ and delivers received events to subscribers.
 
     A topic is a topic exchange, and the event type is the routing key. Each event is a persistent
@@ -49,6 +53,7 @@ class RabbitMqEventManager(BrokerEventManager):
     """
 
     config_prefix: ClassVar[str] = "rabbitmq"
+    diagnoses_dead_letters: ClassVar[bool] = True  # so doctor does not lock and read their queue
 
     config: RabbitMqConfig = attrs.field(validator=of_type(RabbitMqConfig))
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
@@ -92,6 +97,21 @@ class RabbitMqEventManager(BrokerEventManager):
     @property
     def _consumer_group(self) -> str | None:
         return self.config.consumer_group
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumers, without a call to the broker."""
+        consumer = self._consumer
+        if consumer is None:
+            return ComponentHealth.not_live("no consumer is running")
+        return consumer.check_health()
+
+    def dead_letter_queue(self) -> RabbitMqDeadLetterQueue:
+        """Return the group's dead letters, or raise ``ConfigurationError`` without a group."""
+        return RabbitMqDeadLetterQueue(self.config)
+
+    def diagnose(self, topics: Collection[str]) -> list[Finding]:
+        """Check the broker, these exchanges and the group's queues, without changing anything."""
+        return diagnose(self.config, topics)
 
     def _checked_topic(self, topic: str) -> str:
         return checked_exchange(topic)
@@ -165,13 +185,7 @@ class RabbitMqEventManager(BrokerEventManager):
 
     def _consume(self, connector: Connector, publisher: ConfirmingPublisher, group: str) -> None:
         """Start the consumer, or raise ``RabbitMqStartError``."""
-        topology = GroupTopology(
-            group=group,
-            bindings=self._bindings(),
-            queue_count=self.config.queues,
-            queue_type=self.config.durability,
-            delay=self.config.delay,
-        )
+        topology = self.config.topology_of(group, self._bindings())
         self._own_exchanges = topology.own_exchanges
         copies = None
         if topology.delayed is not None:

@@ -28,7 +28,6 @@ from pragmatic_ddd.application.events import (
     received_event,
 )
 from pragmatic_ddd.application.events.wire_format import (
-    ATTRIBUTES,
     CONSUMERGROUP,
     DATACONTENTTYPE,
     DEAD_LETTER_AT,
@@ -59,11 +58,8 @@ _DELAY_QUEUE: Final = re.compile(r"-delay-[0-9]+$")
 _MILLISECONDS: Final = re.compile(r"-?[0-9]{1,13}")
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _PREFIXES: Final = (PREFIX, "cloudEvents:")  # the specification allows both
-_DELIVERY_COUNT: Final = "x-delivery-count"  # of quorum queues
+DELIVERY_COUNT: Final = "x-delivery-count"  # of quorum queues
 
-# The content type is an AMQP property, not a header.
-_HEADERS: Final = {name: PREFIX + name for name in ATTRIBUTES if name != DATACONTENTTYPE}
-_SDK_HEADERS: Final = {name: SDK_PREFIX + name for name in _HEADERS}
 # All headers must fit into one frame, so a long value is not sent twice.
 _MAX_COPIED_LENGTH: Final = 1024
 
@@ -218,7 +214,7 @@ def received(message: Any, *, queue: str, session: int, is_first: bool) -> Recei
         attributes=_attributes(headers, content_type),
         message_id=str(properties.get("message_id", "")),
         content_type=content_type,
-        returns=_integer(headers.get(_DELIVERY_COUNT)),
+        returns=_integer(headers.get(DELIVERY_COUNT)),
     )
 
 
@@ -263,21 +259,26 @@ def outgoing(
 ) -> OutgoingMessage:
     """Return the AMQP message for an event."""
     attributes = attributes_of(message, addressee, source=source)
-    del attributes[DATACONTENTTYPE]
-    headers = {}
-    for name, value in attributes.items():
-        headers[_HEADERS[name]] = value
-        if len(value) <= _MAX_COPIED_LENGTH:
-            headers[_SDK_HEADERS[name]] = value
     return OutgoingMessage(
         exchange=exchange,
         routing_key=message.event_type,
         body=message.payload,
         message_id=message.message_id,
         type=message.event_type,
-        headers=headers,
+        headers=headers_of(attributes),
         timestamp=_seconds(attributes.get(TIME)),
     )
+
+
+def headers_of(attributes: Mapping[str, str]) -> dict[str, str]:
+    """Return the headers for CloudEvents attributes. The content type is a property instead."""
+    headers = {}
+    for name, value in attributes.items():
+        if name != DATACONTENTTYPE:
+            headers[PREFIX + name] = value
+            if len(value) <= _MAX_COPIED_LENGTH:
+                headers[SDK_PREFIX + name] = value
+    return headers
 
 
 def event_of(message: ReceivedMessage) -> ReceivedEvent:

@@ -13,9 +13,10 @@ aggregate id, using RabbitMQ's consistent-hash plugin. Each queue has a single a
 which preserves the order within an aggregate.
 """
 
+import contextlib
 import datetime as dt
 import enum
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import attrs
@@ -27,6 +28,8 @@ from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
 # Not -1: that means 0 on RabbitMQ 3, and some 4.x releases mishandle it in a policy.
 NO_DELIVERY_LIMIT: Final = 1_000_000_000
+DEFAULT_DELIVERY_LIMIT: Final = 20
+FIRST_WITH_DELIVERY_LIMIT: Final = (4,)
 
 _TOPIC: Final = "topic"
 _FANOUT: Final = "fanout"
@@ -128,10 +131,10 @@ class GroupTopology:
             declare_topic_exchange(channel, exchange)
         self._declare_exchange(channel)
         limited = []
-        for queue, arguments in self._queue_arguments().items():
+        for queue, arguments in self.queue_arguments().items():
             if not lift_delivery_limit:
                 self._declare_queue(channel, queue, arguments)
-            elif not self._declare_unlimited(channel, queue, arguments):
+            elif self.mismatch(channel, queue, is_unlimited=True):
                 self._declare_queue(channel, queue, arguments)
                 limited.append(queue)
         channel.exchange_declare(self.dead_letter, _FANOUT, durable=True, auto_delete=False)
@@ -154,6 +157,27 @@ class GroupTopology:
         for queue in (*self.queues, self.dead_letter, *delayed):
             channel.queue_declare(queue, passive=True)
 
+    def mismatch(self, channel: AmqpChannel, queue: str, *, is_unlimited: bool) -> str | None:
+        """Declare a queue, and return how it differs if it exists with other arguments.
+
+        AMQP reveals a queue's arguments only by rejecting a declaration with different ones.
+
+        Args:
+            channel: An open channel, which stays open.
+            queue: One of the group's queues.
+            is_unlimited: Whether to expect a lifted delivery limit.
+
+        Raises:
+            amqp.AccessRefused: The user lacks the configure permission.
+        """
+        limit = {"x-delivery-limit": NO_DELIVERY_LIMIT} if is_unlimited else {}
+        try:
+            with spare_channel(channel) as spare:
+                self._declare_queue(spare, queue, {**self.queue_arguments()[queue], **limit})
+        except PreconditionFailed as error:
+            return str(error.reply_text)
+        return None
+
     def _declare_exchange(self, channel: AmqpChannel) -> None:
         is_divided = self.queue_count > 1
         channel.exchange_declare(
@@ -170,7 +194,8 @@ class GroupTopology:
         channel.exchange_declare(self.delayed, _FANOUT, durable=True, auto_delete=False)
         channel.queue_bind(self.delayed, self.delayed)
 
-    def _queue_arguments(self) -> dict[str, dict[str, object]]:
+    def queue_arguments(self) -> dict[str, dict[str, object]]:
+        """Return the specific arguments of each of the group's queues."""
         queues: dict[str, dict[str, object]] = {self.dead_letter: {}}
         for queue in self.queues:
             queues[queue] = {
@@ -184,18 +209,6 @@ class GroupTopology:
                 **self._dead_letter_to(self.group),
             }
         return queues
-
-    def _declare_unlimited(
-        self, channel: AmqpChannel, name: str, arguments: dict[str, object]
-    ) -> bool:
-        """Return false if the queue exists with other arguments."""
-        spare = channel.connection.channel()  # a mismatch closes the channel
-        try:
-            self._declare_queue(spare, name, {**arguments, "x-delivery-limit": NO_DELIVERY_LIMIT})
-        except PreconditionFailed:
-            return False
-        spare.close()
-        return True
 
     def _dead_letter_to(self, exchange: str) -> dict[str, object]:
         arguments: dict[str, object] = {"x-dead-letter-exchange": exchange}
@@ -214,6 +227,23 @@ class GroupTopology:
                 **arguments,
             },
         )
+
+
+@contextlib.contextmanager
+def spare_channel(channel: AmqpChannel) -> Iterator[AmqpChannel]:
+    """Provide another channel for a request whose rejection would close ``channel``."""
+    spare = channel.connection.channel()
+    yield spare
+    spare.close()
+
+
+def delivery_limit_policy(group: str, queues: Sequence[str], virtual_host: str) -> str:
+    """Return the command that lifts the delivery limit of existing queues."""
+    pattern = "|".join(queues).replace(".", r"\.")
+    return (
+        f"rabbitmqctl set_policy -p '{virtual_host}' --apply-to queues {group}-delivery-limit "
+        f"'^({pattern})$' '{{\"delivery-limit\": {NO_DELIVERY_LIMIT}}}'"
+    )
 
 
 def declare_topic_exchange(channel: AmqpChannel, name: str) -> None:

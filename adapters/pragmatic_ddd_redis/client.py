@@ -21,6 +21,8 @@ Command: TypeAlias = Sequence[bytes | str | int]
 Exchange: TypeAlias = Callable[[Sequence[Command]], list[object]]
 
 _RESP2 = 2
+_SHORT_BYTES = 256
+_LENGTHS = tuple(b"$%d" % size for size in range(_SHORT_BYTES))
 _FAILURES = (redis.ConnectionError, redis.InvalidResponse, redis.TimeoutError, OSError)
 
 
@@ -35,8 +37,6 @@ class _IConnection(Protocol):
     def disconnect(self) -> None: ...
 
     def can_read(self, timeout: float = 0) -> bool: ...
-
-    def pack_commands(self, commands: Sequence[Command]) -> list[bytes]: ...
 
     def send_packed_command(self, command: list[bytes], *, check_health: bool) -> None: ...
 
@@ -208,8 +208,7 @@ def _exchange(connection: _IConnection, commands: Sequence[Command]) -> list[obj
     replies: list[object] = []
     try:
         # One buffer, so that the socket timeout covers the whole write.
-        packed = b"".join(connection.pack_commands(commands))
-        connection.send_packed_command([packed], check_health=False)
+        connection.send_packed_command([_packed(commands)], check_health=False)
         while len(replies) < len(commands):
             replies.append(_read_reply(connection))
             if isinstance(replies[-1], redis.ConnectionError):  # it has been disconnected
@@ -217,6 +216,26 @@ def _exchange(connection: _IConnection, commands: Sequence[Command]) -> list[obj
     except _FAILURES as error:
         raise NoReplyError(describe(error), replies) from error
     return replies
+
+
+def _packed(commands: Sequence[Command]) -> bytes:
+    """Encode commands as RESP arrays. redis-py's encoder took half of the time of publishing."""
+    parts: list[bytes] = []
+    for command in commands:
+        parts.append(b"*%d" % len(command))
+        for argument in command:
+            value = argument if isinstance(argument, bytes) else _encoded(argument)
+            size = len(value)
+            parts.append(_LENGTHS[size] if size < _SHORT_BYTES else b"$%d" % size)
+            parts.append(value)
+    parts.append(b"")
+    return b"\r\n".join(parts)
+
+
+def _encoded(argument: str | int | bytearray | memoryview) -> bytes:
+    if isinstance(argument, bytearray | memoryview):
+        return bytes(argument)
+    return (argument if isinstance(argument, str) else f"{argument:d}").encode()
 
 
 def _read_reply(connection: _IConnection) -> object:

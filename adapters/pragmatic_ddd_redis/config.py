@@ -17,6 +17,7 @@ from pragmatic_ddd.application.arguments import (
 )
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
+from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.durability import APPEND_ONLY, PROFILES, Confirmation
 
 OLDEST: Final = "oldest"
@@ -200,6 +201,12 @@ class RedisConfig:
         """How writes are confirmed under the configured durability."""
         return Confirmation(
             profile=self.durability, replicas=self.replicas, within=self.send_timeout
+        )
+
+    def connections(self) -> RedisConnections:
+        """Return a new connection pool, which connects on first use."""
+        return RedisConnections(
+            kind=self.scheme, options=self.connection_options(), timeout=self.send_timeout
         )
 
     def connection_options(self) -> dict[str, object]:

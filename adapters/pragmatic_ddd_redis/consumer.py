@@ -25,6 +25,7 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
 )
 from pragmatic_ddd.application.events.retries import RetryingHandler
+from pragmatic_ddd.application.health import ComponentHealth, consumer_health
 from pragmatic_ddd_redis.client import Command, RedisConnections
 from pragmatic_ddd_redis.dead_letters import DeadLetters
 from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
@@ -100,6 +101,7 @@ class StreamWorker:
             redeliveries=self.redeliveries,
             key=key_of,
             logger=_logger,
+            group=self.group,
             transport_errors=_SERVER_ERRORS,
             dead_letter_errors=(CommandError,),
         )
@@ -113,6 +115,10 @@ class StreamWorker:
     def group(self) -> str:
         """The consumer group."""
         return self.reader.group
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumer, without a call to the broker."""
+        return consumer_health(self._thread, is_reconnecting=self._is_failing)
 
     def start(self) -> None:
         """Start the worker thread."""
@@ -288,6 +294,10 @@ class GroupMembership:
         """The heartbeat interval."""
         return min(self.duration.total_seconds() / _BEATS_PER_LEASE, _MAX_INTERVAL_SECONDS)
 
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumer, without a call to the broker."""
+        return consumer_health(self._thread, is_reconnecting=self._is_failing)
+
     def start(self) -> None:
         """Join the group."""
         self._heartbeat()
@@ -380,6 +390,11 @@ class GroupConsumer:
 
     membership: GroupMembership
     workers: Sequence[StreamWorker]
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the least healthy thread, without a call to the broker."""
+        states = [self.membership.check_health(), *(one.check_health() for one in self.workers)]
+        return min(states, key=lambda one: (one.is_live, one.is_ready))
 
     def start(self) -> None:
         """Join the group and start the workers."""

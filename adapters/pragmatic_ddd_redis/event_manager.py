@@ -1,19 +1,22 @@
 """The event manager for Redis Streams."""
 
+import contextlib
 import datetime as dt
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import ClassVar
 
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
-    BrokerEventManager,
     Redeliveries,
 )
+from pragmatic_ddd.application.events.broker import ConfiguredEventManager
+from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -21,8 +24,10 @@ from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.config import NEWEST, RedisConfig
 from pragmatic_ddd_redis.consumer import GroupConsumer, GroupMembership, StreamWorker
+from pragmatic_ddd_redis.dead_letter_queue import RedisDeadLetterQueue
 from pragmatic_ddd_redis.dead_letters import DeadLetters
 from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
+from pragmatic_ddd_redis.diagnosis import diagnose
 from pragmatic_ddd_redis.errors import (
     CommandError,
     NoReplyError,
@@ -30,17 +35,19 @@ from pragmatic_ddd_redis.errors import (
     RedisStartError,
     is_access_denied,
 )
-from pragmatic_ddd_redis.producer import Outgoing, StreamPublisher
+from pragmatic_ddd_redis.producer import Outgoing, OutgoingRun, StreamPublisher
 from pragmatic_ddd_redis.reader import StreamLease, StreamReader
-from pragmatic_ddd_redis.topology import KEY_PREFIX, checked_topic, streams_of
+from pragmatic_ddd_redis.topology import checked_topic, lease_key, streams_of
 
 _logger = logging.getLogger(__name__)
+
+_Results = Sequence[Receipt | EventPublishError]
 
 _FORKED = "it was started before this process was forked: create and start a new one after the fork"
 
 
 @attrs.define(eq=False)
-class RedisStreamsEventManager(BrokerEventManager):
+class RedisStreamsEventManager(ConfiguredEventManager):
     """Publishes events to Redis Streams and delivers received events to subscribers.
 
     A topic is one stream, or several that are partitioned by aggregate. Only one consumer of a
@@ -84,49 +91,80 @@ class RedisStreamsEventManager(BrokerEventManager):
 
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
         """Publish a pipelined batch; see ``IPipelinedEventPublisher``."""
-        replies: list[Receipt | Exception | None] = []
-        outgoing: list[Outgoing] = []
-        for message in messages:
-            try:
-                topic = self._topic_of(message)
-            except EventPublishError as error:
-                replies.append(error)
-            else:
-                replies.append(None)
-                outgoing.append(Outgoing(message, topic, EVERYBODY))
-        sent = iter(self._sent(outgoing))
-        return [next(sent) if reply is None else reply for reply in replies]
+        return [result for (result,) in self._publish_runs([(one,) for one in messages])]
+
+    @property
+    def publishes_runs(self) -> bool:
+        """True while started, unless the server has recently rejected ``EVAL``."""
+        publisher = self._publisher
+        return publisher is not None and publisher.uses_scripts
+
+    def publish_runs(
+        self, runs: Sequence[Sequence[OutboxMessage]]
+    ) -> Sequence[Sequence[Receipt | Exception]]:
+        """Publish each run with one script; see ``IRunPublisher``."""
+        return self._publish_runs(runs)
 
     @property
     def _consumer_group(self) -> str | None:
         return self.config.consumer_group
 
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumers, without a call to the broker."""
+        consumer = self._consumer
+        if consumer is None:
+            return ComponentHealth.not_live("no consumer is running")
+        return consumer.check_health()
+
+    def dead_letter_queue(self) -> RedisDeadLetterQueue:
+        """Return the group's dead letters, or raise ``ConfigurationError`` without a group."""
+        return RedisDeadLetterQueue(self.config)
+
+    def diagnose(self, topics: Collection[str]) -> list[Finding]:
+        """Check the server and the streams of these topics, without changing anything."""
+        return diagnose(self.config, topics)
+
     def _checked_topic(self, topic: str) -> str:
         return checked_topic(topic)
 
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
-        (reply,) = self._sent([Outgoing(message, topic, addressee)])
+        ((reply,),) = self._sent([(Outgoing(message, topic, addressee), ())])
         if isinstance(reply, Receipt):
             return reply
         raise reply
 
-    def _sent(self, outgoing: Sequence[Outgoing]) -> Sequence[Receipt | EventPublishError]:
+    def _publish_runs(self, runs: Sequence[Sequence[OutboxMessage]]) -> list[_Results]:
+        replies: list[_Results | None] = []
+        outgoing: list[OutgoingRun] = []
+        for run in runs:
+            try:
+                first = Outgoing(run[0], self._topic_of(run[0]), EVERYBODY)
+            except EventPublishError as error:
+                replies.append([error])
+            else:
+                replies.append(None)
+                outgoing.append((first, self._successors(run) if len(run) > 1 else ()))
+        sent = iter(self._sent(outgoing))
+        return [next(sent) if reply is None else reply for reply in replies]
+
+    def _successors(self, run: Sequence[OutboxMessage]) -> Iterator[Outgoing]:
+        with contextlib.suppress(EventPublishError):  # reported when it is the first of a run
+            for message in run[1:]:
+                yield Outgoing(message, self._topic_of(message), EVERYBODY)
+
+    def _sent(self, runs: Sequence[OutgoingRun]) -> Sequence[_Results]:
         publisher = self._publisher
         if publisher is None:
-            return [self._unavailable(each.message, each.topic) for each in outgoing]
+            return [[self._unavailable(first.message, first.topic)] for first, _ in runs]
         if self._is_of_another_process():
             return [
-                BrokerUnavailableError(each.message.message_id, each.topic, _FORKED)
-                for each in outgoing
+                [BrokerUnavailableError(first.message.message_id, first.topic, _FORKED)]
+                for first, _ in runs
             ]
-        return publisher.publish(outgoing)
+        return publisher.publish(runs)
 
     def _connect(self, consumed_topics: Sequence[str]) -> None:
-        connections = RedisConnections(
-            kind=self.config.scheme,
-            options=self.config.connection_options(),
-            timeout=self.config.send_timeout,
-        )
+        connections = self.config.connections()
         publisher = StreamPublisher(
             connections=connections,
             confirmation=self.config.confirmation,
@@ -182,7 +220,7 @@ class RedisStreamsEventManager(BrokerEventManager):
         leases = [
             StreamLease(
                 connections=connections,
-                key=f"{KEY_PREFIX}{group}:owner:{stream}",
+                key=lease_key(group, stream),
                 duration=config.lease,
             )
             for _, _, stream in streams

@@ -6,6 +6,19 @@ process that resumes after its lease has expired.
 
 from typing import Final
 
+ADD_RUN: Final = """
+-- KEYS: each entry's stream. ARGV: for each entry, a count and that many arguments of XADD.
+-- Returns the ids of the entries that were added before the first failure.
+local ids, at = {}, 1
+for index, stream in ipairs(KEYS) do
+  local last = at + ARGV[at]
+  local id = redis.pcall('XADD', stream, unpack(ARGV, at + 1, last))
+  if type(id) ~= 'string' then break end
+  ids[index], at = id, last + 1
+end
+return ids
+"""
+
 RENEW: Final = """
 -- KEYS: lease. ARGV: token, milliseconds. Returns whether it is still held.
 if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end

@@ -45,5 +45,15 @@ def stream_of(topic: str, aggregate_id: str, partitions: int) -> str:
     return _stream(topic, zlib.crc32(aggregate_id.encode()) % partitions, partitions)
 
 
+def topic_of(stream: str) -> str:
+    """Return the topic that a stream belongs to."""
+    return stream.rpartition(":")[0] if _LIKE_A_PARTITION.fullmatch(stream) else stream
+
+
+def lease_key(group: str, stream: str) -> str:
+    """Return the key of a group's lease on a stream."""
+    return f"{KEY_PREFIX}{group}:owner:{stream}"
+
+
 def _stream(topic: str, number: int, partitions: int) -> str:
     return topic if partitions == 1 else f"{topic}:{number}"

@@ -1,7 +1,11 @@
-"""The event manager for RocketMQ's remoting protocol, using the native client."""
+"""The event manager for RocketMQ's remoting protocol. Only consuming needs the native client.
+
+.. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
+"""
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd_rocketmq.config import RocketMqConfig
+from pragmatic_ddd_rocketmq.dead_letter_queue import RocketMqDeadLetterQueue
 from pragmatic_ddd_rocketmq.errors import NativeLibraryError, RocketMqStartError
 from pragmatic_ddd_rocketmq.event_manager import RocketMqEventManager
 from pragmatic_ddd_rocketmq.messages import checked_topic
@@ -10,6 +14,7 @@ from pragmatic_ddd_rocketmq.process import leave_process
 __all__ = [
     "NativeLibraryError",
     "RocketMqConfig",
+    "RocketMqDeadLetterQueue",
     "RocketMqEventManager",
     "RocketMqStartError",
     "checked_topic",

@@ -169,6 +169,11 @@ def load_native_library(path: Path | None = None, log_folder: Path | None = None
         _loading.release()
 
 
+def configured_library(path: Path | None) -> Path | None:
+    """Return the library file that the argument or the environment names, if any."""
+    return path or (Path(text) if (text := os.environ.get(LIBRARY_VARIABLE)) else None)
+
+
 def _reject_grpc_client() -> None:
     """Check before the import, which would set up the gRPC client's logging and folders."""
     if not _is_installed(_GRPC_CLIENT):
@@ -212,7 +217,7 @@ def _configured_path(path: Path | None) -> Path | None:
     Raises:
         NativeLibraryError: The file is missing, or the Python package would ignore it.
     """
-    named = path or (Path(text) if (text := os.environ.get(LIBRARY_VARIABLE)) else None)
+    named = configured_library(path)
     if named is None:
         return None
     if not named.is_file():

@@ -2,6 +2,7 @@
 
 import datetime as dt
 import re
+import ssl
 from pathlib import Path
 from typing import Any, Self
 
@@ -13,21 +14,25 @@ from pragmatic_ddd.application.arguments import (
     check_type,
     of_type,
     optional_secret,
-    redacted_address,
     safe_repr,
 )
 from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq.dead_letters import SUFFIX
 from pragmatic_ddd_rocketmq.messages import MAX_DELAY_LEVEL, MAX_TOPIC_LENGTH
-from pragmatic_ddd_rocketmq.remoting import Credentials
 from pragmatic_ddd_rocketmq.topology import NameServers
+from pragmatic_ddd_rocketmq_remoting.client import Client
+from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
+from pragmatic_ddd_rocketmq_remoting.routes import is_name_servers
 
 _ZERO = dt.timedelta()
 _MILLISECOND = dt.timedelta(milliseconds=1)
 _MAX_DURATION = dt.timedelta(minutes=10)
 _MAX_GROUP_LENGTH = MAX_TOPIC_LENGTH - len(SUFFIX)
 _GROUP = re.compile(r"[a-zA-Z0-9_-]+")
+_NAMESPACE = re.compile(r"[a-zA-Z0-9_-]*")
+_SENDERS = ("auto", "native", "builtin")
 _DEFAULT_GROUPS = frozenset({"DEFAULT_PRODUCER", "DEFAULT_CONSUMER"})
 
 
@@ -42,12 +47,21 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
         )
 
 
-def _name_servers(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
+def _sender(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
+    if value not in _SENDERS:
+        raise ValueError(
+            f"{attribute.name} = {safe_repr(value)}: must be one of {', '.join(_SENDERS)}"
+        )
+
+
+def _namespace(_: object, attribute: "attrs.Attribute[str]", value: str | None) -> None:
+    if value is None:
+        return
     check_type(attribute.name, value, str)
-    try:
-        NameServers.parse(value)
-    except ValueError as error:
-        raise ValueError(f"{attribute.name} = {redacted_address(value)}: {error}") from error
+    if not _NAMESPACE.fullmatch(value):
+        raise ValueError(
+            f"{attribute.name} = {safe_repr(value)}: must contain only letters, digits, '_' or '-'"
+        )
 
 
 def _zero(_: object, attribute: "attrs.Attribute[int]", value: int) -> None:
@@ -63,8 +77,10 @@ class RocketMqConfig:
     """The settings of ``RocketMqEventManager``. Their keys are ``rocketmq.name-server`` and so on.
 
     Attributes:
-        name_server: The ``host:port`` of each name server, separated by semicolons. Names are
-            resolved once, so restart the process if their addresses change.
+        name_server: The ``host:port`` of each name server, separated by semicolons. The native
+            client resolves names once, so restart the process if their addresses change.
+        sender: ``native`` publishes through librocketmq, and ``builtin`` without it. ``auto`` is
+            ``native`` if the library is configured or found, and ``builtin`` otherwise.
         producer_group: The RocketMQ producer group.
         consumer_group: The name shared by a service's processes. Required if there are
             subscribers. Dead letters go to the topic ``<group>-dead-letter``.
@@ -86,9 +102,16 @@ class RocketMqConfig:
         log_folder: The folder for librocketmq's log files. ``None`` uses the library's default.
         access_key: The access key, if the brokers require authentication.
         secret_key: The secret key.
+        tls: Whether to use TLS and verify the servers' certificates. Like ``namespace``, it
+            selects the built-in sender and cannot be combined with subscribers.
+        tls_ca_file: The trusted certificates. ``None`` uses the system's.
+        tls_certificate_file: The client certificate, if the servers require one.
+        tls_key_file: Its private key, if that is in a separate file.
+        namespace: The namespace of a hosted service. Apache's servers ignore it.
     """
 
-    name_server: str = attrs.field(validator=_name_servers)
+    name_server: str = attrs.field(validator=is_name_servers)
+    sender: str = attrs.field(default="auto", validator=_sender)
     producer_group: str = attrs.field(default="pragmatic-ddd", validator=_group)
     consumer_group: str | None = attrs.field(default=None, validator=_group)
     send_msg_timeout: dt.timedelta = attrs.field(
@@ -115,10 +138,21 @@ class RocketMqConfig:
     log_folder: str | None = None
     access_key: str | None = attrs.field(default=None, validator=optional_secret)
     secret_key: str | None = attrs.field(default=None, validator=optional_secret, repr=False)
+    tls: bool = attrs.field(default=False, validator=of_type(bool))
+    tls_ca_file: Path | None = None
+    tls_certificate_file: Path | None = None
+    tls_key_file: Path | None = None
+    namespace: str | None = attrs.field(default=None, validator=_namespace)
 
     def __attrs_post_init__(self) -> None:
         if (self.access_key is None) is not (self.secret_key is None):
             raise ValueError("access_key and secret_key must be set together")
+        if not self.tls and (self.tls_ca_file or self.tls_certificate_file):
+            raise ValueError("tls_ca_file and tls_certificate_file need tls = true")
+        if self.tls_key_file is not None and self.tls_certificate_file is None:
+            raise ValueError("tls_key_file: needs a tls_certificate_file")
+        if self.sender == "native" and (self.tls or self.namespace):
+            raise ValueError("sender = 'native' supports neither tls nor namespace: use 'builtin'")
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:
@@ -150,3 +184,31 @@ class RocketMqConfig:
     def log_folder_path(self) -> Path | None:
         """The folder in ``log_folder``."""
         return Path(self.log_folder) if self.log_folder else None
+
+
+def remoting_client(config: RocketMqConfig) -> Client:
+    """Return a client for the requests that do not go through the native library.
+
+    Raises:
+        ConfigurationError: A TLS file cannot be loaded.
+    """
+    return Client(
+        name_servers=config.name_servers,
+        timeout_seconds=config.send_msg_timeout.total_seconds(),
+        credentials=config.credentials,
+        tls=_tls_context(config) if config.tls else None,
+        namespace=config.namespace or "",
+    )
+
+
+def _tls_context(config: RocketMqConfig) -> ssl.SSLContext:
+    setting = "tls-ca-file"
+    try:
+        context = ssl.create_default_context(cafile=config.tls_ca_file)
+        if config.tls_certificate_file is not None:
+            setting = "tls-certificate-file or tls-key-file"
+            # The empty password makes an encrypted key an error instead of a prompt.
+            context.load_cert_chain(config.tls_certificate_file, config.tls_key_file, password="")
+    except OSError as error:
+        raise ConfigurationError([f"rocketmq.{setting}: cannot be loaded ({error})"]) from error
+    return context

@@ -23,18 +23,21 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.events.retries import RetryingHandler
+from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd_rocketmq.client import MessageCallback, NativeLibrary
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq.messages import ReceivedMessage, copied, message_id_of
-from pragmatic_ddd_rocketmq.offsets import QUERY_CONSUMER_OFFSET, store_initial_offsets
+from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq.process import (
     HelperThread,
     register_client,
     reject_after_fork,
     unregister_client,
 )
-from pragmatic_ddd_rocketmq.remoting import Credentials, request
-from pragmatic_ddd_rocketmq.topology import NameServers, NoRouteError, fetch_route
+from pragmatic_ddd_rocketmq.topology import NameServers, background_client
+from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
+from pragmatic_ddd_rocketmq_remoting.protocol import Credentials, RequestCode
+from pragmatic_ddd_rocketmq_remoting.routes import Broker
 
 _logger = logging.getLogger(__name__)
 
@@ -50,8 +53,6 @@ _instances = itertools.count(1)
 _callbacks: list[Any] = []  # kept alive, because native threads may call them at any time
 _stopped_groups: set[str] = set()  # groups whose stopped consumer still holds queues
 
-_NO_PERMISSION = 16
-_TIMEOUT_SECONDS = 3.0
 _INTERVAL_SECONDS = 30.0
 
 
@@ -99,6 +100,11 @@ class NativeConsumer:
     _gate: "threading.Lock" = attrs.field(factory=threading.Lock, init=False, repr=False)
     _parked: bool = attrs.field(default=False, init=False)
     _pid: int = attrs.field(factory=os.getpid, init=False)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it has started and is not stopping."""
+        return self._state is _State.RUNNING
 
     def start(self) -> None:
         """Join the group and start consuming.
@@ -285,6 +291,11 @@ class ConsumerAccess:
     topics: Sequence[str]
     credentials: Credentials | None
     _stopped: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
+    _health: ComponentHealth = attrs.field(factory=ComponentHealth.ready, init=False)
+
+    def check_health(self) -> ComponentHealth:
+        """Return the result of the last check."""
+        return self._health
 
     def start(self) -> None:
         """Check now, and keep checking until ``stop``. An unreachable server is only logged.
@@ -309,36 +320,37 @@ class ConsumerAccess:
     def _check(self) -> list[str]:
         """Return a result per topic and responding broker: the denial, or an empty string."""
         results = []
-        unreachable: set[tuple[str, int]] = set()
+        client = background_client(self.name_servers, self.credentials)
+        unreachable: set[str] = set()
+        obstacle = ""
         for topic in self.topics:
             try:
-                route = fetch_route(self.name_servers, topic, self.credentials)
-            except NoRouteError as error:
+                route = client.route(topic)
+            except RemotingError as error:
                 _logger.warning("consumer group %s: %s", self.group, error)
+                obstacle = "a topic has no route"
                 continue
-            for address in set(route.masters) - unreachable:
+            unreachable.update(route.down)
+            for broker in (each for each in route.masters if each.name not in unreachable):
                 try:
-                    results.append(self._denial(address, topic))
-                except (OSError, ValueError) as error:
-                    unreachable.add(address)
-                    _logger.warning(
-                        "consumer group %s cannot reach broker %s: %r", self.group, address, error
-                    )
+                    results.append(self._denial(client, broker, topic))
+                except RemotingError as error:
+                    unreachable.add(broker.name)
+                    _logger.warning("consumer group %s %s", self.group, error)
+        if any(results):
+            obstacle = "a broker denies access"
+        elif unreachable:
+            obstacle = "a broker is unreachable"
+        self._health = ComponentHealth.not_ready(obstacle) if obstacle else ComponentHealth.ready()
         return results
 
-    def _denial(self, address: tuple[str, int], topic: str) -> str:
-        response = request(
-            address,
-            QUERY_CONSUMER_OFFSET,
-            {"consumerGroup": self.group, "topic": topic, "queueId": "0"},
-            timeout_seconds=_TIMEOUT_SECONDS,
-            credentials=self.credentials,
-        )
-        # ACL 1.0 reports a denial as a system error that names the exception.
-        if response.code != _NO_PERMISSION and "AclException" not in response.remark:
+    def _denial(self, client: Client, broker: Broker, topic: str) -> str:
+        fields = {"consumerGroup": self.group, "topic": topic, "queueId": "0"}
+        response = client.request(broker, RequestCode.QUERY_CONSUMER_OFFSET, fields)
+        if not response.is_denied:
             return ""
         return (
-            f"broker {address[0]}:{address[1]} denied consumer group {self.group} access to topic "
+            f"broker {broker.host_and_port} denied consumer group {self.group} access to topic "
             f"{topic} ({response.remark}); check rocketmq.access-key, rocketmq.secret-key and the "
             f"account's SUB permission for the topic and the group"
         )

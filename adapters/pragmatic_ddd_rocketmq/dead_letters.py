@@ -14,14 +14,16 @@ from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_hea
 from pragmatic_ddd_rocketmq.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES, OutgoingMessage, ReceivedMessage
 from pragmatic_ddd_rocketmq.producer import NativeProducer
+from pragmatic_ddd_rocketmq.sender import BuiltinSender
+from pragmatic_ddd_rocketmq_remoting.dead_letter_queue import (
+    ALTERED,
+    ORIGINAL_MESSAGE_ID,
+    ORIGINAL_OFFSET,
+    ORIGINAL_QUEUE,
+    ORIGINAL_TOPIC,
+)
 
 SUFFIX = "-dead-letter"
-
-ORIGINAL_TOPIC = "dead_letter_topic"
-ORIGINAL_MESSAGE_ID = "dead_letter_message_id"
-ORIGINAL_QUEUE = "dead_letter_queue"
-ORIGINAL_OFFSET = "dead_letter_offset"
-ALTERED = "dead_letter_altered"
 
 _MAX_WORD_LENGTH = 255
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]+")
@@ -33,7 +35,7 @@ _NO_TEXT = "none"
 class DeadLetters:
     """Sends dead letters with the original body, key, tag and properties."""
 
-    producer: NativeProducer
+    producer: NativeProducer | BuiltinSender
     group: str
 
     @property

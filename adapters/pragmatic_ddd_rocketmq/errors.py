@@ -2,9 +2,10 @@
 
 ::
 
-    RejectedMessageError     EventRejectedError       invalid message; not sent
-    NotSentError             BrokerUnavailableError   the producer is not usable; not sent
-    NotConfirmedError        EventUnconfirmedError    may have been stored
+    RejectedMessageError   EventRejectedError          invalid message; not stored
+    NotSentError           BrokerUnavailableError      the producer or the broker is not usable
+      NoRouteError         PartitionUnavailableError   the topic is missing or its broker is down
+    NotConfirmedError      EventUnconfirmedError       may have been stored
 
 The native client reports rejections and outages with the same text. Permanent errors are therefore
 detected before sending, and all others are retryable.
@@ -19,6 +20,7 @@ from pragmatic_ddd.errors import (
     EventUnconfirmedError,
     InfrastructureError,
     MissingDependencyError,
+    PartitionUnavailableError,
 )
 
 _SEND_OK = 0
@@ -44,11 +46,19 @@ class RejectedMessageError(ValueError):
 
 
 class NotSentError(Exception):
-    """The producer is not usable. Nothing was sent."""
+    """The producer is not usable, or the broker is unreachable or currently accepts nothing."""
+
+
+class NoRouteError(NotSentError):
+    """The message's topic or broker is unavailable, but others may work."""
 
 
 class NotConfirmedError(Exception):
     """The broker did not confirm a message. It may or may not have been stored."""
+
+
+class UnexpectedResponseError(NotConfirmedError):
+    """The broker reported an error that may or may not be caused by the message."""
 
 
 SendError = RejectedMessageError | NotSentError | NotConfirmedError
@@ -93,6 +103,8 @@ def check_confirmed(
 
 def translated(error: SendError, event_id: str, topic: str) -> EventPublishError:
     """Translate a send error to the error that ``IStoredEventPublisher`` specifies."""
+    if isinstance(error, NoRouteError):
+        return PartitionUnavailableError(event_id, topic, str(error))
     if isinstance(error, NotSentError):
         return BrokerUnavailableError(event_id, topic, str(error))
     if isinstance(error, NotConfirmedError):

@@ -2,30 +2,36 @@
 
 import datetime as dt
 import logging
-from collections.abc import Sequence
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import ClassVar
 
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import (
     Addressee,
-    BrokerEventManager,
     EventConsumption,
     ReceivedEvent,
     Redeliveries,
 )
+from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd.application.events.retries import RetryingHandler
-from pragmatic_ddd.errors import PartitionUnavailableError
+from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
+from pragmatic_ddd.errors import EventPublishError, PartitionUnavailableError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.subscribers import Subscriber
-from pragmatic_ddd_rocketmq.client import NativeLibrary, load_native_library
-from pragmatic_ddd_rocketmq.config import RocketMqConfig
+from pragmatic_ddd_rocketmq.client import NativeLibrary
+from pragmatic_ddd_rocketmq.config import RocketMqConfig, remoting_client
 from pragmatic_ddd_rocketmq.consumer import ConsumerAccess, NativeConsumer
-from pragmatic_ddd_rocketmq.dead_letters import DeadLetters
+from pragmatic_ddd_rocketmq.dead_letter_queue import RocketMqDeadLetterQueue
+from pragmatic_ddd_rocketmq.dead_letters import SUFFIX, DeadLetters
 from pragmatic_ddd_rocketmq.errors import (
     NotConfirmedError,
     NotSentError,
@@ -33,7 +39,9 @@ from pragmatic_ddd_rocketmq.errors import (
     translated,
 )
 from pragmatic_ddd_rocketmq.messages import (
+    MAX_BODY_BYTES,
     PROPERTIES,
+    OutgoingMessage,
     ReceivedMessage,
     checked_topic,
     event_type_of,
@@ -41,8 +49,17 @@ from pragmatic_ddd_rocketmq.messages import (
     received,
 )
 from pragmatic_ddd_rocketmq.process import reject_after_fork
-from pragmatic_ddd_rocketmq.producer import FIRST_SEND_TIMEOUT, NativeProducer
+from pragmatic_ddd_rocketmq.producer import FIRST_SEND_TIMEOUT, NativeProducer, SendReceipt
+from pragmatic_ddd_rocketmq.selection import (
+    Producer,
+    consumer_library,
+    requires_builtin,
+    started_producer,
+)
+from pragmatic_ddd_rocketmq.sender import BuiltinSender
 from pragmatic_ddd_rocketmq.topology import Routes
+from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck
+from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
 
 _logger = logging.getLogger(__name__)
 
@@ -62,16 +79,19 @@ SEND_OK = Durability(
 
 
 @attrs.define(eq=False)
-class RocketMqEventManager(BrokerEventManager):
+class RocketMqEventManager(ConfiguredEventManager):
     """Publishes events to RocketMQ and delivers received events to subscribers.
 
     The aggregate id selects the queue, which keeps an aggregate's events in order. Subscribers run
     on the native client's threads, in queue order, and a retry blocks the queue. A retry in the
     same process skips the subscribers that have succeeded.
 
-    Start it in the process that uses it, never before a fork. All processes of a consumer group
-    must subscribe to the same topics, because a topic's queues are divided among all of them. New
-    topics are discovered within 30 s.
+    Publishing uses the native client or the built-in sender (``config.sender``). Subscribers always
+    need the native client. With the built-in sender and no subscribers, it also works in forked
+    children; otherwise start it in the process that uses it, never before a fork.
+
+    All processes of a consumer group must subscribe to the same topics, because a topic's queues
+    are divided among all of them. New topics are discovered within 30 s.
 
     End a consuming service's ``main`` with ``leave_process``. Before librocketmq 2.2 a consumer
     keeps its queues until the process exits, and the next consumer waits up to a minute for them.
@@ -89,7 +109,7 @@ class RocketMqEventManager(BrokerEventManager):
     config: RocketMqConfig = attrs.field(validator=of_type(RocketMqConfig))
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     topics: ITopicResolver = attrs.field(validator=implements(ITopicResolver))
-    _producer: NativeProducer | None = attrs.field(default=None, init=False)
+    _producer: Producer | None = attrs.field(default=None, init=False)
     _consumer: NativeConsumer | None = attrs.field(default=None, init=False)
     _access: ConsumerAccess | None = attrs.field(default=None, init=False)
     _routes: Routes | None = attrs.field(default=None, init=False)
@@ -99,14 +119,19 @@ class RocketMqEventManager(BrokerEventManager):
     def longest_call(self) -> dt.timedelta:
         """The send timeout, plus 1 s of waiting for the first send to a topic.
 
-        Until a topic's route is known, a name server that accepts connections but never responds
-        can add up to 37 s.
+        With the native client, until a topic's route is known, a name server that accepts
+        connections but never responds can add up to 37 s.
         """
         return self.config.send_msg_timeout + FIRST_SEND_TIMEOUT
 
     @property
     def side_by_side(self) -> int:
         return self.config.sends_side_by_side
+
+    @property
+    def publishes_runs(self) -> bool:
+        """Whether the built-in sender is used. With ``sender = auto``, ``start`` decides that."""
+        return requires_builtin(self.config) or isinstance(self._producer, BuiltinSender)
 
     @property
     def durability(self) -> Durability:
@@ -118,14 +143,77 @@ class RocketMqEventManager(BrokerEventManager):
 
         Raises:
             ConfigurationError: There are subscribers but no consumer group, or a subscriber's
-                topic is unset or invalid.
-            NativeLibraryError: The client or its library cannot be loaded.
+                topic is unset or invalid, or a TLS setting cannot be used.
+            NativeLibraryError: The native client is needed or its library is configured, but it
+                cannot be loaded.
             RocketMqStartError: The connection failed, the brokers deny the consumer access, or
-                RocketMQ was started before this process was forked.
+                the native client was started before this process was forked.
             SubscriptionError: A subscriber depends on one that does not exist.
         """
-        reject_after_fork()
+        if self._names or not requires_builtin(self.config):
+            reject_after_fork()
         super().start()
+
+    def publish_runs(
+        self, runs: Sequence[Sequence[OutboxMessage]]
+    ) -> Sequence[Sequence[Receipt | Exception]]:
+        """Publish runs of different aggregates in one batch per queue; see ``IRunPublisher``.
+
+        A run ends early at a message with another topic, or when it reaches 1 MiB.
+        """
+        started_at, sender = time.monotonic(), self._producer
+        if not isinstance(sender, BuiltinSender) or self._is_of_another_process():
+            return [[self._result_of(run[0])] for run in runs]
+        results: list[list[Receipt | Exception]] = [[] for _ in runs]
+        valid: dict[int, list[OutgoingMessage]] = {}
+        for index, run in enumerate(runs):
+            try:
+                valid[index] = self._outgoing_run(run)
+            except EventPublishError as error:
+                results[index].append(error)
+        responses = sender.send_runs(list(valid.values()), started_at)
+        for (index, messages), own in zip(valid.items(), responses, strict=True):
+            topic, first_id = messages[0].topic, runs[index][0].message_id
+            results[index] = [
+                _receipt(one, topic)
+                if isinstance(one, SendReceipt)
+                else translated(one, first_id, topic)
+                for one in own
+            ]
+        return results
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumer, whose access to the brokers is checked every 30 s."""
+        if self._consumer is None or self._access is None or not self._consumer.is_running:
+            return ComponentHealth.not_live("no consumer is running")
+        return self._access.check_health()
+
+    def dead_letter_queue(self) -> RocketMqDeadLetterQueue:
+        """Return the consumer group's dead letters. The event manager need not be started.
+
+        Raises:
+            ConfigurationError: No consumer group is set.
+        """
+        return RocketMqDeadLetterQueue(self.config)
+
+    def diagnose(self, topics: Collection[str]) -> list[Finding]:
+        """Check the brokers, these event topics and the consumer group, and change nothing."""
+        group = self.config.consumer_group
+        return ClusterCheck(
+            client=remoting_client(self.config),
+            prefix=self.config_prefix,
+            event_topics=topics,
+            other_topics=[] if group is None else [group + SUFFIX],
+            group=group,
+            max_body_bytes=MAX_BODY_BYTES,
+            uses_proxy=False,
+        ).run()
+
+    def create_topics(self, topics: Collection[str], options: TopicOptions) -> list[SetupResult]:
+        """Create these topics, the group and its topic; see ``Application.create_topics``."""
+        group = self.config.consumer_group
+        types = dict.fromkeys([*topics, *([] if group is None else [group + SUFFIX])], "FIFO")
+        return create_topics(remoting_client(self.config), types, group, options, uses_proxy=False)
 
     @property
     def _consumer_group(self) -> str | None:
@@ -137,6 +225,12 @@ class RocketMqEventManager(BrokerEventManager):
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
         if self._producer is None or self._routes is None:
             raise self._unavailable(message, topic)
+        if isinstance(self._producer, BuiltinSender):  # it tracks the brokers' health itself
+            try:
+                sent = outgoing(message, topic, addressee, source=self.source)
+                return _receipt(self._producer.send(sent), topic)
+            except (RejectedMessageError, NotSentError, NotConfirmedError) as error:
+                raise translated(error, message.message_id, topic) from error
         broker = self._routes.broker_of(topic, message.aggregate_id)
         if not self._health.allows_send(broker, topic):
             reason = f"not sent, because broker {broker} has not confirmed recent messages"
@@ -152,26 +246,52 @@ class RocketMqEventManager(BrokerEventManager):
                 raise PartitionUnavailableError(message.message_id, topic, reason) from error
             raise translated(error, message.message_id, topic) from error
         self._health.record_confirmation(broker)
-        return Receipt(f"{receipt.message_id} at offset {receipt.queue_offset} on {topic}")
+        return _receipt(receipt, topic)
+
+    def _result_of(self, message: OutboxMessage) -> Receipt | Exception:
+        try:
+            return self.publish_stored(message)
+        except EventPublishError as error:
+            return error
+
+    def _outgoing_run(self, run: Sequence[OutboxMessage]) -> list[OutgoingMessage]:
+        """Return the messages before the first that has another topic or is invalid.
+
+        Raises:
+            EventPublishError: The first message is invalid or has no topic.
+        """
+        topic = self._topic_of(run[0])
+        try:
+            messages = [outgoing(run[0], topic, source=self.source)]
+        except RejectedMessageError as error:
+            raise translated(error, run[0].message_id, topic) from error
+        with suppress(EventPublishError, RejectedMessageError):  # reported when it is the first
+            for message in run[1:]:
+                if message.event_type != run[0].event_type and self._topic_of(message) != topic:
+                    break
+                messages.append(outgoing(message, topic, source=self.source))
+        return messages
+
+    def _is_of_another_process(self) -> bool:
+        return not self._survives_fork() and super()._is_of_another_process()
+
+    def _survives_fork(self) -> bool:
+        return isinstance(self._producer, BuiltinSender) and not self._names
 
     def _connect(self, consumed_topics: Sequence[str]) -> None:
         """Start producer and consumer, or neither."""
-        name_servers = self.config.name_servers
+        if self._survives_fork():
+            return  # started again in a forked child
         if self.config.check_at_start:
-            name_servers.resolved().brokers(timeout_seconds=_CHECK_TIMEOUT_SECONDS)
-        library = load_native_library(self.config.library_path, self.config.log_folder_path)
-        producer = NativeProducer(
-            library=library,
-            name_servers=name_servers,
-            group=self.config.producer_group,
-            send_timeout=self.config.send_msg_timeout,
-            credentials=self.config.credentials,
-        )
-        producer.start()
-        self._routes = Routes(name_servers, self.config.credentials, self._health)
+            tls = remoting_client(self.config).tls
+            self.config.name_servers.brokers(timeout_seconds=_CHECK_TIMEOUT_SECONDS, tls=tls)
+        library = consumer_library(self.config) if consumed_topics else None
+        producer = started_producer(self.config)
+        self._routes = Routes(self.config.name_servers, self.config.credentials, self._health)
         self._producer = producer  # handlers may publish at once
         try:
-            self._check_log_folder()
+            if library is not None or isinstance(producer, NativeProducer):
+                self._check_log_folder()
             self._consumer = self._started_consumer(library, producer, consumed_topics)
         except BaseException:
             self._producer = None
@@ -198,10 +318,10 @@ class RocketMqEventManager(BrokerEventManager):
             self._producer.close(within=self.longest_call)
 
     def _started_consumer(
-        self, library: NativeLibrary, producer: NativeProducer, topics: Sequence[str]
+        self, library: NativeLibrary | None, producer: Producer, topics: Sequence[str]
     ) -> NativeConsumer | None:
         group = self.config.consumer_group
-        if not topics or group is None:
+        if library is None or group is None:
             return None
         redeliveries = Redeliveries(
             max_attempts=self.config.max_reconsume_times + 1,
@@ -231,6 +351,7 @@ class RocketMqEventManager(BrokerEventManager):
                 key=lambda message: message.message_id,
                 describe=lambda message: message.where,
                 logger=_logger,
+                group=group,
             ),
             properties=PROPERTIES,
             threads=self.config.consumer_threads,
@@ -251,7 +372,7 @@ class RocketMqEventManager(BrokerEventManager):
             raise
         return consumer
 
-    def _consumption_of(self, group: str, producer: NativeProducer) -> EventConsumption:
+    def _consumption_of(self, group: str, producer: Producer) -> EventConsumption:
         level = self.config.default_delay_level
 
         def delay(event: ReceivedEvent, _: Subscriber) -> None:
@@ -266,3 +387,7 @@ class RocketMqEventManager(BrokerEventManager):
             )
 
         return self._consumption(group, delay=delay if level > 0 else None)
+
+
+def _receipt(receipt: SendReceipt, topic: str) -> Receipt:
+    return Receipt(f"{receipt.message_id} at offset {receipt.queue_offset} on {topic}")

@@ -31,6 +31,7 @@ from pragmatic_ddd.application.events.wire_format import (
     DEFAULT_SOURCE,
     TYPE,
 )
+from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq.errors import RejectedMessageError
 
@@ -373,11 +374,23 @@ def outgoing(
         topic=topic,
         body=message.payload,
         sharding_key=message.aggregate_id,
-        # A lone surrogate is rejected later, with the property's name.
-        key=urllib.parse.quote(message.message_id, safe="-_.:~", errors="surrogatepass"),
+        key=_key(message.message_id),
         tag=_tag(message.event_type),
         properties={_PROPERTY_OF[name]: value for name, value in attributes.items()},
         delay_level=delay_level,
+    )
+
+
+def redrive_copy(letter: ConsumerDeadLetter, properties: Mapping[str, str]) -> OutgoingMessage:
+    """Return the message that redrives a dead letter, or raise ``RejectedMessageError``."""
+    return OutgoingMessage(
+        topic=letter.topic,
+        body=letter.payload,
+        allow_nul=True,
+        sharding_key=letter.aggregate_id,
+        key=_key(letter.message_id),
+        tag=_tag(letter.event_type),
+        properties=properties,
     )
 
 
@@ -401,6 +414,11 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
         topic=message.topic,
         redriven=DEAD_LETTER_AT in message.properties,
     )
+
+
+def _key(message_id: str) -> str:
+    # A space would split the key. A lone surrogate is rejected later, with the property's name.
+    return urllib.parse.quote(message_id, safe="-_.:~", errors="surrogatepass")
 
 
 @functools.lru_cache(maxsize=1024)

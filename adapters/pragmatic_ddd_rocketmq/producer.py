@@ -35,8 +35,8 @@ from pragmatic_ddd_rocketmq.process import (
     reject_after_fork,
     unregister_client,
 )
-from pragmatic_ddd_rocketmq.remoting import Credentials
 from pragmatic_ddd_rocketmq.topology import NameServers, java_hash_code, jump_consistent_hash
+from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 
 _logger = logging.getLogger(__name__)
 

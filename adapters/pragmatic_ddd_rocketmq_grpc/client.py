@@ -28,6 +28,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import redacted_address
 from pragmatic_ddd_rocketmq_grpc.errors import GrpcClientError, RocketMqGrpcStartError
+from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 
 ResultT = TypeVar("ResultT")
 _logger = logging.getLogger(__name__)
@@ -196,14 +197,6 @@ def reject_after_fork(rpc_client: Any) -> None:  # noqa: ANN401 - the client shi
 def record_client() -> None:
     """Record that this process creates a client."""
     _process.pid = os.getpid()
-
-
-@attrs.frozen
-class Credentials:
-    """A RocketMQ access key and its secret."""
-
-    access_key: str
-    secret_key: str = attrs.field(repr=False)
 
 
 @attrs.frozen

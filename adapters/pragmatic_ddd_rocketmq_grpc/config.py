@@ -2,6 +2,7 @@
 
 import datetime as dt
 import re
+import ssl
 from typing import Any, Self
 
 import attrs
@@ -17,13 +18,16 @@ from pragmatic_ddd.application.arguments import (
 )
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
-from pragmatic_ddd_rocketmq_grpc.client import Credentials, Endpoints
+from pragmatic_ddd_rocketmq_grpc.client import Connection, Endpoints, load_client_library
 from pragmatic_ddd_rocketmq_grpc.dead_letters import SUFFIX
 from pragmatic_ddd_rocketmq_grpc.messages import (
     MAX_DELAY,
     MAX_TOPIC_LENGTH,
     checked_topic,
 )
+from pragmatic_ddd_rocketmq_remoting.client import Client
+from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
+from pragmatic_ddd_rocketmq_remoting.routes import NameServers, is_name_servers
 
 _ZERO = dt.timedelta()
 _MILLISECOND = dt.timedelta(milliseconds=1)
@@ -105,6 +109,8 @@ class RocketMqGrpcConfig:
         tls: Whether to use TLS. The proxy's certificate is verified.
         access_key: The access key, if the proxy requires authentication.
         secret_key: The secret key.
+        name_server: The ``host:port`` of each name server, separated by semicolons. Needed only to
+            create topics, read dead letters and diagnose brokers, which gRPC cannot do.
     """
 
     endpoints: str = attrs.field(validator=_endpoints)
@@ -139,6 +145,9 @@ class RocketMqGrpcConfig:
     tls: bool = False
     access_key: str | None = attrs.field(default=None, validator=optional_secret)
     secret_key: str | None = attrs.field(default=None, validator=optional_secret, repr=False)
+    name_server: str | None = attrs.field(
+        default=None, validator=validators.optional(is_name_servers)
+    )
 
     def __attrs_post_init__(self) -> None:
         if (self.access_key is None) is not (self.secret_key is None):
@@ -168,3 +177,28 @@ class RocketMqGrpcConfig:
     def delay_topic_of(self, group: str) -> str:
         """Return the topic for a group's delayed copies."""
         return self.delay_topic or group + _DELAY_SUFFIX
+
+
+def connection_of(config: RocketMqGrpcConfig) -> Connection:
+    """Load the client library, and return the settings of a connection to the proxy."""
+    return Connection(
+        library=load_client_library(),
+        endpoints=config.parsed_endpoints,
+        namespace=config.namespace,
+        credentials=config.credentials,
+        tls=config.tls,
+        timeout=config.send_timeout,
+    )
+
+
+def remoting_client(config: RocketMqGrpcConfig) -> Client | None:
+    """Return a client for the requests that gRPC does not offer, if a name server is set."""
+    if config.name_server is None:
+        return None
+    return Client(
+        name_servers=NameServers.parse(config.name_server),
+        timeout_seconds=config.send_timeout.total_seconds(),
+        credentials=config.credentials,
+        tls=ssl.create_default_context() if config.tls else None,
+        namespace=config.namespace,
+    )

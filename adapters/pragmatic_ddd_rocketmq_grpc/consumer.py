@@ -25,6 +25,7 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events.retries import RetryingHandler
+from pragmatic_ddd.application.health import ComponentHealth, consumer_health
 from pragmatic_ddd_rocketmq_grpc.errors import INTERNAL_ERROR, SEND_ERRORS, RocketMqGrpcStartError
 from pragmatic_ddd_rocketmq_grpc.leases import (
     SETTLE_TIMEOUT,
@@ -72,6 +73,11 @@ class TopicPoller:
     _batch: int = attrs.field(default=1, init=False)
     _backoff_seconds: float = attrs.field(default=0.0, init=False)
     _failures_in_a_row: int = attrs.field(default=0, init=False)
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether requests keep failing, or a broker is down."""
+        return self._failures_in_a_row >= _FAILURES_BEFORE_WARNING or bool(self._down_until)
 
     def run(self) -> None:
         """Poll until ``stop`` is set. Errors are logged and retried."""
@@ -136,7 +142,10 @@ class TopicPoller:
     def _request(self) -> None:
         if not self.lanes.wait_for_capacity(within=_ZERO if self._in_flight else _CHECK_INTERVAL):
             return
-        for broker, queue in self.receiver.sources(self.topic).items():
+        sources = self.receiver.sources(self.topic)
+        for broker in self._down_until.keys() - sources.keys():  # it has left the route
+            del self._down_until[broker]
+        for broker, queue in sources.items():
             is_due = time.monotonic() >= self._down_until.get(broker, 0.0)
             if is_due and broker not in self._in_flight:
                 self._in_flight[broker] = self.receiver.receive(self.topic, queue, self._batch)
@@ -212,6 +221,7 @@ class Consumer:
     _renewer: LeaseRenewer = attrs.field(init=False, repr=False)
     _receiving: dict[str, TopicPoller] = attrs.field(factory=dict, init=False, repr=False)
     _receivers: list[threading.Thread] = attrs.field(factory=list, init=False, repr=False)
+    _workers: list[threading.Thread] = attrs.field(factory=list, init=False, repr=False)
     _renewer_thread: threading.Thread | None = attrs.field(default=None, init=False)
     _pid: int = attrs.field(factory=os.getpid, init=False)
     # Reentrant: a signal handler may close it while the main thread is just starting it.
@@ -244,8 +254,15 @@ class Consumer:
             for topic, receiving in self._receiving.items():
                 self._receivers.append(_started(receiving.run, topic))
             for number in range(self.threads):
-                _started(self._work, f"handler-{number}")
+                self._workers.append(_started(self._work, f"handler-{number}"))
             self._renewer_thread = _started(self._renewer.run, "upkeep")
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the least healthy thread, without a call to the proxy."""
+        is_failing = any(poller.is_failing for poller in self._receiving.values())
+        threads = (*self._receivers, *self._workers, self._renewer_thread)
+        states = (consumer_health(thread, is_reconnecting=is_failing) for thread in threads)
+        return min(states, key=lambda one: one.is_live)
 
     def close(self, *, within: dt.timedelta) -> bool:
         """Stop receiving, wait for running handlers, and release the other messages. Idempotent.

@@ -24,14 +24,15 @@ from pragmatic_ddd_rocketmq_grpc.messages import (
     message_group,
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer
+from pragmatic_ddd_rocketmq_remoting.dead_letter_queue import (
+    ALTERED,
+    ORIGINAL_MESSAGE_ID,
+    ORIGINAL_OFFSET,
+    ORIGINAL_QUEUE,
+    ORIGINAL_TOPIC,
+)
 
 SUFFIX: Final = "-dead-letter"
-
-ORIGINAL_TOPIC: Final = "dead_letter_topic"
-ORIGINAL_MESSAGE_ID: Final = "dead_letter_message_id"
-ORIGINAL_QUEUE: Final = "dead_letter_queue"
-ORIGINAL_OFFSET: Final = "dead_letter_offset"
-ALTERED: Final = "dead_letter_altered"
 
 _MAX_WORD_LENGTH = 255
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]+")

@@ -2,31 +2,36 @@
 
 import datetime as dt
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import ClassVar
 
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
-    BrokerEventManager,
     EventConsumption,
     ReceivedEvent,
     Redeliveries,
 )
+from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.events.retries import RetryingHandler
+from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.process import reject_gevent
+from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
-from pragmatic_ddd_rocketmq_grpc.client import Connection, load_client_library
-from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig
+from pragmatic_ddd_rocketmq_grpc.client import Connection
+from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig, connection_of, remoting_client
 from pragmatic_ddd_rocketmq_grpc.consumer import Consumer
+from pragmatic_ddd_rocketmq_grpc.dead_letter_queue import RocketMqGrpcDeadLetterQueue
 from pragmatic_ddd_rocketmq_grpc.dead_letters import DeadLetters
+from pragmatic_ddd_rocketmq_grpc.diagnosis import diagnose, topic_types
 from pragmatic_ddd_rocketmq_grpc.errors import (
     SEND_ERRORS,
     AccessDeniedError,
@@ -45,6 +50,7 @@ from pragmatic_ddd_rocketmq_grpc.messages import (
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
+from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
 
 _logger = logging.getLogger(__name__)
 
@@ -64,7 +70,7 @@ SEND_OK = Durability(
 
 
 @attrs.define(eq=False)
-class RocketMqGrpcEventManager(BrokerEventManager):
+class RocketMqGrpcEventManager(ConfiguredEventManager):
     """Publishes events through RocketMQ's gRPC proxy and delivers received events to subscribers.
 
     Each event is a message on a FIFO topic, with its aggregate as the message group, so that an
@@ -120,6 +126,41 @@ class RocketMqGrpcEventManager(BrokerEventManager):
                 outcomes.append(_outcome(next(results), message, each.topic))
         return outcomes
 
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumer, without a call to the proxy."""
+        consumer = self._consumer
+        if consumer is None:
+            return ComponentHealth.not_live("no consumer is running")
+        return consumer.check_health()
+
+    def dead_letter_queue(self) -> RocketMqGrpcDeadLetterQueue:
+        """Return the consumer group's dead letters. The event manager need not be started.
+
+        Raises:
+            ConfigurationError: No consumer group is set.
+        """
+        return RocketMqGrpcDeadLetterQueue(self.config)
+
+    def diagnose(self, topics: Collection[str]) -> list[Finding]:
+        """Check the proxy, these event topics and those of the group, and change nothing.
+
+        With ``name_server``, also check the brokers, the pins and the consumer group.
+        """
+        return diagnose(self.config, topics)
+
+    def create_topics(self, topics: Collection[str], options: TopicOptions) -> list[SetupResult]:
+        """Create these topics, the group and its topics; see ``Application.create_topics``.
+
+        Raises:
+            ConfigurationError: ``name_server`` is not set.
+        """
+        client = remoting_client(self.config)
+        if client is None:
+            problem = "the proxy cannot create topics: set rocketmq-grpc.name-server to host:port"
+            raise ConfigurationError([problem])
+        types = topic_types(self.config, topics)
+        return create_topics(client, types, self.config.consumer_group, options, uses_proxy=True)
+
     @property
     def _consumer_group(self) -> str | None:
         return self.config.consumer_group
@@ -145,14 +186,7 @@ class RocketMqGrpcEventManager(BrokerEventManager):
                 "rocketmq-grpc.delay-topic has no effect while rocketmq-grpc.delay is 0; set a "
                 "delay or remove the topic"
             )
-        connection = Connection(
-            library=load_client_library(),
-            endpoints=self.config.parsed_endpoints,
-            namespace=self.config.namespace,
-            credentials=self.config.credentials,
-            tls=self.config.tls,
-            timeout=self.config.send_timeout,
-        )
+        connection = connection_of(self.config)
         producer = Producer(connection=connection, window=self.config.sends_side_by_side)
         producer.start()
         self._producer = producer  # handlers may publish at once
@@ -242,8 +276,8 @@ class RocketMqGrpcEventManager(BrokerEventManager):
         if is_ordered is False:
             problem = (
                 f"rocketmq-grpc.consumer-group = {group!r}: the group does not exist or is not "
-                f"orderly, so its events could be reordered; run: "
-                f"mqadmin updateSubGroup ... -g {group} -o true"
+                f"orderly, so its events could be reordered; run `pragmatic-ddd topics create`, "
+                f"or: mqadmin updateSubGroup ... -g {group} -o true"
             )
             raise ConfigurationError([problem])
         if is_ordered is None and self.config.check_at_start:
@@ -272,6 +306,7 @@ class RocketMqGrpcEventManager(BrokerEventManager):
             key=lambda message: message.message_id,
             describe=lambda message: message.where,
             logger=_logger,
+            group=group,
         )
         return Consumer(receiver=receiver, retries=retries, threads=self.config.consumer_threads)
 

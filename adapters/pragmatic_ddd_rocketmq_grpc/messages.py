@@ -15,7 +15,6 @@ import hashlib
 import re
 import struct
 import urllib.parse
-import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -35,8 +34,10 @@ from pragmatic_ddd.application.events.wire_format import (
     TYPE,
 )
 from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
+from pragmatic_ddd_rocketmq_remoting.messages import decompress
 
 MAX_GROUP_BYTES: Final = 63
 
@@ -68,7 +69,6 @@ _SYSTEM_TOPICS = frozenset(
 _SYSTEM_PREFIXES = ("RMQ_SYS_", "rmq_sys_", "%RETRY%", "%DLQ%")
 
 _COMPRESSED = 2  # Encoding.GZIP, which the proxy reports for every compression format
-_ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
 
 PREFIX = "ce_"
 
@@ -313,7 +313,7 @@ def held(message: Any, broker: str, address: Any) -> HeldMessage:  # noqa: ANN40
     body, body_error = bytes(message.body), ""
     if system.body_encoding == _COMPRESSED:
         try:
-            body = _decompress(body)
+            body = decompress(body)
         except ValueError as error:
             body_error = str(error)
     return HeldMessage(
@@ -334,22 +334,6 @@ def held(message: Any, broker: str, address: Any) -> HeldMessage:  # noqa: ANN40
     )
 
 
-def _decompress(body: bytes) -> bytes:
-    """Decompress a body, stopping at the size limit. Remoting producers compress from 4 KiB."""
-    stream = zlib.decompressobj(_ZLIB_OR_GZIP)
-    try:
-        result = stream.decompress(body, MAX_BODY_BYTES + 1)
-    except zlib.error as error:
-        raise ValueError(
-            f"expected a zlib or gzip body ({error}); set the producer's compression type to ZLIB"
-        ) from error
-    if len(result) > MAX_BODY_BYTES:
-        raise ValueError(f"the decompressed body exceeds the limit of {MAX_BODY_BYTES} bytes")
-    if not stream.eof or stream.unused_data:
-        raise ValueError("the compressed body is truncated or has trailing data")
-    return result
-
-
 def outgoing(
     message: OutboxMessage,
     topic: str,
@@ -368,11 +352,28 @@ def outgoing(
         topic=topic,
         body=message.payload,
         message_group=message_group(message.aggregate_id) if deliver_at is None else None,
-        # A space would split the key. A lone surrogate is rejected later, with the property's name.
-        key=urllib.parse.quote(message.message_id, safe="-_.:~", errors="surrogatepass"),
+        key=_key(message.message_id),
         tag=_tag(message.event_type),
         properties={_PROPERTY_OF[name]: value for name, value in attributes.items()},
         deliver_at=deliver_at,
+    )
+
+
+def redrive_copy(
+    letter: ConsumerDeadLetter, properties: Mapping[str, str], *, is_delayed: bool
+) -> OutgoingMessage:
+    """Return the message that redrives a dead letter, or raise ``RejectedMessageError``.
+
+    The delay topic accepts only messages with a delivery time, so a delayed copy is due now.
+    """
+    return OutgoingMessage(
+        topic=letter.topic,
+        body=letter.payload,
+        message_group=None if is_delayed else message_group(letter.aggregate_id),
+        key=_key(letter.message_id),
+        tag=_tag(letter.event_type),
+        properties=properties,
+        deliver_at=dt.datetime.now(dt.UTC) if is_delayed else None,
     )
 
 
@@ -406,6 +407,11 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
         topic=message.topic,
         redriven=DEAD_LETTER_AT in message.properties,
     )
+
+
+def _key(message_id: str) -> str:
+    # A space would split the key. A lone surrogate is rejected later, with the property's name.
+    return urllib.parse.quote(message_id, safe="-_.:~", errors="surrogatepass")
 
 
 @functools.lru_cache(maxsize=1024)

@@ -50,7 +50,7 @@ _logger = logging.getLogger(__name__)
 _MIN_SEND_SECONDS = 0.05
 
 _MARGIN = dt.timedelta(seconds=1)  # for scheduling delays
-_NO_TOPIC = "pragmatic-ddd-is-anybody-there"
+NO_TOPIC = "pragmatic-ddd-is-anybody-there"
 
 
 @attrs.frozen(kw_only=True)
@@ -246,7 +246,7 @@ class Producer:
             routes.readable(topic)
         if not topics:
             with suppress(UndeliverableError):  # any response will do
-                routes.readable(_NO_TOPIC)
+                routes.readable(NO_TOPIC)
 
     def close(self, *, within: dt.timedelta) -> bool:
         """Reject new sends, wait for in-flight ones, and shut the client down. Idempotent.

@@ -18,6 +18,7 @@ from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq_grpc.client import Connection
 from pragmatic_ddd_rocketmq_grpc.errors import (
     OK,
+    SEND_ERRORS,
     NoRouteError,
     NotAvailableError,
     NotConfirmedError,
@@ -127,30 +128,41 @@ class Routes:
 
     def _diagnose(self, topic: str, error: Exception, deadline: float) -> SendError:
         """Repeat a failed route lookup, and return the specific error."""
-        protocol = self.connection.library.protocol
         where = f"topic {topic} at {self.connection.endpoints}"
-        request = protocol.QueryRouteRequest()
-        endpoints = self.client.client_configuration.rpc_endpoints
-        request.topic.name = topic
-        request.topic.resource_namespace = self.connection.namespace
-        request.endpoints.CopyFrom(endpoints.endpoints)
         seconds = min(self.connection.timeout.total_seconds(), deadline - time.monotonic())
         if seconds <= 0:
             return NotAvailableError(f"{error} ({where})")
         try:
-            future = self.client.rpc_client.query_topic_route_async(
-                endpoints, request, metadata=self.client.sign(), timeout=seconds
-            )
-            status = future.result(seconds).status
-        except FutureTimeoutError:
-            return NotAvailableError(f"no response ({where})")
-        except Exception as reason:  # noqa: BLE001 - gRPC's, or the client's
-            found = failure(reason, where)
-            return NotAvailableError(str(found)) if isinstance(found, NotConfirmedError) else found
-        code = name_of(protocol, status.code)
-        if code == OK:
-            return NotAvailableError(f"{error} ({where}); the proxy has since recovered")
-        return status_error(code, status.message, where)
+            query_route(self.connection, self.client, topic, seconds)
+        except SEND_ERRORS as reason:
+            return reason
+        return NotAvailableError(f"{error} ({where}); the proxy has since recovered")
+
+
+def query_route(connection: Connection, client: Any, topic: str, seconds: float) -> list[Any]:  # noqa: ANN401
+    """Return a topic's protobuf queues, bypassing the client's cache, or raise a ``SendError``."""
+    protocol = connection.library.protocol
+    where = f"topic {topic} at {connection.endpoints}"
+    request = protocol.QueryRouteRequest()
+    endpoints = client.client_configuration.rpc_endpoints
+    request.topic.name = topic
+    request.topic.resource_namespace = connection.namespace
+    request.endpoints.CopyFrom(endpoints.endpoints)
+    try:
+        response = client.rpc_client.query_topic_route_async(
+            endpoints, request, metadata=client.sign(), timeout=seconds
+        ).result(seconds)
+    except FutureTimeoutError as error:
+        raise NotAvailableError(f"no response ({where})") from error
+    except Exception as error:  # gRPC's, or the client's
+        found = failure(error, where)
+        if isinstance(found, NotConfirmedError):
+            found = NotAvailableError(str(found))
+        raise found from error
+    code = name_of(protocol, response.status.code)
+    if code != OK:
+        raise status_error(code, response.status.message, where)
+    return list(response.message_queues)
 
 
 def _queues(route: Any) -> Iterable[Any]:  # noqa: ANN401 - the client ships no types

@@ -1,0 +1,120 @@
+"""The checks of ``pragmatic-ddd doctor`` for Kafka. They only read."""
+
+import datetime as dt
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
+
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing from __all__
+    AdminClient,
+    ConfigResource,
+    TopicMetadata,
+)
+
+from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_kafka.admin import cannot_use, connect_admin
+from pragmatic_ddd_kafka.client import OAuthCallback
+from pragmatic_ddd_kafka.config import KafkaConfig
+from pragmatic_ddd_kafka.errors import KafkaStartError
+from pragmatic_ddd_kafka.topology import delay_topic
+
+HEADER_BYTES = 48 * 1024
+_MILLISECOND = dt.timedelta(milliseconds=1)
+
+_error = partial(Finding, severity=Severity.ERROR)
+_warning = partial(Finding, severity=Severity.WARNING)
+
+
+def diagnose(
+    config: KafkaConfig, topics: Collection[str], oauth_callback: OAuthCallback | None
+) -> list[Finding]:
+    """Return the problems of the cluster, of these topics and of the group's topics."""
+    try:
+        client, found = connect_admin(config, oauth_callback)
+    except (KafkaStartError, ConfigurationError) as error:
+        problem = str(error) if isinstance(error, KafkaStartError) else cannot_use(config, error)
+        fix = (
+            "start the brokers, or correct kafka.bootstrap-servers, kafka.security-protocol and "
+            "kafka.sasl-*"
+        )
+        return [_error(check="broker", problem=problem, fix=fix)]
+    names = list(dict.fromkeys([*topics, *config.topics_of_the_group]))
+    missing = [_missing(config, name) for name in names if name not in found]
+    return [*missing, *_existing(client, config, {n: found[n] for n in names if n in found})]
+
+
+def _missing(config: KafkaConfig, topic: str) -> Finding:
+    return _error(
+        check="topics",
+        problem=f"topic {topic} does not exist, or this user may not describe it",
+        fix=f"check the ACLs, or run: {_tool('topics', config)} --create --topic {topic} "
+        f"--partitions 12",
+    )
+
+
+def _existing(
+    client: AdminClient, config: KafkaConfig, topics: Mapping[str, TopicMetadata]
+) -> Iterator[Finding]:
+    if not topics:
+        return
+    resources = [ConfigResource("topic", name) for name in topics]
+    results = client.describe_configs(
+        resources, request_timeout=config.send_timeout.total_seconds()
+    )
+    for resource, result in results.items():
+        name = resource.name
+        partitions = topics[name].partitions.values()
+        if leaderless := [one.id for one in partitions if one.leader < 0]:
+            yield _error(
+                check="topics",
+                problem=f"partitions {leaderless} of topic {name} have no leader",
+                fix=f"start the brokers listed by: {_tool('topics', config)} --describe "
+                f"--topic {name} --unavailable-partitions",
+            )
+        try:
+            settings = {key: entry.value or "" for key, entry in result.result().items()}
+        except KafkaException as error:
+            yield _warning(
+                check="topics",
+                problem=f"cannot check the settings of topic {name}: {error.args[0].str()}",
+                fix=f"{_tool('acls', config)} --add --allow-principal User:<name> "
+                f"--operation DescribeConfigs --topic {name}",
+            )
+        else:
+            replicas = min((len(one.replicas) for one in partitions), default=1)
+            yield from _settings(config, name, settings, replicas)
+
+
+def _settings(
+    config: KafkaConfig, topic: str, settings: Mapping[str, str], replicas: int
+) -> Iterator[Finding]:
+    alter = f"{_tool('configs', config)} --alter --topic {topic} --add-config"
+    if "compact" in settings.get("cleanup.policy", ""):
+        problem = f"topic {topic} is compacted, so it keeps only the last event of each aggregate"
+        yield _error(check="topics", problem=problem, fix=f"{alter} cleanup.policy=delete")
+    if replicas > 1 and settings.get("unclean.leader.election.enable") == "true":
+        problem = f"topic {topic} allows unclean leader election, which loses confirmed events"
+        fix = f"{alter} unclean.leader.election.enable=false"
+        yield _warning(check="topics", problem=problem, fix=fix)
+    if replicas > 2 and settings.get("min.insync.replicas") == "1":  # noqa: PLR2004
+        problem = f"topic {topic} has {replicas} replicas, but confirms events that only one has"
+        yield _warning(check="topics", problem=problem, fix=f"{alter} min.insync.replicas=2")
+    delay = config.delay // _MILLISECOND
+    retention = int(settings.get("retention.ms") or -1)
+    if topic == delay_topic(config.consumer_group or "") and 0 <= retention <= delay:
+        problem = f"topic {topic} deletes delayed copies before kafka.delay has passed"
+        yield _error(check="topics", problem=problem, fix=f"{alter} retention.ms={2 * delay}")
+    limit = settings.get("max.message.bytes")
+    if limit and int(limit) < config.largest_body_bytes:
+        yield _error(
+            check="size-limits",
+            problem=f"max.message.bytes of topic {topic} is {limit}, but "
+            f"kafka.largest-body-bytes allows {config.largest_body_bytes}",
+            fix=f"lower kafka.largest-body-bytes, or run: {alter} "
+            f"max.message.bytes={config.largest_body_bytes + HEADER_BYTES}",
+        )
+
+
+def _tool(name: str, config: KafkaConfig) -> str:
+    return f"kafka-{name}.sh --bootstrap-server {config.bootstrap_servers.replace(' ', '')}"

@@ -1,0 +1,157 @@
+"""The checks of ``pragmatic-ddd doctor`` for RabbitMQ.
+
+They create nothing: only what exists is declared again, to compare it. AMQP does not reveal
+bindings, policies or the maximum message size.
+"""
+
+import contextlib
+import time
+from collections.abc import Collection, Iterator
+from functools import partial
+
+from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
+
+from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
+from pragmatic_ddd_rabbitmq.config import QUORUM, RabbitMqConfig
+from pragmatic_ddd_rabbitmq.errors import LinkLostError
+from pragmatic_ddd_rabbitmq.topology import (
+    DEFAULT_DELIVERY_LIMIT,
+    FIRST_WITH_DELIVERY_LIMIT,
+    GroupTopology,
+    TopologyMode,
+    delivery_limit_policy,
+    spare_channel,
+)
+from pragmatic_ddd_rabbitmq.transport import AmqpChannel
+
+_SINGLE_CONSUMER = "x-single-active-consumer"
+
+_error = partial(Finding, check="topics", severity=Severity.ERROR)
+_warning = partial(Finding, check="topics", severity=Severity.WARNING)
+
+
+def diagnose(config: RabbitMqConfig, topics: Collection[str]) -> list[Finding]:
+    """Return the problems of the broker, of these exchanges and of the group's queues."""
+    deadline = time.monotonic() + config.connect_timeout.total_seconds()
+    try:
+        link = Connector.of(config).connect("doctor", deadline)
+        deadline += config.confirm_timeout.total_seconds()
+        try:
+            with link.synchronous(deadline) as channel:
+                findings = [one for topic in topics for one in _topic(channel, config, topic)]
+                if config.consumer_group is not None:
+                    topology = config.topology_of(config.consumer_group)
+                    findings += _group(link, config, topology)
+                    findings += _dead_letters(channel, topology)
+                return findings
+        finally:
+            link.close(deadline)
+    except (LinkLostError, ConfigurationError) as error:
+        fix = "start the broker, or correct rabbitmq.url and rabbitmq.tls-*"
+        return [_error(check="broker", problem=f"cannot use RabbitMQ: {error}", fix=fix)]
+
+
+def _topic(channel: AmqpChannel, config: RabbitMqConfig, topic: str) -> Iterator[Finding]:
+    if config.topology is not TopologyMode.DECLARE:
+        yield from _required(channel, "exchange", topic)
+    elif _exists(channel, "exchange", topic):
+        try:
+            with spare_channel(channel) as spare:
+                spare.exchange_declare(topic, "topic", durable=True, auto_delete=False)
+        except (PreconditionFailed, AccessRefused) as error:
+            yield _error(
+                problem=f"exchange {topic} cannot be declared: {error.reply_text}",
+                fix="set rabbitmq.topology = check, or use a durable topic exchange that this "
+                "user may configure",
+            )
+
+
+def _group(link: BrokerLink, config: RabbitMqConfig, topology: GroupTopology) -> Iterator[Finding]:
+    channel, queues = link.channel, list(topology.queue_arguments())
+    is_declared = config.topology is TopologyMode.DECLARE
+    if is_declared:
+        yield from _unused_queues(channel, topology)
+    else:
+        for exchange in sorted(topology.own_exchanges):
+            yield from _required(channel, "exchange", exchange)
+        for queue in queues:
+            yield from _required(channel, "queue", queue)
+    has_limit = (
+        topology.queue_type == QUORUM.name and link.server_version >= FIRST_WITH_DELIVERY_LIMIT
+    )
+    limited = []
+    for queue in filter(partial(_exists, channel, "queue"), queues):
+        with contextlib.suppress(AccessRefused):  # check and trust need no configure permission
+            first = topology.mismatch(channel, queue, is_unlimited=has_limit)
+            mismatch = has_limit and first and topology.mismatch(channel, queue, is_unlimited=False)
+            if has_limit and first and not mismatch:
+                limited.append(queue)
+            elif first:
+                yield from _different(queue, mismatch or first, is_declared=is_declared)
+    if limited:
+        policy = delivery_limit_policy(topology.group, limited, link.connection.virtual_host)
+        yield _warning(
+            problem=f"queues {', '.join(limited)} have no x-delivery-limit; without a policy, "
+            f"RabbitMQ removes a message after {DEFAULT_DELIVERY_LIMIT} requeues",
+            fix=f"unless their policy sets delivery-limit, run: {policy}",
+        )
+
+
+def _dead_letters(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Finding]:
+    """Only count them: reading locks the queue and counts toward its delivery limit."""
+    count = 0
+    with contextlib.suppress(NotFound, AccessRefused), spare_channel(channel) as spare:
+        count = spare.queue_declare(topology.dead_letter, passive=True).message_count
+    if count:
+        yield _warning(
+            check="dead-letters",
+            problem=f"group {topology.group} has {count} dead letter{'' if count == 1 else 's'}",
+            fix="see the cause with `pragmatic-ddd dead-letters list`, then redrive or discard",
+        )
+
+
+def _different(queue: str, mismatch: str, *, is_declared: bool) -> Iterator[Finding]:
+    if is_declared:
+        yield _error(
+            problem=f"queue {queue} exists with other arguments, so no consumer starts: {mismatch}",
+            fix=f"restore rabbitmq.durability, or drain the queue and run: rabbitmqctl "
+            f"delete_queue {queue}",
+        )
+    elif _SINGLE_CONSUMER in mismatch:
+        yield _error(
+            problem=f"queue {queue} does not keep events in order: {mismatch}",
+            fix=f"drain the queue and create it again with {_SINGLE_CONSUMER} = true",
+        )
+
+
+def _unused_queues(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Finding]:
+    for queue in filter(partial(_exists, channel, "queue"), topology.unused_queues):
+        yield _error(
+            problem=f"queue {queue} exists, but is not consumed with rabbitmq.queues = "
+            f"{topology.queue_count}",
+            fix=f"restore rabbitmq.queues, or drain the queue and run: rabbitmqctl delete_queue "
+            f"{queue}",
+        )
+
+
+def _required(channel: AmqpChannel, kind: str, name: str) -> Iterator[Finding]:
+    if _exists(channel, kind, name) is False:
+        fix = "create it, or start a consumer once with rabbitmq.topology = declare"
+        yield _error(problem=f"{kind} {name} does not exist", fix=fix)
+
+
+def _exists(channel: AmqpChannel, kind: str, name: str) -> bool | None:
+    """Return whether an exchange or queue exists, or ``None`` if the user may not ask."""
+    try:
+        with spare_channel(channel) as spare:
+            if kind == "queue":
+                spare.queue_declare(name, passive=True)
+            else:
+                spare.exchange_declare(name, "", passive=True, auto_delete=False)
+    except NotFound:
+        return False
+    except AccessRefused:
+        return None
+    return True

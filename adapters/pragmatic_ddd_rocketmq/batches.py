@@ -1,0 +1,174 @@
+"""Encodes the built-in sender's requests, and interprets the broker's responses.
+
+A broker appends a batch to one queue in a single write, or rejects all of it. Each message keeps
+its own id, keys, tag and properties, and the offsets are consecutive.
+"""
+
+import os
+import struct
+import time
+from collections.abc import Sequence
+from typing import TypeAlias
+
+import attrs
+
+from pragmatic_ddd_rocketmq.errors import (
+    NoRouteError,
+    NotConfirmedError,
+    NotSentError,
+    RejectedMessageError,
+    SendError,
+    UnexpectedResponseError,
+)
+from pragmatic_ddd_rocketmq.messages import SHARDING_KEY, OutgoingMessage
+from pragmatic_ddd_rocketmq.producer import SendReceipt
+from pragmatic_ddd_rocketmq_remoting.messages import encode_properties
+from pragmatic_ddd_rocketmq_remoting.protocol import Response, ResponseCode, send_fields
+from pragmatic_ddd_rocketmq_remoting.routes import Broker
+
+Results: TypeAlias = list[SendReceipt | SendError]
+
+MAX_BATCH_BYTES = 1024 * 1024  # a broker applies its limit for one body, 4 MiB, to a whole batch
+
+_ENTRY = struct.Struct(">I12xI")  # size; magic code, checksum and flags; size of the body
+_ENTRY_EXTRA_BYTES = _ENTRY.size + 2 + len(encode_properties({"UNIQ_KEY": "0" * 32}))
+_WAIT = encode_properties({"WAIT": "true"})  # for the flush and the replica, if configured
+
+_NOT_DURABLE: dict[int, str] = {
+    ResponseCode.FLUSH_DISK_TIMEOUT: "FLUSH_DISK_TIMEOUT: the broker has it in memory only",
+    ResponseCode.FLUSH_SLAVE_TIMEOUT: "FLUSH_SLAVE_TIMEOUT: no replica has confirmed it",
+    ResponseCode.SLAVE_NOT_AVAILABLE: "SLAVE_NOT_AVAILABLE: the broker has no replica",
+}
+_UNAVAILABLE = (ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE)
+_BUSY_IN_4 = "broker busy"  # RocketMQ 4 reports a busy page cache as a system error
+
+
+@attrs.frozen
+class Run:
+    """Consecutive messages of one aggregate, and the list that receives their results.
+
+    Attributes:
+        entries: Each message's body and encoded properties, without its id.
+        size_bytes: Their size in a batch.
+        results: Receives the receipts of a prefix, or the first message's error.
+    """
+
+    entries: Sequence[tuple[bytes, bytes]]
+    size_bytes: int
+    results: Results
+
+    @classmethod
+    def of(cls, messages: Sequence[OutgoingMessage], results: Results) -> "Run":
+        """Encode the first message, and those that follow it as far as they fit one batch."""
+        entries: list[tuple[bytes, bytes]] = []
+        size_bytes = 0
+        for message in messages:
+            properties = _properties(message)
+            added = len(message.body) + len(properties) + _ENTRY_EXTRA_BYTES
+            if entries and size_bytes + added > MAX_BATCH_BYTES:
+                break
+            entries.append((message.body, properties))
+            size_bytes += added
+        return cls(entries, size_bytes, results)
+
+
+@attrs.define(eq=False)
+class Batch:
+    """The runs of one request, all for the same queue. One message is sent as a plain message."""
+
+    topic: str
+    queue: int
+    runs: list[Run] = attrs.field(factory=list)
+    size_bytes: int = 0
+    _id_prefix: str = attrs.field(default="", init=False)
+
+    @property
+    def is_single(self) -> bool:
+        """Whether it has only one message."""
+        return len(self.runs) == 1 and len(self.runs[0].entries) == 1
+
+    def add(self, run: Run) -> None:
+        """Append a run."""
+        self.runs.append(run)
+        self.size_bytes += run.size_bytes
+
+    def first_messages(self) -> list["Batch"]:
+        """Return a request for the first message of each run."""
+        singles = (Run(run.entries[:1], run.size_bytes, run.results) for run in self.runs)
+        return [Batch(self.topic, self.queue, [run], run.size_bytes) for run in singles]
+
+    def request(self, group: str) -> tuple[dict[str, str], bytes]:
+        """Give each message a new id, and return the request's fields and body."""
+        self._id_prefix = _id_prefix()
+        id_property = b"UNIQ_KEY\x01" + self._id_prefix.encode() + b"%04X\x02"
+        parts: list[bytes] = []
+        for index, (body, known) in enumerate(one for run in self.runs for one in run.entries):
+            properties = known + id_property % index
+            if self.is_single:
+                return send_fields(self.topic, self.queue, properties.decode() + _WAIT, group), body
+            size = _ENTRY.size + len(body) + 2 + len(properties)
+            parts += (_ENTRY.pack(size, len(body)), body, len(properties).to_bytes(2), properties)
+        # Not SEND_BATCH_MESSAGE, for which RocketMQ 4.9 does not check the topic's permissions.
+        fields = send_fields(self.topic, self.queue, _WAIT, group) | {"batch": "true"}
+        return fields, b"".join(parts)
+
+    def confirm(self, first_offset: int) -> None:
+        """Give each message its receipt."""
+        index = 0
+        for run in self.runs:
+            for _ in run.entries:
+                message_id = f"{self._id_prefix}{index:04X}"
+                run.results.append(
+                    SendReceipt(message_id=message_id, queue_offset=first_offset + index)
+                )
+                index += 1
+
+    def fail(self, error: SendError) -> None:
+        """Give the first message of each run this error."""
+        for run in self.runs:
+            run.results.append(error)
+
+
+def offset_or_error(response: Response, broker: Broker) -> int | SendError:
+    """Return the queue offset of the first stored message, or the error that the code means."""
+    if response.code == ResponseCode.SUCCESS:
+        try:
+            return int(response.fields["queueOffset"])
+        except (KeyError, ValueError):
+            return NotConfirmedError(f"{broker}: the response has no valid queueOffset")
+    return _error(response, broker)
+
+
+def _error(response: Response, broker: Broker) -> SendError:
+    text = f"{broker} responded with {response.error}"
+    if response.code in _NOT_DURABLE:
+        return NotConfirmedError(f"{broker}: {_NOT_DURABLE[response.code]}")
+    if response.is_denied:
+        # Invalid credentials, which are not the event's fault, have the code of a forbidden topic.
+        return NotConfirmedError(
+            f"{text}; check rocketmq.access-key, rocketmq.secret-key and the topic's permissions"
+        )
+    if response.code in _UNAVAILABLE or _BUSY_IN_4 in response.remark:
+        return NotSentError(text)
+    if response.code == ResponseCode.TOPIC_NOT_EXIST:
+        return NoRouteError(f"create the topic: {text}")
+    if response.code == ResponseCode.MESSAGE_ILLEGAL:
+        return RejectedMessageError(text)
+    return UnexpectedResponseError(text)
+
+
+def _properties(message: OutgoingMessage) -> bytes:
+    own = {"KEYS": message.key, "TAGS": message.tag, SHARDING_KEY: message.sharding_key}
+    if message.delay_level:
+        own["DELAY"] = str(message.delay_level)
+    return encode_properties({**message.properties, **own}).encode()
+
+
+def _id_prefix() -> str:
+    """Return the first 14 of an id's 16 bytes, in hexadecimal.
+
+    The last four are the milliseconds since the month began, which tools use to find a message.
+    """
+    now = time.time()
+    month_start = time.mktime((*time.localtime(now)[:2], 1, 0, 0, 0, 0, 0, -1))
+    return f"{os.urandom(10).hex().upper()}{max(0, int((now - month_start) * 1000)):08X}"

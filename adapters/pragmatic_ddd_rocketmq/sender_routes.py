@@ -1,0 +1,123 @@
+"""The built-in sender's routes. Lookups run in the background, so a send's wait is bounded.
+
+A name server drops a stopped broker from the route of an unpinned topic, which would move
+aggregates to other queues. This cache keeps the broker's queues, so its aggregates wait instead.
+"""
+
+import logging
+import math
+import time
+from collections.abc import Collection
+from concurrent.futures import Future
+from contextlib import suppress
+
+import attrs
+
+from pragmatic_ddd.application.events.cluster_health import ClusterHealth
+from pragmatic_ddd_rocketmq.errors import NoRouteError, NotSentError
+from pragmatic_ddd_rocketmq.pool import in_background
+from pragmatic_ddd_rocketmq.topology import REFRESH_SECONDS, warn_of_unpinned
+from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
+from pragmatic_ddd_rocketmq_remoting.protocol import NEW_TOPIC_QUEUES, TEMPLATE_TOPIC
+from pragmatic_ddd_rocketmq_remoting.routes import Route
+
+_logger = logging.getLogger(__name__)
+
+_SHORT_WAIT_SECONDS = 1.0
+_MIN_INTERVAL_SECONDS = 1.0
+
+
+@attrs.define(eq=False)
+class _Topic:
+    route: Route | None = None
+    exists: bool = False  # if not, the route is that of the brokers that would create it
+    is_stale: bool = False
+    was_reported: bool = False
+    error: RemotingError | None = None
+    lookup: Future[None] | None = None
+    looked_up_at: float = -math.inf
+
+
+@attrs.define(eq=False)
+class SenderRoutes:
+    """Caches routes, and refreshes those in use every 30 s. Thread-safe.
+
+    Attributes:
+        client: Fetches the routes.
+        health: Receives the brokers of each route.
+    """
+
+    client: Client
+    health: ClusterHealth
+    _topics: dict[str, _Topic] = attrs.field(factory=dict, init=False)
+
+    def of(self, names: Collection[str], deadline: float) -> dict[str, Route | NotSentError]:
+        """Return each topic's route, or the reason why there is none.
+
+        This waits for a route that is unknown or has not been used for a while: until the
+        deadline, or at most a second if any of the topics has a route.
+        """
+        topics = {name: self._refreshed(name, REFRESH_SECONDS) for name in names}
+        if any(topic.route for topic in topics.values()):
+            deadline = min(deadline, time.monotonic() + _SHORT_WAIT_SECONDS)
+        for topic in topics.values():
+            if topic.lookup is not None and (topic.route is None or topic.is_stale):
+                with suppress(TimeoutError):
+                    topic.lookup.result(deadline - time.monotonic())
+        return {name: topic.route or self._error(name, topic) for name, topic in topics.items()}
+
+    def refresh(self, name: str) -> None:
+        """Start a lookup after a failed send, at most once per second."""
+        self._refreshed(name, _MIN_INTERVAL_SECONDS)
+
+    def _refreshed(self, name: str, max_age_seconds: float) -> _Topic:
+        topic = self._topics.get(name) or self._topics.setdefault(name, _Topic())
+        age_seconds = time.monotonic() - topic.looked_up_at
+        is_due = topic.route is None or age_seconds >= max_age_seconds
+        if is_due and (topic.lookup is None or topic.lookup.done()):
+            topic.is_stale = age_seconds > 2 * REFRESH_SECONDS
+            topic.looked_up_at = time.monotonic()
+            topic.lookup = in_background(lambda: self._look_up(name, topic))
+        return topic
+
+    def _look_up(self, name: str, topic: _Topic) -> None:
+        try:
+            route = self._fetch(name, topic)
+        except RemotingError as error:
+            _logger.debug("%s", error)  # the previous route stays in use
+            topic.error = error
+        else:
+            self.health.add(route.queues)
+            if len(route.queues) > 1 and not route.is_pinned and not topic.was_reported:
+                topic.was_reported = True
+                warn_of_unpinned(name, route, self.client)
+            topic.route = route
+        topic.is_stale = False
+
+    def _fetch(self, name: str, topic: _Topic) -> Route:
+        previous = topic.route if topic.exists else None
+        try:
+            route = self.client.route(name)
+        except UnknownTopicError:
+            if previous is None:  # otherwise its brokers are down, and no other may create it
+                with suppress(UnknownTopicError):
+                    return _for_new_topic(self.client.route(TEMPLATE_TOPIC))
+            raise
+        topic.exists = True
+        if previous is None or route.is_pinned:
+            return route
+        return attrs.evolve(route, queues=dict(sorted({**previous.queues, **route.queues}.items())))
+
+    def _error(self, name: str, topic: _Topic) -> NotSentError:
+        if isinstance(topic.error, UnknownTopicError):
+            return NoRouteError(f"create the topic, or start its brokers: {topic.error}")
+        reason = topic.error or f"no route for topic {name}: no response in time"
+        has_routes = any(other.route for other in tuple(self._topics.values()))
+        kind = NoRouteError if has_routes else NotSentError
+        return kind(f"{reason}; check rocketmq.name-server ({self.client.name_servers})")
+
+
+def _for_new_topic(template: Route) -> Route:
+    """Return the queues that brokers with ``autoCreateTopicEnable`` create on the first send."""
+    queues = {name: min(count, NEW_TOPIC_QUEUES) for name, count in template.queues.items()}
+    return attrs.evolve(template, queues=queues)

@@ -1,0 +1,178 @@
+"""Checks brokers, routes and groups for ``pragmatic-ddd doctor``. It changes nothing."""
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+
+import attrs
+
+from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
+from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES
+from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, ResponseCode, decode_json
+from pragmatic_ddd_rocketmq_remoting.routes import Broker, NameServers, Route
+
+_AUTO_CREATE_TOPIC = "TBW102"  # registered by the brokers that have autoCreateTopicEnable
+_MAX_MESSAGE_SIZE = re.compile(rb"^maxMessageSize=(\d{1,18})$", re.MULTILINE)
+_NEEDS_GROUPS = re.compile(rb"^autoCreateSubscriptionGroup=false$", re.MULTILINE)
+
+
+@attrs.frozen(kw_only=True)
+class ClusterCheck:
+    """Checks a cluster against an adapter's needs.
+
+    Attributes:
+        client: The connection settings.
+        prefix: The prefix of the adapter's settings.
+        event_topics: The topics that must keep the order of each aggregate.
+        other_topics: The dead-letter and delay topics.
+        group: The consumer group, if any.
+        max_body_bytes: The largest body that the adapter sends.
+        uses_proxy: Whether events pass a proxy, which reports missing topics itself and needs an
+            orderly group.
+    """
+
+    client: Client
+    prefix: str
+    event_topics: Collection[str]
+    other_topics: Collection[str]
+    group: str | None
+    max_body_bytes: int
+    uses_proxy: bool
+
+    def run(self) -> list[Finding]:
+        """Return the findings. Each unreachable server costs one timeout."""
+        working, problems = self._probe_name_servers()
+        fix = f"start the name servers and brokers, or correct {self.prefix}.name-server"
+        if not working.name_servers.addresses:
+            return [_error("broker", "; ".join(problems), fix)]
+        findings = [_warning("broker", problem, fix) for problem in problems]
+        try:
+            topics = (*self.event_topics, *self.other_topics)
+            routes = {topic: _route(working, topic) for topic in topics}
+            template = None if self.uses_proxy else _route(working, _AUTO_CREATE_TOPIC)
+        except RemotingError as error:
+            return [_error("broker", str(error), fix)]
+        brokers: dict[str, Broker] = {}
+        for topic, route in routes.items():
+            findings += self._check_route(topic, route) if route else self._missing(topic, template)
+            if holders := route or template:
+                brokers |= {broker.name: broker for broker in holders.masters}
+        for broker in brokers.values():
+            try:
+                findings += self._check_broker(broker)
+            except RemotingError as error:
+                fix = "start the broker, or set its brokerIP1 to an address that clients can reach"
+                findings.append(_error("broker", str(error), fix))
+        return findings
+
+    def _probe_name_servers(self) -> tuple[Client, list[str]]:
+        """Return a client of the name servers that work, and the errors of the others."""
+        working, problems = [], []
+        for address in self.client.name_servers.addresses:
+            try:
+                attrs.evolve(self.client, name_servers=NameServers((address,))).broker_addresses()
+                working.append(address)
+            except RemotingError as error:
+                problems.append(str(error))
+        return attrs.evolve(self.client, name_servers=NameServers(tuple(working))), problems
+
+    def _mqadmin(self, command: str, arguments: str) -> str:
+        return f"mqadmin {command} -n '{self.client.name_servers}' {arguments}"
+
+    def _missing(self, topic: str, template: Route | None) -> Iterator[Finding]:
+        if self.uses_proxy:
+            return
+        fix = self._mqadmin("updateTopic", f"-b <broker> -t {topic} -r 8 -w 8")
+        if template is None:
+            yield _error("topics", f"topic {topic} does not exist, or its broker is down", fix)
+        elif topic in self.event_topics:
+            effect = "the first send creates it, and consumers may take 30 s to find it"
+            if len(template.masters) > 1:
+                effect = "several brokers would create it at different times, which reorders events"
+            yield _warning("topics", f"topic {topic} does not exist: {effect}", fix)
+
+    def _check_route(self, topic: str, route: Route) -> Iterator[Finding]:
+        for name in route.down:
+            problem = f"broker {name} of topic {topic} is down"
+            yield _error("broker", problem, f"start the master of {name}")
+        for broker in route.masters:
+            readable = broker.read_queues if broker.is_readable else 0
+            count = max(broker.read_queues, broker.write_queues)
+            fix = self._mqadmin(
+                "updateTopic", f"-b {broker.host_and_port} -t {topic} -r {count} -w {count} -p 6"
+            )
+            if broker.write_queues > readable:
+                problem = (
+                    f"topic {topic} has {broker.write_queues} writable but {readable} readable "
+                    f"queues on {broker}, so some messages are never consumed"
+                )
+                yield _error("topics", problem, fix)
+            elif not route.queues and not route.down:
+                yield _error("topics", f"topic {topic} is read-only on {broker}", fix)
+        if topic in self.event_topics and len(route.queues) > 1 and not route.is_pinned:
+            problem = (
+                f"topic {topic} spans several brokers and is not pinned: if a broker stops, events "
+                f"can be consumed out of order"
+            )
+            yield _warning("topics", problem, pin_advice(topic, route.queues, self.client))
+
+    def _check_broker(self, broker: Broker) -> Iterator[Finding]:
+        """Skip what the account may not read: an application needs no admin rights."""
+        config = self.client.request(broker, RequestCode.GET_BROKER_CONFIG, {})
+        # A failed login has the code of a missing permission. ACL 1.0 appends a class name.
+        if config.is_denied and "permission" not in config.remark.partition(", org.")[0].lower():
+            fix = f"correct {self.prefix}.access-key and {self.prefix}.secret-key"
+            yield _error("broker", f"{broker} rejected the account ({config.error})", fix)
+            return
+        limit = _MAX_MESSAGE_SIZE.search(config.body)
+        if limit is not None and int(limit[1]) < self.max_body_bytes:
+            problem = (
+                f"{broker} accepts messages up to {int(limit[1])} bytes, but the adapter sends up "
+                f"to {self.max_body_bytes}"
+            )
+            arguments = f"-b {broker.host_and_port} -k maxMessageSize -v {MAX_BODY_BYTES}"
+            yield _warning("size-limits", problem, self._mqadmin("updateBrokerConfig", arguments))
+        if self.group is not None and (self.uses_proxy or _NEEDS_GROUPS.search(config.body)):
+            yield from self._check_group(broker, self.group)
+
+    def _check_group(self, broker: Broker, group: str) -> Iterator[Finding]:
+        # A request for one group would create it.
+        response = self.client.request(broker, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, {})
+        if response.code != ResponseCode.SUCCESS:
+            return
+        try:
+            found = decode_json(response.body)["subscriptionGroupTable"].get(group)
+            is_orderly = found is not None and found.get("consumeMessageOrderly")
+        except (AttributeError, KeyError, ValueError) as error:
+            raise RemotingError(f"{broker} sent an invalid list of groups") from error
+        orderly = " -o true" if self.uses_proxy else ""
+        fix = self._mqadmin("updateSubGroup", f"-b {broker.host_and_port} -g {group}{orderly}")
+        if found is None:
+            yield _error("topics", f"consumer group {group} does not exist on {broker}", fix)
+        elif self.uses_proxy and not is_orderly:
+            yield _error("topics", f"consumer group {group} is not orderly on {broker}", fix)
+
+
+def pin_advice(topic: str, queues: Mapping[str, int], client: Client | None = None) -> str:
+    """Return the steps that pin a topic to these queue counts by broker name."""
+    name_servers = "<name servers>" if client is None else f"'{client.name_servers}'"
+    pin = ";".join(f"{name}:{count}" for name, count in queues.items())
+    return (
+        f"set orderMessageEnable=true on every name server, then run: "
+        f"mqadmin updateOrderConf -n {name_servers} -m put -t {topic} -v '{pin}'"
+    )
+
+
+def _route(client: Client, topic: str) -> Route | None:
+    try:
+        return client.route(topic)
+    except UnknownTopicError:
+        return None
+
+
+def _error(check: str, problem: str, fix: str) -> Finding:
+    return Finding(check=check, severity=Severity.ERROR, problem=problem, fix=fix)
+
+
+def _warning(check: str, problem: str, fix: str) -> Finding:
+    return Finding(check=check, severity=Severity.WARNING, problem=problem, fix=fix)

@@ -1,0 +1,183 @@
+"""Encodes, signs and decodes the frames of the remoting protocol.
+
+::
+
+    4 bytes  length of the rest
+    1 byte   format of the header: 0 is JSON
+    3 bytes  length of the header
+    header   request or response code, and named fields
+    body
+"""
+
+import base64
+import enum
+import hmac
+import json
+import re
+import struct
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import attrs
+
+MAX_FRAME_BYTES: Final = 16 * 1024 * 1024  # the servers' own limit
+NOT_ROCKETMQ: Final = "this is not a name server or broker"
+TEMPLATE_TOPIC: Final = "TBW102"  # exists on the brokers that create topics on the first send
+NEW_TOPIC_QUEUES: Final = 4
+
+_IS_RESPONSE = 1
+_CHANNEL = b""  # used only by one vendor's cloud service
+_UNQUOTED_KEY = re.compile(rb'([{,]\s*)(\d+):(?=\s*["\d])')
+
+
+class RequestCode(enum.IntEnum):
+    """The requests in use, under RocketMQ's names."""
+
+    SEND_MESSAGE = 10
+    PULL_MESSAGE = 11
+    QUERY_CONSUMER_OFFSET = 14
+    UPDATE_CONSUMER_OFFSET = 15
+    GET_BROKER_CONFIG = 26
+    GET_MAX_OFFSET = 30
+    GET_MIN_OFFSET = 31
+    GET_ROUTEINFO_BY_TOPIC = 105
+    GET_BROKER_CLUSTER_INFO = 106
+    GET_ALL_SUBSCRIPTIONGROUP_CONFIG = 201
+    GET_SUBSCRIPTIONGROUP_CONFIG = 352
+
+
+class ResponseCode(enum.IntEnum):
+    """The responses that callers distinguish, under RocketMQ's names."""
+
+    SUCCESS = 0
+    SYSTEM_BUSY = 2
+    REQUEST_CODE_NOT_SUPPORTED = 3
+    FLUSH_DISK_TIMEOUT = 10
+    SLAVE_NOT_AVAILABLE = 11
+    FLUSH_SLAVE_TIMEOUT = 12
+    MESSAGE_ILLEGAL = 13
+    SERVICE_NOT_AVAILABLE = 14
+    NO_PERMISSION = 16
+    TOPIC_NOT_EXIST = 17
+    PULL_NOT_FOUND = 19
+    PULL_RETRY_IMMEDIATELY = 20
+    PULL_OFFSET_MOVED = 21
+    QUERY_NOT_FOUND = 22
+    SUBSCRIPTION_GROUP_NOT_EXIST = 26
+
+
+@attrs.frozen
+class Credentials:
+    """A RocketMQ access key and its secret."""
+
+    access_key: str
+    secret_key: str = attrs.field(repr=False)
+
+    def encoded(self) -> tuple[bytes, bytes, bytes]:
+        """Return the native client's arguments: access key, secret and channel."""
+        return self.access_key.encode(), self.secret_key.encode(), _CHANNEL
+
+
+@attrs.frozen
+class Response:
+    """A server's response.
+
+    Attributes:
+        code: 0 for success.
+        remark: The server's error message, if any.
+        body: The content.
+        fields: The header's named values.
+        request_id: The id of the request that it responds to, if any.
+    """
+
+    code: int
+    remark: str
+    body: bytes = attrs.field(repr=False)
+    fields: Mapping[str, str]
+    request_id: int | None = None
+
+    @property
+    def is_denied(self) -> bool:
+        """Whether access was denied. ACL 1.0 reports that as a system error."""
+        return self.code == ResponseCode.NO_PERMISSION or "AclException" in self.remark
+
+    @property
+    def error(self) -> str:
+        """The code and the remark's first line."""
+        first_line = self.remark.partition("\n")[0]
+        return f"code {self.code}: {first_line}"
+
+
+def send_fields(topic: str, queue: int, properties: str, group: str) -> dict[str, str]:
+    """Return the fields of a ``SEND_MESSAGE`` request, given its encoded properties."""
+    return {
+        "producerGroup": group,
+        "topic": topic,
+        "queueId": str(queue),
+        "defaultTopic": TEMPLATE_TOPIC,
+        "defaultTopicQueueNums": str(NEW_TOPIC_QUEUES),
+        "sysFlag": "0",
+        "flag": "0",
+        "bornTimestamp": str(time.time_ns() // 1_000_000),
+        "properties": properties,
+    }
+
+
+def encode_request(
+    code: int,
+    fields: Mapping[str, str],
+    body: bytes,
+    credentials: Credentials | None,
+    request_id: int = 1,
+) -> bytes:
+    """Return the frame of a request."""
+    header = json.dumps(
+        {
+            "code": code,
+            "language": "PYTHON",
+            "version": 0,
+            "opaque": request_id,
+            "flag": 0,
+            "extFields": fields if credentials is None else _signed(fields, body, credentials),
+        }
+    ).encode()
+    return struct.pack(">II", 4 + len(header) + len(body), len(header)) + header + body
+
+
+def decode_response(frame: bytes) -> Response:
+    """Parse a frame without its first four bytes, or raise ``ValueError``."""
+    end = 4 + int.from_bytes(frame[1:4])
+    header = _object(frame[4:end])
+    code, remark = header.get("code", 0), header.get("remark") or ""
+    fields = header.get("extFields") or {}
+    request_id, flag = header.get("opaque"), header.get("flag")
+    if not (isinstance(request_id, int) and isinstance(flag, int) and flag & _IS_RESPONSE):
+        request_id = None
+    if isinstance(code, int) and isinstance(remark, str) and isinstance(fields, dict):
+        texts = {key: str(fields[key]) for key in fields}
+        return Response(code, remark, frame[end:], texts, request_id)
+    raise ValueError(NOT_ROCKETMQ)
+
+
+def decode_json(body: bytes) -> dict[str, Any]:
+    """Parse a JSON body, whose numeric keys may lack quotes, or raise ``ValueError``."""
+    return _object(_UNQUOTED_KEY.sub(rb'\1"\2":', body))
+
+
+def _object(text: bytes) -> dict[str, Any]:
+    try:
+        found = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(NOT_ROCKETMQ) from error
+    if isinstance(found, dict):
+        return found
+    raise ValueError(NOT_ROCKETMQ)
+
+
+def _signed(fields: Mapping[str, str], body: bytes, credentials: Credentials) -> dict[str, str]:
+    """Add the ACL signature: HMAC-SHA1 of the values, sorted by field name, and the body."""
+    signed = {**fields, "AccessKey": credentials.access_key}
+    content = "".join(value for _, value in sorted(signed.items())).encode() + body
+    digest = hmac.digest(credentials.secret_key.encode(), content, "sha1")
+    return {**signed, "Signature": base64.b64encode(digest).decode()}

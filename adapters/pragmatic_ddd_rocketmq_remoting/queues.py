@@ -1,0 +1,128 @@
+"""Reads a queue by offset, without consuming it, and appends single messages."""
+
+import time
+import uuid
+from collections.abc import Iterator, Mapping
+
+import attrs
+
+from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
+from pragmatic_ddd_rocketmq_remoting.messages import (
+    StoredMessage,
+    decode_messages,
+    encode_properties,
+)
+from pragmatic_ddd_rocketmq_remoting.protocol import (
+    RequestCode,
+    Response,
+    ResponseCode,
+    send_fields,
+)
+from pragmatic_ddd_rocketmq_remoting.routes import Broker
+
+_READER = "TOOLS_CONSUMER"  # exists on every broker; a pull in an unknown group would create it
+_WITH_FILTER_WITHOUT_COMMIT = "4"
+_BATCH_SIZE = "32"
+_NO_MESSAGES = (
+    ResponseCode.PULL_NOT_FOUND,
+    ResponseCode.PULL_RETRY_IMMEDIATELY,
+    ResponseCode.PULL_OFFSET_MOVED,
+)
+_POLL_SECONDS = 0.002
+
+
+@attrs.frozen
+class Queue:
+    """One queue of a topic. Its methods raise ``RemotingError``."""
+
+    client: Client
+    broker: Broker
+    topic: str
+    number: int
+
+    def __str__(self) -> str:
+        return f"queue {self.number} of topic {self.topic} on {self.broker}"
+
+    def offsets(self) -> range:
+        """Return the offsets of the messages that are stored now."""
+        start = self._offset(RequestCode.GET_MIN_OFFSET)
+        return range(max(start, 0), self._offset(RequestCode.GET_MAX_OFFSET))
+
+    def read(self, offsets: range, tag: str = "*") -> Iterator[StoredMessage]:
+        """Yield the messages at these offsets that have not expired since.
+
+        The broker filters by the hash of ``tag``, so messages with other tags can match.
+        """
+        offset = offsets.start
+        while offset < offsets.stop:
+            response = self._pull(offset, tag)
+            try:
+                yield from (one for one in decode_messages(response.body) if one.offset in offsets)
+            except ValueError as error:
+                raise RemotingError(f"cannot read {self} at offset {offset}: {error}") from error
+            following = self._number(response, "nextBeginOffset")
+            if following <= offset:
+                raise RemotingError(f"cannot read {self} at offset {offset} ({response.error})")
+            offset = following
+
+    def append(self, body: bytes, properties: Mapping[str, str]) -> None:
+        """Store a message, and return when readers can see it."""
+        encoded = encode_properties({**properties, "UNIQ_KEY": uuid.uuid4().hex.upper()})
+        fields = send_fields(self.topic, self.number, encoded, "pragmatic-ddd")
+        response = self.client.call(self.broker, RequestCode.SEND_MESSAGE, fields, body)
+        offset = self._number(response, "queueOffset")
+        # The broker confirms what is in its log, and adds it to the queue in the background.
+        deadline = time.monotonic() + self.client.timeout_seconds
+        while self._offset(RequestCode.GET_MAX_OFFSET) <= offset:
+            if time.monotonic() > deadline:
+                raise RemotingError(f"a message is stored but not yet visible in {self}")
+            time.sleep(_POLL_SECONDS)
+
+    @property
+    def _fields(self) -> dict[str, str]:
+        return {"topic": self.topic, "queueId": str(self.number)}
+
+    def _offset(self, code: RequestCode) -> int:
+        return self._number(self.client.call(self.broker, code, self._fields), "offset")
+
+    def _pull(self, offset: int, tag: str) -> Response:
+        fields = {
+            "consumerGroup": _READER,
+            "queueOffset": str(offset),
+            "maxMsgNums": _BATCH_SIZE,
+            "sysFlag": _WITH_FILTER_WITHOUT_COMMIT,
+            "commitOffset": "0",
+            "suspendTimeoutMillis": "0",
+            "subscription": tag,
+            "subVersion": "0",
+            "expressionType": "TAG",
+        }
+        return self.client.call(
+            self.broker, RequestCode.PULL_MESSAGE, self._fields | fields, allowed=_NO_MESSAGES
+        )
+
+    def _number(self, response: Response, name: str) -> int:
+        try:
+            return int(response.fields[name])
+        except (KeyError, ValueError) as error:
+            raise RemotingError(f"the response for {self} has no valid {name}") from error
+
+
+def queues_of(client: Client, topic: str) -> list[Queue]:
+    """Return all queues of a topic; none if it does not exist.
+
+    Raises:
+        RemotingError: No name server responded, or a broker is known to be down.
+    """
+    try:
+        route = client.route(topic)
+    except UnknownTopicError:
+        client.broker_addresses()  # raises if it is unknown because all brokers have stopped
+        return []
+    if route.down:
+        raise RemotingError(f"cannot read topic {topic}: broker {route.down[0]} is down")
+    return [
+        Queue(client, broker, topic, number)
+        for broker in route.masters
+        for number in range(max(broker.read_queues, broker.write_queues))
+    ]

@@ -1,0 +1,337 @@
+"""Creates missing topics and groups for ``pragmatic-ddd topics create``.
+
+RocketMQ's request creates or overwrites, so it is sent only for what a broker's own table lacks.
+The name servers' routes can be out of date, and are not used for that decision.
+"""
+
+import enum
+import json
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import attrs
+
+from pragmatic_ddd.application.topic_setup import SetupResult, SetupStatus, TopicOptions
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
+from pragmatic_ddd_rocketmq_remoting.connection import Address, request
+from pragmatic_ddd_rocketmq_remoting.protocol import Response, ResponseCode, decode_json
+from pragmatic_ddd_rocketmq_remoting.routes import NameServers
+
+_QUEUES = 8
+_MIN_TIMEOUT_SECONDS = 15.0  # a broker writes its tables and registers before it responds
+_MASTER = "0"
+_WRITABLE = 2
+_PINS = "ORDER_TOPIC_CONFIG"
+
+
+class _Request(enum.IntEnum):
+    UPDATE_AND_CREATE_TOPIC = 17
+    GET_ALL_TOPIC_CONFIG = 21
+    PUT_KV_CONFIG = 100
+    GET_KV_CONFIG = 101
+    GET_BROKER_CLUSTER_INFO = 106
+    UPDATE_AND_CREATE_SUBSCRIPTIONGROUP = 200
+    GET_ALL_SUBSCRIPTIONGROUP_CONFIG = 201
+
+
+@attrs.frozen
+class _Topic:
+    """A topic on one broker. RocketMQ 4 has no types."""
+
+    read_queues: int
+    write_queues: int
+    permission: int
+    type: str | None
+
+    @property
+    def is_writable(self) -> bool:
+        return bool(self.permission & _WRITABLE and self.write_queues)
+
+
+@attrs.frozen
+class _Master:
+    """A broker's topics, and whether each of its groups is orderly."""
+
+    name: str
+    cluster: str
+    address: Address
+    topics: dict[str, _Topic]
+    groups: Mapping[str, bool]
+
+
+def create_topics(
+    client: Client,
+    types: Mapping[str, str],
+    group: str | None,
+    options: TopicOptions,
+    *,
+    uses_proxy: bool,
+) -> list[SetupResult]:
+    """Create the missing topics, and the group on every broker of the topics' clusters.
+
+    Args:
+        client: The connection settings.
+        types: The message type of each topic.
+        group: The consumer group, if any.
+        options: The layout of new topics.
+        uses_proxy: Whether existing topics must have these types, and the group must be orderly.
+
+    Raises:
+        ConfigurationError: The options do not fit the cluster. Nothing was created.
+        RemotingError: A server is unreachable, or its tables cannot be read. Nothing was created.
+    """
+    if options.replication is not None:
+        problem = "replication applies only to Kafka: RocketMQ replicates whole brokers"
+        raise ConfigurationError([problem])
+    client = attrs.evolve(client, timeout_seconds=max(client.timeout_seconds, _MIN_TIMEOUT_SECONDS))
+    masters = {name: _read(client, name, *at) for name, at in _master_addresses(client).items()}
+    setup = _Setup(client, masters, options, uses_proxy)
+    setup.check_broker_names(types)
+    results = [setup.topic(name, kind) for name, kind in types.items()]
+    return results if group is None else [*results, setup.group(group, types)]
+
+
+@attrs.frozen
+class _Setup:
+    client: Client
+    masters: Mapping[str, _Master]
+    options: TopicOptions
+    uses_proxy: bool
+
+    def check_broker_names(self, topics: Collection[str]) -> None:
+        live = ", ".join(self.masters)
+        if unknown := [name for name in self.options.broker_names if name not in self.masters]:
+            problem = f"broker {unknown[0]} is not running; the name servers know {live}"
+            raise ConfigurationError([problem])
+        is_ambiguous = len(self.masters) > 1 and not self.options.broker_names
+        if is_ambiguous and not all(map(self._holders, topics)):
+            problem = (
+                f"the cluster has several brokers ({live}): choose those that hold new topics with "
+                f"--broker-name (broker_names in Python)"
+            )
+            raise ConfigurationError([problem])
+
+    def topic(self, name: str, kind: str) -> SetupResult:
+        try:
+            return SetupResult("topic", name, *self._topic(name, kind))
+        except RemotingError as error:
+            return SetupResult("topic", name, SetupStatus.FAILED, str(error))
+
+    def group(self, name: str, topics: Collection[str]) -> SetupResult:
+        try:
+            return SetupResult("group", name, *self._group(name, topics))
+        except RemotingError as error:
+            return SetupResult("group", name, SetupStatus.FAILED, str(error))
+
+    @property
+    def _created(self) -> SetupStatus:
+        return SetupStatus.MISSING if self.options.dry_run else SetupStatus.CREATED
+
+    def _holders(self, topic: str) -> dict[str, _Topic]:
+        return {
+            name: one.topics[topic] for name, one in self.masters.items() if topic in one.topics
+        }
+
+    def _topic(self, name: str, kind: str) -> tuple[SetupStatus, str]:
+        holders = self._holders(name)
+        # A pin outlives its brokers, and fixes the layout even if an earlier run was interrupted.
+        pin = self._pin_of(name)
+        if down := sorted(pin.keys() - self.masters.keys()):
+            return SetupStatus.FAILED, f"it is pinned to broker {down[0]}, which is not running"
+        closed = [broker for broker, one in holders.items() if not one.is_writable]
+        layout = pin or {at: one.write_queues for at, one in holders.items() if one.is_writable}
+        if holders and not layout:
+            return SetupStatus.DIFFERS, f"not writable on {', '.join(closed)}, so events wait"
+        if not layout:
+            brokers = self.options.broker_names or self.masters
+            layout = dict.fromkeys(brokers, self.options.queues or _QUEUES)
+        missing = {broker: count for broker, count in layout.items() if broker not in holders}
+        if pin or (missing and len(layout) > 1):
+            pin = layout
+            self._pin(name, pin)  # first, so that no producer hashes over part of the queues
+        for broker, count in missing.items():
+            self._create(self.masters[broker], name, count, kind)
+        detail = "queues: " + ", ".join(f"{count} on {broker}" for broker, count in layout.items())
+        detail += ", pinned" if pin else ""
+        detail += f"; not writable on {', '.join(closed)}" if closed else ""
+        if problem := self._wrong_type(name, kind, holders) or _wrong_queues(holders, pin):
+            return SetupStatus.FAILED, f"{detail}; {problem}"
+        if pin and not (missing and self.options.dry_run) and not self._is_pin_served(name):
+            problem = "a name server ignores the pin: set orderMessageEnable=true on all of them"
+            return SetupStatus.FAILED, f"{detail}; {problem}"
+        differences = self._differences(layout)
+        if len(layout) > 1 and not pin:
+            differences.append("not pinned, so a stopped broker reorders events")
+        status = SetupStatus.DIFFERS if differences else SetupStatus.EXISTS
+        return self._created if missing else status, "; ".join([detail, *differences])
+
+    def _differences(self, layout: Mapping[str, int]) -> list[str]:
+        wanted = []
+        if self.options.queues is not None and set(layout.values()) != {self.options.queues}:
+            wanted.append(f"changed to {self.options.queues}")
+        if self.options.broker_names and set(self.options.broker_names) != layout.keys():
+            wanted.append(f"moved to {', '.join(self.options.broker_names)}")
+        return [f"not {change}, which would reorder events" for change in wanted]
+
+    def _wrong_type(self, name: str, kind: str, holders: Mapping[str, _Topic]) -> str | None:
+        for broker, found in holders.items() if self.uses_proxy else ():
+            if found.type not in {None, kind}:
+                return (
+                    f"it has type {found.type}, but needs {kind}; if no other client needs that "
+                    f"type, run: {self._mqadmin('updateTopic', broker)} -t {name} "
+                    f"-r {found.read_queues} -w {found.write_queues} -p {found.permission} "
+                    f"-a +message.type={kind}"
+                )
+        return None
+
+    def _create(self, master: _Master, name: str, queues: int, kind: str) -> None:
+        fields = {
+            "topic": name,
+            "defaultTopic": "TBW102",
+            "readQueueNums": str(queues),
+            "writeQueueNums": str(queues),
+            "perm": "6",
+            "topicFilterType": "SINGLE_TAG",
+            "topicSysFlag": "0",
+            "order": "false",  # brokers derive it from the pin
+            "attributes": f"+message.type={kind}",  # RocketMQ 4 ignores it
+        }
+        if not self.options.dry_run:
+            _call(self.client, master.address, _Request.UPDATE_AND_CREATE_TOPIC, fields)
+        master.topics[name] = _Topic(queues, queues, 6, kind)
+
+    def _pin_of(self, topic: str) -> dict[str, int]:
+        for address in self.client.name_servers.addresses:
+            if text := self._stored_pin(address, topic):
+                try:
+                    pairs = (each.split(":") for each in text.split(";") if each)
+                    return {broker: int(count) for broker, count in pairs}
+                except ValueError:
+                    raise RemotingError(f"invalid pin {text!r}: expected broker:count") from None
+        return {}
+
+    def _pin(self, topic: str, layout: Mapping[str, int]) -> None:
+        value = ";".join(f"{broker}:{count}" for broker, count in layout.items())
+        fields = {"namespace": _PINS, "key": topic, "value": value}
+        for address in () if self.options.dry_run else self.client.name_servers.addresses:
+            if not self._stored_pin(address, topic):  # each name server has its own copy
+                _call(self.client, address, _Request.PUT_KV_CONFIG, fields)
+
+    def _stored_pin(self, name_server: Address, topic: str) -> str | None:
+        fields = {"namespace": _PINS, "key": topic}
+        return _call(self.client, name_server, _Request.GET_KV_CONFIG, fields).fields.get("value")
+
+    def _is_pin_served(self, topic: str) -> bool:
+        return all(
+            attrs.evolve(self.client, name_servers=NameServers((address,))).route(topic).is_pinned
+            for address in self.client.name_servers.addresses
+        )
+
+    def _group(self, name: str, topics: Collection[str]) -> tuple[SetupStatus, str]:
+        # A proxy reads a group's settings from any broker of its cluster, whatever the topic.
+        clusters = {self.masters[one].cluster for topic in topics for one in self._holders(topic)}
+        masters = [one for one in self.masters.values() if one.cluster in clusters]
+        if not masters:
+            return SetupStatus.FAILED, "not created, because none of its topics exists"
+        missing = [one for one in masters if name not in one.groups]
+        body = json.dumps({"groupName": name, "consumeMessageOrderly": True}).encode()
+        for one in () if self.options.dry_run else missing:
+            _call(self.client, one.address, _Request.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, body)
+        for one in masters:
+            if self.uses_proxy and one.groups.get(name) is False:
+                fix = f"{self._mqadmin('updateSubGroup', one.name)} -g {name} -o true"
+                return SetupStatus.FAILED, f"it is not orderly on {one.name}; run: {fix}"
+        status = self._created if missing else SetupStatus.EXISTS
+        return status, f"on {', '.join(one.name for one in masters)}"
+
+    def _mqadmin(self, command: str, broker: str) -> str:
+        host, port = self.masters[broker].address
+        return f"mqadmin {command} -n '{self.client.name_servers}' -b {host}:{port}"
+
+
+def _wrong_queues(holders: Mapping[str, _Topic], pin: Mapping[str, int]) -> str | None:
+    for broker, found in holders.items():
+        if pin.get(broker, 0) > found.write_queues:
+            return f"the pin lists {pin[broker]} queues on {broker}, which has {found.write_queues}"
+        written = pin.get(broker, 0) if pin else found.write_queues
+        if found.is_writable and found.read_queues < written:
+            return (
+                f"only {found.read_queues} of {written} queues on {broker} are read, so consumers "
+                f"miss events; raise the read queue count with mqadmin updateTopic"
+            )
+    return None
+
+
+def _master_addresses(client: Client) -> dict[str, tuple[str, Address]]:
+    """Return each broker's cluster and master.
+
+    Every name server is asked: a broker that one of them does not know could hold a topic.
+    """
+    found: dict[str, str | None] = {}
+    clusters: dict[str, str] = {}
+    try:
+        for address in client.name_servers.addresses:
+            cluster = decode_json(_call(client, address, _Request.GET_BROKER_CLUSTER_INFO, {}).body)
+            for name, broker in cluster["brokerAddrTable"].items():
+                clusters[name] = broker["cluster"]
+                found[name] = found.get(name) or broker["brokerAddrs"].get(_MASTER)
+        masters = {name: (at or "").rpartition(":") for name, at in sorted(found.items())}
+        addresses = {name: (host, int(port)) for name, (host, _, port) in masters.items() if host}
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise RemotingError(f"{client.name_servers} sent an invalid list of brokers") from error
+    if not found:
+        raise RemotingError(f"name server {client.name_servers} knows no broker; start one")
+    if down := sorted(found.keys() - addresses.keys()):
+        raise RemotingError(f"the master of broker {down[0]} is down and may hold topics; start it")
+    return {name: (clusters[name], address) for name, address in addresses.items()}
+
+
+def _read(client: Client, name: str, cluster: str, address: Address) -> _Master:
+    topics = _call(client, address, _Request.GET_ALL_TOPIC_CONFIG, {})
+    groups = _call(client, address, _Request.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, {})
+    try:
+        topic_table = decode_json(topics.body)["topicConfigTable"]
+        group_table = decode_json(groups.body)["subscriptionGroupTable"]
+        return _Master(
+            name,
+            cluster,
+            address,
+            {key: _parsed_topic(one) for key, one in topic_table.items()},
+            {key: bool(one.get("consumeMessageOrderly")) for key, one in group_table.items()},
+        )
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise RemotingError(f"broker {name} sent an invalid list of topics or groups") from error
+
+
+def _parsed_topic(data: Mapping[str, Any]) -> _Topic:
+    kind = data["attributes"].get("message.type", "NORMAL") if "attributes" in data else None
+    return _Topic(int(data["readQueueNums"]), int(data["writeQueueNums"]), int(data["perm"]), kind)
+
+
+def _call(
+    client: Client, address: Address, code: _Request, fields: Mapping[str, str], body: bytes = b""
+) -> Response:
+    server = f"{address[0]}:{address[1]}"
+    try:
+        response = request(
+            address,
+            code,
+            fields,
+            body=body,
+            timeout_seconds=client.timeout_seconds,
+            credentials=client.credentials,
+            tls=client.tls,
+        )
+    except (OSError, ValueError) as error:
+        is_first_request = code is _Request.GET_BROKER_CLUSTER_INFO
+        hint = "; expected a name server, usually on port 9876" if is_first_request else ""
+        raise RemotingError(f"cannot reach RocketMQ at {server}: {error}{hint}") from error
+    if response.code in {ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND}:
+        return response
+    hint = ""
+    if response.is_denied:
+        hint = "; set the access key and secret key of an administrator's account"
+    elif response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+        hint = "; the name-server setting must list name servers, not proxies or brokers"
+    raise RemotingError(f"RocketMQ at {server} rejected {code.name} ({response.error}){hint}")
