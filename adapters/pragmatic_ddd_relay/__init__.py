@@ -1,4 +1,7 @@
-"""The relay as a service, with its command line: ``python -m pragmatic_ddd_relay``."""
+"""The relay as a service, with its command line: ``python -m pragmatic_ddd_relay``.
+
+.. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
+"""
 
 from pragmatic_ddd_relay.application import RelayApplication, load_application
 from pragmatic_ddd_relay.service import RelayService

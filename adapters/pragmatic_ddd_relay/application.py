@@ -1,4 +1,4 @@
-"""The application that the relay process runs, and loading it from ``--app module:factory``."""
+"""The application that the relay process runs, and loading it from ``--app module:name``."""
 
 import importlib
 from collections.abc import Callable, Iterable, Sequence
@@ -8,10 +8,12 @@ import attrs
 
 from pragmatic_ddd.application.arguments import of_type, safe_repr
 from pragmatic_ddd.application.outbox import OutboxRelay
+from pragmatic_ddd.domain.callables import takes_arguments
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import ILifecycle
 
 _MAX_LINE_LENGTH = 1000
+_CREATE = "relay_application"  # the method of pragmatic_ddd_app.Application
 
 
 def describe_error(error: BaseException) -> str:
@@ -60,8 +62,9 @@ def load_application(text: str) -> RelayApplication:
     """Import a module and call its factory to create the application.
 
     Args:
-        text: ``module:factory``, such as ``shop.relay:application``; the factory takes no
-            arguments and returns a ``RelayApplication`` or an ``OutboxRelay``.
+        text: ``module:name``, such as ``shop:app``. It names a ``pragmatic_ddd_app.Application``,
+            or a factory without arguments that returns one, a ``RelayApplication`` or an
+            ``OutboxRelay``.
 
     Raises:
         ConfigurationError: ``text`` is malformed, the module cannot be imported, or the factory
@@ -70,14 +73,17 @@ def load_application(text: str) -> RelayApplication:
     """
     module, colon, name = text.partition(":")
     if not colon or not all(part.isidentifier() for part in [*module.split("."), *name.split(".")]):
-        raise _app_error(text, "expected module:factory, such as shop.relay:application")
+        raise _app_error(text, "expected module:name, such as shop.main:app")
     result = _call(text, _find(text, module, name))
+    if create := getattr(result, _CREATE, None):
+        result = _call(text, create)
     if isinstance(result, OutboxRelay):
         return RelayApplication(relay=result)
     if not isinstance(result, RelayApplication):
         raise _app_error(
             text,
-            f"the factory must return a RelayApplication or OutboxRelay, got {safe_repr(result)}",
+            "the factory must return an Application, a RelayApplication or an OutboxRelay, got "
+            f"{safe_repr(result)}",
         )
     return result
 
@@ -96,10 +102,10 @@ def _find(text: str, module: str, name: str) -> Callable[[], object]:
         factory: object = attrgetter(name)(imported)
     except AttributeError:
         raise _app_error(text, f"{module} has no attribute {name}") from None
-    if not callable(factory):
-        raise _app_error(
-            text, f"{name} must be a function that creates the application, got {factory!r}"
-        )
+    factory = getattr(factory, _CREATE, factory)
+    if not callable(factory) or not takes_arguments(factory, 0):
+        reason = f"{name} must be an Application, or a function without arguments that creates one"
+        raise _app_error(text, f"{reason}, got {safe_repr(factory)}")
     return factory
 
 

@@ -110,8 +110,9 @@ def _parser() -> argparse.ArgumentParser:
     app.add_argument(
         "--app",
         required=True,
-        metavar="MODULE:FACTORY",
-        help="a function that takes no arguments and returns a RelayApplication or an OutboxRelay",
+        metavar="MODULE:NAME",
+        help="an Application, or a function that takes no arguments and returns an Application, "
+        "a RelayApplication or an OutboxRelay",
     )
     add = parser.add_subparsers(required=True, metavar="command").add_parser
     _describe_run(add("run", parents=[app], help="run a relay"))

@@ -1,0 +1,17 @@
+"""A ready-made composition root: ``Application`` wires the outbox, a broker and subscribers.
+
+.. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
+"""
+
+try:
+    from pragmatic_ddd_app.application import Application
+    from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+    from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
+except ImportError as error:
+    if (error.name or "").startswith("pragmatic_ddd"):
+        raise
+    raise ImportError(
+        f'pragmatic_ddd_app needs the app extra: pip install "pragmatic-ddd[app]" ({error})'
+    ) from error
+
+__all__ = ["Application", "AsyncUnitOfWork", "ConsumerDeadLetters"]

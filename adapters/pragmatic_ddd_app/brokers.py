@@ -1,0 +1,180 @@
+"""Selection of a broker adapter by URL. Only that broker's client needs to be installed."""
+
+import importlib
+import importlib.metadata
+from collections.abc import Sequence
+from typing import Any
+
+import attrs
+
+from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.configuration import (
+    LayeredConfigurationSource,
+    MappingConfigurationSource,
+)
+from pragmatic_ddd.application.events import ConfigurableTopicResolver
+from pragmatic_ddd.application.outbox.encoding import LARGEST_PAYLOAD_BYTES
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import (
+    IConfigurationSource,
+    IEventManager,
+    IEventMetrics,
+    IEventSerializer,
+    ITopicResolver,
+)
+
+
+@attrs.frozen
+class _Adapter:
+    """The names in a broker adapter's package.
+
+    Attributes:
+        prefix: The prefix of its settings, which is also the name of its extra.
+        client: The distribution that the extra installs; ``None`` if it is optional.
+        config: Its config class.
+        manager: Its event manager class.
+        address_key: The setting for the address. ``url`` takes the whole URL.
+        topic_rule: Its function that validates a topic name.
+    """
+
+    prefix: str
+    client: str | None
+    config: str
+    manager: str
+    address_key: str
+    topic_rule: str = "checked_topic"
+
+    def load(self, name: str) -> Any:  # noqa: ANN401  # differs by adapter
+        try:
+            if self.client is not None:
+                importlib.metadata.distribution(self.client)
+        except importlib.metadata.PackageNotFoundError:
+            command = f'pip install "pragmatic-ddd[{self.prefix}]"'
+            raise _error(f"broker: {self.client} is not installed: {command}") from None
+        package = importlib.import_module(f"pragmatic_ddd_{self.prefix.replace('-', '_')}")
+        return getattr(package, name)
+
+
+_RABBITMQ = _Adapter(
+    "rabbitmq", "amqp", "RabbitMqConfig", "RabbitMqEventManager", "url", "checked_exchange"
+)
+_REDIS = _Adapter("redis", "redis", "RedisConfig", "RedisStreamsEventManager", "url")
+_ADAPTERS = {
+    "kafka": _Adapter(
+        "kafka", "confluent-kafka", "KafkaConfig", "KafkaEventManager", "bootstrap-servers"
+    ),
+    "amqp": _RABBITMQ,
+    "amqps": _RABBITMQ,
+    "redis": _REDIS,
+    "rediss": _REDIS,
+    "rocketmq": _Adapter("rocketmq", None, "RocketMqConfig", "RocketMqEventManager", "name-server"),
+    "rocketmq+grpc": _Adapter(
+        "rocketmq-grpc",
+        "rocketmq-python-client",
+        "RocketMqGrpcConfig",
+        "RocketMqGrpcEventManager",
+        "endpoints",
+    ),
+}
+
+
+@attrs.frozen
+class Broker:
+    """A broker's validated settings, from which event managers are created.
+
+    Attributes:
+        config: The adapter's config object.
+        topics: Maps events to topics.
+    """
+
+    _adapter: _Adapter
+    config: Any
+    topics: ITopicResolver
+
+    @property
+    def group(self) -> str | None:
+        """The consumer group, if one is set."""
+        group: str | None = self.config.consumer_group
+        return group
+
+    @property
+    def size_limit(self) -> tuple[int, str]:
+        """The largest payload that the broker accepts, and how to send a larger one."""
+        if hasattr(self.config, "largest_body_bytes"):
+            setting = f"{self._adapter.prefix}.largest-body-bytes"
+            return self.config.largest_body_bytes, f"increase {setting} and the broker's own limit"
+        return LARGEST_PAYLOAD_BYTES, "store its data elsewhere (this is RocketMQ's limit)"
+
+    def event_manager(
+        self, serializer: IEventSerializer, metrics: IEventMetrics, source: str
+    ) -> IEventManager:
+        """Create an event manager, without starting it."""
+        create = self._adapter.load(self._adapter.manager)
+        manager: IEventManager = create(
+            self.config, serializer, self.topics, metrics=metrics, source=source
+        )
+        return manager
+
+
+def broker_at(
+    url: str,
+    *,
+    topic: str | ITopicResolver | None,
+    group: str | None,
+    events: Sequence[type[DomainEvent]],
+    settings: IConfigurationSource,
+) -> Broker:
+    """Read a broker's settings. The arguments take precedence over ``settings``.
+
+    Raises:
+        ConfigurationError: The URL, a topic or a setting is invalid, or the client is not
+            installed. The error never contains the URL, which may hold a password.
+    """
+    adapter, address = _parsed(url)
+    given: dict[str, str] = {f"{adapter.prefix}.{adapter.address_key}": address}
+    if group is not None:
+        check_type("group", group, str)
+        given[f"{adapter.prefix}.consumer-group"] = group
+    if isinstance(topic, str):
+        given["event.topic.default"] = topic
+    arguments = MappingConfigurationSource(given, name="the arguments broker, topic and group")
+    source = LayeredConfigurationSource([arguments, settings])
+    config = adapter.load(adapter.config).bind(source)
+    if topic is None or isinstance(topic, str):
+        topic = ConfigurableTopicResolver(source, broker_rule=adapter.load(adapter.topic_rule))
+        try:
+            topic.check(events)
+        except ConfigurationError as error:
+            raise _error(f'topic: pass a valid name, such as topic="shop" ({error})') from None
+    return Broker(adapter, config, topic)
+
+
+def _parsed(url: object) -> tuple[_Adapter, str]:
+    if not isinstance(url, str):
+        raise TypeError(
+            f"broker must be a URL, got {type(url).__name__}: pass an object as event_manager="
+        )
+    url = url.strip()
+    scheme, separator, address = url.partition("://")
+    adapter = _ADAPTERS.get(scheme.lower()) if separator else None
+    if adapter is None:
+        is_safe_to_show = separator and scheme.replace("+", "").isalnum()
+        found = f"{scheme}://" if is_safe_to_show else "no scheme"
+        raise _error(
+            f"broker must start with one of {'://, '.join(_ADAPTERS)}://, got {found}; to run "
+            "subscribers in this process, pass None"
+        )
+    if adapter.address_key == "url":
+        return adapter, url
+    address = address.removesuffix("/")
+    if not address or any(mark in address for mark in "@/?#"):
+        raise _error(
+            f"broker: {scheme}:// must be followed by host:port only; pass credentials and "
+            f"options as {adapter.prefix}.* settings"
+        )
+    return adapter, address
+
+
+def _error(problem: str) -> ConfigurationError:
+    return ConfigurationError([problem])

@@ -1,0 +1,261 @@
+"""The checks of ``pragmatic-ddd doctor`` that need an application's code and settings."""
+
+import contextlib
+import functools
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapper
+
+from pragmatic_ddd.application.configuration.sources import keys_of
+from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.outbox import EagerPoolConfig, EventEncoding, OutboxRelayConfig
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+from pragmatic_ddd.errors import ConfigurationError, PragmaticError, UnknownEventTypeError
+from pragmatic_ddd.ports import IConfigurationSource, IEventManager
+from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
+from pragmatic_ddd_app.brokers import Broker
+from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
+from pragmatic_ddd_app.retention import InboxConfig
+from pragmatic_ddd_app.subscribers import Subscription
+from pragmatic_ddd_app.topics import TopicUse
+from pragmatic_ddd_app.unknown_settings import KeyRecorder, unknown_settings
+from pragmatic_ddd_local import LocalEventManagerConfig
+from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
+from pragmatic_ddd_sqlalchemy.operations import row_checks
+from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, Check, CheckResult, DatabaseChecks
+from pragmatic_ddd_sqlalchemy.operations.server_checks import CheckSkippedError, Problem, warning
+from pragmatic_ddd_sqlalchemy.rows import message_of
+
+_INDEX = re.compile(r"\[[^]]*\]")
+_MIB = 1024 * 1024
+_MAX_COUNTED_LETTERS = 100
+
+
+@attrs.frozen(kw_only=True, slots=False)
+class ApplicationChecks:
+    """Adds an application's checks to those of its database, for one run.
+
+    Attributes:
+        manager: An event manager, which is not started.
+        on_progress: Called with the number of rows decoded so far, and the total.
+    """
+
+    database: DatabaseChecks
+    metadata: sa.MetaData
+    events: Sequence[type[DomainEvent]]
+    subscriptions: Sequence[Subscription]
+    settings: IConfigurationSource
+    encoding: EventEncoding
+    broker: Broker | None
+    manager: IEventManager
+    dead_letters: ConsumerDeadLetters | None
+    on_progress: Callable[[int, int], object] | None
+
+    def run(self, skip: Collection[str]) -> list[CheckResult]:
+        """Return a result for every check."""
+        checks: dict[str, Check] = {
+            "dead-letters": functools.partial(self._dead_letters, asks_broker="broker" not in skip),
+            "aggregates": self._aggregates,
+            "settings": self._settings,
+            "broker": functools.partial(self._from_broker, "broker"),
+            "topics": functools.partial(self._from_broker, "topics"),
+            "size-limits": functools.partial(self._size_limits, asks_broker="broker" not in skip),
+            "decoding": self._decoding,
+        }
+        if not isinstance(skip, str) and "broker" in skip:
+            skip = [*skip, "topics"]
+        return self.database.run_with(checks, skip)
+
+    @property
+    def _consumes(self) -> bool:
+        return "consume" in self.database.roles and bool(self.subscriptions)
+
+    def _dead_letters(self, *, asks_broker: bool) -> Iterator[Problem]:
+        yield from self.database.read(row_checks.dead_letter_problems, self.database.store.table)
+        if self.dead_letters is None or not asks_broker or not self._consumes:
+            return
+        self._skip_if_broker_is_down()
+        if getattr(self.manager, "diagnoses_dead_letters", False):
+            yield from self._from_broker("dead-letters")
+            return
+        group = self.dead_letters.group
+        try:
+            letters = self.dead_letters.search(limit=_MAX_COUNTED_LETTERS)
+        except PragmaticError as error:  # a consumer needs no permission or setting to read them
+            reason = f"cannot read the dead letters of group {group}: {error}"
+            raise CheckSkippedError(reason) from error
+        if letters:
+            count = row_checks.counted(len(letters), "dead letter")
+            more = " or more" if len(letters) == _MAX_COUNTED_LETTERS else ""
+            yield warning(
+                f"group {group} has {count}{more}, such as {letters[0].id}: {letters[0].error}",
+                "see the cause with `pragmatic-ddd dead-letters list`, then redrive or discard",
+            )
+
+    def _aggregates(self) -> Iterator[Problem]:
+        mapped: list[Mapper[Any] | None] = [
+            sa.inspect(cls, raiseerr=False) for cls in dict.fromkeys(_subclasses(AggregateRoot))
+        ]
+        mappers = [
+            mapper
+            for mapper in mapped
+            if mapper is not None
+            and any(getattr(table, "metadata", None) is self.metadata for table in mapper.tables)
+        ]
+        if not mappers:
+            raise CheckSkippedError("no aggregate is mapped to a table in metadata")
+        for mapper in mappers:
+            is_inherited = mapper.inherits in mappers and not mapper.concrete
+            if mapper.version_id_col is None and not is_inherited:
+                name = mapper.class_.__qualname__
+                yield warning(
+                    f"aggregate {name} has no version, so its events may be sent out of order",
+                    f"add Versioned to the bases of {name}, or set its mapper's version_id_col, "
+                    "and add the column in a migration",
+                )
+
+    def _settings(self) -> Iterator[Problem]:
+        recorder = KeyRecorder(self.settings)
+        for config in (OutboxRelayConfig, EagerPoolConfig, InboxConfig):
+            config.bind(recorder)
+        for other in (LocalEventManagerConfig, getattr(self.manager, "config", None)):
+            if other is not None and hasattr(other, "bind"):
+                with contextlib.suppress(ConfigurationError):  # its address may be an argument
+                    other.bind(recorder)
+        names = [
+            "default",
+            *(one.event_type for one in self.events),
+            *(f"subscriber.{one.name}" for one in self.subscriptions),
+        ]
+        valid = {*recorder.asked, *(f"event.topic.{name}" for name in names)}
+        serializer = self.encoding.serializer
+        if isinstance(serializer, IEventTypeCatalogue):  # an alias may have its own topic
+            keys = map(str, keys_of(self.settings))
+            valid.update(key for key in keys if serializer.knows(key.removeprefix("event.topic.")))
+        return unknown_settings(self.settings, valid)
+
+    @functools.cached_property
+    def _broker_findings(self) -> Sequence[Finding] | None:
+        if not hasattr(self.manager, "diagnose"):
+            return None
+        use = TopicUse(
+            events=self.events,
+            subscriptions=self.subscriptions if self._consumes else (),
+            broker=self.broker,
+            manager=self.manager,
+            serializer=self.encoding.serializer,
+        )
+        manager = use.administrator()
+        try:
+            topics = use.names()
+        except PragmaticError as error:
+            fix = "give every event a valid topic"
+            unrouted = Finding(check="topics", severity=Severity.ERROR, problem=str(error), fix=fix)
+            return [unrouted, *manager.diagnose([])]
+        findings = manager.diagnose(topics)
+        return list(map(_with_command, findings) if hasattr(manager, "create_topics") else findings)
+
+    def _from_broker(self, check: str) -> Iterator[Problem]:
+        findings = self._broker_findings
+        if findings is None:
+            raise CheckSkippedError(f"{type(self.manager).__name__} has no broker to check")
+        for one in findings:
+            if check == (one.check if one.check in CHECKS else "broker"):
+                yield Problem(one.problem, one.fix, one.severity)
+        if check != "broker":
+            self._skip_if_broker_is_down()
+
+    def _skip_if_broker_is_down(self) -> None:
+        findings = self._broker_findings or ()
+        if any((one.check, one.severity) == ("broker", Severity.ERROR) for one in findings):
+            raise CheckSkippedError("cannot ask the broker: see broker")
+
+    def _size_limits(self, *, asks_broker: bool) -> Iterator[Problem]:
+        skipped = None
+        try:
+            if asks_broker and self._broker_findings is not None:
+                yield from self._from_broker("size-limits")
+        except CheckSkippedError as error:
+            skipped = error
+        yield from self.database.read(_packet_problems, self.encoding.largest_payload_bytes)
+        if limit := self._broker_limit():
+            table = self.database.store.table
+            yield from self.database.read(row_checks.oversized_rows, table, *limit)
+        if skipped is not None:
+            raise skipped
+
+    def _broker_limit(self) -> tuple[int, str] | None:
+        if self.broker is not None:
+            return self.broker.size_limit
+        size = getattr(getattr(self.manager, "config", None), "largest_body_bytes", None)
+        return (size, "increase largest_body_bytes and the broker's own limit") if size else None
+
+    def _decoding(self) -> Iterator[Problem]:
+        table = self.database.store.table
+        pages = self.database.read(row_checks.unsent_pages, table)
+        done, total = 0, sum(map(len, pages))
+        counts: Counter[tuple[object, ...]] = Counter()
+        examples: dict[tuple[object, ...], tuple[str, str]] = {}
+        for page in pages:
+            for values in self.database.read(row_checks.unsent_messages, table, page):
+                try:
+                    self.encoding.decode(message_of(values))
+                except Exception as error:  # noqa: BLE001  # reported; a serializer is user code
+                    message_id, *_, name, version, _, _ = values
+                    # Not the error's text, which may contain each row's own value.
+                    field = _INDEX.sub("[]", str(getattr(error, "field", "")))
+                    key: tuple[object, ...] = name, version, type(error), field
+                    counts[key] += 1
+                    examples.setdefault(key, (f"{message_id}: {error}", _decoding_fix(error)))
+            done += len(page)
+            if self.on_progress is not None:
+                self.on_progress(done, total)
+        for key, count in counts.most_common():
+            example, fix = examples[key]
+            events = row_checks.counted(count, "unsent event")
+            yield Problem(
+                f"cannot decode {events} of {key[0]} version {key[1]}, such as {example}", fix
+            )
+
+
+def _with_command(finding: Finding) -> Finding:
+    """Name the command that creates a missing topic or group, before the broker's own tool."""
+    if finding.check != "topics" or "does not exist" not in finding.problem:
+        return finding
+    fix = f"run `pragmatic-ddd topics create`; alternatively: {finding.fix}"
+    return attrs.evolve(finding, fix=fix)
+
+
+def _subclasses(cls: type) -> Iterator[type]:
+    subclasses: list[type] = cls.__subclasses__()
+    for one in subclasses:
+        yield one
+        yield from _subclasses(one)
+
+
+def _packet_problems(largest_payload_bytes: int, connection: sa.Connection) -> Iterator[Problem]:
+    packet = limits_of(connection).max_packet_bytes
+    if packet is not None and packet <= largest_payload_bytes:
+        enough = (2 * largest_payload_bytes // _MIB + 1) * _MIB  # escaping can double a payload
+        yield warning(
+            f"max_allowed_packet is {packet} bytes, but events may have {largest_payload_bytes}, "
+            "so the commit of a large event fails",
+            f"set max_allowed_packet to {enough} on the server, or lower largest_payload_bytes",
+        )
+
+
+def _decoding_fix(error: Exception) -> str:
+    if isinstance(error, UnknownEventTypeError):
+        return (
+            "add its class to Application(events=[...]), keep its old name as an alias, or let "
+            "the running release send these events first"
+        )
+    return (
+        "give a new field a default, or increase the event's version and add an upcaster; if the "
+        "row itself is wrong, inspect it with `pragmatic-ddd show`, and repair or skip it"
+    )

@@ -1,0 +1,139 @@
+"""The health of an application, and the endpoints ``/healthz``, ``/readyz`` and ``/metrics``."""
+
+import contextlib
+import json
+import logging
+import socket
+import socketserver
+from collections.abc import Callable, Iterator
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+
+from pragmatic_ddd.application.arguments import check_non_blank, safe_repr
+from pragmatic_ddd.application.health import ComponentHealth, HealthReport
+from pragmatic_ddd.application.threads import start_thread
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import IEventManager
+from pragmatic_ddd_app.runtime import Runtime
+
+_logger = logging.getLogger(__name__)
+
+HealthResponse = tuple[bytes, int, dict[str, str]]
+
+_MAX_PORT = 65_535
+_STOP_POLL_SECONDS = 0.1
+_TEXT = "text/plain; charset=utf-8"
+
+
+def health_of(runtime: object, *, is_running: bool, has_subscribers: bool) -> HealthReport:
+    """Return the state of the parts that this process runs."""
+    if not is_running:
+        return HealthReport({"application": ComponentHealth.not_live("not running")})
+    components = {"application": ComponentHealth.ready()}
+    if isinstance(runtime, Runtime):  # a test runtime has no threads
+        if runtime.relay is not None:
+            components["relay"] = runtime.relay.check_health()
+        if has_subscribers and "consume" in runtime.roles:
+            components["consumers"] = _consumer_health(runtime.container.resolve(IEventManager))
+    return HealthReport(components)
+
+
+def respond(path: str, health: Callable[[], HealthReport], metrics: object) -> HealthResponse:
+    """Return the response for the last segment of a path."""
+    name = path.partition("?")[0].rpartition("/")[2]
+    if name in ("healthz", "readyz"):
+        report = health()
+        is_ok = report.is_live if name == "healthz" else report.is_ready
+        status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
+        return _response(json.dumps(report.as_dict()).encode(), status, "application/json")
+    if name != "metrics":
+        return _response(b"expected /healthz, /readyz or /metrics\n", HTTPStatus.NOT_FOUND)
+    exposition = getattr(metrics, "exposition", None)
+    if exposition is None:
+        return _response(b"the application's metrics have no exposition()\n", HTTPStatus.NOT_FOUND)
+    try:
+        body, content_type = exposition()
+    except Exception:  # its text may contain a password, so only the log gets it
+        _logger.exception("failed to collect metrics")
+        return _response(b"failed to collect metrics\n", HTTPStatus.INTERNAL_SERVER_ERROR)
+    return _response(body, HTTPStatus.OK, content_type)
+
+
+def _response(body: bytes, status: HTTPStatus, content_type: str = _TEXT) -> HealthResponse:
+    return body, status.value, {"Content-Type": content_type, "Cache-Control": "no-store"}
+
+
+@contextlib.contextmanager
+def health_server(
+    host: str, port: int | None, response_for: Callable[[str], HealthResponse]
+) -> Iterator[Callable[[], None]]:
+    """Bind an address, unless ``port`` is ``None``, and yield a function that starts serving.
+
+    Raises:
+        ConfigurationError: The address is invalid or in use.
+    """
+    if port is None:
+        yield lambda: None
+        return
+    check_non_blank("health_host", host)
+    if type(port) is not int or not 0 <= port <= _MAX_PORT:
+        problem = f"health_port must be an int from 0 to {_MAX_PORT}, got {safe_repr(port)}"
+        raise ConfigurationError([problem])
+    try:
+        server = _Server(host, port, response_for)
+    except OSError as error:
+        problem = f"cannot listen on {host}:{port} ({error}): change health_host or health_port"
+        raise ConfigurationError([problem]) from error
+    with server, contextlib.ExitStack() as stack:
+
+        def serve() -> None:
+            start_thread("health-server", lambda: server.serve_forever(_STOP_POLL_SECONDS))
+            stack.callback(server.shutdown)
+            _logger.info("serving health checks on %s port %d", host, server.server_address[1])
+
+        yield serve
+
+
+# Not HTTPServer, whose reverse DNS lookup can delay the start.
+class _Server(socketserver.ThreadingTCPServer):
+    allow_reuse_address = True
+    daemon_threads = True
+
+    def __init__(self, host: str, port: int, response_for: Callable[[str], HealthResponse]) -> None:
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self.response_for = response_for
+        super().__init__((host, port), _Handler)
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        del request, client_address
+        _logger.warning("a health request failed", exc_info=True)  # noqa: LOG014  # in a handler
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Server
+    timeout = 10  # a silent client must not keep its thread
+
+    def do_GET(self) -> None:
+        body, status, headers = self.server.response_for(self.path)
+        with contextlib.suppress(ConnectionError):  # the client has given up
+            self.send_response_only(status)
+            for name, value in {**headers, "Content-Length": str(len(body))}.items():
+                self.send_header(name, value)
+            self.end_headers()
+            if self.command != "HEAD":
+                self.wfile.write(body)
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # the base's name
+        _logger.debug(format, *args)
+
+
+def _consumer_health(manager: object) -> ComponentHealth:
+    """Call an event manager's optional ``check_health`` method."""
+    check = getattr(manager, "check_health", None)
+    health = None if check is None else check()
+    if isinstance(health, ComponentHealth):
+        return health
+    return ComponentHealth.ready("started; not monitored")

@@ -1,0 +1,141 @@
+"""The steps that every bulk change shares: dry run, confirmation, progress and result."""
+
+from collections.abc import Callable, Mapping, Sequence
+
+import attrs
+
+from pragmatic_ddd.errors import InfrastructureError
+from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd_cli.terminal import (
+    FAILURE,
+    INTERRUPTED,
+    SUCCESS,
+    USAGE_ERROR,
+    CommandError,
+    confirm,
+    print_json,
+    print_line,
+    print_remark,
+    progress_bar,
+)
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
+
+Advance = Callable[[int], None]
+
+
+@attrs.frozen
+class BulkChange:
+    """Runs one change as the options ask.
+
+    Attributes:
+        verb: The command's name.
+        participle: Its past participle, for the result.
+        dry_run: Whether to stop before the change.
+        is_confirmed: Whether to skip the question.
+        as_json: Whether to print the result as JSON.
+    """
+
+    verb: str
+    participle: str
+    dry_run: bool = attrs.field(kw_only=True)
+    is_confirmed: bool = attrs.field(kw_only=True)
+    as_json: bool = attrs.field(kw_only=True)
+
+    def run(
+        self,
+        matched: int,
+        noun: str,
+        change: Callable[[Advance], int],
+        *,
+        details: Mapping[str, object] | None = None,
+        to_continue: str = "run the command again",
+    ) -> None:
+        """Change the ``matched`` rows that ``noun`` describes, and print the result."""
+        changed = 0
+        if matched and not self.dry_run:
+            if not self.is_confirmed:
+                confirm(f"{self.verb.capitalize()} {matched} {noun}?")
+            advice = f"finished batches are committed; to continue, {to_continue}"
+            try:
+                with progress_bar(self.verb, matched) as advance:
+                    changed = change(advance)
+            except KeyboardInterrupt:
+                raise CommandError(f"interrupted; {advice}", INTERRUPTED) from None
+            except InfrastructureError as error:
+                raise CommandError(f"{error}; {advice}") from error
+        if self.as_json:
+            result = {"matched": matched, "changed": changed, "dry_run": self.dry_run}
+            print_json({**result, **(details or {})})
+        elif self.dry_run:
+            print_line(f"would {self.verb} {matched} {noun}")
+        else:
+            print_line(f"{self.participle} {changed} {noun}")
+
+    def on_dead_letters(
+        self,
+        operations: OutboxOperations,
+        change: Callable[[Sequence[str], Advance], int],
+        *,
+        message_ids: Sequence[str] | None,
+        where: MessageFilter,
+        select_all: bool,
+        include_skipped: bool = False,
+    ) -> int:
+        """Change the dead letters that ids, a filter or ``--all`` select; return the exit code."""
+        check_selection(self.verb, message_ids, where, select_all=select_all)
+        ignored: dict[str, str] = {}
+        if message_ids:
+            ignored = _ignored(operations, message_ids, include_skipped=include_skipped)
+            ids = [one for one in dict.fromkeys(message_ids) if one not in ignored]
+        else:
+            ids = operations.dead_letter_ids(where, include_skipped=include_skipped)
+        noun = "dead letter" if len(ids) == 1 else "dead letters"
+        if include_skipped:
+            noun = "FAILED or SKIPPED " + ("message" if len(ids) == 1 else "messages")
+        attrs.evolve(self, is_confirmed=self.is_confirmed or bool(message_ids)).run(
+            len(ids),
+            noun,
+            lambda advance: change(ids, advance),
+            details={"message_ids": ids, "ignored": ignored},
+        )
+        return report_ignored("message", ignored)
+
+
+def check_selection(
+    verb: str, ids: Sequence[str] | None, where: MessageFilter, *, select_all: bool
+) -> None:
+    """Raise ``CommandError`` unless there are either ids, or a filter or ``--all``."""
+    if bool(ids) == (where != MessageFilter() or select_all):
+        problem = f"{verb} needs either ids, or a filter (such as --type) or --all"
+        raise CommandError(problem, USAGE_ERROR)
+
+
+def report_ignored(noun: str, reasons: Mapping[str, str]) -> int:
+    """Print why each id was left unchanged, and return the exit code."""
+    for name, reason in reasons.items():
+        print_remark(f"error: {noun} {name} {reason}")
+    return FAILURE if reasons else SUCCESS
+
+
+def _ignored(
+    operations: OutboxOperations, message_ids: Sequence[str], *, include_skipped: bool
+) -> dict[str, str]:
+    """Return the reason for each id that is not a dead letter."""
+    reasons = {}
+    for message_id in message_ids:
+        entry = operations.store.find(message_id)
+        if entry is None:
+            reasons[message_id] = "was not found in the outbox"
+        elif entry.status is OutboxStatus.SKIPPED:
+            if not include_skipped:
+                reasons[message_id] = "is SKIPPED: only replay --out-of-order requeues it"
+        elif entry.status is OutboxStatus.PENDING:
+            due = entry.due_at.isoformat(timespec="seconds")
+            reasons[message_id] = f"is not a dead letter: it is PENDING, and due at {due}"
+        elif entry.status is OutboxStatus.SENT:
+            reasons[message_id] = (
+                "is SENT, not FAILED; if it failed in a consumer, see `pragmatic-ddd dead-letters`"
+            )
+        elif entry.status is not OutboxStatus.FAILED:
+            reasons[message_id] = f"is {entry.status}, not FAILED"
+    return reasons

@@ -1,0 +1,476 @@
+"""The commands of ``pragmatic-ddd``. Their docstrings are the help text."""
+
+import asyncio
+import datetime as dt
+import enum
+import os
+import sys
+from collections.abc import Sequence
+from typing import Annotated, cast
+
+import sqlalchemy as sa
+import typer
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+import pragmatic_ddd_sqlalchemy
+from pragmatic_ddd.application.arguments import check_non_blank
+from pragmatic_ddd.application.configuration.setting_types import duration
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_cli import dead_letters, options, topics, views
+from pragmatic_ddd_cli.changes import Advance, BulkChange
+from pragmatic_ddd_cli.console import console
+from pragmatic_ddd_cli.doctor import doctor
+from pragmatic_ddd_cli.options import parse_time
+from pragmatic_ddd_cli.targets import (
+    APP_VARIABLE,
+    DATABASE_VARIABLE,
+    Target,
+    check_sqlite_file,
+    default_tables,
+    load_application,
+    opened,
+)
+from pragmatic_ddd_cli.terminal import (
+    FAILURE,
+    INTERRUPTED,
+    SUCCESS,
+    USAGE_ERROR,
+    CommandError,
+    login_name,
+    print_json,
+    print_line,
+    print_remark,
+    set_up_logging,
+)
+from pragmatic_ddd_relay.application import describe_error
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.errors import DDL
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+
+_cli = typer.Typer(
+    help="Run the relay and the consumers, and inspect and repair the outbox.",
+    add_completion=False,
+    rich_markup_mode=None,
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
+_cli.add_typer(dead_letters.cli, name="dead-letters")
+_cli.add_typer(topics.cli, name="topics")
+_cli.command()(doctor)
+_cli.command()(console)
+
+_ADVICE = {
+    "create it with the statements from ddl()": (
+        "check the URL, or run `pragmatic-ddd schema --create`"
+    ),
+    "change health_host or health_port": "change --health-host or --health-port",
+    "; to run subscribers in this process, pass None": "",
+}
+
+
+class LogLevel(enum.StrEnum):
+    """The choices of ``--log-level``."""
+
+    DEBUG = "debug"
+    INFO = "info"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+def execute(arguments: Sequence[str]) -> int:
+    """Run a command, report any error on one line, and return the exit code."""
+    command = typer.main.get_command(_cli)
+    try:
+        if arguments and arguments[0].startswith("-") and arguments[0] not in ("-h", "--help"):
+            example = "as in `pragmatic-ddd status --app shop.app:app` (see --help)"
+            raise CommandError(f"options follow the command, {example}", USAGE_ERROR)  # noqa: TRY301
+        code = command.main(list(arguments) or ["--help"], "pragmatic-ddd", standalone_mode=False)
+        sys.stdout.flush()
+    except BrokenPipeError:  # as in `| head`; keep the flush at exit from failing too
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return FAILURE
+    except Exception as error:  # noqa: BLE001  # the process's outermost frame
+        message, code = _explained(error)
+        print_remark(f"error: {message}")
+    return code if isinstance(code, int) else SUCCESS
+
+
+@_cli.command()
+def run(
+    *,
+    app: options.App = None,
+    database: Annotated[str | None, typer.Option(hidden=True)] = None,
+    roles: Annotated[
+        str, typer.Option(help="Comma-separated roles: relay, consume and write.")
+    ] = "relay,consume",
+    health_port: Annotated[
+        int | None,
+        typer.Option(min=0, max=65535, help="Serve /healthz, /readyz and /metrics on this port."),
+    ] = None,
+    health_host: Annotated[str, typer.Option(help="The address of that port.")] = "127.0.0.1",
+    log_level: Annotated[
+        LogLevel, typer.Option(case_sensitive=False, help="The minimum level to log.")
+    ] = LogLevel.INFO,
+) -> None:
+    """Run the relay, the consumers or both."""
+    name = app or os.environ.get(APP_VARIABLE)
+    if not name or database is not None:
+        problem = "run needs --app MODULE:NAME, which defines the database, events and broker"
+        raise CommandError(problem, USAGE_ERROR)
+    application = load_application(name)
+    check_sqlite_file(application.store.engine)
+    set_up_logging(log_level)
+    application.run(roles=roles, health_port=health_port, health_host=health_host)
+
+
+@_cli.command()
+def status(
+    *,
+    limit: options.Limit = 20,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """Show the backlog, and what is blocked and why."""
+    with opened(app, database, table) as target:
+        report = target.operations.status(limit=limit)
+    if as_json:
+        print_json(views.status_json(report))
+    else:
+        views.print_status(report)
+        print_remark("consumers are not included: see `pragmatic-ddd dead-letters list`")
+
+
+@_cli.command("list")
+def list_messages(
+    *,
+    statuses: Annotated[
+        list[OutboxStatus] | None,
+        typer.Option("--status", case_sensitive=False, help="Filter by status. Repeatable."),
+    ] = None,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    error: options.Error = None,
+    since: options.Since = None,
+    until: options.Until = None,
+    limit: options.Limit = 50,
+    after_id: Annotated[
+        int | None, typer.Option(min=0, max=2**63 - 1, help="Continue after this row id.")
+    ] = None,
+    newest_first: Annotated[
+        bool, typer.Option("--newest-first", help="Reverse the order.")
+    ] = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """List messages, oldest first."""
+    with opened(app, database, table) as target:
+        keys = event_type, aggregate_type, aggregate_id, error
+        where = options.filter_of(
+            target.operations.database_time, keys, since, until, statuses or ()
+        )
+        page = target.operations.search(
+            where, limit=limit, after_id=after_id, newest_first=newest_first
+        )
+    if as_json:
+        messages = [views.entry_json(one) for one in page.entries]
+        print_json({"messages": messages, "next_after_id": page.next_after_id})
+    elif not page.entries:
+        print_remark("no messages match")
+    else:
+        views.print_entries(page.entries)
+        if page.next_after_id is not None:
+            print_remark(f"next page: --after-id {page.next_after_id}")
+
+
+@_cli.command()
+def show(
+    message_id: Annotated[str, typer.Argument(metavar="MESSAGE_ID")],
+    *,
+    context: Annotated[
+        int, typer.Option(min=1, max=10_000, help="Messages on each side in the timeline.")
+    ] = 10,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """Show a message and its aggregate's timeline."""
+    with opened(app, database, table) as target:
+        detail = target.operations.message(message_id, context=context)
+    if detail is None:
+        advice = "for a consumer's dead letter, run `pragmatic-ddd dead-letters show`"
+        raise CommandError(f"message {message_id} was not found in the outbox; {advice}")
+    if as_json:
+        print_json(views.detail_json(detail))
+    else:
+        views.print_detail(detail)
+
+
+@_cli.command()
+def replay(
+    message_ids: options.MessageIds = None,
+    *,
+    select_all: options.All = False,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    error: options.Error = None,
+    since: options.Since = None,
+    until: options.Until = None,
+    out_of_order: Annotated[
+        bool,
+        typer.Option(
+            "--out-of-order", help="Also replay skipped messages, whose successors may be sent."
+        ),
+    ] = False,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> int:
+    """Requeue FAILED messages, by id or by filter."""
+    change = BulkChange("replay", "replayed", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    with opened(app, database, table) as target:
+        operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
+        return change.on_dead_letters(
+            operations,
+            lambda ids, done: operations.replay(ids, out_of_order=out_of_order, on_progress=done),
+            message_ids=message_ids,
+            where=options.filter_of(operations.database_time, keys, since, until),
+            select_all=select_all,
+            include_skipped=out_of_order,
+        )
+
+
+@_cli.command()
+def skip(
+    message_ids: options.MessageIds = None,
+    *,
+    reason: Annotated[str, typer.Option(help="The reason, which is stored in each row.")],
+    by: Annotated[str | None, typer.Option(help="The operator. Default: the login name.")] = None,
+    select_all: options.All = False,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    error: options.Error = None,
+    since: options.Since = None,
+    until: options.Until = None,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> int:
+    """Abandon FAILED messages to unblock their aggregates."""
+    actor = login_name() if by is None else by
+    try:
+        check_non_blank("--by", actor)
+        check_non_blank("--reason", reason)
+    except ValueError as problem:
+        raise CommandError(str(problem), USAGE_ERROR) from None
+    change = BulkChange("skip", "skipped", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    with opened(app, database, table) as target:
+        operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
+        return change.on_dead_letters(
+            operations,
+            lambda ids, done: operations.skip(ids, by=actor, reason=reason, on_progress=done),
+            message_ids=message_ids,
+            where=options.filter_of(operations.database_time, keys, since, until),
+            select_all=select_all,
+        )
+
+
+@_cli.command()
+def resend(
+    *,
+    since: Annotated[str, typer.Option(metavar="TIME", help=f"Sent since: {options.TIME_FORMAT}.")],
+    until: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Sent until. Default: now.")
+    ] = None,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """Send SENT messages again after a broker lost them."""
+    change = BulkChange("resend", "requeued", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    with opened(app, database, table) as target:
+        operations = target.operations
+        now = operations.database_time()
+        start = parse_time("--since", since, lambda: now)
+        end = now if until is None else min(now, parse_time("--until", until, lambda: now))
+        first, last = start.isoformat(), end.isoformat()
+        if start > end:
+            problem = f"--since must not be after --until or now ({last}), got {first}"
+            raise CommandError(problem, USAGE_ERROR)
+        where = MessageFilter(statuses=[OutboxStatus.SENT], sent_since=start, sent_until=end)
+        limit = None if until is None else end
+        change.run(
+            operations.count(where),
+            f"messages that were sent from {first} to {last}",
+            lambda advance: operations.resend(since=start, until=limit, on_progress=advance),
+            details={"since": start, "until": end},
+            to_continue=f"run resend --since {first}"
+            + ("" if limit is None else f" --until {last}"),
+        )
+
+
+@_cli.command()
+def purge(
+    *,
+    older_than: Annotated[
+        str, typer.Option(metavar="AGE", help="The minimum age of a row, such as 7d.")
+    ],
+    inbox: Annotated[
+        bool, typer.Option("--inbox", help="Purge the inbox instead. Needs --app.")
+    ] = False,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """Delete old messages or inbox rows."""
+    try:
+        age = duration(older_than)
+    except ValueError as error:
+        raise CommandError(f"--older-than: {error}, got {older_than!r}", USAGE_ERROR) from None
+    change = BulkChange("purge", "purged", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    with opened(app, database, table) as target:
+        cutoff = parse_time("--older-than", older_than, target.operations.database_time)
+        (_purge_inbox if inbox else _purge_outbox)(target, change, age, cutoff)
+
+
+@_cli.command()
+def schema(
+    *,
+    create: Annotated[
+        bool, typer.Option("--create", help="Create missing tables, and validate all.")
+    ] = False,
+    dialect: Annotated[
+        str | None, typer.Option(help="postgresql, mysql, mariadb or sqlite; needs no database.")
+    ] = None,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """Print the SQL for the tables, or create them."""
+    if dialect is not None and create:
+        raise CommandError("--create uses the database's dialect: omit --dialect", USAGE_ERROR)
+    if dialect is not None and app is None and database is None:
+        _print_schema(dialect, default_tables(table), as_json=as_json)
+        return
+    if not (create or app or database or os.getenv(APP_VARIABLE) or os.getenv(DATABASE_VARIABLE)):
+        raise CommandError("schema needs --dialect, --database or --app", USAGE_ERROR)
+    with opened(app, database, table, must_exist=False) as target:
+        if create:
+            _create_schema(target, as_json=as_json)
+        else:
+            name = dialect or target.operations.store.engine.dialect.name
+            _print_schema(name, target.tables, as_json=as_json)
+
+
+def _explained(error: Exception) -> tuple[str, int]:
+    if isinstance(error, CommandError):
+        return str(error), error.exit_code
+    if isinstance(error, typer.Abort):
+        return "interrupted", INTERRUPTED
+    # Typer's usage errors come from click or from its own copy, depending on the version.
+    if format_message := getattr(error, "format_message", None):
+        return f"{format_message()} (see --help)", USAGE_ERROR
+    text = describe_error(error)
+    for in_python, here in _ADVICE.items():
+        text = text.replace(in_python, here)
+    return text, USAGE_ERROR if isinstance(error, ConfigurationError) else FAILURE
+
+
+def _purge_outbox(
+    target: Target, change: BulkChange, age: dt.timedelta, cutoff: dt.datetime
+) -> None:
+    operations = target.operations
+    schema = operations.store.table.schema
+    if target.app is None and target.transaction(
+        lambda it: sa.inspect(it).has_table("outbox_archive", schema)
+    ):
+        problem = "this database has an outbox_archive table: pass --app, so that rows are archived"
+        raise CommandError(problem, USAGE_ERROR)
+
+    def delete(advance: Advance) -> int:
+        total, count = 0, operations.batch_size
+        while count == operations.batch_size:
+            count = operations.store.purge(older_than=age, batch_size=operations.batch_size)
+            total += count
+            advance(count)
+        return total
+
+    where = MessageFilter(statuses=[OutboxStatus.SENT, OutboxStatus.SKIPPED], sent_until=cutoff)
+    change.run(operations.count(where), "sent or skipped messages", delete)
+
+
+def _purge_inbox(
+    target: Target, change: BulkChange, age: dt.timedelta, cutoff: dt.datetime
+) -> None:
+    app = target.app
+    if app is None:
+        raise CommandError("--inbox needs --app MODULE:NAME", USAGE_ERROR)
+
+    async def delete_async() -> int:
+        try:
+            return await cast("Application[AsyncEngine]", app).purge_inbox(older_than=age)
+        finally:
+            await app.engine.dispose()  # its connections belong to this loop
+
+    def delete(_: Advance) -> int:
+        if isinstance(app.engine, AsyncEngine):
+            return asyncio.run(delete_async())
+        return cast("Application[sa.Engine]", app).purge_inbox(older_than=age)
+
+    inbox = next(one for one in target.tables if one.info[DDL] == "inbox_ddl")
+    query = sa.select(sa.func.count()).where(inbox.c.handled_at <= cutoff)
+    change.run(target.transaction(lambda it: it.execute(query).scalar_one()), "inbox rows", delete)
+
+
+def _print_schema(dialect: str, tables: Sequence[sa.Table], *, as_json: bool) -> None:
+    try:
+        statements = [
+            statement
+            for table in tables
+            for statement in getattr(pragmatic_ddd_sqlalchemy, table.info[DDL])(dialect, table)
+        ]
+    except ValueError as error:
+        raise CommandError(f"--dialect: {error}", USAGE_ERROR) from None
+    if as_json:
+        print_json({"statements": statements})
+    else:
+        for line in "\n\n".join(f"{one};" for one in statements).expandtabs(4).splitlines():
+            print_line(line.rstrip())
+
+
+def _create_schema(target: Target, *, as_json: bool) -> None:
+    def create(connection: sa.Connection) -> list[str]:
+        exists = sa.inspect(connection).has_table
+        missing = [one for one in target.tables if not exists(one.name, schema_of(one, connection))]
+        for table in missing:
+            table.create(connection)
+        return [table.fullname for table in missing]
+
+    created = target.transaction(create)
+    for table in target.tables:
+        target.operations.store.validate_schema(table)
+    if as_json:
+        print_json({"created": created})
+    else:
+        print_line(f"created {', '.join(created)}" if created else "all tables exist")

@@ -1,0 +1,196 @@
+"""``pragmatic-ddd dead-letters``: the events that exhausted a consumer group's retries."""
+
+import datetime as dt
+import functools
+import os
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Annotated
+
+import typer
+
+from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
+from pragmatic_ddd_app import ConsumerDeadLetters
+from pragmatic_ddd_app.dead_letters import matches
+from pragmatic_ddd_cli import options, views
+from pragmatic_ddd_cli.changes import BulkChange, check_selection, report_ignored
+from pragmatic_ddd_cli.targets import APP_VARIABLE, load_application
+from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_json, print_remark
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+
+BROKER_VARIABLE = "PRAGMATIC_DDD_BROKER"
+
+cli = typer.Typer(help="Inspect and redrive a consumer group's dead letters.")
+
+Broker = Annotated[
+    str | None,
+    typer.Option(
+        "--broker", metavar="URL", help=f"The broker, with --group. Default: ${BROKER_VARIABLE}."
+    ),
+]
+Group = Annotated[str | None, typer.Option("--group", help="The consumer group, instead of --app.")]
+Ids = Annotated[list[str] | None, typer.Argument(metavar="[ID]...")]
+Since = Annotated[
+    str | None,
+    typer.Option("--since", metavar="TIME", help=f"Failed since: {options.TIME_FORMAT}."),
+]
+Until = Annotated[str | None, typer.Option("--until", metavar="TIME", help="Failed until.")]
+
+_now = functools.partial(dt.datetime.now, dt.UTC)  # consumers stamp dead letters with their clocks
+
+
+@cli.command("list")
+def list_dead_letters(
+    *,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    error: options.Error = None,
+    since: Since = None,
+    until: Until = None,
+    limit: options.Limit = 50,
+    app: options.App = None,
+    broker: Broker = None,
+    group: Group = None,
+    as_json: options.Json = False,
+) -> None:
+    """List dead letters, without removing any."""
+    where = options.filter_of(_now, (event_type, aggregate_type, aggregate_id, error), since, until)
+    queue = _queue(app, broker, group)
+    found = queue.search(where, limit=limit + 1)
+    letters, has_more = found[:limit], len(found) > limit
+    if not letters:
+        _warn_if_missing(queue)
+    if as_json:
+        items = [views.letter_json(one) for one in letters]
+        print_json({"group": queue.group, "dead_letters": items, "has_more": has_more})
+    elif not letters:
+        matching = "" if where == MessageFilter() else " that match"
+        print_remark(f"group {queue.group} has no dead letters{matching}")
+    else:
+        views.print_letters(letters)
+        if has_more:
+            print_remark("there are more: add a filter, or increase --limit")
+
+
+@cli.command()
+def show(
+    letter_id: Annotated[str, typer.Argument(metavar="ID", help="Its id, or its event's id.")],
+    *,
+    app: options.App = None,
+    broker: Broker = None,
+    group: Group = None,
+    as_json: options.Json = False,
+) -> None:
+    """Show a dead letter's error, headers and payload."""
+    queue = _queue(app, broker, group)
+    letter = queue.find(letter_id)
+    if letter is None:
+        raise CommandError(f"dead letter {letter_id} {_not_found(queue)}")
+    if as_json:
+        print_json(views.letter_detail_json(letter))
+    else:
+        views.print_letter(letter)
+
+
+def _removing_command(verb: str, participle: str) -> Callable[..., int]:
+    def command(
+        ids: Ids = None,
+        *,
+        select_all: options.All = False,
+        event_type: options.EventType = None,
+        aggregate_type: options.AggregateType = None,
+        aggregate_id: options.AggregateId = None,
+        error: options.Error = None,
+        since: Since = None,
+        until: Until = None,
+        dry_run: options.DryRun = False,
+        yes: options.Yes = False,
+        app: options.App = None,
+        broker: Broker = None,
+        group: Group = None,
+        as_json: options.Json = False,
+    ) -> int:
+        keys = event_type, aggregate_type, aggregate_id, error
+        where = options.filter_of(_now, keys, since, until)
+        check_selection(verb, ids, where, select_all=select_all)
+        queue, is_redrive = _queue(app, broker, group), verb == "redrive"
+        selected, ignored = _select(queue, ids or (), where, is_redrive=is_redrive)
+        remove = queue.redrive if is_redrive else queue.discard
+        # A discard cannot be undone, so it asks even if ids are given.
+        is_confirmed = yes or (is_redrive and bool(ids))
+        BulkChange(
+            verb, participle, dry_run=dry_run, is_confirmed=is_confirmed, as_json=as_json
+        ).run(
+            len(selected),
+            f"dead letter{'' if len(selected) == 1 else 's'} of group {queue.group}",
+            lambda advance: remove(selected, on_progress=advance),
+            details={"ids": selected, "ignored": ignored},
+        )
+        return report_ignored("dead letter", ignored)
+
+    return command
+
+
+cli.command("redrive", help="Deliver dead letters again, to their group only.")(
+    _removing_command("redrive", "redrove")
+)
+cli.command("discard", help="Remove dead letters without delivering them.")(
+    _removing_command("discard", "discarded")
+)
+
+
+def _select(
+    queue: ConsumerDeadLetters, ids: Sequence[str], where: MessageFilter, *, is_redrive: bool
+) -> tuple[list[str], dict[str, str]]:
+    """Return the ids of the dead letters to change, and the reason for each that is left out."""
+    wanted, selected = set(ids), {}
+    ignored = dict.fromkeys(ids, _not_found(queue))
+    others: Counter[tuple[str, str]] = Counter()
+    for letter in queue.read():
+        names = {letter.id, letter.message_id} - {""}
+        aggregate = letter.aggregate_type, letter.aggregate_id
+        if (wanted and wanted.isdisjoint(names)) or not matches(letter, where):
+            others[aggregate] += 1
+            continue
+        for name in names & wanted:
+            ignored.pop(name, None)
+        if is_redrive and letter.problem:
+            ignored[letter.id] = f"cannot be redriven: {letter.problem}"
+        else:
+            selected[letter.id] = aggregate
+    if not selected:
+        _warn_if_missing(queue)
+    elif is_redrive and (count := sum(others[one] for one in set(selected.values()))):
+        print_remark(
+            f"warning: this leaves out {count} dead letter(s) of the same aggregates; to keep "
+            "their order, redrive them together with --aggregate or --all"
+        )
+    return list(selected), ignored
+
+
+def _warn_if_missing(queue: ConsumerDeadLetters) -> None:
+    if not queue.exists():
+        print_remark(
+            f"warning: {queue.group}{DEAD_LETTER_SUFFIX} does not exist on this broker: either the "
+            "group's name is wrong, or the group has never had a dead letter"
+        )
+
+
+def _not_found(queue: ConsumerDeadLetters) -> str:
+    return f"was not found in group {queue.group}"
+
+
+def _queue(app: str | None, broker: str | None, group: str | None) -> ConsumerDeadLetters:
+    if group is not None and app is None:
+        if broker := broker or os.environ.get(BROKER_VARIABLE):
+            return ConsumerDeadLetters.at(broker, group=group)
+    elif group is None and broker is None and (app := app or os.environ.get(APP_VARIABLE)):
+        if queue := load_application(app).dead_letters:
+            return queue
+        raise CommandError(
+            f"{app} has no broker or no consumer group, so it has no consumer dead letters; for "
+            "those of the outbox, run `pragmatic-ddd list --status failed`",
+            USAGE_ERROR,
+        )
+    raise CommandError("pass either --app MODULE:NAME, or --broker URL --group NAME", USAGE_ERROR)

@@ -1,0 +1,131 @@
+"""The ``doctor`` command. Its docstring is the help text."""
+
+import contextlib
+import datetime as dt
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Annotated
+
+import attrs
+import typer
+
+from pragmatic_ddd.application.configuration.setting_types import duration
+from pragmatic_ddd.application.diagnosis import Severity
+from pragmatic_ddd_app.runtime import ALL_ROLES, checked_roles
+from pragmatic_ddd_cli import options
+from pragmatic_ddd_cli.targets import Target, opened
+from pragmatic_ddd_cli.terminal import (
+    FAILURE,
+    SUCCESS,
+    USAGE_ERROR,
+    CommandError,
+    print_json,
+    print_line,
+    progress_bar,
+)
+from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, CheckResult, DatabaseChecks
+from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
+
+_COMMAND = re.compile(r"(`pragmatic-ddd (?![^`]*--app)[^`]+)`")
+_INDENT = " " * 9
+
+
+def doctor(
+    *,
+    strict: Annotated[bool, typer.Option("--strict", help="Also fail on warnings.")] = False,
+    skip: Annotated[
+        list[str] | None, typer.Option(metavar="CHECK", help="Leave out a check. Repeatable.")
+    ] = None,
+    roles: Annotated[
+        str | None,
+        typer.Option(help="Check the tables and grants of these comma-separated roles."),
+    ] = None,
+    long_transaction: Annotated[
+        str, typer.Option(metavar="DURATION", help="Report transactions open for this long.")
+    ] = "5min",
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> int:
+    """Check the database, broker, settings and unsent events."""
+    if unknown := [one for one in skip or () if one not in CHECKS]:
+        problem = f"--skip: expected one of {', '.join(CHECKS)}, got {unknown[0]!r}"
+        raise CommandError(problem, USAGE_ERROR)
+    threshold = _threshold(long_transaction)
+    with opened(app, database, table) as target:
+        results = _results(target, roles, skip or (), threshold)
+    findings = [finding for result in results for finding in result.findings]
+    errors = sum(one.severity is Severity.ERROR for one in findings)
+    warnings = len(findings) - errors
+    is_ok = not (findings if strict else errors)
+    if as_json:
+        checks = [
+            {"check": one.check, "status": one.status, "skip_reason": one.skip_reason}
+            for one in results
+        ]
+        totals = {"ok": is_ok, "errors": errors, "warnings": warnings}
+        print_json(totals | {"checks": checks, "findings": [attrs.asdict(one) for one in findings]})
+    else:
+        # The URL is not repeated, because it may contain a password.
+        option = f" --app {app}" if app else " --database URL" if database else ""
+        for result in results:
+            _print(result, option)
+        if target.app is None:
+            print_line("the dead-letters check covered only the outbox; consumers need --app")
+        skipped = counted(sum(one.status == "skipped" for one in results), "check")
+        print_line(f"{counted(errors, 'error')}, {counted(warnings, 'warning')}, {skipped} skipped")
+    return SUCCESS if is_ok else FAILURE
+
+
+def _threshold(text: str) -> dt.timedelta:
+    with contextlib.suppress(ValueError, OverflowError):
+        if (threshold := duration(text)) > dt.timedelta():
+            return threshold
+    problem = f"--long-transaction: expected a positive duration such as 30s or 5min, got {text!r}"
+    raise CommandError(problem, USAGE_ERROR)
+
+
+def _results(
+    target: Target, roles: str | None, skip: Sequence[str], threshold: dt.timedelta
+) -> list[CheckResult]:
+    if target.app is not None:
+        with _decoding_bar() as on_progress:
+            return target.app.run_checks(
+                roles=roles, skip=skip, long_transaction=threshold, on_progress=on_progress
+            )
+    taken = checked_roles(ALL_ROLES if roles is None else roles, has_broker=True)
+    checks = DatabaseChecks(
+        target.operations.store,
+        optional_tables=target.tables[1:] if "consume" in taken else (),
+        roles=taken,
+        long_transaction=threshold,
+    )
+    return checks.run(skip=skip)
+
+
+@contextlib.contextmanager
+def _decoding_bar() -> Iterator[Callable[[int, int], None]]:
+    """Yield a callback that opens the bar once the total is known."""
+    advance: Callable[[int], None] | None = None
+    shown = 0
+
+    def on_progress(done: int, total: int) -> None:
+        nonlocal advance, shown
+        advance = advance or stack.enter_context(progress_bar("decoding unsent events", total))
+        advance(done - shown)
+        shown = done
+
+    with contextlib.ExitStack() as stack:
+        yield on_progress
+
+
+def _print(result: CheckResult, option: str) -> None:
+    """Print a result, adding ``option`` to the commands in its fixes."""
+    reason = f" ({result.skip_reason})" if result.skip_reason else ""
+    print_line(f"{result.status:{len(_INDENT)}}{result.check}{reason}")
+    for finding in result.findings:
+        severity = "" if finding.severity == result.status else f"{finding.severity}: "
+        print_line(f"{_INDENT}{severity}{finding.problem}")
+        fix = _COMMAND.sub(lambda found: f"{found[1]}{option}`", finding.fix)
+        print_line(f"{_INDENT}fix: {fix}")

@@ -1,0 +1,24 @@
+"""The script's entry point, which is installed with or without the ``cli`` extra."""
+
+import importlib.util
+import sys
+from collections.abc import Sequence
+
+_REQUIRED = ("typer", "rich", "sqlalchemy", "greenlet", "orjson", "cattrs", "punq")
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the ``pragmatic-ddd`` command and return its exit code.
+
+    Args:
+        arguments: The arguments after the program's name. Defaults to those of the process.
+    """
+    if missing := [name for name in _REQUIRED if importlib.util.find_spec(name) is None]:
+        sys.stderr.write(
+            f"error: the command line needs {', '.join(missing)}: "
+            "pip install 'pragmatic-ddd[cli]'\n"
+        )
+        return 2
+    from pragmatic_ddd_cli.commands import execute
+
+    return execute(sys.argv[1:] if arguments is None else arguments)

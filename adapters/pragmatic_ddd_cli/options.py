@@ -1,0 +1,98 @@
+"""The options that several commands share, and the parsing of times and filters."""
+
+import datetime as dt
+from collections.abc import Callable, Sequence
+from typing import Annotated
+
+import typer
+
+from pragmatic_ddd.application.configuration.setting_types import duration
+from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd_cli.targets import APP_VARIABLE, DATABASE_VARIABLE
+from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+
+TIME_FORMAT = "ISO 8601 (UTC unless it has an offset), or an age such as 2h"
+
+App = Annotated[
+    str | None,
+    typer.Option(
+        "--app",
+        metavar="MODULE:NAME",
+        help=f"An Application, or a function that returns one. Default: ${APP_VARIABLE}.",
+    ),
+]
+Database = Annotated[
+    str | None,
+    typer.Option(
+        "--database",
+        metavar="URL",
+        help=f"A SQLAlchemy URL, instead of --app. Default: ${DATABASE_VARIABLE}.",
+    ),
+]
+Table = Annotated[
+    str | None,
+    typer.Option("--table", metavar="[SCHEMA.]NAME", help="The outbox table, with --database."),
+]
+Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Report what would change, and stop.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
+Limit = Annotated[int, typer.Option("--limit", min=1, max=10_000, help="The most rows to print.")]
+MessageIds = Annotated[list[str] | None, typer.Argument(metavar="[MESSAGE_ID]...")]
+All = Annotated[bool, typer.Option("--all", help="Select every dead letter.")]
+EventType = Annotated[str | None, typer.Option("--type", help="Filter by event name.")]
+AggregateType = Annotated[
+    str | None, typer.Option("--aggregate-type", help="Filter by aggregate name.")
+]
+AggregateId = Annotated[
+    str | None, typer.Option("--aggregate", "--aggregate-id", help="Filter by aggregate id.")
+]
+Error = Annotated[str | None, typer.Option("--error", help="Filter by text in the last error.")]
+Since = Annotated[
+    str | None, typer.Option("--since", metavar="TIME", help=f"Stored since: {TIME_FORMAT}.")
+]
+Until = Annotated[str | None, typer.Option("--until", metavar="TIME", help="Stored until.")]
+
+
+def parse_time(option: str, text: str, now: Callable[[], dt.datetime]) -> dt.datetime:
+    """Parse a time, or an age that counts back from ``now``.
+
+    Raises:
+        CommandError: The text is neither.
+    """
+    try:
+        try:
+            age = duration(text)
+        except ValueError:
+            instant = dt.datetime.fromisoformat(text)
+            return instant.replace(tzinfo=instant.tzinfo or dt.UTC).astimezone(dt.UTC)
+        return now() - age
+    except (ValueError, OverflowError):
+        raise CommandError(
+            f"{option}: expected a time such as 2026-03-14T15:09:00Z, or an age such as 30min, 2h "
+            f"or 7d, got {text!r}",
+            USAGE_ERROR,
+        ) from None
+
+
+def filter_of(
+    now: Callable[[], dt.datetime],
+    keys: Sequence[str | None],
+    since: str | None,
+    until: str | None,
+    statuses: Sequence[OutboxStatus] = (),
+) -> MessageFilter:
+    """Build a filter. ``keys`` are the event type, aggregate type, aggregate id and error."""
+    event_type, aggregate_type, aggregate_id, error = keys
+    try:
+        return MessageFilter(
+            statuses=statuses,
+            event_type=event_type,
+            aggregate_type=aggregate_type,
+            aggregate_id=aggregate_id,
+            error=error,
+            since=None if since is None else parse_time("--since", since, now),
+            until=None if until is None else parse_time("--until", until, now),
+        )
+    except ValueError as problem:
+        raise CommandError(f"invalid filter: {problem}", USAGE_ERROR) from None

@@ -1,0 +1,204 @@
+"""The outbox that a command works on, from ``--app`` or ``--database``."""
+
+import contextlib
+import os
+import pkgutil
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import unquote, urlsplit
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.exc import ArgumentError
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError
+from pragmatic_ddd_relay.application import describe_error
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyOutboxStore,
+    inbox_table,
+    make_sqlite_safe,
+    outbox_table,
+    watermark_table,
+)
+from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory
+from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
+from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+
+T = TypeVar("T")
+
+APP_VARIABLE = "PRAGMATIC_DDD_APP"
+DATABASE_VARIABLE = "PRAGMATIC_DDD_DATABASE"
+
+# The drivers that the extras install, for a URL that names none.
+_DRIVERS = {
+    "postgres": "postgresql+psycopg",
+    "postgresql": "postgresql+psycopg",
+    "mysql": "mysql+pymysql",
+    "mariadb": "mariadb+pymysql",
+    "sqlite": "sqlite",
+}
+_EXTRAS = {"psycopg": "'pragmatic-ddd[postgresql]'", "pymysql": "'pragmatic-ddd[mysql]'"}
+_EXAMPLE = "such as postgresql://user@host/shop or sqlite:///shop.db"
+
+
+class _UrlError(Exception):
+    """The database URL is invalid, or its driver is missing."""
+
+
+@attrs.frozen
+class Target:
+    """An outbox, the library's tables in its database, and its application if there is one."""
+
+    operations: OutboxOperations
+    tables: Sequence[sa.Table]
+    app: Application[Any] | None = None
+
+    def transaction(self, work: Callable[[sa.Connection], T]) -> T:
+        """Run ``work`` in a transaction, on a sync or an async driver."""
+
+        def run(engine: sa.Engine) -> T:
+            with translated(), engine.begin() as connection:
+                return work(connection)
+
+        with contextlib.closing(StorePool(self.operations.store.engine)) as pool:
+            return pool.run(run)
+
+
+@contextlib.contextmanager
+def opened(
+    app: str | None, database: str | None, table: str | None, *, must_exist: bool = True
+) -> Iterator[Target]:
+    """Yield the target that the options or the environment name, and close its connections.
+
+    Raises:
+        CommandError: The options are invalid, or a SQLite file that must exist is missing.
+    """
+    source = "--database" if database is not None else DATABASE_VARIABLE
+    if app is None and database is None:
+        app = os.environ.get(APP_VARIABLE) or None
+        database = None if app else os.environ.get(DATABASE_VARIABLE)
+    if app is not None and database is None and table is None:
+        loaded = load_application(app)
+        target = Target(loaded.operations, loaded.tables, loaded)
+    elif database is not None and app is None:
+        tables = default_tables(table)
+        try:
+            store = SqlAlchemyOutboxStore(_engine(database), tables[0])
+        except _UrlError as error:
+            raise CommandError(f"{source}: {error}", USAGE_ERROR) from error.__cause__
+        target = Target(OutboxOperations(store), tables)
+    else:
+        problem = "pass either --app MODULE:NAME, or --database URL with an optional --table"
+        raise CommandError(problem, USAGE_ERROR)
+    store = target.operations.store
+    if must_exist:
+        check_sqlite_file(store.engine)
+    try:
+        yield target
+    finally:
+        store.close()
+        if not store.engine.dialect.is_async:
+            store.engine.dispose()
+
+
+def default_tables(outbox_name: str | None) -> list[sa.Table]:
+    """Return the outbox, named ``[schema.]table``, and the inbox tables in the same schema."""
+    schema, _, name = ("outbox_message" if outbox_name is None else outbox_name).rpartition(".")
+    if name in ("", "inbox_message", "inbox_watermark"):
+        problem = f"--table: expected the outbox table as [SCHEMA.]NAME, got {outbox_name!r}"
+        raise CommandError(problem, USAGE_ERROR)
+    metadata = sa.MetaData(schema=schema or None)
+    return [outbox_table(metadata, name), inbox_table(metadata), watermark_table(metadata)]
+
+
+def load_application(text: str) -> Application[Any]:
+    """Import ``module:name``, which is an ``Application`` or a factory without arguments.
+
+    Raises:
+        CommandError: It is neither, or the application's code raised an exception.
+    """
+    module, _, name = text.partition(":")
+    is_file = module.endswith(".py") and Path(module).is_file()
+    if is_file or not all(part.isidentifier() for part in [*module.split("."), *name.split(".")]):
+        problem = f"--app: expected MODULE:NAME, such as shop.app:app for shop/app.py, got {text!r}"
+        raise CommandError(problem, USAGE_ERROR)
+    if (directory := str(Path.cwd())) not in sys.path:
+        sys.path.insert(0, directory)
+    try:
+        with contextlib.redirect_stdout(sys.stderr):  # standard output is for the result
+            found = pkgutil.resolve_name(text)
+            app = found() if callable(found) else found
+    except (Exception, SystemExit) as error:
+        problem = f"--app {text}: {describe_error(error)}{_location(error)}"
+        raise CommandError(problem, USAGE_ERROR) from error
+    if not isinstance(app, Application):
+        raise CommandError(
+            f"--app {text}: expected an Application, or a function without arguments that returns "
+            f"one, got {safe_repr(app)}",
+            USAGE_ERROR,
+        )
+    return app
+
+
+def check_sqlite_file(engine: sa.Engine) -> None:
+    """Raise ``CommandError`` if connecting would create a SQLite file."""
+    if engine.dialect.name != "sqlite" or is_in_memory(engine):
+        return
+    name = engine.url.database or ""
+    if name.startswith("file:") and "uri" in engine.url.query:
+        name = unquote(urlsplit(name).path)
+    if not Path(name).is_file():
+        raise CommandError(
+            f"SQLite file {Path(name).absolute()} does not exist: check the path, or create it "
+            "with `pragmatic-ddd schema --create`"
+        )
+
+
+def _location(error: BaseException) -> str:
+    """Name the innermost line in the current directory that led to an error."""
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        path = Path(frame.filename)
+        if path.is_relative_to(Path.cwd()) and "site-packages" not in path.parts:
+            return f" ({path.relative_to(Path.cwd())}, line {frame.lineno})"
+    return ""
+
+
+def _engine(text: str) -> sa.Engine:
+    url = _url(text)
+    try:
+        if url.get_dialect().is_async:
+            engine = create_async_engine(url).sync_engine
+        else:
+            engine = sa.create_engine(url)
+    except ImportError as error:
+        package = _EXTRAS.get(error.name or "", error.name)
+        raise _UrlError(f"the driver is missing ({error}): pip install {package}") from error
+    except (ArgumentError, ValueError) as error:
+        raise _UrlError(str(error)) from error
+    if is_in_memory(engine):
+        raise _UrlError("expected the path of a SQLite file, such as sqlite:///shop.db")
+    return make_sqlite_safe(engine)
+
+
+def _url(text: str) -> sa.URL:
+    # No message repeats the URL: its password cannot be found if it is malformed.
+    try:
+        url = sa.make_url(text)
+    except (ArgumentError, ValueError):
+        raise _UrlError(f"expected a SQLAlchemy URL, {_EXAMPLE}") from None
+    backend = url.get_backend_name()
+    if backend not in _DRIVERS:
+        raise _UrlError(f"unsupported database {backend!r}: expected a URL {_EXAMPLE}")
+    if backend != "sqlite" and "@" in f"{url.host}{url.database}":
+        raise _UrlError("the URL has an @ after the credentials: in a password, write it as %40")
+    url = url.set(drivername=_DRIVERS.get(url.drivername, url.drivername))
+    if "psycopg" in url.drivername and "connect_timeout" not in url.query:
+        url = url.update_query_dict({"connect_timeout": "10"})
+    return url

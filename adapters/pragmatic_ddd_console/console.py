@@ -1,0 +1,124 @@
+"""The ASGI application: every request passes the security checks before it reaches a page."""
+
+import importlib.resources
+import logging
+from collections.abc import Iterable
+from http import HTTPStatus
+from typing import Any
+
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.routing import Router
+from starlette.types import Receive, Scope, Send
+
+from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_app.display import without_passwords
+from pragmatic_ddd_console import security
+from pragmatic_ddd_console.dead_letters import ConsumerSide, DeadLetterPages, OutboxSide
+from pragmatic_ddd_console.outbox_pages import OutboxPages
+from pragmatic_ddd_console.rendering import Visit
+from pragmatic_ddd_console.security import LOOPBACK, Auth
+from pragmatic_ddd_console.workers import Workers
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+
+_logger = logging.getLogger(__name__)
+
+_STATIC = {"console.css": "text/css", "icon.svg": "image/svg+xml"}
+
+
+class Console:
+    """The web console. Mount it in an ASGI application that runs on asyncio.
+
+    Args:
+        source: The application, which need not be running, or only an outbox's operations.
+        auth: Decides who may use the console. It receives each request and returns the actor's
+            name, ``None`` to refuse, or a response such as a redirect to a login page. It may raise
+            ``HTTPException``. A plain ``def`` runs in a thread.
+        allowed_hosts: The host names under which the console may be opened.
+        read_only: Whether to hide and reject all actions.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ValueError: A host name is invalid.
+    """
+
+    def __init__(
+        self,
+        source: Application[Any] | OutboxOperations,
+        *,
+        auth: Auth,
+        allowed_hosts: Iterable[str] = LOOPBACK,
+        read_only: bool = False,
+    ) -> None:
+        app = source if isinstance(source, Application) else None
+        operations: object = source if app is None else app.operations
+        if not isinstance(operations, OutboxOperations):
+            raise TypeError(
+                f"source = {safe_repr(source)}: expected an Application or an OutboxOperations"
+            )
+        if not callable(auth):
+            raise TypeError(
+                "auth must be a function that takes the request and returns the actor's name, or "
+                f"None to refuse it, got {type(auth).__name__}"
+            )
+        check_type("read_only", read_only, bool)
+        self._auth, self._read_only = auth, read_only
+        self._hosts = security.checked_hosts(allowed_hosts)
+        database = Workers("database")
+        self._routes = (
+            OutboxPages(operations, database).routes()
+            | DeadLetterPages(OutboxSide(operations), database).routes()
+            | DeadLetterPages(ConsumerSide(app), Workers("broker")).routes()
+        )
+        folder = importlib.resources.files(__package__) / "static"
+        self._static = {
+            f"/{name}": ((folder / name).read_bytes(), kind) for name, kind in _STATIC.items()
+        }
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle an ASGI request."""
+        if scope["type"] != "http":
+            await Router()(scope, receive, send)  # completes a lifespan, and closes a WebSocket
+            return
+        visit = Visit(Request(scope, receive), read_only=self._read_only)
+        try:
+            response = await self._respond(visit)
+        except ClientDisconnect:
+            return
+        except HTTPException as error:
+            response = visit.error(error.status_code, str(error.detail))
+            response.headers.update(error.headers or {})
+        except PragmaticError as error:
+            text = without_passwords(str(error))
+            _logger.warning("%r failed: %r", visit.path, text)
+            # Before authentication, the error is from the auth callback and is not for the visitor.
+            response = visit.error(HTTPStatus.SERVICE_UNAVAILABLE, text if visit.actor else "")
+        except Exception:
+            _logger.exception("%r failed", visit.path)
+            problem = "An unexpected error occurred. The server's log has the details."
+            response = visit.error(HTTPStatus.INTERNAL_SERVER_ERROR, problem)
+        response.headers.update(security.HEADERS)
+        response.headers.setdefault("Cache-Control", "no-store")
+        await response(scope, receive, send)
+
+    async def _respond(self, visit: Visit) -> Response:
+        request = visit.request
+        security.check_host(request, self._hosts)
+        method = "GET" if request.method == "HEAD" else request.method
+        if method == "GET" and visit.path in self._static:  # the error pages need them too
+            content, kind = self._static[visit.path]
+            return Response(content, media_type=kind, headers={"Cache-Control": "max-age=300"})
+        actor = await security.authenticate(request, self._auth)
+        if isinstance(actor, Response):
+            return actor
+        visit.actor = actor
+        page = self._routes.get((method, visit.path))
+        if page is None:
+            raise HTTPException(HTTPStatus.NOT_FOUND, "This page does not exist.")
+        if method != "GET":
+            visit.check_writable()
+            visit.form = await security.trusted_form(request)
+        return await page(visit)

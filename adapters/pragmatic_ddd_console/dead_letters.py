@@ -1,0 +1,254 @@
+"""The dead letters of the outbox and of the consumers: list, confirm, act."""
+
+import contextlib
+import logging
+import time
+from collections import Counter
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any
+
+import attrs
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from pragmatic_ddd.ports import ConsumerDeadLetter, OutboxStatus
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
+from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
+from pragmatic_ddd_console.text import decoded_id, digest, shortened
+from pragmatic_ddd_console.workers import Workers
+from pragmatic_ddd_sqlalchemy.operations import (
+    DeadLetterSummary,
+    MessageFilter,
+    OutboxOperations,
+    group_by_error,
+)
+
+_audit = logging.getLogger("pragmatic_ddd_console.audit")
+
+_MAX_LETTERS = 5000
+_MAX_SELECTED = 100
+_MAX_READ_SECONDS = 10
+_MAX_ERROR_LENGTH = 4000
+_MAX_REASON_LENGTH = 500
+_IDS_PER_LOG_LINE = 100
+
+
+@attrs.frozen
+class Listing:
+    """Dead letters, whether there may be more, and the consumer group that they belong to."""
+
+    letters: Sequence[DeadLetterSummary]
+    is_truncated: bool = False
+    group: str | None = None
+
+
+@attrs.frozen
+class OutboxSide:
+    """The FAILED messages of the outbox. The methods block."""
+
+    operations: OutboxOperations
+    name = "outbox"
+    actions = ("replay", "skip")
+    detail_path = "/message"
+
+    def read(self, where: MessageFilter) -> Listing:
+        """Return the first dead letters that match."""
+        letters = self.operations.dead_letters(where, limit=_MAX_LETTERS + 1)
+        return Listing(letters[:_MAX_LETTERS], len(letters) > _MAX_LETTERS)
+
+    def find(self, ids: Sequence[str]) -> Listing:
+        """Return those of the messages that are dead letters."""
+        return Listing(
+            [
+                DeadLetterSummary(
+                    id=entry.message.message_id,
+                    message_id=entry.message.message_id,
+                    event_type=entry.message.event_type,
+                    aggregate_type=entry.message.aggregate_type,
+                    aggregate_id=entry.message.aggregate_id,
+                    error=entry.last_error or "",
+                    at=entry.created_at,
+                )
+                for entry in map(self.operations.store.find, ids)
+                if entry is not None and entry.status is OutboxStatus.FAILED
+            ]
+        )
+
+    def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> int:
+        """Run an action, and return the number of dead letters that it changed."""
+        if action == "skip":
+            return self.operations.skip(ids, by=actor, reason=reason)
+        return self.operations.replay(ids)
+
+
+@attrs.frozen
+class ConsumerSide:
+    """The dead letters of an application's consumer group. The methods block."""
+
+    app: Application[Any] | None
+    name = "consumers"
+    actions = ("redrive", "discard")
+    detail_path = "/dead-letters/consumers/letter"
+
+    def read(self, where: MessageFilter) -> Listing:
+        """Return the first dead letters that match; none and no group without a queue."""
+        queue = None if self.app is None else self.app.dead_letters
+        if queue is None:
+            return Listing([])
+        found: list[DeadLetterSummary] = []
+        deadline = None
+        with contextlib.closing(queue.read(where)) as letters:
+            for letter in letters:
+                deadline = deadline or time.monotonic() + _MAX_READ_SECONDS  # once connected
+                if len(found) == _MAX_LETTERS or time.monotonic() > deadline:
+                    return Listing(found, is_truncated=True, group=queue.group)
+                found.append(_summary(letter))
+        return Listing(found, group=queue.group)
+
+    def find(self, ids: Sequence[str]) -> Listing:
+        """Return those of the dead letters that are still in the queue."""
+        queue, missing, found = self.queue(), set(ids), []
+        with contextlib.closing(queue.read()) as letters:
+            for letter in letters:
+                if letter.id in missing:
+                    missing.remove(letter.id)
+                    found.append(_summary(letter))
+                if not missing:
+                    break
+        return Listing(found, group=queue.group)
+
+    def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> int:
+        """Run an action, and return the number of dead letters that it changed."""
+        return self.queue().discard(ids) if action == "discard" else self.queue().redrive(ids)
+
+    def queue(self) -> ConsumerDeadLetters:
+        """Return the queue, or raise ``HTTPException`` if there is none."""
+        queue = None if self.app is None else self.app.dead_letters
+        if queue is None:
+            problem = "Consumer dead letters need an application with a broker and a group."
+            raise HTTPException(HTTPStatus.NOT_FOUND, problem)
+        return queue
+
+
+@attrs.frozen
+class DeadLetterPages:
+    """The pages of one side. An action takes only the ids that its confirmation page listed."""
+
+    side: OutboxSide | ConsumerSide
+    workers: Workers
+
+    def routes(self) -> Routes:
+        """Return the pages by method and path."""
+        routes: Routes = {
+            ("GET", self._path): self.workers.page(self._list),
+            ("GET", f"{self._path}/confirm"): self.workers.page(self._confirm),
+            ("POST", f"{self._path}/confirm"): self._act,
+        }
+        if isinstance(side := self.side, ConsumerSide):
+            routes["GET", side.detail_path] = self.workers.page(lambda it: self._letter(side, it))
+        return routes
+
+    @property
+    def _path(self) -> str:
+        return f"/dead-letters/{self.side.name}"
+
+    def _list(self, visit: Visit) -> Response:
+        listing = self.side.read(visit.message_filter())
+        groups = group_by_error(listing.letters)
+        return visit.render(
+            "dead_letters", side=self.side, path=self._path, listing=listing, groups=groups
+        )
+
+    def _letter(self, side: ConsumerSide, visit: Visit) -> Response:
+        letter_id = visit.query("id")
+        letter = side.queue().find(letter_id) if letter_id else None
+        if letter is None:
+            problem = f"The queue has no dead letter {letter_id!r}. It may have been resolved."
+            raise HTTPException(HTTPStatus.NOT_FOUND, problem)
+        return visit.render("letter", letter=letter)
+
+    def _confirm(self, visit: Visit) -> Response:
+        visit.check_writable()
+        action, where = self._action(visit.query("action")), visit.message_filter()
+        ids = _ids(visit.request.query_params.getlist("id"), _MAX_SELECTED)
+        group = visit.query("group")
+        if not ids and not group:
+            raise bad_request("No dead letter is selected. Go back and select at least one.")
+        listing = self.side.find(ids) if ids else self.side.read(where)
+        letters = listing.letters
+        if not ids and group != "all":
+            groups = group_by_error(letters)
+            letters = next((one.letters for one in groups if digest(one.pattern) == group), ())
+        chosen = [one for one in letters if action != "redrive" or one.problem is None]
+        aggregates = Counter((one.aggregate_type, one.aggregate_id) for one in listing.letters)
+        touched = {(one.aggregate_type, one.aggregate_id) for one in letters}
+        return visit.render_form(
+            "confirm",
+            side=self.side,
+            path=self._path,
+            action=action,
+            listing=listing,
+            letters=chosen,
+            excluded=len(letters) - len(chosen),
+            left_behind=sum(aggregates[one] for one in touched) - len(letters),
+            max_reason_length=_MAX_REASON_LENGTH,
+        )
+
+    async def _act(self, visit: Visit) -> Response:
+        action = self._action(visit.form.get("action", ""))
+        ids = _ids(visit.form.get("ids", "").split(), _MAX_LETTERS)
+        reason = visit.form.get("reason", "").strip()
+        if not ids:
+            raise bad_request("No dead letter is selected.")
+        if len(reason) > _MAX_REASON_LENGTH or (action == "skip" and not reason):
+            raise bad_request(f"A skip needs a reason of 1 to {_MAX_REASON_LENGTH} characters.")
+        changed = await self.workers.change(lambda: self._audited(visit, action, ids, reason))
+        result = {"done": action, "changed": changed, "of": len(ids)}
+        if len(ids) == 1 and isinstance(self.side, OutboxSide):
+            return visit.redirect(self.side.detail_path, id=ids[0], **result)
+        return visit.redirect(self._path, **result)
+
+    def _audited(self, visit: Visit, action: str, ids: Sequence[str], reason: str) -> int:
+        _audit.disabled = False  # by default, dictConfig and fileConfig disable existing loggers
+        client = visit.request.client
+        what = f"{action} ({self.side.name}) by {visit.actor!r} from {client and client.host!r}"
+        for start in range(0, len(ids), _IDS_PER_LOG_LINE):  # first, in case the process dies
+            part = ids[start : start + _IDS_PER_LOG_LINE]
+            _audit.warning("%s: requested for %r%s", what, part, reason and f", reason {reason!r}")
+        try:
+            changed = self.side.change(action, ids, visit.actor, reason)
+        except Exception as error:
+            _audit.warning("%s: failed with %s", what, type(error).__name__)
+            raise
+        _audit.warning("%s: changed %d of %d dead letters", what, changed, len(ids))
+        return changed
+
+    def _action(self, action: str) -> str:
+        if action not in self.side.actions:
+            raise bad_request(f"action must be {' or '.join(self.side.actions)}, got {action!r}")
+        return action
+
+
+def _ids(encoded: Sequence[str], limit: int) -> list[str]:
+    if len(encoded) > limit:
+        raise bad_request(f"Select at most {limit:,} dead letters, got {len(encoded):,}.")
+    try:
+        return list(dict.fromkeys(map(decoded_id, encoded)))
+    except ValueError:
+        raise bad_request("An id is malformed. Select the dead letters again.") from None
+
+
+def _summary(letter: ConsumerDeadLetter) -> DeadLetterSummary:
+    # Any producer can write these headers, so their length is bounded here.
+    return DeadLetterSummary(
+        id=letter.id,
+        message_id=shortened(letter.message_id),
+        event_type=shortened(letter.event_type),
+        aggregate_type=shortened(letter.aggregate_type),
+        aggregate_id=shortened(letter.aggregate_id),
+        error=shortened(letter.error, _MAX_ERROR_LENGTH),
+        at=letter.failed_at,
+        problem=letter.problem and shortened(letter.problem),
+    )

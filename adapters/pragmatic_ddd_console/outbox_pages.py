@@ -1,0 +1,75 @@
+"""The pages that read the outbox: overview, blocked aggregates, search and message."""
+
+import datetime as dt
+from http import HTTPStatus
+
+import attrs
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd_console.charts import latency_chart, throughput_chart
+from pragmatic_ddd_console.rendering import Routes, Visit
+from pragmatic_ddd_console.workers import Workers
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+
+_WINDOWS = {
+    "5min": dt.timedelta(minutes=5),
+    "15min": dt.timedelta(minutes=15),
+    "1h": dt.timedelta(hours=1),
+    "6h": dt.timedelta(hours=6),
+    "24h": dt.timedelta(hours=24),
+}
+_MAX_BLOCKED = 200
+
+
+@attrs.frozen
+class OutboxPages:
+    """The pages of one outbox."""
+
+    operations: OutboxOperations
+    workers: Workers
+
+    def routes(self) -> Routes:
+        """Return the pages by method and path."""
+        return {
+            ("GET", "/"): self.workers.page(self._overview),
+            ("GET", "/blocked"): self.workers.page(self._blocked),
+            ("GET", "/messages"): self.workers.page(self._search),
+            ("GET", "/message"): self.workers.page(self._message),
+        }
+
+    def _overview(self, visit: Visit) -> Response:
+        window = visit.choice("window", _WINDOWS) or "15min"
+        status = self.operations.status(limit=5)
+        intervals = self.operations.activity(_WINDOWS[window])
+        return visit.render(
+            "overview",
+            status=status,
+            intervals=intervals,
+            throughput=throughput_chart(intervals),
+            latency=latency_chart(intervals),
+            window=window,
+            windows=_WINDOWS,
+        )
+
+    def _blocked(self, visit: Visit) -> Response:
+        status = self.operations.status(limit=_MAX_BLOCKED)
+        return visit.render("blocked", status=status)
+
+    def _search(self, visit: Visit) -> Response:
+        if message_id := visit.query("id"):
+            return visit.redirect("/message", id=message_id)
+        statuses = [str(one) for one in OutboxStatus]
+        status, after_id = visit.choice("status", statuses), visit.number("after")
+        where = visit.message_filter(status)
+        page = self.operations.search(where, after_id=after_id, newest_first=True)
+        return visit.render("messages", page=page, status=status, statuses=statuses)
+
+    def _message(self, visit: Visit) -> Response:
+        message_id = visit.query("id")
+        detail = self.operations.message(message_id)
+        if detail is None:
+            problem = f"The outbox has no message {message_id!r}. It may have been purged."
+            raise HTTPException(HTTPStatus.NOT_FOUND, problem)
+        return visit.render("message", entry=detail.entry, timeline=detail.timeline)

@@ -1,0 +1,170 @@
+"""A request to a page: its input, its links and its rendering."""
+
+import datetime as dt
+import functools
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from http import HTTPStatus
+from http.client import responses
+from urllib.parse import urlencode
+
+import attrs
+import jinja2
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+
+from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd_console import security, text
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+
+Page = Callable[["Visit"], Awaitable[Response]]
+Routes = dict[tuple[str, str], Page]
+
+_KEYS = ("event_type", "aggregate_type", "aggregate_id", "error")
+_TIMES = ("since", "until")
+_PARTICIPLES = {
+    "replay": "Replayed",
+    "skip": "Skipped",
+    "redrive": "Redrove",
+    "discard": "Discarded",
+}
+
+
+@functools.cache
+def _templates() -> jinja2.Environment:
+    """Return the templates, which escape markup and control characters in every value."""
+    environment = jinja2.Environment(
+        loader=jinja2.PackageLoader("pragmatic_ddd_console"),
+        autoescape=True,
+        finalize=text.printable,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    environment.filters.update(text.FILTERS)
+    return environment
+
+
+def bad_request(problem: str) -> HTTPException:
+    """Return the error for invalid input."""
+    return HTTPException(HTTPStatus.BAD_REQUEST, problem)
+
+
+@attrs.define
+class Visit:
+    """One request. The methods that read the query raise ``HTTPException`` for invalid input.
+
+    Attributes:
+        request: The request.
+        read_only: Whether actions are disabled.
+        actor: The operator's name; empty before authentication.
+        form: The fields of a POST request, once its origin and CSRF token have been checked.
+    """
+
+    request: Request
+    read_only: bool
+    actor: str = ""
+    form: Mapping[str, str] = attrs.field(factory=dict)
+
+    @property
+    def path(self) -> str:
+        """The path below the mount point."""
+        scope = self.request.scope
+        path, root = str(scope["path"]), scope.get("root_path", "").rstrip("/")
+        if not path.startswith(root):  # with FastAPI(root_path=...), a proxy has removed that part
+            root = root.removeprefix(scope.get("app_root_path", ""))
+        return path.removeprefix(root) or "/"
+
+    @property
+    def filter_query(self) -> dict[str, str]:
+        """The query parameters that filter messages."""
+        return {name: value for name in (*_KEYS, *_TIMES) if (value := self.query(name))}
+
+    @property
+    def result(self) -> str | None:
+        """The result of the action that redirected to this page."""
+        action = self.choice("done", _PARTICIPLES)
+        if action is None:
+            return None
+        changed, confirmed = self.number("changed") or 0, self.number("of") or 0
+        result = f"{_PARTICIPLES[action]} {text.counted(changed, 'dead letter')}."
+        if changed < confirmed:
+            result += f" Not changed: {confirmed - changed:,}, probably resolved in the meantime."
+        return result
+
+    def query(self, name: str) -> str:
+        """Return a parameter, or an empty string. No stored id ends with a space."""
+        return self.request.query_params.get(name, "").rstrip(" ")
+
+    def choice(self, name: str, choices: Collection[str]) -> str | None:
+        """Return an optional parameter that must be one of ``choices``."""
+        value = self.query(name)
+        if value and value not in choices:
+            raise bad_request(f"{name} must be one of {', '.join(choices)}, got {value!r}")
+        return value or None
+
+    def number(self, name: str) -> int | None:
+        """Return an optional parameter that must be a whole number."""
+        value = self.query(name)
+        if value and not (value.isascii() and value.isdigit() and len(value) < len(str(2**63))):
+            raise bad_request(f"{name} must be a whole number of up to 18 digits, got {value!r}")
+        return int(value) if value else None
+
+    def message_filter(self, status: str | None = None) -> MessageFilter:
+        """Return the filter in the query."""
+        try:
+            return MessageFilter(
+                statuses=[OutboxStatus(status)] if status else [],
+                event_type=self.query("event_type") or None,
+                aggregate_type=self.query("aggregate_type") or None,
+                aggregate_id=self.query("aggregate_id") or None,
+                error=self.query("error") or None,
+                since=self._time("since"),
+                until=self._time("until"),
+            )
+        except ValueError as error:
+            raise bad_request(str(error)) from None
+
+    def check_writable(self) -> None:
+        """Raise ``HTTPException`` in read-only mode."""
+        if self.read_only:
+            raise HTTPException(HTTPStatus.FORBIDDEN, "This console is read-only.")
+
+    def url(self, path: str, /, **query: object) -> str:
+        """Return the address of a page. Ids go in the query, where slashes and dots are safe."""
+        given = {name: value for name, value in query.items() if value not in (None, "")}
+        encoded = urlencode(given, errors="replace")
+        return security.prefix_of(self.request) + path + (f"?{encoded}" if given else "")
+
+    def redirect(self, path: str, /, **query: object) -> Response:
+        """Redirect to a page."""
+        return RedirectResponse(self.url(path, **query), HTTPStatus.SEE_OTHER)
+
+    def render(self, template: str, /, **values: object) -> Response:
+        """Render a page."""
+        page = _templates().get_template(f"{template}.html")
+        return HTMLResponse(page.render(visit=self, url=self.url, **values))
+
+    def render_form(self, template: str, /, **values: object) -> Response:
+        """Render a page with a POST form, and set the cookie that holds its CSRF token."""
+        token = security.csrf_token(self.request)
+        response = self.render(template, csrf=token, **values)
+        security.set_cookie(self.request, response, security.CSRF_COOKIE, token)
+        return response
+
+    def error(self, status: int, problem: str) -> Response:
+        """Render an error page."""
+        title = responses.get(status, "Error")
+        response = self.render("error", title=title, status=status, problem=problem)
+        response.status_code = int(status)
+        return response
+
+    def _time(self, name: str) -> dt.datetime | None:
+        if not (value := self.query(name)):
+            return None
+        try:
+            instant = dt.datetime.fromisoformat(value)
+            return instant.replace(tzinfo=instant.tzinfo or dt.UTC).astimezone(dt.UTC)
+        except (ValueError, OverflowError):
+            problem = f"{name} must be a time such as 2026-03-14T15:09, got {value!r}"
+            raise bad_request(problem) from None

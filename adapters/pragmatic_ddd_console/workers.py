@@ -1,0 +1,51 @@
+"""Threads for blocking calls."""
+
+import asyncio
+import contextvars
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
+from typing import TypeVar
+
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from pragmatic_ddd_console.rendering import Page, Visit
+
+T = TypeVar("T")
+
+_READ_THREADS = 4
+_CHANGE_THREADS = 2
+_READ_TIMEOUT_SECONDS = 30
+
+
+class Workers:
+    """The threads for one server. If it hangs, other pages and the host application still work."""
+
+    def __init__(self, server: str) -> None:
+        self._server = server
+        self._reads = ThreadPoolExecutor(_READ_THREADS, f"console-{server}-read")
+        self._changes = ThreadPoolExecutor(_CHANGE_THREADS, f"console-{server}-change")
+
+    def page(self, render: Callable[[Visit], Response]) -> Page:
+        """Return a page that is read and rendered in a thread, with a timeout."""
+
+        async def respond(visit: Visit) -> Response:
+            try:
+                async with asyncio.timeout(_READ_TIMEOUT_SECONDS):
+                    return await _run(self._reads, lambda: render(visit))
+            except TimeoutError:
+                problem = f"did not respond within {_READ_TIMEOUT_SECONDS} seconds."
+                raise HTTPException(
+                    HTTPStatus.GATEWAY_TIMEOUT, f"The {self._server} {problem}"
+                ) from None
+
+        return respond
+
+    async def change(self, work: Callable[[], T]) -> T:
+        """Return the result of ``work``. Once started, it finishes even if the request ends."""
+        return await _run(self._changes, work)
+
+
+async def _run(pool: ThreadPoolExecutor, work: Callable[[], T]) -> T:
+    return await asyncio.wrap_future(pool.submit(contextvars.copy_context().run, work))

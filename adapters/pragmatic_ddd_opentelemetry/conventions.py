@@ -1,0 +1,59 @@
+"""Span names and attributes, following OpenTelemetry's semantic conventions for messaging."""
+
+from opentelemetry.trace import SpanKind
+
+from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import OutboxMessage, message_headers
+from pragmatic_ddd_opentelemetry.spans import SpanDescription
+
+
+def send_span(manager: object, message: OutboxMessage) -> SpanDescription:
+    """Describe one attempt to send a message. It is a client span: its context is not sent."""
+    return _span("send", SpanKind.CLIENT, manager, message, {})
+
+
+def process_span(manager: object, subscriber: str, event: DomainEvent) -> SpanDescription:
+    """Describe one call of a subscriber."""
+    attributes = {"messaging.destination.subscription.name": subscriber}
+    if group := getattr(getattr(manager, "config", None), "consumer_group", None):
+        attributes["messaging.consumer.group.name"] = group
+    return _span("process", SpanKind.CONSUMER, manager, origin_of(event) or event, attributes)
+
+
+def _span(
+    operation: str,
+    kind: SpanKind,
+    manager: object,
+    subject: OutboxMessage | DomainEvent,
+    extra: dict[str, str],
+) -> SpanDescription:
+    if isinstance(subject, OutboxMessage):
+        message_id, headers = subject.message_id, subject.headers
+    else:  # published in process, without the outbox
+        message_id, headers = subject.event_id, {}
+    attributes = {
+        "messaging.system": getattr(manager, "config_prefix", "pragmatic_ddd").partition("-")[0],
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation,
+        "messaging.message.id": message_id,
+        "cloudevents.event_type": subject.event_type,
+        "cloudevents.event_subject": subject.aggregate_id,
+        **extra,
+    }
+    if conversation := headers.get(message_headers.CORRELATION_ID):
+        attributes["messaging.message.conversation_id"] = conversation
+    destination = _destination(manager, subject.event_type)
+    if destination is None:
+        return SpanDescription(operation, kind, attributes, headers)
+    attributes["messaging.destination.name"] = destination
+    return SpanDescription(f"{operation} {destination}", kind, attributes, headers)
+
+
+def _destination(manager: object, event_type: str) -> str | None:
+    resolve = getattr(getattr(manager, "topics", None), "resolve", None)
+    try:
+        return event_type if resolve is None else resolve(event_type)
+    except ConfigurationError:  # the send reports it
+        return None

@@ -1,0 +1,83 @@
+"""One trace from the request, through the outbox, to each subscriber.
+
+Both spans are children of the span that was current when the event was stored::
+
+    POST /orders                  stored with the event, as its traceparent header
+    ├── send shop.events          one for each attempt of the eager publisher or the relay
+    └── process shop.events       one for each call of a subscriber
+"""
+
+from collections.abc import Mapping
+from typing import TypeVar, cast
+
+from opentelemetry.trace import TracerProvider
+
+from pragmatic_ddd.application.arguments import check_port, check_type, safe_repr
+from pragmatic_ddd.application.outbox.encoding import HeaderSource
+from pragmatic_ddd.domain.callables import check_synchronous
+from pragmatic_ddd.ports import IEventManager
+from pragmatic_ddd.ports.message_headers import TRACEPARENT
+from pragmatic_ddd_opentelemetry.event_manager import (
+    TracedEventManager,
+    TracedPipelinedEventManager,
+)
+from pragmatic_ddd_opentelemetry.spans import Spans
+
+ManagerT = TypeVar("ManagerT", bound=IEventManager)
+
+
+class Tracing:
+    """Adds tracing to parts that are wired by hand. ``Application`` does this by itself.
+
+    It does nothing while no tracer provider is configured. Errors in tracing are logged, and
+    never fail a commit, a send or a subscriber. Thread-safe.
+
+    Args:
+        provider: The tracer provider. Defaults to the global one, which may be set later.
+
+    Raises:
+        TypeError: ``provider`` is not a tracer provider.
+    """
+
+    def __init__(self, provider: TracerProvider | None = None) -> None:
+        if provider is not None:
+            check_type("provider", provider, TracerProvider)
+        self._spans = Spans(provider)
+
+    def headers(self, headers: HeaderSource = dict) -> HeaderSource:
+        """Return a function for ``EventEncoding(headers=...)`` that adds the trace context.
+
+        Args:
+            headers: Returns the application's own headers. If they include ``traceparent``,
+                nothing is added.
+
+        Raises:
+            TypeError: ``headers`` is not a synchronous function.
+        """
+        if not callable(headers):
+            raise TypeError(f"headers = {safe_repr(headers)}: expected a function")
+        check_synchronous("headers", headers, allow_generator=True)
+
+        def with_trace_context() -> Mapping[str, str]:
+            if self._spans.tracer() is None:
+                return headers()
+            own = dict(headers())
+            return own if TRACEPARENT in own else self._spans.current_headers() | own
+
+        return with_trace_context
+
+    def event_manager(self, manager: ManagerT) -> ManagerT:
+        """Return a proxy that traces the outbox's sends and the subscribers registered through it.
+
+        The proxy has all members of the event manager. One that is already traced is returned
+        unchanged.
+
+        Raises:
+            TypeError: ``manager`` is not an event manager.
+        """
+        check_port("manager", manager, IEventManager)
+        if issubclass(type(manager), TracedEventManager):
+            return manager
+        is_pipelined = callable(getattr(type(manager), "publish_many", None))
+        proxy = TracedPipelinedEventManager if is_pipelined else TracedEventManager
+        return cast("ManagerT", proxy(manager, self._spans))

@@ -1,0 +1,83 @@
+# Prometheus alert rules for pragmatic-ddd.
+# Every relay reports the same backlog, so the rules take its maximum and not its sum.
+groups:
+  - name: pragmatic-ddd
+    rules:
+      - alert: OutboxBacklogHigh
+        expr: >-
+          max by (job, outbox) (
+            sum without (state) (pragmatic_ddd_outbox_backlog{state!="failed"})
+          ) > 1000
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} events are waiting in the outbox of {{ $labels.job }}"
+          runbook_url: docs/how-to/runbook.md#backlog
+
+      - alert: OutboxOldestUnsentTooOld
+        expr: max by (job, outbox) (pragmatic_ddd_outbox_oldest_unsent_age_seconds) > 300
+        labels:
+          severity: warning
+        annotations:
+          summary: "An event of {{ $labels.job }} has been unsent for {{ $value | humanizeDuration }}"
+          runbook_url: docs/how-to/runbook.md#backlog
+
+      - alert: OutboxSendSuccessLow
+        expr: >-
+          sum by (job) (rate(pragmatic_ddd_sends_total{result="success"}[5m]))
+          / sum by (job) (rate(pragmatic_ddd_sends_total[5m])) < 0.99
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Only {{ $value | humanizePercentage }} of the sends of {{ $labels.job }} succeed"
+          runbook_url: docs/how-to/runbook.md#failing-sends
+
+      - alert: OutboxDeadLetters
+        expr: max by (job, outbox) (pragmatic_ddd_outbox_backlog{state="failed"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} FAILED event(s) of {{ $labels.job }} block their aggregates"
+          runbook_url: docs/how-to/runbook.md#dead-letters
+
+      # increase() misses the first value of a new series, so the second part covers those.
+      - alert: ConsumerDeadLetters
+        expr: >-
+          sum by (job, subscriber) (
+            increase(pragmatic_ddd_consumer_dead_letters_total[15m]) > 0
+            or (
+              pragmatic_ddd_consumer_dead_letters_total > 0
+              unless last_over_time(pragmatic_ddd_consumer_dead_letters_total[1h] offset 15m)
+            )
+          )
+        labels:
+          severity: critical
+        annotations:
+          summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }} has exhausted its retries"
+          runbook_url: docs/how-to/runbook.md#dead-letters
+
+      - alert: OutboxRelayStalled
+        expr: time() - pragmatic_ddd_relay_last_round_timestamp_seconds > 120
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The relay on {{ $labels.instance }} has finished no round for {{ $value | humanizeDuration }}"
+          runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay
+
+      # An outbox had a relay within the last day and has none now, or there is no relay at all.
+      - alert: OutboxRelayAbsent
+        expr: >-
+          (
+            group by (job, outbox) (last_over_time(pragmatic_ddd_relay_last_round_timestamp_seconds[1d]))
+            unless group by (job, outbox) (pragmatic_ddd_relay_last_round_timestamp_seconds)
+          )
+          or on () absent(pragmatic_ddd_relay_last_round_timestamp_seconds)
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No relay reports metrics{{ with $labels.job }} for {{ . }}{{ end }}"
+          runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay

@@ -1,0 +1,143 @@
+"""The Prometheus collectors, which exist once per registry, and the limit on their labels."""
+
+import functools
+import logging
+import threading
+from weakref import WeakKeyDictionary
+
+import attrs
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+
+from pragmatic_ddd.ports.metrics import PublishPath
+
+_logger = logging.getLogger(__name__)
+
+_MAX_LABEL_VALUES = 500
+_MAX_LABEL_LENGTH = 200
+_OVERFLOW = "(other)"
+_CACHED_SERIES = 4096
+# From an eager send to a long outage, in seconds.
+_LATENCY_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
+
+
+class Instruments:
+    """The collectors of one registry. Thread-safe.
+
+    ``sends`` and ``calls`` return cached series, because ``labels()`` costs more than counting.
+    """
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        counter = functools.partial(Counter, namespace="pragmatic_ddd", registry=registry)
+        # Every gauge has a label, so that a process without a relay reports nothing, not zero.
+        gauge = functools.partial(
+            Gauge, namespace="pragmatic_ddd", registry=registry, multiprocess_mode="mostrecent"
+        )
+        self.backlog = gauge("outbox_backlog", "Unsent outbox rows.", ["outbox", "state"])
+        self.oldest_unsent_age = gauge(
+            "outbox_oldest_unsent_age_seconds",
+            "Age of the oldest pending or processing row.",
+            ["outbox"],
+        )
+        self.last_round = gauge(
+            "relay_last_round_timestamp_seconds",
+            "When the relay last finished a round.",
+            ["outbox"],
+        )
+        self.latency = Histogram(
+            "pragmatic_ddd_commit_to_broker_seconds",
+            "Time from storing a message to the broker's confirmation.",
+            ["path"],
+            buckets=_LATENCY_BUCKETS,
+            registry=registry,
+        )
+        self.by_retries = counter(
+            "outbox_sent_by_retries", "Sent outbox messages, by retries needed.", ["retries"]
+        )
+        self.outbox_dead_letters = counter(
+            "outbox_dead_letters", "Outbox messages that became FAILED.", ["event_type"]
+        )
+        self.left_to_relay = counter(
+            "left_to_relay", "Messages that the eager publisher left for the relay to send."
+        )
+        self.leases_lost = counter(
+            "leases_lost", "Results rejected because the row had a new owner.", ["path"]
+        )
+        self.relay_errors = counter(
+            "relay_errors", "Failed relay rounds, maintenance steps and store calls."
+        )
+        self._sends = counter("sends", "Sends to the broker.", ["event_type", "path", "result"])
+        self._calls = counter(
+            "subscriber_calls", "Calls to subscribers.", ["event_type", "subscriber", "result"]
+        )
+        self._consumer_dead_letters = counter(
+            "consumer_dead_letters",
+            "Subscriber failures that the consumer does not retry.",
+            ["event_type", "subscriber"],
+        )
+        for path in (PublishPath.EAGER, PublishPath.RELAY):
+            self.leases_lost.labels(path)  # start at zero, so that rate() sees the first loss
+        self.event_types = BoundedLabel("event_type")
+        self._subscribers = BoundedLabel("subscriber")
+        self.sends = functools.lru_cache(_CACHED_SERIES)(self._send_series)
+        self.calls = functools.lru_cache(_CACHED_SERIES)(self._call_series)
+
+    def _send_series(self, event_type: str, path: str) -> "Series":
+        labels = self.event_types.value(event_type), path
+        return Series(
+            succeeded=self._sends.labels(*labels, "success"),
+            failed=self._sends.labels(*labels, "failure"),
+            dead_letters=self.outbox_dead_letters.labels(labels[0]),
+        )
+
+    def _call_series(self, event_type: str, subscriber: str) -> "Series":
+        labels = self.event_types.value(event_type), self._subscribers.value(subscriber)
+        return Series(
+            succeeded=self._calls.labels(*labels, "success"),
+            failed=self._calls.labels(*labels, "failure"),
+            dead_letters=self._consumer_dead_letters.labels(*labels),
+        )
+
+
+@attrs.frozen(kw_only=True)
+class Series:
+    """Counters that are created together, because ``rate()`` misses a series' first value."""
+
+    succeeded: Counter
+    failed: Counter
+    dead_letters: Counter
+
+
+@attrs.define(eq=False)
+class BoundedLabel:
+    """Limits the number of values of a label. Another program can store any event type."""
+
+    name: str
+    _values: set[str] = attrs.field(factory=set, init=False)
+
+    def value(self, text: str) -> str:
+        """Return the label value for a name, or ``(other)`` once the limit is reached."""
+        value = text[:_MAX_LABEL_LENGTH].encode(errors="replace").decode()
+        if value not in self._values and len(self._values) >= _MAX_LABEL_VALUES:
+            if _OVERFLOW not in self._values:
+                _logger.warning(
+                    "label %s has reached %d values; further ones are counted as %s",
+                    self.name,
+                    _MAX_LABEL_VALUES,
+                    _OVERFLOW,
+                )
+            value = _OVERFLOW
+        self._values.add(value)
+        return value
+
+
+# A registry rejects a second collector with the same name.
+_created: "WeakKeyDictionary[CollectorRegistry, Instruments]" = WeakKeyDictionary()
+_lock = threading.Lock()
+
+
+def instruments_of(registry: CollectorRegistry) -> Instruments:
+    """Return the collectors of a registry, registering them on the first call."""
+    with _lock:
+        if registry not in _created:
+            _created[registry] = Instruments(registry)
+        return _created[registry]

@@ -1,0 +1,127 @@
+"""``IEventMetrics`` for prometheus-client."""
+
+import collections
+import math
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from prometheus_client import (
+    CONTENT_TYPE_LATEST,
+    REGISTRY,
+    CollectorRegistry,
+    generate_latest,
+    values,
+)
+from prometheus_client.multiprocess import MultiProcessCollector
+
+from pragmatic_ddd.application.arguments import check_non_blank, check_type
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
+from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
+from pragmatic_ddd_prometheus.instruments import instruments_of
+
+_DIRECTORY = "PROMETHEUS_MULTIPROC_DIR"
+# The label for each number of retries. The last also covers all higher numbers.
+_RETRIES = ("0", "1", "2", *["3-4"] * 2, *["5-9"] * 5, "10+")
+
+
+class PrometheusMetrics(IEventMetrics):
+    """Records the metrics of the outbox and the subscribers for Prometheus. Thread-safe.
+
+    Instances with the same registry share their series, so an application factory can create any
+    number of them. If ``PROMETHEUS_MULTIPROC_DIR`` is set, all instances in all processes do.
+
+    Args:
+        registry: Where to register the metrics. Ignored in multiprocess mode.
+        outbox: The ``outbox`` label of the backlog and relay gauges. Set it if one Prometheus job
+            has several outboxes.
+
+    Attributes:
+        registry: The registry to serve. In multiprocess mode, it combines all processes.
+
+    Raises:
+        ConfigurationError: ``PROMETHEUS_MULTIPROC_DIR`` is not a directory, or was set too late.
+        TypeError: An argument has the wrong type.
+        ValueError: ``outbox`` is blank.
+    """
+
+    def __init__(self, registry: CollectorRegistry = REGISTRY, *, outbox: str = "default") -> None:
+        check_type("registry", registry, CollectorRegistry)
+        check_non_blank("outbox", outbox)
+        self._outbox = outbox
+        combined = _multiprocess_registry()
+        self.registry = registry if combined is None else combined
+        # In multiprocess mode, two collectors with one name would overwrite each other's counts.
+        self._instruments = instruments_of(registry if combined is None else REGISTRY)
+
+    def exposition(self) -> tuple[bytes, str]:
+        """Return the body and the content type of a response to a scrape of ``registry``."""
+        return generate_latest(self.registry), CONTENT_TYPE_LATEST
+
+    def published(self, event_type: str, path: PublishPath) -> None:
+        self._instruments.sends(event_type, path).succeeded.inc()
+
+    def publish_failed(self, event_type: str, path: PublishPath, *, counted: bool) -> None:
+        self._instruments.sends(event_type, path).failed.inc()
+
+    def dead_lettered(self, event_type: str) -> None:
+        label = self._instruments.event_types.value(event_type)
+        self._instruments.outbox_dead_letters.labels(label).inc()
+
+    def left_to_relay(self, count: int) -> None:
+        self._instruments.left_to_relay.inc(count)
+
+    def lease_lost(self, path: PublishPath, count: int) -> None:
+        self._instruments.leases_lost.labels(path).inc(count)
+
+    def consumed(self, event_type: str, subscriber: str) -> None:
+        self._instruments.calls(event_type, subscriber).succeeded.inc()
+
+    def consume_failed(self, event_type: str, subscriber: str, *, final: bool) -> None:
+        series = self._instruments.calls(event_type, subscriber)
+        series.failed.inc()
+        if final:
+            series.dead_letters.inc()
+
+    def relay_failed(self) -> None:
+        self._instruments.relay_errors.inc()
+
+    def backlog(self, backlog: Backlog) -> None:
+        for state in ("pending", "processing", "failed"):
+            self._instruments.backlog.labels(self._outbox, state).set(getattr(backlog, state))
+        age = backlog.oldest_unsent_age.total_seconds()
+        self._instruments.oldest_unsent_age.labels(self._outbox).set(age)
+
+    def sends_confirmed(self, confirmed: Sequence[Delivered], path: PublishPath) -> None:
+        """Record the latency and the retries of sent outbox messages."""
+        observe = self._instruments.latency.labels(path).observe
+        for one in confirmed:
+            stored_at = one.claimed.stored_at
+            if stored_at is not None and math.isfinite(stored_at):
+                observe(max(0.0, one.confirmed_at - stored_at))  # the database clock can step back
+        # An outage adds only failures, and an expired lease only attempts.
+        retries = [max(one.claimed.failures, one.claimed.attempts) for one in confirmed]
+        for number, count in collections.Counter(retries).items():
+            label = _RETRIES[number] if 0 <= number < len(_RETRIES) else _RETRIES[-1]
+            self._instruments.by_retries.labels(label).inc(count)
+
+    def relay_round_finished(self) -> None:
+        """Record the time of a relay round."""
+        self._instruments.last_round.labels(self._outbox).set_to_current_time()
+
+
+def _multiprocess_registry() -> CollectorRegistry | None:
+    """Return a registry that reads the files of all processes, or ``None`` outside that mode."""
+    directory = os.environ.get(_DIRECTORY, os.environ.get(_DIRECTORY.lower()))
+    if directory is None:
+        return None
+    if not directory or not Path(directory).is_dir():
+        problem = f"must be an existing directory, got {directory!r}: create it, or unset it"
+        raise ConfigurationError([f"{_DIRECTORY} {problem}"])
+    if values.ValueClass is values.MutexValue:
+        problem = "was set after prometheus_client was imported: set it before the process starts"
+        raise ConfigurationError([f"{_DIRECTORY} {problem}"])
+    registry = CollectorRegistry()
+    MultiProcessCollector(registry, directory)  # type: ignore[no-untyped-call]  # no annotations
+    return registry

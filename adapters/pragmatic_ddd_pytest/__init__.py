@@ -1,0 +1,18 @@
+"""The pytest plugin for testing a service: ``assert_events`` and the ``outbox_tester`` fixture.
+
+pytest imports this module in every run, before coverage starts and possibly without SQLAlchemy. So
+``assert_events`` and ``OutboxTester`` are imported on first use, and are not in ``__all__``.
+"""
+
+import typing
+
+from pragmatic_ddd_pytest import plugin
+from pragmatic_ddd_pytest.plugin import outbox_tester
+
+if typing.TYPE_CHECKING:
+    from pragmatic_ddd_pytest.assertions import assert_events as assert_events
+    from pragmatic_ddd_pytest.tester import OutboxTester as OutboxTester
+else:
+    __getattr__ = plugin.load
+
+__all__ = ["outbox_tester"]

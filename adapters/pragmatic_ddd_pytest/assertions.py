@@ -1,0 +1,104 @@
+"""Comparison of events by their content, with a diff."""
+
+import copy
+import difflib
+import pprint
+from collections.abc import Iterable
+from typing import Any
+
+import attrs
+
+from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+
+_IGNORED = frozenset({"event_id", "occurred_at", "aggregate_version", "event_index"})
+
+
+def assert_events(
+    actual: AggregateRoot | Iterable[DomainEvent], expected: Iterable[DomainEvent]
+) -> None:
+    """Assert that events have the expected classes, fields and order.
+
+    ``event_id``, ``occurred_at``, ``aggregate_version`` and ``event_index`` are ignored. So is
+    ``operation_code``, unless the expected event has one.
+
+    Args:
+        actual: Events, or an aggregate whose unstored events are compared. They stay on the
+            aggregate; the factory of a deferred event is called one more time, so set any generated
+            id first.
+        expected: The expected events.
+
+    Raises:
+        AssertionError: The events differ. The message shows a diff.
+        TypeError: An argument is not a collection of events.
+    """
+    __tracebackhide__ = True
+    is_aggregate = isinstance(actual, AggregateRoot)
+    if isinstance(actual, AggregateRoot):
+        actual = copy.copy(actual.triggered_events).drain()
+    found, wanted = _events("actual", actual), _events("expected", expected)
+    with_operation = {
+        index for index, event in enumerate(wanted) if event.operation_code is not None
+    }
+    left, right = (
+        [_Content.of(event, index in with_operation) for index, event in enumerate(events)]
+        for events in (wanted, found)
+    )
+    if left == right:
+        return
+    lines = [f"events differ (- expected {len(wanted)}, + actual {len(found)}):"]
+    lines += _diff(left, right)
+    if is_aggregate and not found:
+        lines.append("A commit removes an aggregate's events: check outbox.committed() after one.")
+    raise AssertionError("\n".join(lines))
+
+
+@attrs.frozen
+class _Content:
+    """The class and the compared fields of an event."""
+
+    kind: type
+    keys: dict[str, object]
+    values: dict[str, object] = attrs.field(eq=False)
+
+    @classmethod
+    def of(cls, event: DomainEvent, with_operation: bool) -> "_Content":  # noqa: FBT001
+        kind: Any = type(event)
+        ignored = _IGNORED if with_operation else _IGNORED | {"operation_code"}
+        fields = [one for one in attrs.fields(kind) if one.eq and one.name not in ignored]
+        values = {one.name: getattr(event, one.name) for one in fields}
+        keys = values | {one.name: one.eq_key(values[one.name]) for one in fields if one.eq_key}
+        return cls(kind, keys, values)
+
+    def lines(self) -> list[str]:
+        lines = [f"{self.kind.__name__}("]
+        for name, value in self.values.items():
+            text = f"    {name}={pprint.pformat(value)},"
+            lines += text.replace("\n", "\n" + " " * len(f"    {name}=")).splitlines()
+        return [*lines, ")"]
+
+
+def _events(name: str, given: object) -> list[DomainEvent]:
+    is_collection = isinstance(given, Iterable) and not isinstance(given, str)
+    events: list[Any] = list(given) if is_collection else [given]  # type: ignore[call-overload]
+    if wrong := [one for one in events if not is_collection or not isinstance(one, DomainEvent)]:
+        raise TypeError(
+            f"{name} must be a list of events, such as [OrderPaid(aggregate_id=...)], got "
+            f"{'the item ' if is_collection else ''}{safe_repr(wrong[0])}"
+        )
+    return events
+
+
+def _diff(expected: list[_Content], actual: list[_Content]) -> list[str]:
+    left, right = ([line for one in side for line in one.lines()] for side in (expected, actual))
+    lines = []
+    matcher = difflib.SequenceMatcher(None, left, right, autojunk=False)
+    for tag, start, end, other_start, other_end in matcher.get_opcodes():
+        if tag == "equal":
+            lines += [f"  {line}" for line in left[start:end]]
+        else:
+            lines += [f"- {line}" for line in left[start:end]]
+            lines += [f"+ {line}" for line in right[other_start:other_end]]
+    if left == right:
+        lines.append("They look the same, but a class or a value does not compare equal.")
+    return lines

@@ -1,0 +1,138 @@
+"""The outbox rows that one test has stored.
+
+Inserts are recorded in memory, and the table shows which of them were committed. Rows of other
+tests and processes are never read, so the tables need not exist when a test begins.
+"""
+
+import contextlib
+import datetime as dt
+import logging
+from collections.abc import Iterator, Sequence
+from weakref import WeakSet
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports import OutboxMessage, OutboxStatus, Reservation, StoredMessage
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, read_only
+from pragmatic_ddd_sqlalchemy.connections.engine import reads_only
+from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
+from pragmatic_ddd_sqlalchemy.store.inserts import Inserter
+
+_logger = logging.getLogger(__name__)
+
+
+@attrs.define(eq=False)
+class RecordedRows:
+    """Reads and updates a test's rows. On an async engine, call it through ``greenlet_spawn``.
+
+    Attributes:
+        outbox_store: The application's store.
+        connection: The connection of the test's transaction, if it has one.
+    """
+
+    outbox_store: SqlAlchemyOutboxStore
+    connection: sa.Connection | None = None
+    _inserter: Inserter = attrs.field(init=False)
+    _inserted: dict[int, StoredMessage] = attrs.field(factory=dict, init=False)
+    _sent: set[str] = attrs.field(factory=set, init=False)
+    _begun: "WeakSet[sa.Connection]" = attrs.field(factory=WeakSet, init=False)
+
+    @contextlib.contextmanager
+    def recording(self) -> Iterator[None]:
+        """Record the store's inserts, and delete the undelivered rows afterwards."""
+        store = self.outbox_store
+        # Sessions and recorders hold the store itself, so it cannot be replaced.
+        self._inserter, store._inserter = store._inserter, self  # type: ignore[assignment]  # noqa: SLF001
+        note = self._note_begin
+        notifier, store._notifier = store._notifier, None  # noqa: SLF001  # it would start a thread
+        sa.event.listen(store.engine, "begin", note)
+        try:
+            yield
+        finally:
+            sa.event.remove(store.engine, "begin", note)
+            store._inserter, store._notifier = self._inserter, notifier  # noqa: SLF001
+            self._delete_pending()
+
+    def store(
+        self,
+        connection: sa.Connection,
+        messages: Sequence[OutboxMessage],
+        reservation: Reservation | None,
+    ) -> list[StoredMessage]:
+        """Insert and record messages, in place of the store's inserter."""
+        stored = self._inserter.store(connection, messages, reservation)
+        self._inserted.update({one.id: one for one in stored})
+        return stored
+
+    def committed(self) -> list[StoredMessage]:
+        """Return the committed rows in order."""
+        if not self._inserted:
+            return []
+        if self.outbox_store.has_single_connection:
+            self.check_unlocked()
+        ids = self.outbox_store.table.c.id
+        query = sa.select(ids).where(ids >= min(self._inserted)).order_by(ids)
+        with self._transaction(read_only(self.outbox_store.engine)) as connection:
+            found = connection.scalars(query).all()
+        return [self._inserted[one] for one in found if one in self._inserted]
+
+    def pending(self) -> list[StoredMessage]:
+        """Return the committed rows that are not delivered yet."""
+        return [one for one in self.committed() if one.message.message_id not in self._sent]
+
+    def mark_sent(self, row: StoredMessage) -> None:
+        """Record that a row was delivered."""
+        self._sent.add(row.message.message_id)
+        table = self.outbox_store.table
+        sent = {"status": OutboxStatus.SENT.value, "sent_at": dt.datetime.now(dt.UTC)}
+        with self._transaction(self.outbox_store.engine) as connection:
+            connection.execute(sa.update(table).where(table.c.id == row.id).values(sent))
+
+    def check_unlocked(self) -> None:
+        """Raise ``RuntimeError`` instead of waiting for a SQLite lock that the test holds."""
+        if self._is_locked():
+            raise RuntimeError(
+                "a session or connection has an open transaction, and SQLite cannot begin another: "
+                "commit or close it first. If it is the test's outer transaction, pass it as "
+                "outbox_tester(app, connection=...)"
+            )
+
+    def _note_begin(self, connection: sa.Connection) -> None:
+        if self.outbox_store.has_single_connection or not reads_only(connection):
+            self._begun.add(connection)
+
+    def _is_locked(self) -> bool:
+        if self.connection is not None or self.outbox_store.engine.dialect.name != "sqlite":
+            return False
+        return any(one.in_transaction() for one in self._begun)
+
+    @contextlib.contextmanager
+    def _transaction(self, engine: sa.Engine) -> Iterator[sa.Connection]:
+        if self.connection is None:
+            with engine.begin() as connection:
+                yield connection
+        else:
+            yield self.connection
+
+    def _delete_pending(self) -> None:
+        """Keep undelivered rows from a later test that runs a real relay."""
+        store = self.outbox_store
+        ids = [one.message.message_id for one in self._inserted.values()]
+        ids = [one for one in ids if one not in self._sent]
+        if not ids or self.connection or store.has_single_connection or self._is_locked():
+            return
+
+        def delete(engine: sa.Engine) -> None:
+            with engine.begin() as connection:
+                connection.execute(sa.delete(store.table).where(store.table.c.message_id.in_(ids)))
+
+        # The application's pool may be disposed of, or belong to a closed event loop.
+        pool = StorePool(store.engine)
+        pool.is_separate = True
+        with contextlib.closing(pool):
+            try:
+                pool.run(delete)
+            except (sa.exc.DBAPIError, OutboxStoreError) as error:
+                _logger.debug("no events to delete, if the table was dropped: %s", error)

@@ -1,0 +1,271 @@
+"""Synchronous delivery of an application's events, in place of its relay and its broker.
+
+With an async engine, the same synchronous code runs in a greenlet on the application's event loop,
+as in ``AsyncSession.run_sync``.
+"""
+
+import asyncio
+import contextlib
+import datetime as dt
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeVar
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.util import greenlet_spawn
+
+from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.event_origin import with_origin
+from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
+from pragmatic_ddd.application.events.dispatch import summary
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain.callables import is_async
+from pragmatic_ddd.ports import StoredMessage
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_pytest.joining import sessions_joined_to
+from pragmatic_ddd_pytest.rows import RecordedRows
+from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
+from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on, can_await, running_loop
+
+T = TypeVar("T")
+
+_MAX_ROUNDS = 100
+
+
+class OutboxTester:
+    """Delivers an application's events when a test says so. Created by ``outbox_tester(app)``.
+
+    It sees the events that are stored after its creation. In an async test, await the methods that
+    end in ``_async``.
+
+    Raises:
+        RuntimeError: The application is running, or already has a tester.
+        TypeError: ``app`` is not an ``Application``.
+    """
+
+    def __init__(self, app: Application[Any]) -> None:
+        check_type("app", app, Application)
+        self._app = app
+        self._rows = RecordedRows(app.store)
+        self._runtime = _TestRuntime(self._rows, self._dispatcher, self._deliver_all)
+        self._delivered: list[DomainEvent] = []
+        self._is_broker_down = False
+        self._cleanup = contextlib.ExitStack()
+        self._wiring = self._cleanup.enter_context(app._under_test(self._runtime))  # noqa: SLF001
+        self._cleanup.enter_context(self._rows.recording())
+
+    def committed(self) -> list[DomainEvent]:
+        """Return the committed events in order, whether or not they were delivered."""
+        return self._events(self._run("committed", self._rows.committed))
+
+    def pending(self) -> list[DomainEvent]:
+        """Return the committed events that have not been delivered, in order."""
+        return self._events(self._run("pending", self._rows.pending))
+
+    def deliver(self, *events: DomainEvent, duplicates: bool = False) -> list[DomainEvent]:
+        """Deliver the pending events in order, then those that the handlers raise.
+
+        Args:
+            *events: Events from other services, which are delivered after the pending ones.
+            duplicates: Afterwards, deliver all of the test's events a second time.
+
+        Returns:
+            The delivered events, without the duplicates.
+
+        Raises:
+            RuntimeError: The handlers raise events endlessly, the test holds SQLite's write lock,
+                or ``events`` were passed during an outage.
+            Exception: The first error of a handler or a condition. Its event stays pending.
+        """
+        __tracebackhide__ = True
+        functions = [(one.handler, one.condition) for one in self._wiring.subscriptions]
+        if any(is_async(one) for pair in functions for one in pair if one is not None):
+            _check_not_on_loop("deliver")
+        return self._run("deliver", functools.partial(self._deliver, events, duplicates=duplicates))
+
+    async def committed_async(self) -> list[DomainEvent]:
+        """Like ``committed``, for an async test."""
+        return self._events(await self._run_async(self._rows.committed))
+
+    async def pending_async(self) -> list[DomainEvent]:
+        """Like ``pending``, for an async test."""
+        return self._events(await self._run_async(self._rows.pending))
+
+    async def deliver_async(
+        self, *events: DomainEvent, duplicates: bool = False
+    ) -> list[DomainEvent]:
+        """Like ``deliver``, for an async test."""
+        __tracebackhide__ = True
+        return await self._run_async(
+            functools.partial(self._deliver, events, duplicates=duplicates)
+        )
+
+    @contextlib.contextmanager
+    def outage(self) -> Iterator[None]:
+        """Simulate a broker outage: in the ``with`` block, ``deliver`` leaves events pending."""
+        was_down, self._is_broker_down = self._is_broker_down, True
+        try:
+            yield
+        finally:
+            self._is_broker_down = was_down
+
+    def join(self, connection: sa.Connection | AsyncConnection) -> None:
+        """Run every session on the engine in savepoints of a connection's transaction.
+
+        The caller rolls it back. ``outbox_tester(app, connection=connection)`` calls this method.
+
+        Raises:
+            TypeError: The connection is sync and the engine async, or the reverse.
+            ValueError: The connection belongs to another engine, or is not in a transaction.
+        """
+        is_engine_async = isinstance(self._app.engine, AsyncEngine)
+        check_type("connection", connection, AsyncConnection if is_engine_async else sa.Connection)
+        inner = connection if isinstance(connection, sa.Connection) else connection.sync_connection
+        if inner is None or not inner.in_transaction():
+            raise ValueError("connection must be in a transaction: call connection.begin() first")
+        if root_engine(inner.engine) is not root_engine(self._app.store.engine):
+            raise ValueError("connection belongs to another engine: use app.engine.connect()")
+        self._rows.connection = inner
+        self._cleanup.enter_context(sessions_joined_to(inner))
+
+    def close(self) -> None:
+        """Restore the application and delete the undelivered events. The fixture calls it."""
+        self._cleanup.close()
+
+    def _run(self, method: str, work: Callable[[], T]) -> T:
+        __tracebackhide__ = True
+        if not isinstance(self._app.engine, AsyncEngine):
+            return work()
+        _check_not_on_loop(method)
+        if self._runtime.loop is not None:
+            return call_on(self._runtime.loop, greenlet_spawn(work))
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            try:
+                return runner.run(greenlet_spawn(work))
+            finally:  # pooled connections must not outlive their loop
+                if not (self._app.store.has_single_connection or self._runtime.holds_connection):
+                    runner.run(self._app.engine.dispose())
+
+    async def _run_async(self, work: Callable[[], T]) -> T:
+        __tracebackhide__ = True
+        loop = self._runtime.loop
+        if loop is None or loop is asyncio.get_running_loop():
+            return await greenlet_spawn(work)
+        return await asyncio.wrap_future(
+            asyncio.run_coroutine_threadsafe(greenlet_spawn(work), loop)
+        )
+
+    def _deliver_all(self) -> bool:
+        self.deliver()
+        return not self.pending()
+
+    def _deliver(self, events: Sequence[DomainEvent], *, duplicates: bool) -> list[DomainEvent]:
+        __tracebackhide__ = True
+        received = [self._received(one) for one in events]
+        if self._is_broker_down:
+            if received:
+                raise RuntimeError("no event can arrive during an outage: deliver it afterwards")
+            return []
+        self._rows.check_unlocked()
+        dispatcher, start = self._dispatcher(), len(self._delivered)
+        self._drain(dispatcher)
+        for event in received:
+            _dispatch(dispatcher, event)
+            self._delivered.append(event)
+        self._drain(dispatcher)
+        if duplicates:
+            for event in self._delivered:
+                _dispatch(dispatcher, event)
+            self._drain(dispatcher)
+        return self._delivered[start:]
+
+    def _drain(self, dispatcher: Dispatcher) -> None:
+        __tracebackhide__ = True
+        for _ in range(_MAX_ROUNDS):
+            rows = self._rows.pending()
+            if not rows:
+                return
+            for row in rows:
+                event = self._event(row)
+                _dispatch(dispatcher, event)
+                self._delivered.append(event)
+                self._rows.mark_sent(row)
+        raise RuntimeError(
+            f"the subscribers are still raising events after {_MAX_ROUNDS} rounds, most recently "
+            f"for {type(self._delivered[-1]).__name__}: check for a cycle"
+        )
+
+    def _dispatcher(self) -> Dispatcher:
+        """Register the subscribers anew, because a test may declare more of them."""
+        context = self._wiring.context
+        loop = asyncio.get_running_loop() if can_await() else self._runtime.loop
+        if loop is not None and (can_await() or loop is not running_loop()):
+            context = attrs.evolve(context, loop=lambda: loop)
+        registry = SubscriberRegistry()
+        for subscription in self._wiring.subscriptions:
+            subscription.register(registry, context)
+        registry.close()
+        return Dispatcher(registry, self._wiring.metrics)
+
+    def _received(self, event: DomainEvent) -> DomainEvent:
+        if not isinstance(event, DomainEvent):
+            raise TypeError(f"events must be events, one per argument, got {safe_repr(event)}")
+        serializer = self._wiring.serializer
+        return serializer.deserialize(
+            serializer.serialize(event),
+            event_type=event.event_type,
+            event_version=event.event_version,
+        )
+
+    def _events(self, rows: Sequence[StoredMessage]) -> list[DomainEvent]:
+        return [self._event(row) for row in rows]
+
+    def _event(self, row: StoredMessage) -> DomainEvent:
+        message = row.message
+        event = self._wiring.serializer.deserialize(
+            message.payload, event_type=message.event_type, event_version=message.event_version
+        )
+        return with_origin(event, message)
+
+
+@attrs.define(eq=False)
+class _TestRuntime:
+    """What the application starts during a test: nothing. It notes the event loop."""
+
+    rows: RecordedRows
+    check_subscribers: Callable[[], object]
+    deliver_all: Callable[[], bool]
+    is_running: bool = False
+    loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def holds_connection(self) -> bool:
+        return self.rows.connection is not None and not self.rows.connection.closed
+
+    def start(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        self.check_subscribers()
+        self.is_running, self.loop = True, loop
+
+    def shutdown(self) -> None:
+        self.is_running, self.loop = False, None
+
+    def wait_until_idle(self, timeout: dt.timedelta) -> bool:
+        del timeout
+        return self.deliver_all()
+
+
+def _dispatch(dispatcher: Dispatcher, event: DomainEvent) -> None:
+    __tracebackhide__ = True
+    outcomes = dispatcher.dispatch(event, final=False)
+    for outcome in outcomes:
+        if outcome.error is not None:
+            name = type(event).__name__
+            outcome.error.add_note(f"{name} of {event.aggregate_id!r}: {summary(outcomes)}")
+            raise outcome.error
+
+
+def _check_not_on_loop(method: str) -> None:
+    if running_loop() is not None:
+        raise RuntimeError(f"this would block the event loop: use await outbox.{method}_async()")
