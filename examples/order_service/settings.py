@@ -1,11 +1,4 @@
-"""Deployment settings, read from environment variables.
-
-SHOP_DATABASE_URL             sqlite:///orders.db (default), postgresql+psycopg://…, mysql+pymysql://…
-SHOP_BROKER_URL               see brokers.py; if unset, subscribers run in the publishing process
-SHOP_CONSUMER_GROUP           required by the consumer process
-
-The outbox.* settings also come from the environment, for example OUTBOX_POLL_INTERVAL=1s.
-"""
+"""Deployment settings, read from the SHOP_* environment variables that README.md lists."""
 
 from typing import Self
 
@@ -19,14 +12,18 @@ class Settings:
     """Settings shared by all processes of the service.
 
     Attributes:
-        database_url: Database for orders and the outbox. May contain a password.
+        database_url: A SQLAlchemy URL with an async driver. May contain a password.
         broker_url: Broker URL, or ``None`` for in-process subscribers. May contain a password.
+        topic: A single topic, which keeps each order's events in sequence on the broker.
         consumer_group: Name of the consumer group.
+        roles: What an API process does besides storing events; see ``Application``.
     """
 
-    database_url: str = attrs.field(default="sqlite:///orders.db", repr=False)
+    database_url: str = attrs.field(default="sqlite+aiosqlite:///orders.db", repr=False)
     broker_url: str | None = attrs.field(default=None, repr=False)
-    consumer_group: str | None = None
+    topic: str = "shop-orders"
+    consumer_group: str = "warehouse"
+    roles: str = "write,relay,consume"
 
     @classmethod
     def from_environment(cls) -> Self:

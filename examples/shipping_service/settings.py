@@ -1,9 +1,4 @@
-"""Deployment settings, read from environment variables.
-
-SHIPPING_DATABASE_URL     sqlite:///shipping.db (default), postgresql+psycopg://…, mysql+pymysql://…
-SHIPPING_BROKER_URL       the shop's broker; see examples/order_service/brokers.py
-SHIPPING_CONSUMER_GROUP   shipping (default)
-"""
+"""Deployment settings, read from the SHIPPING_* environment variables that README.md lists."""
 
 from typing import Self
 
@@ -19,11 +14,13 @@ class Settings:
     Attributes:
         database_url: Database for shipments and the inbox. May contain a password.
         broker_url: Broker to consume from. May contain a password.
+        topic: The topic that the shop publishes to.
         consumer_group: Name of the consumer group.
     """
 
     database_url: str = attrs.field(default="sqlite:///shipping.db", repr=False)
     broker_url: str = attrs.field(repr=False)
+    topic: str = "shop-orders"
     consumer_group: str = "fulfilment"
 
     @classmethod

@@ -1,10 +1,10 @@
-"""The shipment, inbox and outbox tables in this service's database."""
+"""The shipment table. ``Application`` adds the inbox and outbox tables to the same metadata."""
 
 import sqlalchemy as sa
 from sqlalchemy.orm import registry
 
 from examples.shipping_service.shipment import Shipment, ShipmentStatus
-from pragmatic_ddd_sqlalchemy import EnumValueType, inbox_table, outbox_table
+from pragmatic_ddd_sqlalchemy import EnumValueType
 
 metadata = sa.MetaData()
 
@@ -16,9 +16,6 @@ shipment = sa.Table(
     sa.Column("status", EnumValueType(ShipmentStatus), nullable=False),
     sa.Column("labels", sa.Integer, nullable=False),
 )
-
-inbox_message = inbox_table(metadata)
-outbox_message = outbox_table(metadata)
 
 
 def map_shipments() -> None:

@@ -8,19 +8,17 @@ from examples.order_service.application.commands import (
     PlaceOrder,
     ShipOrder,
 )
-from examples.order_service.application.order_list import IOrderList, OrderSummary
+from examples.order_service.application.order_list import OrderSummary, summary_of
 from examples.order_service.application.order_service import OrderService
-from examples.order_service.application.units_of_work import IUnitsOfWork
 
 __all__ = [
     "AddLine",
     "CancelOrder",
     "CloseAccount",
-    "IOrderList",
-    "IUnitsOfWork",
     "OrderService",
     "OrderSummary",
     "PayOrder",
     "PlaceOrder",
     "ShipOrder",
+    "summary_of",
 ]

@@ -20,7 +20,7 @@ class AddLine:
 @attrs.frozen(kw_only=True)
 class PayOrder:
     order_id: str
-    payment_reference: str
+    reference: str
 
 
 @attrs.frozen(kw_only=True)

@@ -3,6 +3,9 @@
 It contains no event code: the aggregate collects events, and the outbox stores and sends them.
 """
 
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+
 import attrs
 
 from examples.order_service.application.commands import (
@@ -13,16 +16,16 @@ from examples.order_service.application.commands import (
     PlaceOrder,
     ShipOrder,
 )
-from examples.order_service.application.units_of_work import IUnitsOfWork
-from examples.order_service.domain import Order
-from pragmatic_ddd.application.application_service import ApplicationService
+from examples.order_service.domain import IOrderRepository, Order
 from pragmatic_ddd.domain import uuid7_text
-from pragmatic_ddd.ports import DryRunResult
 
 
 @attrs.frozen
-class OrderService(ApplicationService):
+class OrderService:
     """Places, pays, ships and cancels orders.
+
+    Attributes:
+        transaction: Begins a transaction, which commits unless its block raises.
 
     Raises:
         DomainError: The command breaks a business rule. Nothing was changed.
@@ -30,38 +33,40 @@ class OrderService(ApplicationService):
         ConcurrencyError: Another transaction changed the order first. Retry the command.
     """
 
-    units_of_work: IUnitsOfWork
+    transaction: Callable[[], AbstractAsyncContextManager[IOrderRepository]]
 
-    def place(self, command: PlaceOrder) -> str:
-        """Return the id of the new order."""
-        return self._create(lambda: _new_order(command)).id
+    async def get(self, order_id: str) -> Order:
+        async with self.transaction() as orders:
+            return await orders.get(order_id)
 
-    def try_place(self, command: PlaceOrder) -> DryRunResult:
-        """Report broken rules without placing the order, for example to validate a form."""
-        return self._try_create(lambda: _new_order(command))
+    async def place(self, command: PlaceOrder) -> Order:
+        order = Order.place(uuid7_text(), command.customer_id, command.items)
+        async with self.transaction() as orders:
+            orders.add(order)
+        return order
 
-    def add_line(self, command: AddLine) -> None:
-        self._change(Order, command.order_id, lambda order: order.add_line(command.item))
+    async def add_line(self, command: AddLine) -> Order:
+        return await self._change(command.order_id, lambda order: order.add_line(command.item))
 
-    def pay(self, command: PayOrder) -> None:
-        self._change(Order, command.order_id, lambda order: order.pay(command.payment_reference))
+    async def pay(self, command: PayOrder) -> Order:
+        return await self._change(command.order_id, lambda order: order.pay(command.reference))
 
-    def ship(self, command: ShipOrder) -> None:
-        self._change(Order, command.order_id, lambda order: order.ship(command.tracking_code))
+    async def ship(self, command: ShipOrder) -> Order:
+        return await self._change(command.order_id, lambda order: order.ship(command.tracking_code))
 
-    def cancel(self, command: CancelOrder) -> None:
-        self._change(Order, command.order_id, lambda order: order.cancel(command.reason))
+    async def cancel(self, command: CancelOrder) -> Order:
+        return await self._change(command.order_id, lambda order: order.cancel(command.reason))
 
-    def close_account(self, command: CloseAccount) -> int:
+    async def close_account(self, command: CloseAccount) -> int:
         """Cancel the customer's open orders atomically and return their count."""
-        with self.units_of_work() as work:
-            orders = work.orders.open_of(command.customer_id)
-            for order in orders:
+        async with self.transaction() as orders:
+            open_orders = await orders.open_of(command.customer_id)
+            for order in open_orders:
                 order.cancel_with_account()
-                work.orders.save(order)
-            work.commit()
-        return len(orders)
+        return len(open_orders)
 
-
-def _new_order(command: PlaceOrder) -> Order:
-    return Order.place(uuid7_text(), command.customer_id, command.items)
+    async def _change(self, order_id: str, change: Callable[[Order], None]) -> Order:
+        async with self.transaction() as orders:
+            order = await orders.get(order_id)
+            change(order)
+        return order

@@ -5,12 +5,19 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from examples.order_service.domain.order import Order
-from pragmatic_ddd.ports import IRepository
 
 
-class IOrderRepository(IRepository[Order], Protocol):
-    """Adds order queries to the standard repository methods."""
+class IOrderRepository(Protocol):
+    """The orders, in one transaction. Its commit saves the changes to any loaded order."""
 
     @abstractmethod
-    def open_of(self, customer_id: str) -> Sequence[Order]:
+    def add(self, order: Order) -> None:
+        """Save a new order on commit."""
+
+    @abstractmethod
+    async def get(self, order_id: str) -> Order:
+        """Return an order, or raise ``AggregateNotFoundError``."""
+
+    @abstractmethod
+    async def open_of(self, customer_id: str) -> Sequence[Order]:
         """Return the orders of a customer that are neither shipped nor cancelled, oldest first."""

@@ -1,1 +1,1 @@
-"""SQLAlchemy implementations of the service's ports."""
+"""The SQLAlchemy side of the service: tables, the repository, the read model and subscribers."""

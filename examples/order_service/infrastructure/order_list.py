@@ -6,7 +6,6 @@ from sqlalchemy import orm
 
 from examples.order_service.application.order_list import OrderSummary, summary_of
 from examples.order_service.domain import Order
-from examples.order_service.infrastructure.order_repository import SqlAlchemyOrderRepository
 from examples.order_service.infrastructure.tables import order_list
 from pragmatic_ddd.ports import PageRequest, PageResult
 from pragmatic_ddd_sqlalchemy import Keyset, OrderedQuery, SqlAlchemyProjectionMaterializer
@@ -20,20 +19,22 @@ _NEWEST_FIRST = OrderedQuery(
 
 @attrs.frozen
 class SqlAlchemyOrderList:
-    engine: sa.Engine
+    """Lists a customer's orders, newest first. Async code calls it through ``run_sync``."""
 
-    def page(self, criteria: str, request: PageRequest) -> PageResult[OrderSummary]:
-        by_customer = order_list.c.customer_id == criteria
-        with orm.Session(self.engine) as session:
+    bind: sa.Engine | sa.Connection
+
+    def page(self, customer_id: str, request: PageRequest) -> PageResult[OrderSummary]:
+        by_customer = order_list.c.customer_id == customer_id
+        with orm.Session(self.bind) as session:
             return _NEWEST_FIRST.page(session, request, where=by_customer)
 
     def resynchronize(self, aggregate_id: object) -> None:
         """Rebuild the row from the order, so that duplicate or late events are harmless."""
-        with orm.Session(self.engine) as session, session.begin():
+        with orm.Session(self.bind) as session, session.begin():
             rows = SqlAlchemyProjectionMaterializer(OrderSummary, order_list, session)
             seen = rows.version_of(aggregate_id)
             # Load the order second, so a higher row version cannot come from a concurrent update.
-            order = SqlAlchemyOrderRepository(Order, session).find_by_id(aggregate_id)
+            order = session.get(Order, aggregate_id)
             if order is None or (seen is not None and seen > order.version):
                 rows.remove(aggregate_id)
             if order is not None:

@@ -1,23 +1,25 @@
-"""Stores the packing list. In a larger system, a separate service would own this table."""
+"""The orders that the warehouse packs. In a larger system, another service would own this."""
+
+from collections.abc import Sequence
 
 import attrs
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession
 
 from examples.order_service.infrastructure.tables import packing_list
 
 
 @attrs.frozen
-class SqlAlchemyPackingList:
-    engine: sa.Engine
+class PackingList:
+    session: AsyncSession
 
-    def put(self, order_id: str) -> bool:
-        try:
-            with self.engine.begin() as connection:
-                connection.execute(sa.insert(packing_list).values(order_id=order_id))
-        except sa.exc.IntegrityError:
-            return False
-        return True
+    async def put(self, order_id: str) -> None:
+        await self.session.execute(sa.insert(packing_list).values(order_id=order_id))
 
-    def remove(self, order_id: str) -> None:
-        with self.engine.begin() as connection:
-            connection.execute(sa.delete(packing_list).where(packing_list.c.order_id == order_id))
+    async def remove(self, order_id: str) -> None:
+        is_order = packing_list.c.order_id == order_id
+        await self.session.execute(sa.delete(packing_list).where(is_order))
+
+    async def newest(self, count: int) -> Sequence[str]:
+        ids = sa.select(packing_list.c.order_id).order_by(packing_list.c.order_id.desc())
+        return (await self.session.scalars(ids.limit(count))).all()

@@ -1,10 +1,16 @@
-"""Tables for orders, order lines, the outbox, the order list and the packing list."""
+"""Tables for orders, order lines, the outbox, the inbox, the order list and the packing list."""
 
 import sqlalchemy as sa
 
 from examples.order_service.domain import Money, OrderStatus
 from pragmatic_ddd_orjson import ValueCodecs
-from pragmatic_ddd_sqlalchemy import EnumValueType, ValueObjectType, outbox_table
+from pragmatic_ddd_sqlalchemy import (
+    EnumValueType,
+    ValueObjectType,
+    inbox_table,
+    outbox_table,
+    watermark_table,
+)
 
 metadata = sa.MetaData()
 # Money uses one column. To sum amounts in SQL, use two with `sqlalchemy.orm.composite`.
@@ -31,7 +37,10 @@ shop_order_line = sa.Table(
     sa.Column("unit_price", _MONEY, nullable=False),
 )
 
+# Application would add these too, but Alembic reads the metadata without creating one.
 outbox_message = outbox_table(metadata)
+inbox_table(metadata)
+watermark_table(metadata)
 
 order_list = sa.Table(
     "order_list",
