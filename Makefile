@@ -3,13 +3,14 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 GRPC_READY := .venv-grpc/.ready
+PEERS_READY := build/peers/.ready
 LOCK_READY := build/lock/.ready
 COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --quiet --universal \
 	--python-version 3.11 --fork-strategy fewest --no-emit-index-url --generate-hashes $(LOCK)
 # The lock files are complete, so pip need not resolve. If it does, pip 23.2 treats "coverage[toml]"
 # as unpinned and fails as soon as a newer "coverage" is released.
-INSTALL_LOCKED := -m pip install --quiet --no-deps --require-hashes -r
-GRPC_EXTRAS = $(addprefix --extra ,mysql orjson postgresql punq rocketmq-grpc sqlalchemy testing)
+INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes -r
+GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-grpc sqlalchemy testing)
 SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES))
 QUICK_MYSQL_TESTS := tests/contracts/test_outbox_store.py tests/acceptance/kinds
 
@@ -18,7 +19,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-all test-mysql check format services services-stop services-status e2e model once faults guards bench docs lock wheel clean
+.PHONY: help setup demo demo-console test test-all test-mysql check format services services-stop services-status e2e model once faults guards bench bench-peers docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -27,6 +28,9 @@ setup: $(READY) $(GRPC_READY) ## Install the development environments, .venv and
 
 demo: $(READY) ## Run the demo
 	$(BIN)/python -m examples.demo
+
+demo-console: $(READY) ## Show the web console on SQLite with live traffic; PORT=8470
+	@$(BIN)/python -m examples.console_demo $(PORT)
 
 test: $(READY) $(GRPC_READY) ## Run the tests, except slow ones and those whose server is not running; CORES=1
 	$(SUITES)
@@ -42,6 +46,7 @@ check: $(READY) ## Check lint, formatting, types, import rules and installed dep
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
+	PYRIGHT_PYTHON_IGNORE_WARNINGS=1 $(BIN)/pyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/python -m pip check
 
@@ -49,7 +54,7 @@ format: $(READY) ## Format the code and apply the safe fixes
 	$(BIN)/ruff check --fix-only
 	$(BIN)/ruff format
 
-services: ## Start PostgreSQL, MariaDB, RocketMQ, Kafka, RabbitMQ and Redis on this machine
+services: ## Start PostgreSQL, MariaDB, RocketMQ, Kafka, RabbitMQ, Redis and Prometheus on this machine
 	$(REQUIRE_PYTHON)
 	$(PYTHON) tests/services start
 
@@ -61,8 +66,8 @@ services-status: ## Show which servers are running
 	$(REQUIRE_PYTHON)
 	$(PYTHON) tests/services status
 
-e2e: $(READY) $(GRPC_READY) services ## Run the end-to-end scenario on every database and broker
-	$(BIN)/python -m tests.acceptance.e2e
+e2e: $(READY) $(GRPC_READY) services ## Run the end-to-end scenario on every database and broker; PARTS=web
+	$(BIN)/python -m tests.acceptance.e2e $(PARTS)
 
 model: $(READY) ## Run the model-based outbox test; SEED=7, EXAMPLES=2000
 	$(BIN)/pytest tests/model $(if $(SEED),--hypothesis-seed=$(SEED))
@@ -79,15 +84,21 @@ guards: $(READY) services ## Remove each guard from the code and check that its 
 bench: $(READY) $(GRPC_READY) services ## Run the benchmarks; QUICK=1, STRICT=1, PARTS="drain store"
 	$(BIN)/python -m tests.benchmarks $(if $(QUICK),--quick) $(if $(STRICT),--strict) $(PARTS)
 
+bench-peers: $(PEERS_READY) ## Compare the drain rate with txoutbox and faststream-outbox; QUICK=1
+	$(PYTHON) tests/services start postgresql
+	PYTHONPATH=adapters build/peers/bin/python -m tests.benchmarks.peers $(if $(QUICK),--quick)
+
 docs: $(READY) ## Build the documentation into build/docs
 	$(BIN)/sphinx-build -W -E --keep-going -b html -d build/docs/.doctrees docs build/docs/html
 
 lock: $(LOCK_READY) ## Regenerate requirements/*.txt; LOCK=--upgrade upgrades the versions
 	$(COMPILE) pyproject.toml --extra all requirements/dev.in -o requirements/dev.txt
 	$(COMPILE) --resolution lowest-direct pyproject.toml --extra all requirements/test.in \
-		-o requirements/minimum.txt
+		requirements/frameworks.in -o requirements/minimum.txt
 	$(COMPILE) pyproject.toml $(GRPC_EXTRAS) requirements/test.in -c requirements/dev.txt \
 		-o requirements/grpc.txt
+	$(COMPILE) pyproject.toml --extra app --extra postgresql requirements/peers.in \
+		-c requirements/dev.txt -o requirements/peers.txt
 	$(COMPILE) requirements/lock.in -o requirements/lock.txt
 
 wheel: $(READY) ## Build the wheel into build/dist
@@ -112,6 +123,12 @@ $(GRPC_READY): requirements/grpc.txt pyproject.toml
 	@echo 'Installing requirements/grpc.txt into .venv-grpc (this can take a few minutes)'
 	.venv-grpc/bin/python $(INSTALL_LOCKED) requirements/grpc.txt
 	.venv-grpc/bin/python -m pip install --quiet --no-deps --no-build-isolation -e .
+	@touch $@
+
+$(PEERS_READY): requirements/peers.txt
+	$(REQUIRE_PYTHON)
+	$(PYTHON) -m venv build/peers
+	build/peers/bin/python $(INSTALL_LOCKED) requirements/peers.txt
 	@touch $@
 
 $(LOCK_READY): requirements/lock.txt

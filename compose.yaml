@@ -7,6 +7,7 @@
 #   PRAGMATIC_DDD_MARIADB_URL='mysql+pymysql://test:test@127.0.0.1:33068/test?charset=utf8mb4'
 #
 # Tests that kill Kafka, RabbitMQ or Redis start a disposable server outside these containers.
+# Tests that need Prometheus use the one from `python3 tests/services start prometheus`.
 name: pragmatic-ddd
 
 services:

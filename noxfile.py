@@ -23,7 +23,8 @@ def minimum(session: nox.Session) -> None:
 @nox.session(python=PYTHONS)
 def latest(session: nox.Session) -> None:
     """Run the tests with the newest packages."""
-    session.install("-r", "requirements/test.in", "--editable", ".[all]")
+    requirements = ["-r", "requirements/test.in", "-r", "requirements/frameworks.in"]
+    session.install(*requirements, "--editable", ".[all]")
     session.run("pytest", "-m", "not slow", *session.posargs)
 
 

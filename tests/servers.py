@@ -10,6 +10,7 @@ import functools
 import json
 import os
 import re
+import shutil
 import socket
 import struct
 from collections.abc import Callable
@@ -59,6 +60,11 @@ def redis_url() -> str:
     return os.environ.get("PRAGMATIC_DDD_REDIS_URL", "redis://127.0.0.1:63799/0")
 
 
+def prometheus_url() -> str:
+    """Return the Prometheus of `make services`. Tests also write files into its state folder."""
+    return f"http://127.0.0.1:{os.environ.get('PRAGMATIC_DDD_PROMETHEUS_PORT') or 19090}"
+
+
 def rocketmq_library() -> Path | None:
     """Return the native client library, or None to leave the search to the system's loader."""
     named = os.environ.get("PRAGMATIC_DDD_ROCKETMQ_LIBRARY")
@@ -66,6 +72,11 @@ def rocketmq_library() -> Path | None:
         return Path(named)
     built = _ROOT / "build" / "services" / "rocketmq" / "librocketmq.so"
     return built if built.exists() else None
+
+
+def chromium() -> str | None:
+    """Return the path of the browser for the console's tests."""
+    return shutil.which("chromium") or shutil.which("chromium-browser")
 
 
 def remoting_python() -> Path:
@@ -171,6 +182,12 @@ def _redis_answers() -> bool:
         return _receive(server, 5) in {b"+PONG", b"-NOAU"}  # the latter asks for a password
 
 
+def _prometheus_answers() -> bool:
+    with _connect(_address(prometheus_url(), default_port=9090)) as server:
+        server.sendall(b"GET /-/ready HTTP/1.0\r\n\r\n")
+        return _receive(server, 12) == b"HTTP/1.0 200"
+
+
 _PROBES: dict[str, Callable[[], bool]] = {
     "postgresql": _postgresql_answers,
     "mariadb": _mariadb_answers,
@@ -179,6 +196,8 @@ _PROBES: dict[str, Callable[[], bool]] = {
     "kafka": _kafka_answers,
     "rabbitmq": _rabbitmq_answers,
     "redis": _redis_answers,
+    "prometheus": _prometheus_answers,
+    "chromium": lambda: chromium() is not None,
     "remoting-python": lambda: remoting_python().exists(),
     "grpc-python": lambda: grpc_python().exists(),
 }

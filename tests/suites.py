@@ -30,13 +30,13 @@ _SUITES = {
     "rocketmq_grpc": (_WAITING, ["tests/adapters/rocketmq_grpc"]),
     "rocketmq": (_WAITING, ["tests/adapters/rocketmq"]),
     "kafka": (_WAITING, ["tests/adapters/kafka"]),
+    "other": (_BUSY, []),
     # One suite, because these use fixed topic and queue names.
     "docs_examples": (_BUSY, ["tests/docs", "tests/examples"]),
     "contracts": (_BUSY, ["tests/contracts"]),
     "rabbitmq": (_WAITING, ["tests/adapters/rabbitmq"]),
     "redis": (_WAITING, ["tests/adapters/redis"]),
     "unit": (_WAITING, ["tests/unit"]),
-    "other": (_BUSY, []),
     "acceptance": (_BUSY, ["tests/acceptance"]),
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
 }

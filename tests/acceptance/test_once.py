@@ -41,7 +41,13 @@ def test_effects_out_of_order_are_seen() -> None:
     assert out_of_order([("a", 1), ("b", 1), ("a", 3), ("a", 2), ("a", 4), ("b", 1)]) == 1
 
 
-@pytest.mark.parametrize("inbox", ["message_table", "watermark", "state"])
+@pytest.mark.parametrize(
+    "inbox",
+    [
+        "watermark",
+        *(pytest.param(one, marks=pytest.mark.slow) for one in ("message_table", "state")),
+    ],
+)
 def test_an_inbox_has_each_effect_once_and_in_order(inbox: str) -> None:
     figures = run(inbox, "sqlite", _SMALL)
 

@@ -10,7 +10,26 @@ from pathlib import Path
 
 from rich.console import Console
 
-from tests.benchmarks import brokers, drain, eager, growth, rocketmq, statements, store
+from tests.benchmarks import (
+    broker_process,
+    brokers,
+    consumers,
+    drain,
+    eager,
+    growth,
+    hot_aggregates,
+    latency,
+    memory,
+    metrics,
+    mysql,
+    notify,
+    operations,
+    ready_made,
+    retention,
+    rocketmq,
+    statements,
+    store,
+)
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.marks import missed
 from tests.benchmarks.quiet_machine import DATABASES, leave_running, restored_afterwards
@@ -26,17 +45,28 @@ _PARTS: dict[str, Part] = {
     "store": lambda quick: store.run(quick=quick),
     "statements": lambda quick: statements.run(quick=quick),
     "eager": lambda quick: eager.run(quick=quick),
+    "app": lambda quick: ready_made.run(quick=quick),
+    "metrics": lambda quick: metrics.run(quick=quick),
+    "retention": lambda quick: retention.run(quick=quick),
     "growth": lambda quick: growth.run(quick=quick),
+    "backlog": lambda quick: memory.run(100_000 if quick else 1_000_000),
+    "notify": lambda quick: notify.run(quick=quick),
+    "operations": lambda quick: operations.run(quick=quick),
+    "mysql": lambda quick: mysql.run(quick=quick),
+    "consumers": lambda quick: consumers.run(quick=quick),
+    "latency": lambda quick: latency.run(quick=quick),
     "rocketmq": lambda quick: rocketmq.run(quick=quick),
     "brokers": lambda quick: brokers.run(quick=quick),
+    "hot": lambda quick: hot_aggregates.run(quick=quick),
 }
 # What a part needs beside the databases; brokers.py sees to its own.
 _BROKERS = {"rocketmq": ("rocketmq",)}
+_BROKERS |= dict.fromkeys(("consumers", "latency", "hot"), broker_process.SERVICES)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks")
-    parser.add_argument("--quick", action="store_true", help="use less data (about five minutes)")
+    parser.add_argument("--quick", action="store_true", help="use less data")
     parser.add_argument("--strict", action="store_true", help="fail if a threshold is missed")
     parser.add_argument(
         "parts", nargs="*", metavar="PART", help=f"{', '.join(_PARTS)} (default: all)"

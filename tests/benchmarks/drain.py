@@ -4,7 +4,9 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 
+from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
+from pragmatic_ddd.ports import IEventMetrics
 from tests.benchmarks.databases import BenchDatabase, bench_database
 from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
@@ -31,7 +33,7 @@ def run(*, quick: bool) -> Findings:
     return findings
 
 
-def relay_drains(database: BenchDatabase) -> _Loop:
+def relay_drains(database: BenchDatabase, metrics: IEventMetrics | None = None) -> _Loop:
     """Return what drains a number of rows as a service does, and says how long it took.
 
     A relay that runs does everything that it always does: it tidies and measures the backlog,
@@ -41,7 +43,7 @@ def relay_drains(database: BenchDatabase) -> _Loop:
 
     def drain(rows: int) -> float:
         publisher = NoPublisher(rows)
-        relay = OutboxRelay(store=store, publisher=publisher)
+        relay = OutboxRelay(store=store, publisher=publisher, metrics=metrics or NoMetrics())
         publisher.when_done = relay.stop
         started = time.perf_counter()
         relay.run()

@@ -1,4 +1,4 @@
-"""The cost of table growth: sent rows, parked rows, a long backlog and old snapshots.
+"""The cost of table growth: sent rows, parked rows, stale statistics and old snapshots.
 
 The relay drains the same small backlog with and without each condition.
 """
@@ -16,7 +16,6 @@ from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
 from pragmatic_ddd.errors import EventRejectedError
 from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd.ports.outbox_message import Delivered
-from tests.benchmarks import memory
 from tests.benchmarks.backlog import Backlog
 from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
 from tests.benchmarks.drain import relay_drains
@@ -42,7 +41,7 @@ class Sizes:
     Attributes:
         backlog: Rows that are drained in each round.
         parked: Rows that wait behind dead letters.
-        million: Rows of a history, and of a long backlog.
+        million: Rows of a history.
         rounds: How often each contender has its turn.
     """
 
@@ -72,7 +71,6 @@ def run(*, quick: bool) -> Findings:
         findings.add(_history(kind, suffix, sizes))
         findings.add(_stale_statistics(kind, suffix, sizes))
     findings.add(_held_snapshot(sizes))
-    findings.add(memory.run(sizes.million))
     return findings
 
 

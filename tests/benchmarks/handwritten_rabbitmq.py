@@ -16,6 +16,18 @@ _PATIENCE_SECONDS = 30
 _PERSISTENT = 2
 
 
+def connected() -> amqp.Connection:
+    url = urlsplit(servers.rabbitmq_url())
+    connection = amqp.Connection(
+        host=f"{url.hostname}:{url.port or 5672}",
+        userid=unquote(url.username or "guest"),
+        password=unquote(url.password or "guest"),
+        virtual_host=unquote(url.path[1:]) or "/",
+    )
+    connection.connect()
+    return connection
+
+
 @attrs.frozen(kw_only=True)
 class HandwrittenRabbitMq:
     """A channel with confirms, an exchange to send to, and a queue that keeps what is sent."""
@@ -29,14 +41,7 @@ class HandwrittenRabbitMq:
     @classmethod
     @contextmanager
     def on(cls, exchange: str) -> Iterator[Self]:
-        url = urlsplit(servers.rabbitmq_url())
-        connection = amqp.Connection(
-            host=f"{url.hostname}:{url.port or 5672}",
-            userid=unquote(url.username or "guest"),
-            password=unquote(url.password or "guest"),
-            virtual_host=unquote(url.path[1:]) or "/",
-        )
-        connection.connect()
+        connection = connected()
         channel = connection.channel()
         # What no queue is bound for comes back: one that keeps everything, whoever sends it.
         channel.exchange_declare(exchange, "topic", durable=True, auto_delete=False)

@@ -1,8 +1,9 @@
-"""Memory use of a dedicated process that drains a million rows."""
+"""Throughput and memory use of a dedicated process that drains a million rows."""
 
 import itertools
 import multiprocessing
 import os
+import statistics
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
@@ -66,11 +67,15 @@ class Drained:
 def run(rows: int) -> Findings:
     """Measure on PostgreSQL."""
     findings = Findings()
-    short, drained = (_drained_elsewhere(count) for count in (_SHORT, rows))
+    # A short drain takes only two seconds, so it is repeated before and after the long one.
+    rates = [_drained_elsewhere(_SHORT).rate(_SHORT) for _ in range(2)]
+    drained = _drained_elsewhere(rows)
+    rates += [_drained_elsewhere(_SHORT).rate(_SHORT) for _ in range(2)]
+    short = statistics.median(rates)
     findings.figure("rss_growth_mb_1m", drained.growth_bytes / _MEGABYTE)
     findings.figure("last_twentieth_vs_first_1m", drained.seconds[0] / drained.seconds[-1])
-    findings.figure("pending_1m_vs_20k", drained.rate(rows) / short.rate(_SHORT))
-    findings.rate("events_per_second.postgresql.of_20k", short.rate(_SHORT))
+    findings.figure("pending_1m_vs_20k", drained.rate(rows) / short)
+    findings.rate("events_per_second.postgresql.of_20k", short)
     findings.rate("events_per_second.postgresql.of_1m", drained.rate(rows))
     return findings
 

@@ -1,18 +1,21 @@
-"""Relay throughput to RocketMQ, compared with the bare client.
+"""Relay throughput to RocketMQ, compared with the bare client and between the two senders.
 
-Both send the same events to one topic with the same thread count, in order per aggregate. The
-baseline keeps its events and receipts in memory.
+The native sender and the bare client send the same events to one topic with the same thread count,
+in order per aggregate. The bare client keeps its events and receipts in memory.
 """
 
 import datetime as dt
 import secrets
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
+from typing import cast
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.outbox.relay.loop import OutboxRelay
+from pragmatic_ddd.ports import OutboxMessage, Receipt
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from tests import servers
@@ -29,6 +32,19 @@ _AGGREGATES = 500
 _WARM_UP = 5_000  # brokers that have just been started compile what they do often
 
 
+class _CountingRuns(Counting):
+    @property
+    def publishes_runs(self) -> bool:
+        return cast("RocketMqEventManager", self.events).publishes_runs
+
+    def publish_runs(
+        self, runs: Sequence[Sequence[OutboxMessage]]
+    ) -> Sequence[Sequence[Receipt | Exception]]:
+        results = cast("RocketMqEventManager", self.events).publish_runs(runs)
+        self.count(sum(isinstance(one, Receipt) for own in results for one in own))
+        return results
+
+
 def run(*, quick: bool) -> Findings:
     """Measure with the outbox on PostgreSQL."""
     rows = 2_000 if quick else 10_000
@@ -37,7 +53,8 @@ def run(*, quick: bool) -> Findings:
         topic = f"bench-{secrets.token_hex(6)}"
         create_topic(topic)
         logs = stack.enter_context(tempfile.TemporaryDirectory())
-        events = stack.enter_context(_event_manager(topic, logs))
+        events = stack.enter_context(_event_manager(topic, logs, "native"))
+        builtin = stack.enter_context(_event_manager(topic, logs, "builtin"))
         library = servers.rocketmq_library()
         by_hand = stack.enter_context(
             HandwrittenRocketMq.on(topic, library=library, threads=events.side_by_side)
@@ -45,34 +62,40 @@ def run(*, quick: bool) -> Findings:
         database = stack.enter_context(bench_database("postgresql"))
         measured = in_turn(
             {
-                "relay": _relay(database, events, rows),
+                "relay": _relay(database, events, rows, _AGGREGATES),
                 "bare": _bare(database, by_hand, rows),
+                "native_unique": _relay(database, events, rows, None),
+                "builtin_unique": _relay(database, builtin, rows, None),
             },
             rounds=3 if quick else 9,
         )
     findings.ratio("rocketmq_vs_bare", measured.ratio("relay", "bare"))
+    findings.ratio("rocketmq_builtin_vs_native", measured.ratio("builtin_unique", "native_unique"))
     findings.medians("events_per_second.rocketmq", measured)
     return findings
 
 
-def _event_manager(topic: str, logs: str) -> RocketMqEventManager:
+def _event_manager(topic: str, logs: str, sender: str) -> RocketMqEventManager:
     library = servers.rocketmq_library()
     config = RocketMqConfig(
         name_server=servers.rocketmq_name_server(),
         library=None if library is None else str(library),
         log_folder=logs,
+        sender=sender,
     )
     topics = ConfigurableTopicResolver(MappingConfigurationSource({"event.topic.default": topic}))
     serializer = OrjsonEventSerializer(EventTypeRegistry(OrderChanged))
     return RocketMqEventManager(config, serializer, topics)
 
 
-def _relay(database: BenchDatabase, events: RocketMqEventManager, rows: int) -> Contender:
+def _relay(
+    database: BenchDatabase, events: RocketMqEventManager, rows: int, aggregates: int | None
+) -> Contender:
     store = database.store()
 
     def measure(count: int = rows) -> float:
-        refill(database, Rows(count=count, aggregates=_AGGREGATES))
-        publisher = Counting(events, count)
+        refill(database, Rows(count=count, aggregates=aggregates))
+        publisher = _CountingRuns(events, count)
         relay = OutboxRelay(store=store, publisher=publisher)
         publisher.when_done = relay.stop
         started = time.perf_counter()

@@ -29,15 +29,22 @@ def run(*, quick: bool) -> Findings:
     """Measure on each database."""
     findings = Findings()
     for kind in DATABASES:
-        measured = _measure(kind, rounds=50 if quick else 250)
-        for key, contender in {
-            "store_overhead": "event",
-            "store_overhead_version_only": "event_version_only",
-            "store_overhead_without_reservation": "event_without_reservation",
-            "store_overhead_with_eager": "event_with_eager",
-        }.items():
-            findings.ratio(f"{key}.{kind}", measured.ratio(contender, "without"))
-        findings.medians(f"ms_per_transaction.{kind}", measured)
+        findings.add(measure(kind, name=kind, rounds=50 if quick else 250))
+    return findings
+
+
+def measure(kind: str, *, name: str, rounds: int) -> Findings:
+    """Measure on one database, and report the figures under ``name``."""
+    findings = Findings()
+    measured = _measure(kind, rounds=rounds)
+    for key, contender in {
+        "store_overhead": "event",
+        "store_overhead_version_only": "event_version_only",
+        "store_overhead_without_reservation": "event_without_reservation",
+        "store_overhead_with_eager": "event_with_eager",
+    }.items():
+        findings.ratio(f"{key}.{name}", measured.ratio(contender, "without"))
+    findings.medians(f"ms_per_transaction.{name}", measured)
     return findings
 
 

@@ -4,14 +4,17 @@ import datetime as dt
 from collections.abc import Iterator
 
 import pytest
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.transactions import ITransactionOperations
 from pragmatic_ddd.testing.clock import SettableClock
 from pragmatic_ddd.testing.outbox_store import OutboxStoreContract
 from pragmatic_ddd_local import InMemoryOutboxStore
+from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.databases import (
+    READ_COMMITTED,
     OutboxDatabase,
     mariadb_engine,
     outbox_database,
@@ -138,3 +141,55 @@ class TestMariaDbRepeatableRead(SqlAlchemyBinding):
     @pytest.fixture
     def store(self, mariadb_repeatable_read: OutboxDatabase) -> IOutboxStore:
         return self.bind(mariadb_repeatable_read)
+
+
+class AsyncDriverBinding(SqlAlchemyBinding):
+    """The store on an async driver, where ``store`` cannot join a thread's transaction."""
+
+    driver: str
+
+    def bound(self, database: OutboxDatabase) -> Iterator[IOutboxStore]:
+        self.bind(database)
+        url = database.engine.url.set(drivername=self.driver)
+        options = {} if url.host is None else {"isolation_level": READ_COMMITTED}
+        engine = make_sqlite_safe(create_async_engine(url, **options).sync_engine)
+        store = SqlAlchemyOutboxStore(engine, database.table)
+        yield store
+        store.close()
+
+    def transactions(self, store: IOutboxStore) -> ITransactionOperations:
+        pytest.skip("an async engine has no thread-bound transactions")
+
+
+class TestAiosqlite(AsyncDriverBinding):
+    driver = "sqlite+aiosqlite"
+
+    @pytest.fixture
+    def store(self, sqlite: OutboxDatabase) -> Iterator[IOutboxStore]:
+        yield from self.bound(sqlite)
+
+
+@pytest.mark.service("postgresql")
+class TestAsyncpg(AsyncDriverBinding):
+    driver = "postgresql+asyncpg"
+
+    @pytest.fixture
+    def store(self, postgresql: OutboxDatabase) -> Iterator[IOutboxStore]:
+        yield from self.bound(postgresql)
+
+
+class TestAsyncPsycopg(TestAsyncpg):
+    driver = "postgresql+psycopg_async"
+
+
+@pytest.mark.service("mariadb")
+class TestAsyncmy(AsyncDriverBinding):
+    driver = "mysql+asyncmy"
+
+    @pytest.fixture
+    def store(self, mariadb: OutboxDatabase) -> Iterator[IOutboxStore]:
+        yield from self.bound(mariadb)
+
+
+class TestAiomysql(TestAsyncmy):
+    driver = "mysql+aiomysql"

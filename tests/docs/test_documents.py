@@ -1,5 +1,6 @@
 """The code in the documentation runs and type-checks, and its links resolve."""
 
+import ast
 import re
 import subprocess
 import sys
@@ -14,14 +15,27 @@ from tests.docs.page import program, python_blocks
 from tests.script import child_environment
 
 _ROOT = Path(__file__).parent.parent.parent
+_READMES = [_ROOT / "README.md", _ROOT / "README.zh-CN.md"]
 _PAGES = [
-    _ROOT / "README.md",
+    *_READMES,
     *sorted((_ROOT / "docs").glob("**/*.md")),
     *sorted((_ROOT / "examples").glob("**/*.md")),
 ]
 _PAGES_WITH_CODE = [page for page in _PAGES if python_blocks(page)]
+_PYRIGHT_PAGES = [
+    _ROOT / "README.md",
+    _ROOT / "docs/tutorial/first-order.md",
+    _ROOT / "docs/how-to/fork-and-gunicorn.md",
+    _ROOT / "docs/how-to/use-async-sqlalchemy.md",
+    _ROOT / "docs/how-to/use-celery.md",
+    _ROOT / "docs/how-to/use-fastapi.md",
+    _ROOT / "docs/how-to/use-flask.md",
+]
 
-_CONSUMER_GROUP = re.compile(r'consumer_group="([\w.-]+)"')
+# Starlette's test client prefers httpx2 to the locked httpx.
+_WARNINGS = ["-W", "error", "-W", "ignore:Using `httpx` with `starlette.testclient`"]
+_CELERY_IS_UNTYPED = '# mypy: disable-error-code="import-untyped, untyped-decorator"\n'
+_CONSUMER_GROUP = re.compile(r'group="([\w.-]+)"')
 _ENVIRONMENTS = {"rocketmq-grpc": ["grpc-python"]}
 
 
@@ -60,7 +74,7 @@ def test_the_code_of_a_page_runs_and_prints_what_it_says(
 
     with _new_groups(page, services):
         done = subprocess.run(
-            [python, "-W", "error", "-m", "tests.docs.page", str(page), *services],
+            [python, *_WARNINGS, "-m", "tests.docs.page", str(page), *services],
             cwd=tmp_path,
             env=environment,
             capture_output=True,
@@ -97,12 +111,10 @@ def test_what_a_reader_runs_stands_on_the_page(page: Path) -> None:
 @pytest.mark.timeout(300)  # mypy with a cold cache
 def test_the_code_of_the_pages_has_the_types_that_it_needs(tmp_path: Path) -> None:
     pytest.importorskip("mypy")
-    for page in _PAGES_WITH_CODE:
-        name = "_".join(page.relative_to(_ROOT).with_suffix("").parts)  # pages may share a stem
-        (tmp_path / f"{name.replace('-', '_')}.py").write_text(program(page))
+    programs = _write_programs(_PAGES_WITH_CODE, tmp_path)
 
     done = subprocess.run(
-        [sys.executable, "-m", "mypy", *sorted(map(str, tmp_path.glob("*.py")))],
+        [sys.executable, "-m", "mypy", *programs],
         cwd=_ROOT,
         capture_output=True,
         text=True,
@@ -110,6 +122,59 @@ def test_the_code_of_the_pages_has_the_types_that_it_needs(tmp_path: Path) -> No
     )
 
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.timeout(300)
+def test_the_getting_started_pages_pass_pyright(tmp_path: Path) -> None:
+    pytest.importorskip("pyright")
+    programs = _write_programs(_PYRIGHT_PAGES, tmp_path)
+    # The default rules, as in a reader's project, without the slow inference of Celery's types.
+    (tmp_path / "pyrightconfig.json").write_text('{"useLibraryCodeForTypes": false}')
+
+    done = subprocess.run(
+        [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, *programs],
+        cwd=tmp_path,
+        env=child_environment(PYRIGHT_PYTHON_IGNORE_WARNINGS="1"),  # no online version check
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def _write_programs(pages: list[Path], folder: Path) -> list[str]:
+    files = []
+    for page in pages:
+        name = re.sub(r"\W", "_", str(page.relative_to(_ROOT).with_suffix("")))
+        source = program(page)
+        if "from celery import" in source:
+            source += _CELERY_IS_UNTYPED
+        file = folder / f"{name}.py"
+        file.write_text(source, encoding="utf-8")
+        files.append(str(file))
+    return files
+
+
+@pytest.mark.parametrize("page", _READMES, ids=lambda page: page.name)
+def test_a_readme_has_one_complete_example_with_its_output(page: Path) -> None:
+    (example,) = python_blocks(page)
+
+    assert (example.is_run, example.is_hidden, example.service) == (True, False, None)
+    assert example.prints
+
+
+def test_the_readmes_have_the_same_code_apart_from_comments() -> None:
+    english, chinese = (ast.unparse(ast.parse(program(page))) for page in _READMES)
+
+    assert chinese == english
+
+
+def test_the_readmes_link_to_each_other_and_to_the_same_pages() -> None:
+    english, chinese = map(_relative_links, _READMES)
+
+    assert (english[0], chinese[0]) == ("README.zh-CN.md", "README.md")
+    assert chinese[1:] == english[1:]
 
 
 @pytest.mark.parametrize("page", _PAGES, ids=lambda page: str(page.relative_to(_ROOT)))

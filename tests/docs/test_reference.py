@@ -16,6 +16,7 @@ from pragmatic_ddd import errors
 from pragmatic_ddd.application.configuration import MappingConfigurationSource, bind, duration
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
+from pragmatic_ddd_app.retention import InboxConfig
 from pragmatic_ddd_kafka import KafkaConfig
 from pragmatic_ddd_local import LocalEventManagerConfig
 from pragmatic_ddd_rabbitmq import RabbitMqConfig
@@ -79,6 +80,7 @@ def _public_base(cls: type[PragmaticError]) -> str:
 _CONFIGS: dict[str, type[Any]] = {
     "outbox": OutboxRelayConfig,
     "outbox.eager": EagerPoolConfig,
+    "inbox": InboxConfig,
     "event.local": LocalEventManagerConfig,
     "kafka": KafkaConfig,
     "rabbitmq": RabbitMqConfig,

@@ -26,7 +26,7 @@ def test_quickstart_is_self_contained(tmp_path: Path) -> None:
     source = (_ROOT / "examples" / "quickstart.py").read_text()
 
     assert "examples" not in source
-    assert "sqlalchemy,orjson" in source
+    assert 'pip install ".[app]"' in source
 
 
 def test_demo_output_fits_on_one_screen(tmp_path: Path) -> None:

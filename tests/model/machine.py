@@ -47,7 +47,8 @@ class OutboxMachine(RuleBasedStateMachine):
         self.clock = WorldClock()
         self.world = World(self.clock, self.outbox(self.clock))
         self.processes = [
-            Process(f"process {n}", self.world, settles_beside=n % 2 == 0) for n in range(PROCESSES)
+            Process(f"process {n}", self.world, settles_beside=n % 2 == 0, uses_runs=n == 0)
+            for n in range(PROCESSES)
         ]
         self.locked: set[str] = set()
         self.versions = dict.fromkeys(AGGREGATES, 0)
@@ -289,9 +290,7 @@ class OutboxMachine(RuleBasedStateMachine):
         for place, process in enumerate(self.processes):
             if process.is_dead:
                 process.die()
-                self.processes[place] = Process(
-                    process.name, self.world, settles_beside=process.settles_beside
-                )
+                self.processes[place] = process.successor()
 
     def _in_state(self, status: OutboxStatus) -> list[Row]:
         return [row for row in self.world.history.rows.values() if row.status is status]

@@ -5,14 +5,15 @@ the outbox or the broker, and it can die there: then nothing that it still calls
 """
 
 import datetime as dt
-from collections.abc import Callable, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
 from pragmatic_ddd.application import threads
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd.ports import IStoredEventPublisher, OutboxMessage, Receipt, StoredMessage
+from pragmatic_ddd.ports import ClaimedMessage, IRunPublisher, OutboxMessage, Receipt, StoredMessage
 from tests.model.broker import Fate, error_of
 from tests.model.evidence import Evidence
 from tests.model.holdings import Holdings
@@ -29,7 +30,7 @@ class RolledBackError(Exception):
 
 
 @attrs.define(eq=False)
-class WatchedPublisher(IStoredEventPublisher):
+class WatchedPublisher(IRunPublisher):
     """The broker as one path of one process has it."""
 
     process: "Process"
@@ -39,6 +40,13 @@ class WatchedPublisher(IStoredEventPublisher):
 
     def publish_stored(self, message: OutboxMessage) -> Receipt:
         return self.process.publish(message, self.holdings)
+
+    @property
+    def publishes_runs(self) -> bool:
+        return self.process.uses_runs
+
+    def publish_runs(self, runs):
+        return self.process.publish_runs(runs, self.holdings)
 
 
 @attrs.frozen
@@ -64,11 +72,13 @@ class Process:
         dies_at: Where it will.
         failing: Points at which the store fails once.
         settles_beside: Whether its relay writes, and claims, beside its next steps.
+        uses_runs: Whether its event manager publishes runs.
     """
 
     name: str
     world: World
     settles_beside: bool
+    uses_runs: bool
     is_dead: bool = attrs.field(default=False, init=False)
     dies_at: str | None = attrs.field(default=None, init=False)
     failing: list[str] = attrs.field(factory=list, init=False)
@@ -167,30 +177,51 @@ class Process:
 
     def publish(self, message: OutboxMessage, holdings: Holdings) -> Receipt:
         """Do with a message what the broker's script says."""
-        world, claimed = self.world, holdings.claim_of(message)
-        if world.clock.monotonic() + LONGEST_CALL.total_seconds() >= claimed.deadline:
-            world.history.breaks(f"{message.message_id} is sent although its lease may end first")
-        self.pause("before send")
-        fate = world.broker.fate_of(message)
-        if fate is Fate.LATE:
-            self.pause("send", held=True)
+        ((result,),) = self.publish_runs([[message]], holdings)
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    def publish_runs(self, runs: Sequence[Sequence[OutboxMessage]], holdings: Holdings):
+        """Store a prefix of each run. The sender learns all results when the call returns."""
+        world = self.world
+        claims = [[holdings.claim_of(message) for message in run] for run in runs]
+        for one in itertools.chain(*claims):
+            if world.clock.monotonic() + LONGEST_CALL.total_seconds() >= one.deadline:
+                name = one.message.message_id
+                world.history.breaks(f"{name} is sent although its lease may end first")
+        fates = [list(self._send_run(run)) for run in claims]
+        return [[self._result(*each) for each in run] for run in fates]
+
+    def _send_run(self, run: Sequence[ClaimedMessage]) -> Iterator[tuple[Fate, OutboxMessage]]:
+        world = self.world
+        for index, claimed in enumerate(run):
+            message = claimed.message
+            self.pause("before send")
+            fate = world.broker.fate_of(message)
+            if fate is Fate.LATE:
+                self.pause("send", held=True)
+            is_confirmed = error_of(fate, message) is None and fate is not Fate.NO_RECEIPT
+            if fate in _DELIVERED:
+                # If the response is lost, the rest of the run has been stored too.
+                for one in [claimed] if is_confirmed else run[index:]:
+                    world.history.arrive(one.message, one, world.clock.monotonic())
+                    if fate is Fate.DOUBLED or not is_confirmed:
+                        world.history.lose_answer(one.message)
+                if fate is Fate.DOUBLED:
+                    world.history.arrive(message, claimed, world.clock.monotonic())
+                self.pause("after send", held=fate is Fate.LATE_ANSWER)
+            yield fate, message
+            if not is_confirmed:
+                return
+
+    def _result(self, fate: Fate, message: OutboxMessage) -> Receipt | Exception | None:
         error = error_of(fate, message)
-        if fate in _DELIVERED:
-            world.history.arrive(message, claimed, world.clock.monotonic())
-            if fate is Fate.DOUBLED:
-                world.history.lose_answer(message)
-                world.history.arrive(message, claimed, world.clock.monotonic())
-            if error is not None or fate is Fate.NO_RECEIPT:
-                world.history.lose_answer(message)
-            self.pause("after send", held=fate is Fate.LATE_ANSWER)
         if fate is Fate.NO_RECEIPT or error is not None:
             self._note_failure(fate, message)
-        if error is not None:
-            raise error
-        if fate is Fate.NO_RECEIPT:
-            return None  # type: ignore[return-value]  # an event manager that breaks its contract
-        receipt = world.broker.receipt()
-        world.history.confirm(message, receipt)
+            return error  # None is an event manager that breaks its contract
+        receipt = self.world.broker.receipt()
+        self.world.history.confirm(message, receipt)
         self._evidence.confirmed()
         return Receipt(receipt)
 
@@ -203,7 +234,7 @@ class Process:
 
     def successor(self) -> "Process":
         """Return a new process of the same kind."""
-        return Process(self.name, self.world, settles_beside=self.settles_beside)
+        return Process(self.name, self.world, self.settles_beside, self.uses_runs)
 
     def forgotten(self) -> list[str]:
         """Return what it still holds although it has nothing more to do."""

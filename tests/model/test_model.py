@@ -29,6 +29,7 @@ def test_the_outbox_in_memory_keeps_its_promises(repeatable: Repeatable) -> None
 
 
 @pytest.mark.timeout(_PATIENCE_SECONDS)
+@pytest.mark.slow
 def test_the_outbox_in_a_sqlite_file_keeps_its_promises(
     repeatable: Repeatable, tmp_path: Path
 ) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from tests.services.kafka import Kafka
 from tests.services.mariadb import MariaDb
 from tests.services.postgresql import PostgreSql
+from tests.services.prometheus import Prometheus
 from tests.services.rabbitmq import RabbitMq
 from tests.services.redis import Redis
 from tests.services.rocketmq import RocketMqBroker, RocketMqNameServer
@@ -18,6 +19,7 @@ _SERVERS = (
     Kafka,
     RabbitMq,
     Redis,
+    Prometheus,
 )
 _TOGETHER = {"rocketmq": (RocketMqNameServer.name, RocketMqBroker.name)}
 

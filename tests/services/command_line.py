@@ -68,6 +68,8 @@ def _start(chosen: Sequence[Service]) -> bool:
     if any(one.name.startswith("rocketmq") for one in chosen):
         needs.append(native_library.needs())
         tasks.append(_Task("rocketmq library", native_library.provide, "ready"))
+    if len(chosen) == len(services()) and debian.can_install():
+        needs.append({"chromium": "chromium"})  # for the console's tests; no server needs it
     try:
         debian.install(needs)
     except ServiceError as error:

@@ -25,7 +25,7 @@ def install(needs: Iterable[Mapping[str, str]]) -> None:
     packages = _missing(needs)
     if not packages:
         return
-    if os.geteuid() != 0 or program.find("apt-get") is None:
+    if not can_install():
         raise _programs_are_missing(packages)
     log = STATE / "apt.log"
     apt_get = ["apt-get", "--quiet", "--yes", "-o", "DPkg::Lock::Timeout=300"]
@@ -37,6 +37,31 @@ def install(needs: Iterable[Mapping[str, str]]) -> None:
             log=log,
             environment=silent,
         )
+
+
+def can_install() -> bool:
+    """Return whether this process is root on Debian."""
+    return os.geteuid() == 0 and program.find("apt-get") is not None
+
+
+def unpack(package: str, folder: Path, *, log: Path) -> None:
+    """Download a package, without its dependencies, and extract it into an empty folder.
+
+    Raises:
+        ServiceError: The download failed, or this system is not Debian.
+    """
+    download = ["apt-get", "--quiet", "download", package]
+    try:
+        run(download, log=log, cwd=folder)
+    except ServiceError:
+        if os.geteuid() != 0:
+            raise
+        with exclusive(STATE):  # the package lists are missing or out of date
+            run(["apt-get", "--quiet", "update"], log=log)
+        run(download, log=log, cwd=folder)
+    (archive,) = folder.glob("*.deb")
+    run(["dpkg", "-x", str(archive), str(folder)], log=log)
+    archive.unlink()
 
 
 def check(needs: Iterable[Mapping[str, str]]) -> None:

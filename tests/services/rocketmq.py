@@ -141,6 +141,7 @@ class RocketMqBroker:
             "listenPort": self._port.number,
             "storePathRootDir": data,
             "storePathCommitLog": data / "commitlog",
+            "waitTimeMillsInSendQueue": 30_000,  # after the default 200 ms, a send fails as busy
         }
         lines = "".join(f"{key}={value}\n" for key, value in own.items())
         self._settings.write_text(BROKER_SETTINGS + lines)

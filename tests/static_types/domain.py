@@ -1,10 +1,10 @@
-"""Static type assertions for the domain; checked by mypy, never executed.
+"""Static type assertions for the domain; checked by mypy and pyright, never executed.
 
 Each ``type: ignore`` marks an expected type error, because mypy reports unused ignores.
 """
 
 import datetime as dt
-from typing import assert_type
+from typing import Any, assert_type
 
 from pragmatic_ddd import AggregateRoot, DomainEvent, IUnitOfWork
 from pragmatic_ddd.domain import EntityRule, MessageCode, RuleItem
@@ -25,7 +25,7 @@ def fields_are_keyword_arguments() -> None:
     order = Order(id="o1", cents=1)
     assert_type(order.id, str)
     assert_type(order.paid, bool)
-    assert_type(order.version, int)
+    assert_type(order.version, int | Any)
     assert_type(order.is_new, bool)
     Order(cents=1)  # type: ignore[call-arg]
     Order(id="o1", cents="1")  # type: ignore[arg-type]

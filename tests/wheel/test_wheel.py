@@ -1,5 +1,6 @@
 """The wheel: what is in it, and that it works away from the clone."""
 
+import importlib
 import os
 import re
 import shutil
@@ -14,6 +15,7 @@ from typing import Any
 import pytest
 
 from tests import servers
+from tests.docs.page import python_blocks
 
 _ROOT = Path(__file__).parent.parent.parent
 _ADAPTERS = sorted(path.parent.name for path in _ROOT.glob("adapters/*/__init__.py"))
@@ -62,6 +64,22 @@ def test_every_package_in_the_wheel_is_typed(wheel: Path, package: str) -> None:
     assert f"{package}/py.typed" in _names_in(wheel)
 
 
+@pytest.mark.parametrize(
+    "package", sorted({"pragmatic_ddd", *_ADAPTERS} - {"pragmatic_ddd_pytest"})
+)
+def test_pytest_does_not_warn_about_a_package_that_was_imported_before_it(package: str) -> None:
+    """pytest rewrites every package of a distribution that has a plugin."""
+    assert "PYTEST_DONT_REWRITE" in (importlib.import_module(package).__doc__ or "")
+
+
+def test_the_wheel_holds_the_consoles_templates_and_stylesheet(wheel: Path) -> None:
+    folder = _ROOT / "adapters"
+    files = [*folder.glob("*_console/templates/*"), *folder.glob("*_console/static/*")]
+
+    assert files
+    assert {str(one.relative_to(folder)) for one in files} <= set(_names_in(wheel))
+
+
 def test_the_wheel_carries_its_licence(wheel: Path) -> None:
     assert any(name.endswith(".dist-info/licenses/LICENSE") for name in _names_in(wheel))
 
@@ -77,7 +95,9 @@ def test_the_import_rules_know_every_adapter(pyproject: dict[str, Any]) -> None:
     (independence,) = (c for c in rules["contracts"] if c["type"] == "independence")
 
     assert rules["root_packages"] == ["pragmatic_ddd", *_ADAPTERS]
-    assert independence["modules"] == _ADAPTERS
+    above_the_adapters = {f"pragmatic_ddd_{name}" for name in ("app", "cli", "console", "pytest")}
+    other_layers = {*above_the_adapters, "pragmatic_ddd_rocketmq_remoting"}
+    assert independence["modules"] == [one for one in _ADAPTERS if one not in other_layers]
 
 
 def test_the_extra_all_has_every_other_extra_that_fits_in(pyproject: dict[str, Any]) -> None:
@@ -101,17 +121,18 @@ def test_the_core_imports_attrs_and_the_standard_library_only(tmp_path: Path) ->
 
 @pytest.mark.package_index
 @pytest.mark.timeout(600)
-def test_the_wheel_runs_the_quickstart_in_an_environment_of_its_own(
+def test_the_wheel_runs_the_quickstart_and_the_readme_in_an_environment_of_its_own(
     wheel: Path, tmp_path: Path
 ) -> None:
     venv.create(tmp_path / "venv")
     python = tmp_path / "venv" / "bin" / "python"
-    _install(python, f"{wheel}[sqlalchemy,orjson]", folder=tmp_path)
+    _install(python, f"{wheel}[app]", folder=tmp_path)
     quickstart = str(shutil.copy(_ROOT / "examples" / "quickstart.py", tmp_path))
+    (example,) = python_blocks(_ROOT / "README.md")
+    (tmp_path / "readme.py").write_text(example.source)
 
-    printed = _run(str(python), quickstart, cwd=tmp_path)
-
-    assert printed.strip()
+    assert _run(str(python), quickstart, cwd=tmp_path).strip()
+    assert _run(str(python), "readme.py", cwd=tmp_path) == example.prints
     assert _run(
         str(python), "-c", "import pragmatic_ddd; print(pragmatic_ddd.__file__)", cwd=tmp_path
     ).startswith(str(tmp_path))

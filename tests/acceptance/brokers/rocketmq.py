@@ -1,5 +1,6 @@
 """RocketMQ over its remoting protocol."""
 
+import os
 from typing import NoReturn
 
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
@@ -24,6 +25,7 @@ class RocketMq(Broker):
         library = servers.rocketmq_library()
         config = RocketMqConfig(
             name_server=servers.rocketmq_name_server(),
+            sender=os.environ.get("ROCKETMQ_SENDER", "auto"),
             consumer_group=lane.group,
             library=None if library is None else str(library),
             log_folder=lane.folder,

@@ -1,4 +1,4 @@
-"""Run each database and broker pair and write build/e2e.json."""
+"""Run each database and broker pair and the web scenario, and write build/e2e.json."""
 
 import argparse
 import json
@@ -11,6 +11,9 @@ from tests.services.catalogue import services
 
 _REPORT = Path("build/e2e.json")
 _DATABASES = ("postgresql", "mariadb", "sqlite")
+_WEB = "web"
+_WEB_BROKERS = ("kafka", "redis")
+_PARTS = (*NAMES, _WEB)
 _COLUMNS = (
     "stored",
     "received",
@@ -28,19 +31,33 @@ Report = dict[str, dict[str, dict[str, Figures]]]
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.acceptance.e2e",
-        description="Run the end-to-end scenario on each database and broker.",
+        description="Run the scenario on each database and broker, then the web scenario.",
     )
     parser.add_argument(
-        "brokers", nargs="*", metavar="BROKER", help=f"{', '.join(NAMES)} (default: all)"
+        "parts", nargs="*", metavar="PART", help=f"{', '.join(_PARTS)} (default: all)"
     )
-    brokers = parser.parse_args().brokers or NAMES
-    unknown = set(brokers) - set(NAMES)
+    parts = parser.parse_args().parts or _PARTS
+    unknown = set(parts) - set(_PARTS)
     if unknown:
-        parser.error(f"unknown broker: {', '.join(sorted(unknown))}")
+        parser.error(f"unknown part: {', '.join(sorted(unknown))}")
+    report: Report = {}
+    problems: list[str] = []
+    if brokers := [part for part in parts if part != _WEB]:
+        problems += _run_pairs(brokers, report)
+    if _WEB in parts:
+        problems += _run_web(report)
+    _REPORT.parent.mkdir(exist_ok=True)
+    _REPORT.write_text(json.dumps(report, indent=2) + "\n")
+    print(f"written to {_REPORT}")
+    for problem in problems:
+        print(problem, file=sys.stderr)
+    return 1 if problems else 0
+
+
+def _run_pairs(brokers: list[str], report: Report) -> list[str]:
     needed = [name for one in brokers for name in broker(one).services]
     for service in services(["postgresql", "mariadb", *needed]):
         service.start()
-    report: Report = {}
     problems: list[str] = []
     print(f"{'':42}" + "".join(f"{column:>15}" for column in _COLUMNS), flush=True)
     for part, broker_stopped in (("plain", False), ("broker_stopped", True)):
@@ -52,12 +69,20 @@ def main() -> int:
                 report.setdefault(part, {}).setdefault(database, {})[over] = figures
                 row = "".join(f"{figures[column]:>15}" for column in _COLUMNS)
                 print(f"{part:16}{database:12}{over:14}{row}", flush=True)
-    _REPORT.parent.mkdir(exist_ok=True)
-    _REPORT.write_text(json.dumps(report, indent=2) + "\n")
-    print(f"written to {_REPORT}")
-    for problem in problems:
-        print(problem, file=sys.stderr)
-    return 1 if problems else 0
+    return problems
+
+
+def _run_web(report: Report) -> list[str]:
+    from tests.acceptance.e2e.web import run as web  # slow to import
+
+    for service in services(["postgresql", *_WEB_BROKERS]):
+        service.start()
+    runs = {over: web.run_web(over) for over in _WEB_BROKERS}
+    report[_WEB] = {"postgresql": runs}
+    print(f"{_WEB:28}" + "".join(f"{over:>8}" for over in runs))
+    for name in sorted(runs[_WEB_BROKERS[0]], key=lambda name: name in web.VIOLATIONS):
+        print(f"{name:28}" + "".join(f"{figures[name]:>8}" for figures in runs.values()))
+    return [f"web {over}: {rule}" for over in runs for rule in web.broken_rules(runs[over])]
 
 
 def broken_rules(where: str, figures: Figures) -> list[str]:

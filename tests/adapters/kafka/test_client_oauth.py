@@ -37,6 +37,7 @@ def a_manager(callback, topic="unused", **changes):
 
 @pytest.mark.service("kafka")
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_every_client_logs_in_and_a_failed_refresh_is_logged_and_retried(gated, caplog):
     topic, group = unique("events"), unique("shop")
     Topics(gated.url).create(topic, f"{group}-dead-letter")

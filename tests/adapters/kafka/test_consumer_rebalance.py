@@ -43,6 +43,7 @@ def test_members_that_come_and_go_handle_everything_once_and_in_order(stage: Sta
         assert stage.recorded.numbers()[of] == list(range(published))
 
 
+@pytest.mark.slow
 def test_a_storm_of_members_handles_everything_once_and_in_order(stage: Stage) -> None:
     aggregates = [f"order-{number}" for number in range(20)]
     waiting = deque([stage.join("0")])

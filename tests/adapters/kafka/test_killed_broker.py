@@ -32,6 +32,7 @@ QUICK = OutboxRelayConfig(
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.slow
 def test_every_event_arrives_in_order_though_the_broker_is_killed(
     own_broker: Service, tmp_path: Path
 ) -> None:

@@ -186,6 +186,7 @@ def test_a_shutdown_beside_a_send_that_hangs_is_bounded(
         manager.publish_stored(a_stored_event())
 
 
+@pytest.mark.slow
 def test_a_shutdown_of_many_consumers_is_as_short_as_that_of_one(
     own_broker: Service, topics: Topics, topic: str
 ) -> None:

@@ -20,7 +20,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer, Value
 NUMBER = "4111222233334444"
 
 
-class Access(enum.Flag):
+class Access(enum.Flag, boundary=enum.STRICT):  # the default differs among 3.11 releases
     READ = 1
 
 

@@ -163,6 +163,7 @@ class TestQuorumQueue(_RabbitMq):
 
 
 @pytest.mark.service("rabbitmq")
+@pytest.mark.slow
 class TestClassicQueues(_RabbitMq):
     """Several classic queues, among which a consistent-hash exchange divides."""
 

@@ -101,6 +101,11 @@ def _control(broker: Service, *arguments: str) -> None:
     )
 
 
+def save_topology(broker: Service) -> None:
+    """Write Mnesia's tables to disk: a killed node can lose a binding that it has just accepted."""
+    _control(broker, "eval", "ok = mnesia:sync_log(), dumped = mnesia:dump_log().")
+
+
 def fails_in_time(events: RabbitMqEventManager, message: OutboxMessage) -> Exception:
     begun = time.monotonic()
     (answer,) = events.publish_many([message])
@@ -147,6 +152,7 @@ def test_a_broker_that_is_killed_loses_nothing_that_was_confirmed(
             if len(confirmed) > 400 and not isinstance(answers[0], Receipt):
                 return
 
+    save_topology(own_broker)
     thread = threading.Thread(target=publish)
     thread.start()
     wait_until(lambda: len(confirmed) > 400)
@@ -156,11 +162,15 @@ def test_a_broker_that_is_killed_loses_nothing_that_was_confirmed(
     assert isinstance(fails_in_time(publisher, a_stored_event()), BrokerUnavailableError)
 
     own_broker.start()
-    wait_until(lambda: is_published(publisher, a_stored_event()))
+    wait_until(
+        lambda: is_published(publisher, a_stored_event()),
+        lambda: publisher.publish_many([a_stored_event()]),
+    )
     own_space.client.reconnect()
     assert set(confirmed) <= set(ids(own_space))
 
 
+@pytest.mark.slow
 def test_after_a_restart_the_first_event_goes_out_at_once(
     own_broker: Service, own_space: Space, publisher: RabbitMqEventManager
 ) -> None:
@@ -283,6 +293,7 @@ def test_a_broker_that_is_frozen_while_it_is_consumed_from_brings_every_event_in
     assert list(dict.fromkeys(handled)) == list(range(21))
 
 
+@pytest.mark.slow
 def test_consuming_goes_on_after_a_restart_and_handles_every_event(
     own_broker: Service, own_space: Space, publisher: RabbitMqEventManager
 ) -> None:
@@ -296,6 +307,7 @@ def test_consuming_goes_on_after_a_restart_and_handles_every_event(
             publisher.publish_stored(stored(an_order_paid(number)))
         queues = own_space.group, f"{own_space.group}-dead-letter"
         wait_until(lambda: are_written_down(own_broker, *queues))
+        save_topology(own_broker)
         own_broker.kill()
         own_broker.start()
         for number in range(50, 60):
@@ -307,6 +319,7 @@ def test_consuming_goes_on_after_a_restart_and_handles_every_event(
     own_space.client.reconnect()
 
 
+@pytest.mark.slow
 def test_a_queue_that_its_node_has_forgotten_goes_on_once_it_has_a_leader(
     own_broker: Service, own_space: Space, publisher: RabbitMqEventManager
 ) -> None:
@@ -320,6 +333,7 @@ def test_a_queue_that_its_node_has_forgotten_goes_on_once_it_has_a_leader(
     first, second = (stored(an_order_paid(number)) for number in (1, 2))
     with consumer:
         wait_until(lambda: are_written_down(own_broker, *queues))
+        save_topology(own_broker)
         own_broker.kill()
         for file in _files_of_names(own_broker):
             file.unlink()

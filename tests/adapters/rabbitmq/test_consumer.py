@@ -152,7 +152,7 @@ def test_what_keeps_failing_becomes_a_dead_letter_that_says_why(
     assert letter.headers["dead_letter_queue"] == space.group
     died_at = dt.datetime.fromisoformat(letter.headers["dead_letter_at"])
     assert abs(dt.datetime.now(dt.UTC) - died_at) < dt.timedelta(minutes=1)
-    assert "was dead-lettered after 3 attempt(s)" in caplog.text
+    assert f"was dead-lettered to {space.group}-dead-letter after 3 attempt(s)" in caplog.text
     assert warehouse.tries("order-1") == [1, 1, 1, 2]
 
 

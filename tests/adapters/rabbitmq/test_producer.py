@@ -465,9 +465,10 @@ def test_nothing_is_overtaken_by_the_retry_of_what_was_not_confirmed(
         space.exchange, url=through(gate), confirm_timeout=dt.timedelta(milliseconds=300)
     ) as events:
         events.publish_stored(a_stored_event())
-        for _ in range(5):
-            with gate.silent(), pytest.raises(EventPublishError):
-                events.publish_stored(first)
+        with gate.silent():
+            for _ in range(5):
+                with pytest.raises(EventPublishError):
+                    events.publish_stored(first)
         for message in (first, second):
             wait_until(functools.partial(is_published, events, message))
 

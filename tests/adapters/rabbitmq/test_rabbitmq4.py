@@ -7,11 +7,18 @@ import subprocess
 
 import pytest
 
+from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
 from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager, an_order_paid
 from tests.adapters.rabbitmq.space import a_space
+from tests.adapters.rabbitmq.test_dead_letter_queue import (
+    a_queue,
+    let_the_broker_dead_letter,
+    put_letters,
+)
 from tests.adapters.rabbitmq.test_dead_letters import MESSAGES, assert_dead_lettered
 from tests.adapters.rabbitmq.waiting import wait_until
+from tests.dead_letter_queues import ids_of, no_progress, wait_for_letters
 from tests.services.disposable import disposable
 
 pytestmark = [
@@ -153,3 +160,64 @@ def test_the_documented_permissions_are_sufficient(broker, space, mode):
     ):
         events.publish(an_order_paid())
         wait_for(space, f"{space.group}-dead-letter", 1)
+
+
+def test_looking_never_reaches_the_delivery_limit_of_an_existing_queue(space):
+    name = put_letters(space, 40)
+    death = {"queue": space.group, "reason": "rejected", "time": dt.datetime.now(dt.UTC)}
+    put_letters(space, 1, **{"x-death": [death]})
+    queue = a_queue(space)
+    letters = list(queue.read())
+
+    for _ in range(45):
+        assert list(queue.read()) == letters
+
+    wait_for(space, name, 41)
+    assert [int(found.body) for found in space.client.messages(name)] == [*range(40), 0]
+
+
+def test_looking_leaves_an_unlimited_queue_alone(space):
+    let_the_broker_dead_letter(space)
+    queue = a_queue(space)
+    letters = wait_for_letters(queue, 1)
+
+    for _ in range(25):
+        assert list(queue.read()) == letters
+
+    wait_for(space, f"{space.group}-dead-letter", 1)
+    (found,) = space.client.messages(f"{space.group}-dead-letter")
+    assert found.headers["x-delivery-count"] > 25
+    assert {one.check for one in a_consumer(space).diagnose([space.exchange])} <= {"dead-letters"}
+
+
+def test_the_documented_operator_permissions_are_required_and_sufficient(broker, space):
+    declare_without_delivery_limit(space)
+    with a_consumer(space):
+        pass
+    name = put_letters(space, 1)
+    queue = a_queue(space, url=broker.url.replace("guest", "restricted"))
+    (warning,) = (
+        one for one in a_consumer(space).diagnose([space.exchange]) if one.check != "dead-letters"
+    )
+    assert "set_policy" in warning.fix
+
+    run(broker, f"rabbitmqctl set_permissions restricted '^{name}-lock$' '^$' '^{name}$'")
+    for _ in range(25):
+        with pytest.raises(InfrastructureError, match="delivery limit"):
+            list(queue.read())
+
+    write = f"^({space.group}|{name})$"
+    run(broker, f"rabbitmqctl set_permissions restricted '^{name}-lock$' '{write}' '^{name}$'")
+    assert queue.redrive(ids_of(queue.read()), no_progress) == 1
+
+
+@pytest.mark.parametrize("name", MESSAGES)
+def test_any_dead_letter_is_read_and_renewed(space, name):
+    declare_without_delivery_limit(space)
+    found = assert_dead_lettered(space, *MESSAGES[name])
+    queue = a_queue(space)
+
+    (letter,) = queue.read()
+
+    assert letter.payload == found.body
+    assert all(ids_of(queue.read()) == [letter.id] for _ in range(22))

@@ -145,6 +145,7 @@ class TestRedisStreams(RedisBinding, EventManagerContract, BrokerContract):
 
 
 @pytest.mark.service("redis")
+@pytest.mark.slow
 class TestThreePartitions(
     RedisBinding, BrokerOrderContract, BrokerConsumingContract, BrokerSubscribingContract
 ):

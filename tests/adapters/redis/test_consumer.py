@@ -201,6 +201,7 @@ def test_an_event_that_ends_every_process_becomes_a_dead_letter(
     assert b"possible poison message" in letter[b"dead_letter_error"]
 
 
+@pytest.mark.slow
 def test_a_member_that_ends_well_hands_over_without_a_duplicate(
     client: "redis.Redis",
     topic: str,

@@ -38,7 +38,9 @@ class ClusterServer(Redis):
     """One server of a cluster."""
 
     def command(self) -> Sequence[str]:
-        return [*super().command(), "--cluster-enabled", "yes"]
+        # The default, port + 10000, is in the ephemeral range, where a client may be using it.
+        bus = str(self.ports[0].beside(1).number)
+        return [*super().command(), "--cluster-enabled", "yes", "--cluster-port", bus]
 
 
 @pytest.fixture
@@ -78,7 +80,7 @@ def test_a_server_that_evicts_streams_is_rejected(own: Service, own_client: "red
 
 @pytest.mark.parametrize("durability", ["memory", "append-only"])
 def test_a_server_of_a_cluster_is_refused(tmp_path: Path, durability: str) -> None:
-    service = Service(ClusterServer(tmp_path, Port.free()))
+    service = Service(ClusterServer(tmp_path, Port.free(2)))
     try:
         service.start()
         with pytest.raises(ConfigurationError, match="Redis Cluster"):

@@ -27,21 +27,22 @@ def test_a_factory_may_belong_to_something_else() -> None:
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "expected module:factory, such as shop.relay:application"),
-        ("shop.relay", "expected module:factory"),
-        (":application", "expected module:factory"),
-        ("shop.relay:", "expected module:factory"),
-        ("shop/relay.py:application", "expected module:factory"),
-        ("shop.relay:make()", "expected module:factory"),
+        ("", "expected module:name, such as shop.main:app"),
+        ("shop.relay", "expected module:name"),
+        (":application", "expected module:name"),
+        ("shop.relay:", "expected module:name"),
+        ("shop/relay.py:application", "expected module:name"),
+        ("shop.relay:make()", "expected module:name"),
         (f"{APPS}:missing", f"{APPS} has no attribute missing"),
         (
             f"{APPS}:NOT_CALLABLE",
-            "NOT_CALLABLE must be a function that creates the application, got 'text'",
+            "NOT_CALLABLE must be an Application, or a function without arguments that creates one",
         ),
+        ("json:loads", "loads must be an Application, or a function without arguments"),
         (f"{APPS}:raises", "the factory raised ZeroDivisionError: a bug in the composition root"),
         (f"{APPS}:leaves", "the factory raised SystemExit: 0"),
         (f"{APPS}:is_misconfigured", "OUTBOX_POLL_INTERVAL=1: expected a duration; OUTBOX_LEASE"),
-        (f"{APPS}:returns_text", "must return a RelayApplication or OutboxRelay, got 'relay'"),
+        (f"{APPS}:returns_text", "a RelayApplication or an OutboxRelay, got 'relay'"),
         (
             f"{APPS}:has_a_lifecycle_without_an_end",
             (

@@ -241,12 +241,12 @@ def test_the_log_level_can_be_chosen(start: Start) -> None:
 @pytest.mark.parametrize(
     ("app", "reason"),
     [
-        ("shop.relay", "expected module:factory"),
+        ("shop.relay", "expected module:name"),
         ("no_such_package.relay:make", "No module named 'no_such_package'"),
         ("tests.no_such_module:make", "No module named 'tests.no_such_module'"),
         (f"{_APPS}.no_such_module:make", "is not a package"),
         (f"{_APPS}:missing", f"{_APPS} has no attribute missing"),
-        (f"{_APPS}:returns_text", "or OutboxRelay, got 'relay'"),
+        (f"{_APPS}:returns_text", "or an OutboxRelay, got 'relay'"),
         (
             f"{_APPS}:is_misconfigured",
             "OUTBOX_POLL_INTERVAL=1: expected a duration; OUTBOX_LEASE=2: no",

@@ -70,6 +70,8 @@ class GatedBroker:
 
     names: TcpGate
     gate: TcpGate
+    attempts: int
+    sender: str = "auto"
     topic: str = attrs.field(factory=lambda: unique("contract"), init=False)
     group: str = attrs.field(factory=lambda: unique("contract"), init=False)
     _made_groups: set[str] = attrs.field(factory=set, init=False)
@@ -88,9 +90,10 @@ class GatedBroker:
     ) -> RocketMqEventManager:
         config = a_config(
             name_server=f"127.0.0.1:{self.names.port}",
+            sender=self.sender,
             consumer_group=self._made(group or self.group),
             send_msg_timeout=dt.timedelta(seconds=2),
-            max_reconsume_times=_ATTEMPTS - 1,
+            max_reconsume_times=self.attempts - 1,
             reconsume_backoff_base=_PAUSE,
             reconsume_backoff_cap=_PAUSE,
             default_delay_level=_DELAY_LEVEL,
@@ -164,6 +167,20 @@ class GatedBroker:
             warmed_up(producer, self.topic)
 
 
+@contextmanager
+def gated_broker(attempts: int = _ATTEMPTS, sender: str = "auto") -> Iterator[GatedBroker]:
+    host, _, port = servers.rocketmq_name_server().partition(":")
+    real = broker_port()
+    with ExitStack() as stack:
+        gate = stack.enter_context(TcpGate(("127.0.0.1", real.number)))
+        renaming = stack.enter_context(
+            renaming_name_server((host, int(port)), real.address, f"127.0.0.1:{gate.port}")
+        )
+        broker = GatedBroker(stack.enter_context(TcpGate(renaming)), gate, attempts, sender)
+        yield broker
+        broker.take_down()
+
+
 @pytest.mark.service("rocketmq")
 class TestRocketMq(EventManagerContract, BrokerContract):
     """What the native client cannot do is said here.
@@ -186,16 +203,8 @@ class TestRocketMq(EventManagerContract, BrokerContract):
 
     @pytest.fixture
     def broker(self) -> Iterator[GatedBroker]:
-        host, _, port = servers.rocketmq_name_server().partition(":")
-        real = broker_port()
-        with ExitStack() as stack:
-            gate = stack.enter_context(TcpGate(("127.0.0.1", real.number)))
-            renaming = stack.enter_context(
-                renaming_name_server((host, int(port)), real.address, f"127.0.0.1:{gate.port}")
-            )
-            broker = GatedBroker(stack.enter_context(TcpGate(renaming)), gate)
+        with gated_broker() as broker:
             yield broker
-            broker.take_down()
 
     @pytest.fixture
     def unauthorised(

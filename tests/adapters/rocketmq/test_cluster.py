@@ -5,14 +5,16 @@ from contextlib import suppress
 
 import pytest
 
+from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.errors import EventPublishError
+from pragmatic_ddd.errors import EventPublishError, InfrastructureError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_rocketmq import RocketMqStartError
 from pragmatic_ddd_rocketmq import consumer as consumer_module
 from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from tests.adapters.rocketmq import child
+from tests.adapters.rocketmq.letters import ids, no_progress, plant
 from tests.adapters.rocketmq.shop import (
     OrderPaid,
     a_config,
@@ -21,6 +23,7 @@ from tests.adapters.rocketmq.shop import (
     unique,
 )
 from tests.databases import outbox_database, sqlite_engine
+from tests.services import remoting
 from tests.services.process import holds
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, acl_settings, disposable_cluster
 
@@ -105,8 +108,10 @@ def test_a_denial_after_the_start_is_logged(cluster, settings, caplog, monkeypat
     access.start()
     try:
         assert f"no route for topic {topic}" in caplog.text
+        assert access.check_health() == ComponentHealth.not_ready("a topic has no route")
         cluster.create_topic(topic, "broker-a")
         assert holds(lambda: "denied consumer group shop" in caplog.text, _DEADLINE)
+        assert access.check_health() == ComponentHealth.not_ready("a broker denies access")
     finally:
         access.stop()
 
@@ -128,6 +133,61 @@ def test_an_unpinned_topic_is_reported_with_the_command_that_pins_it(cluster, se
         assert holds(warns, _DEADLINE)
 
 
+def test_dead_letters_on_several_brokers_need_the_account(cluster, settings):
+    group = unique("warehouse")
+    cluster.create_topic(f"{group}-dead-letter", *_BROKERS)
+    queue = an_event_manager("none", consumer_group=group, **settings).dead_letter_queue()
+    plant(queue, queue_index=QUEUES_PER_BROKER + 1)
+    plant(queue, queue_index=2)
+    wrong = an_event_manager("none", consumer_group=group, **settings | {"secret_key": "wrong"})
+
+    assert sorted(ids(queue)) == ["broker-a-2-0", "broker-b-1-0"]
+    assert queue.discard(["broker-b-1-0"], no_progress) == 1
+    assert ids(queue) == ["broker-a-2-0"]
+    with pytest.raises(InfrastructureError, match="check the access key"):
+        ids(wrong.dead_letter_queue())
+
+
+def test_diagnose_finds_wrong_credentials_and_missing_or_unpinned_topics(cluster, topic, settings):
+    unpinned = unique("unpinned")
+    cluster.create_topic(unpinned, *_BROKERS)
+    manager = an_event_manager(topic, **settings)
+    wrong = an_event_manager(topic, **settings | {"secret_key": "wrong-secret"})
+
+    assert manager.diagnose([topic]) == []
+    spread, missing = manager.diagnose([unpinned, "missing"])
+    assert f"-m put -t {unpinned} -v 'broker-a:4;broker-b:4'" in spread.fix
+    assert (missing.check, missing.severity) == ("topics", "error")
+    assert "topic missing does not exist" in missing.problem
+    findings = wrong.diagnose([topic])
+    assert [one.check for one in findings] == ["broker", "broker"]
+    assert "rocketmq.secret-key" in findings[0].fix
+    assert "wrong-secret" not in str(findings)
+
+
+def test_diagnose_finds_a_size_limit_and_a_group_that_the_broker_will_not_create(cluster, settings):
+    topic, group = unique("events"), unique("warehouse")
+    for name in (topic, f"{group}-dead-letter"):
+        cluster.create_topic(name, "broker-b")
+    manager = an_event_manager(topic, consumer_group=group, **settings)
+
+    def configure(size, creates_groups):
+        body = f"maxMessageSize={size}\nautoCreateSubscriptionGroup={creates_groups}".encode()
+        port = cluster.brokers["broker-b"].server.ports[0]
+        remoting.request(port, remoting.RequestCode.UPDATE_BROKER_CONFIG, body=body)
+
+    assert manager.diagnose([topic]) == []
+    configure(65536, "false")
+    try:
+        size, missing = manager.diagnose([topic])
+    finally:
+        configure(4194304, "true")
+
+    assert (size.check, missing.check) == ("size-limits", "topics")
+    assert size.fix.endswith("-k maxMessageSize -v 4194304")
+    assert missing.fix.endswith(f"-g {group}")
+
+
 def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
     cluster, topic, settings, tmp_path, caplog
 ):
@@ -136,6 +196,7 @@ def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
         queue = jump_consistent_hash(java_hash_code(aggregate), 2 * QUEUES_PER_BROKER)
         (on_a if queue < QUEUES_PER_BROKER else on_b).append(aggregate)
     waiting = [a_stored_event(aggregate_id=each) for each in on_a]
+    cluster.create_topic("on-both-dead-letter", *_BROKERS, pinned=True)
     cluster.brokers["broker-a"].kill()
     assert holds(lambda: cluster.live_brokers(topic) == 1, _DEADLINE)
 
@@ -157,6 +218,12 @@ def test_only_the_aggregates_of_a_dead_broker_wait_and_they_use_no_attempts(
         )
         store.store(waiting)
         try:
+            assert [one.problem for one in manager.diagnose([topic])] == [
+                f"broker broker-a of topic {topic} is down"
+            ]
+            reader = an_event_manager(topic, consumer_group="on-both", **settings)
+            with pytest.raises(InfrastructureError, match="broker broker-a is down"):
+                ids(reader.dead_letter_queue())
             for version in range(1, 5):
                 flowing = [
                     a_stored_event(aggregate_id=each, aggregate_version=version) for each in on_b

@@ -14,7 +14,7 @@ import pytest
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.ports import OutboxMessage, OutboxStatus
 from pragmatic_ddd.ports.outbox_message import OutboxEntry
-from pragmatic_ddd_rocketmq import RocketMqEventManager
+from pragmatic_ddd_rocketmq import RocketMqEventManager, selection
 from pragmatic_ddd_rocketmq import event_manager as event_manager_module
 from pragmatic_ddd_rocketmq.client import NativeLibrary
 from pragmatic_ddd_rocketmq.messages import OutgoingMessage, outgoing
@@ -57,7 +57,7 @@ class ChangedAnswers:
 def answers(monkeypatch: pytest.MonkeyPatch) -> ChangedAnswers:
     answers = ChangedAnswers(a_library())
     changed = answers.changed()
-    monkeypatch.setattr(event_manager_module, "load_native_library", lambda *_: changed)
+    monkeypatch.setattr(selection, "load_native_library", lambda *_: changed)
     return answers
 
 

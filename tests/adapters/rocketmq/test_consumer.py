@@ -278,6 +278,7 @@ attempt(consumer.close, within=timedelta(seconds=1))
 
 
 @needs_a_counted_heap
+@pytest.mark.slow
 def test_memory_stays_flat_over_many_messages() -> None:
     lines = run(
         """

@@ -42,6 +42,7 @@ leave_process(0)
 """
 
 
+@pytest.mark.slow
 def test_the_events_of_an_aggregate_arrive_in_order(
     events: RocketMqEventManager, topic: str
 ) -> None:

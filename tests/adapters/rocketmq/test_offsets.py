@@ -2,8 +2,9 @@
 
 import pytest
 
-from pragmatic_ddd_rocketmq.offsets import QUERY_CONSUMER_OFFSET, store_initial_offsets
-from pragmatic_ddd_rocketmq.remoting import request
+from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
+from pragmatic_ddd_rocketmq_remoting.connection import request
+from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager, name_servers, unique, warm_up
 from tests.services.admin import create_topic
@@ -16,7 +17,7 @@ def stored_offset(group, topic, queue):
     fields = {"consumerGroup": group, "topic": topic, "queueId": str(queue)}
     return request(
         ("127.0.0.1", broker_port().number),
-        QUERY_CONSUMER_OFFSET,
+        RequestCode.QUERY_CONSUMER_OFFSET,
         fields | {"setZeroIfNotFound": "false"},
         timeout_seconds=30,
     ).fields.get("offset")

@@ -322,6 +322,7 @@ def test_a_topic_that_offers_no_queue_does_not_end_the_process() -> None:
 
 
 @needs_a_counted_heap
+@pytest.mark.slow
 def test_memory_stays_flat_over_many_sends() -> None:
     result = child.run(
         """

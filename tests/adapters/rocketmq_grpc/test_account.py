@@ -15,7 +15,7 @@ from tests.adapters.rocketmq_grpc.shop import (
     an_event_manager,
 )
 
-pytestmark = pytest.mark.service("rocketmq-grpc")
+pytestmark = [pytest.mark.service("rocketmq-grpc"), pytest.mark.slow]
 
 
 def test_a_wrong_account_is_no_events_fault(
@@ -34,6 +34,18 @@ def test_a_wrong_account_is_no_events_fault(
         manager.publish_stored(a_stored_event())
 
     assert "tiger-in-the-tank" not in str(caught.value) + caplog.text
+
+
+def test_diagnose_finds_a_wrong_account(guarded_endpoint):
+    account = {"access_key": "nobody", "secret_key": "tiger-in-the-tank"}
+    timeout = dt.timedelta(seconds=30)
+    manager = an_event_manager("none", endpoints=guarded_endpoint, send_timeout=timeout, **account)
+
+    (finding,) = manager.diagnose([])
+
+    assert finding.check == "broker"
+    assert finding.fix.startswith("correct rocketmq-grpc.access-key")
+    assert "tiger-in-the-tank" not in str(finding)
 
 
 def test_no_account_is_refused_at_a_checked_start(guarded_endpoint: str) -> None:

@@ -3,6 +3,7 @@
 The two clients do not live in one environment, so the remoting one has a process of its own.
 """
 
+import datetime as dt
 import json
 import subprocess
 import textwrap
@@ -12,6 +13,7 @@ from collections.abc import Mapping, Sequence
 import pytest
 
 from pragmatic_ddd.testing.event_manager import SubscriberCalls
+from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from tests import servers
 from tests.adapters.rocketmq_grpc.shop import (
@@ -54,6 +56,7 @@ def test_an_aggregate_goes_to_the_same_queue_through_both_channels() -> None:
     assert len({queue for found in queues.values() for queue in found}) == _QUEUES
 
 
+@pytest.mark.slow
 def test_a_service_that_moves_to_the_other_channel_and_back_keeps_the_order() -> None:
     topic, calls = a_topic(_QUEUES), SubscriberCalls()
     consumer = an_event_manager(topic, consumer_group=a_group())
@@ -80,6 +83,34 @@ def test_a_body_that_the_remoting_client_compresses_reaches_a_grpc_consumer() ->
         found = calls.wait_for(len(_AGGREGATES), 60)
 
     assert {event.aggregate_id: event.total for _, event in found} == dict.fromkeys(_AGGREGATES, 7)
+
+
+def test_a_grpc_consumer_reads_the_builtin_senders_batches_in_order(monkeypatch) -> None:
+    monkeypatch.delenv("PRAGMATIC_DDD_ROCKETMQ_LIBRARY", raising=False)
+    topic, calls = a_topic(2), SubscriberCalls()
+    consumer = an_event_manager(topic, consumer_group=a_group())
+    consumer.register_subscriber("note", OrderPaid, lambda event: calls.add("note", event))
+    config = RocketMqConfig(
+        name_server=servers.rocketmq_name_server(), send_msg_timeout=dt.timedelta(seconds=30)
+    )
+    aggregates = _AGGREGATES[::14]
+    runs = [
+        [
+            a_stored_event(
+                aggregate_id=aggregate,
+                payload=json.dumps({"aggregate_id": aggregate, "total": number}).encode(),
+            )
+            for number in range(4)
+        ]
+        for aggregate in aggregates
+    ]
+    with consumer, RocketMqEventManager(config, consumer.serializer, consumer.topics) as sender:
+        assert sender.publishes_runs
+        sender.publish_runs(runs)
+        found = calls.wait_for(4 * len(aggregates), 60)
+
+    for aggregate in aggregates:
+        assert [one.total for _, one in found if one.aggregate_id == aggregate] == [0, 1, 2, 3]
 
 
 def test_a_message_is_the_same_through_both_channels() -> None:

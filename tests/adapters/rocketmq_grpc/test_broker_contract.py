@@ -24,6 +24,7 @@ from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq_grpc.producer import Producer
+from tests import servers
 from tests.adapters.rocketmq_grpc.shop import (
     BRIEFLY_INVISIBLE,
     a_config,
@@ -57,6 +58,7 @@ class GatedProxy:
     """A proxy behind a gate, a topic and a group; implements ``IBrokerUnderTest``."""
 
     gate: TcpGate
+    invisible_time: dt.timedelta = BRIEFLY_INVISIBLE
     topic: str = attrs.field(factory=a_topic, init=False)
     group: str = attrs.field(factory=lambda: unique("contract"), init=False)
     _made_groups: set[str] = attrs.field(factory=set, init=False)
@@ -73,8 +75,9 @@ class GatedProxy:
         manager = RocketMqGrpcEventManager(
             a_config(
                 endpoints=f"127.0.0.1:{self.gate.port}",
+                name_server=servers.rocketmq_name_server(),
                 consumer_group=self._made(group or self.group),
-                invisible_time=BRIEFLY_INVISIBLE,
+                invisible_time=self.invisible_time,
                 send_timeout=dt.timedelta(seconds=2),
                 max_reconsume_times=_ATTEMPTS - 1,
                 reconsume_backoff_cap=dt.timedelta(seconds=0.1),

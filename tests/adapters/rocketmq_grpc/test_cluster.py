@@ -30,6 +30,7 @@ def _fails_with(manager, message, text):
     return holds(has_text, _DEADLINE)
 
 
+@pytest.mark.slow
 def test_a_dead_broker_affects_only_its_own_aggregates(tmp_path, caplog):
     to_a, to_b, handled = [], [], set()
     for aggregate in (f"order-{number}" for number in range(20)):
@@ -44,6 +45,11 @@ def test_a_dead_broker_affects_only_its_own_aggregates(tmp_path, caplog):
         for topic in ("pinned", "uncached"):
             cluster.create_topic(topic, "broker-a", "broker-b", pinned=True)
         settings = {"endpoints": cluster.add_proxy(), "send_timeout": dt.timedelta(seconds=20)}
+        (unknown_pin,) = an_event_manager("pinned", **settings).diagnose(["pinned"])
+        assert "set rocketmq-grpc.name-server" in unknown_pin.fix
+        name_server = cluster.name_server.address
+        informed = an_event_manager("pinned", name_server=name_server, **settings)
+        assert informed.diagnose(["pinned"]) == []
         manager = an_event_manager("pinned", consumer_group="shop", **settings)
         manager.register_subscriber("note", OrderPaid, lambda event: handled.add(event.event_id))
         with manager:

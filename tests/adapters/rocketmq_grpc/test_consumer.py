@@ -72,6 +72,7 @@ def totals(calls: SubscriberCalls, count: int) -> list[int]:
     return [event.total for _, event in found if isinstance(event, OrderPaid)]
 
 
+@pytest.mark.slow
 def test_thousands_of_events_arrive_in_the_order_of_each_aggregate(
     topic: str, calls: SubscriberCalls
 ) -> None:
@@ -213,6 +214,7 @@ def test_a_member_that_was_stopped_leaves_to_others_what_came_meanwhile(
     assert shown == ["total 0", "total 4"]
 
 
+@pytest.mark.slow
 def test_what_waits_behind_an_event_that_kills_its_process_is_not_counted_with_it(
     topic: str, calls: SubscriberCalls, proxy: Service
 ) -> None:
@@ -241,6 +243,7 @@ def test_what_waits_behind_an_event_that_kills_its_process_is_not_counted_with_i
         assert totals(calls, 4) == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_a_restarted_proxy_does_not_leave_its_consumers_standing(
     topic: str, calls: SubscriberCalls, proxy: Service
 ) -> None:

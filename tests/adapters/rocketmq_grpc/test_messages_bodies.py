@@ -8,7 +8,7 @@ import zlib
 
 import pytest
 
-from pragmatic_ddd_rocketmq_grpc.messages import _decompress
+from pragmatic_ddd_rocketmq_remoting.messages import decompress
 from tests.adapters.rocketmq.unreadable_messages import (
     DEADLINE,
     MAX_BODY_BYTES,
@@ -64,12 +64,12 @@ def test_a_body_that_cannot_be_decompressed_is_dead_lettered_unchanged(topic, gr
 
 
 def test_decompression_stops_at_the_limit():
-    assert _decompress(zlib.compress(bytes(MAX_BODY_BYTES))) == bytes(MAX_BODY_BYTES)
+    assert decompress(zlib.compress(bytes(MAX_BODY_BYTES))) == bytes(MAX_BODY_BYTES)
     oversized = zlib.compress(bytes(16 * MAX_BODY_BYTES), 1)
     tracemalloc.start()
     try:
         with pytest.raises(ValueError, match="exceeds the limit of 4194304 bytes"):
-            _decompress(oversized)
+            decompress(oversized)
         assert tracemalloc.get_traced_memory()[1] < 4 * MAX_BODY_BYTES
     finally:
         tracemalloc.stop()

@@ -138,7 +138,7 @@ def test_an_aggregate_that_is_not_mapped_is_no_failure_of_the_database(shop: Sho
             work.add(Unmapped(id="a1"))
 
 
-@pytest.mark.parametrize("wrong", [lambda shop: shop.outbox.store, lambda shop: shop.engine])
+@pytest.mark.parametrize("wrong", [lambda shop: shop.outbox.store, lambda shop: shop.outbox])
 def test_what_is_attached_or_recorded_in_is_shown_in_short(
     shop: Shop, wrong: Callable[[Shop], Any]
 ) -> None:

@@ -2,6 +2,7 @@
 
 import datetime as dt
 import re
+import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,9 +13,18 @@ from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
 from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
 from pragmatic_ddd_sqlalchemy.schema import same_expression, validate_schema
-from pragmatic_ddd_sqlalchemy.tables import BLOCKING, DUE
+from pragmatic_ddd_sqlalchemy.tables import (
+    BLOCKING,
+    DUE,
+    event_places_table,
+    id_segment_table,
+    inbox_table,
+    watermark_table,
+)
 from tests import servers
+from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.databases import (
+    EVERY_DATABASE,
     OutboxDatabase,
     mariadb_engine,
     outbox_database,
@@ -186,6 +196,34 @@ def test_sqlite_without_autoincrement_is_refused(tmp_path: Path) -> None:
             problems[-1]
             == "id must be INTEGER PRIMARY KEY AUTOINCREMENT, so that ids are never reused"
         )
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE)
+@pytest.mark.parametrize(
+    "define", [inbox_table, watermark_table, event_places_table, id_segment_table]
+)
+def test_the_other_tables_are_validated(database, define, tmp_path) -> None:
+    engine = engine_of(database, tmp_path)
+    table = define(sa.MetaData(), f"other_{secrets.token_hex(6)}")
+    first, *_, last = table.columns.keys()
+    try:
+        with pytest.raises(OutboxSchemaError, match=r"does not exist.*create_all.*migration"):
+            validate_schema(engine, table)
+
+        table.create(engine)
+        validate_schema(engine, table)
+
+        table.drop(engine)
+        column = sa.Column(first, sa.String(200))
+        sa.Table(table.name, sa.MetaData(), column, mysql_charset="latin1").create(engine)
+        with pytest.raises(OutboxSchemaError) as rejected:
+            validate_schema(engine, table)
+        assert f"table {table.name}: column {last} is missing" in rejected.value.problems
+        assert f"the primary key must be ({first}" in str(rejected.value)
+        assert ("binary collation" in str(rejected.value)) == (database == "mariadb")
+    finally:
+        table.drop(engine, checkfirst=True)
+        engine.dispose()
 
 
 _AS_POSTGRESQL_WRITES_IT = """

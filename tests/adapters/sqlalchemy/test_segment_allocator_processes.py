@@ -123,6 +123,7 @@ def _check(reports: list[_Report]) -> None:
 
 
 @needs_fork
+@pytest.mark.slow
 def test_four_processes_of_eight_threads_get_each_id_once_and_leave_none_out(
     allocator: SqlAlchemySegmentAllocator, tmp_path: Path
 ) -> None:

@@ -15,13 +15,43 @@ from pragmatic_ddd_sqlalchemy.tables import (
     FAILED,
     UNSENT,
     ddl,
+    event_places_table,
+    id_segment_table,
+    inbox_table,
     metadata,
     outbox_message,
     outbox_table,
+    watermark_table,
 )
 from tests.databases import mariadb_engine, postgresql_engine, sqlite_engine
 
 DIALECTS = ("postgresql", "mysql", "mariadb", "sqlite")
+DEFINITIONS = (outbox_table, inbox_table, watermark_table, event_places_table, id_segment_table)
+
+
+@pytest.mark.parametrize("define", DEFINITIONS)
+@pytest.mark.parametrize("default_schema", [None, "shop"])
+def test_a_second_call_returns_the_same_table(define, default_schema) -> None:
+    own = sa.MetaData(schema=default_schema)
+    table = define(own)
+    indexes = set(table.indexes)
+
+    assert define(own) is table
+    assert define(own, schema=default_schema) is table
+    assert table.indexes == indexes
+    assert define(own, schema="other") is define(own, schema="other") is not table
+    assert define(own, "other") is not table
+
+
+@pytest.mark.parametrize("define", DEFINITIONS)
+def test_another_table_with_the_same_name_is_rejected(define) -> None:
+    own = sa.MetaData()
+    sa.Table("of_the_user", own, sa.Column("id", sa.Integer))
+    (outbox_table if define is inbox_table else inbox_table)(own, "of_another_kind")
+
+    for name in ("of_the_user", "of_another_kind"):
+        with pytest.raises(ValueError, match=rf"'{name}' that {define.__name__}\(\) did not"):
+            define(own, name)
 
 
 def test_the_default_table_is_in_the_default_metadata() -> None:

@@ -108,7 +108,7 @@ def test_an_event_is_placed_by_copy() -> None:
     assert type(placed) is OrderPaid
 
 
-@pytest.mark.parametrize("aggregate_id", [5, None, b"o-1"])
+@pytest.mark.parametrize("aggregate_id", [5.0, True, None, b"o-1", (1, 2)])
 def test_an_aggregate_id_is_text(aggregate_id: object) -> None:
     with pytest.raises(TypeError, match=r"OrderPaid\.aggregate_id"):
         OrderPaid(aggregate_id=aggregate_id, total=Decimal(1))  # type: ignore[arg-type]  # intentional

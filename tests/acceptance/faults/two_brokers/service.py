@@ -81,6 +81,7 @@ def _event_manager(channel, address, folder):
     library = servers.rocketmq_library()
     config = RocketMqConfig(
         name_server=address,
+        sender=os.environ.get("ROCKETMQ_SENDER", "auto"),
         consumer_group=channel,
         library=library and str(library),
         log_folder=str(folder / "client"),

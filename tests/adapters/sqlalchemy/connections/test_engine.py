@@ -126,6 +126,23 @@ def test_nothing_that_was_committed_is_lost_with_the_power(engine: sa.Engine) ->
         assert connection.exec_driver_sql("PRAGMA busy_timeout").scalar() == 10_000
 
 
+def test_the_switch_to_wal_waits_for_another_writer(tmp_path: Path) -> None:
+    """As when several processes start on a new file: SQLite itself fails without waiting."""
+    other = sqlite3.connect(tmp_path / "a.db", isolation_level=None, check_same_thread=False)
+    other.executescript("CREATE TABLE t (x); BEGIN IMMEDIATE")
+    impatient = create_sqlite_engine(tmp_path / "a.db", busy_timeout=dt.timedelta(seconds=0.05))
+    with pytest.raises(sa.exc.OperationalError, match="database is locked"):
+        impatient.connect()
+
+    engine = create_sqlite_engine(tmp_path / "a.db")
+    release = threading.Timer(0.2, other.close)
+    release.start()
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("PRAGMA journal_mode").scalar() == "wal"
+    release.join()
+    engine.dispose()
+
+
 def test_an_engine_of_yours_is_made_safe_once(tmp_path: Path) -> None:
     engine = sa.create_engine(f"sqlite:///{tmp_path}/a.db")
     with engine.connect():
@@ -184,14 +201,13 @@ def test_an_engine_without_transactions_is_refused(kind: type, *, is_option: boo
         kind(engine)
 
 
-@pytest.mark.parametrize("kind", [SqlAlchemyOutboxStore, SqlAlchemyTransactionOperations])
-def test_an_async_engine_is_refused_with_the_fix(kind: type) -> None:
+def test_thread_bound_transactions_reject_an_async_engine_with_the_fix() -> None:
     asyncio = pytest.importorskip("sqlalchemy.ext.asyncio")
     engine = asyncio.create_async_engine("postgresql+psycopg_async://")
 
     for each in (engine, engine.sync_engine):
         with pytest.raises(ConfigurationError, match=r"needs a sync engine.*create_engine\("):
-            kind(each)
+            SqlAlchemyTransactionOperations(each)
 
 
 @pytest.mark.parametrize("name", [":memory:", "", "file:x?mode=memory&uri=true"])
@@ -246,13 +262,12 @@ def test_a_url_is_not_taken_for_a_path() -> None:
 
 
 @pytest.mark.parametrize("url", ["postgresql+psycopg://", "sqlite+aiosqlite://"])
-@pytest.mark.parametrize("use", [SqlAlchemyOutboxStore, validate_schema])
-def test_an_async_engine_is_refused_with_the_way_out(use: Callable[..., object], url: str) -> None:
+def test_validate_schema_rejects_an_async_engine_with_the_fix(url: str) -> None:
     engine = create_async_engine(url)
 
     for given in (engine, engine.sync_engine):
-        with pytest.raises(ConfigurationError, match=r"is async: .* a separate engine"):
-            use(given)
+        with pytest.raises(ConfigurationError, match=r"is async: .*Application"):
+            validate_schema(given)
 
 
 def test_the_sync_engine_of_an_async_one_is_made_safe() -> None:

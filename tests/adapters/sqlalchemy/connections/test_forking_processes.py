@@ -157,6 +157,7 @@ def test_workers_forked_from_a_process_that_has_published_publish_on_connections
 
 
 @needs_fork
+@pytest.mark.slow
 def test_a_fork_while_the_parent_is_busy_publishing(processes: Processes) -> None:
     done = processes.run("""
         is_over = threading.Event()
@@ -295,9 +296,13 @@ push_some("more", 10**6)
 }
 # An interrupted transaction holds other locks on each; what is left is given back with its SQL.
 _DIFFERS = ("the end of the script", "SIGTERM and then again")
+_VARIANTS = ("an exception", "sys.exit in a thread", "two shutdowns", "a shutdown by atexit")
 
 
-@pytest.mark.parametrize("ending", _ENDINGS)
+@pytest.mark.parametrize(
+    "ending",
+    [pytest.param(one, marks=[pytest.mark.slow] if one in _VARIANTS else []) for one in _ENDINGS],
+)
 def test_what_is_queued_at_the_end_is_sent_or_given_back(processes: Processes, ending: str) -> None:
     if processes.database.engine.name != "sqlite" and ending not in _DIFFERS:
         pytest.skip("the same on every database")
@@ -312,6 +317,7 @@ def test_what_is_queued_at_the_end_is_sent_or_given_back(processes: Processes, e
     processes.assert_each_went_out_once(expected)
 
 
+@pytest.mark.slow
 def test_what_a_process_leaves_that_ends_without_a_word_goes_out_after_its_grace(
     processes: Processes,
 ) -> None:
@@ -330,6 +336,7 @@ def test_what_a_process_leaves_that_ends_without_a_word_goes_out_after_its_grace
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.slow
 def test_children_of_multiprocessing_send_or_give_back_what_they_have_queued(
     on_sqlite: Processes, method: str
 ) -> None:

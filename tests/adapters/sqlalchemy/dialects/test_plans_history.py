@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, a_reservation, delivered, failed
+from pragmatic_ddd_sqlalchemy.store import claims
 from tests.adapters.sqlalchemy.dialects.statement_costs import (
     PRIMARY,
     SCAN,
@@ -143,6 +144,7 @@ def test_a_long_history_costs_nothing_on_postgresql(plans: str, history: History
 
 @pytest.mark.service("mariadb")
 @_histories
+@pytest.mark.slow
 def test_a_long_history_costs_nothing_on_mariadb(history: History) -> None:
     with bench_database("mariadb", isolation_level="READ COMMITTED") as database:
         _check(database, history, MariaDbMeter())
@@ -179,3 +181,26 @@ def test_half_of_a_long_backlog_sent_is_no_reason_to_read_the_table_on_postgresq
             claimed = database.store().claim_pending(batch_size=_BATCH, lease=A_MINUTE)
     assert len(claimed) == _BATCH
     assert costs.indexes["lock_due"] == {"due", "hindered"}
+
+
+@pytest.mark.service("postgresql")
+def test_statistics_from_before_a_backlog_was_touched_cause_no_scan_on_postgresql(monkeypatch):
+    monkeypatch.setattr(claims, "_LONG_BACKLOG_ROWS", 1)
+    monkeypatch.setattr(claims, "_RESUME_SECONDS", 3600)
+    with bench_database("postgresql") as database:
+        store = database.store()
+        refill(database, Rows(count=_LONG))
+        store.claim_pending(batch_size=_BATCH, lease=A_MINUTE)
+        meter = PostgreSqlMeter("force_custom_plan")
+        with costs_of(database.engine, database.outbox, meter) as costs:
+            claimed = store.claim_pending(batch_size=_BATCH, lease=A_MINUTE)
+            store.retry_later(failed(claimed[0]))
+            store.mark_failed(failed(claimed[1]))
+            store.release(claimed[2:])
+            store.purge(older_than=_A_WEEK, batch_size=50)
+
+    assert costs.indexes["lock_due_from"] == {"due"}
+    assert costs.most["lock_due_from"] < 3 * _BATCH
+    assert costs.indexes["lock_purgeable"] == {"ended"}
+    for name in ("release", "retry_later", "mark_failed"):
+        assert costs.indexes[name] == {PRIMARY}, name

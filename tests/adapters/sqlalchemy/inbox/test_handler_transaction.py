@@ -289,6 +289,18 @@ def test_what_is_written_elsewhere_in_plain_sql_is_refused(
     assert _nothing_happened(elsewhere)
 
 
+def test_a_reused_session_may_write_elsewhere_after_the_handler(
+    sqlite: InboxDatabase, elsewhere: InboxDatabase
+) -> None:
+    session = Session(sqlite.engine, binds={elsewhere.effects: elsewhere.engine})
+    sqlite.message_inbox(lambda: session).handle(an_arrival(), lambda it: sqlite.write(it, "here"))
+
+    with session, session.begin():
+        elsewhere.write(session, "there")
+
+    assert elsewhere.committed_effects() == ["there"]
+
+
 def test_a_handler_may_read_elsewhere(database: InboxDatabase, elsewhere: InboxDatabase) -> None:
     with elsewhere.sessions.begin() as session:
         elsewhere.write(session, "there")

@@ -116,6 +116,7 @@ _CHANGES = st.tuples(
     changes=st.lists(_CHANGES, max_size=5),
     seed=st.integers(),
 )
+@pytest.mark.slow
 def test_every_row_that_is_there_from_start_to_end_is_met_once(  # noqa: PLR0917  # hypothesis names them
     parcels: sa.Engine,
     number: int,

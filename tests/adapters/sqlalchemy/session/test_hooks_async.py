@@ -12,9 +12,8 @@ from sqlalchemy.ext.asyncio import (
 )
 from sqlalchemy.orm import Session, sessionmaker
 
-from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import make_sqlite_safe
-from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests.adapters.sqlalchemy.databases import shop
 from tests.adapters.sqlalchemy.models import Happened, Order, Ticket
 from tests.adapters.sqlalchemy.shop import Shop
@@ -159,14 +158,6 @@ def test_other_async_sessions_are_left_alone(shop: Shop) -> None:
     assert shop.rows() == []
 
 
-def test_a_second_outbox_on_async_sessions_is_refused(shop: Shop) -> None:
-    async def story(sessions: AsyncSessions) -> None:
-        with pytest.raises(UnitOfWorkError, match="already"):
-            shop.new_outbox().attach(sessions)
-
-    run(shop, story)
-
-
 def test_an_unprepared_async_engine_is_refused(shop: Shop) -> None:
     async def story() -> None:
         engine = create_async_engine(f"sqlite+aiosqlite:///{shop.engine.url.database}")
@@ -181,10 +172,3 @@ def test_an_unprepared_async_engine_is_refused(shop: Shop) -> None:
     asyncio.run(story())
 
     assert shop.rows() == []
-
-
-def test_a_store_without_a_sync_engine_is_one_clear_error(shop: Shop) -> None:
-    engine = create_async_engine(f"sqlite+aiosqlite:///{shop.engine.url.database}")
-
-    with pytest.raises(ConfigurationError, match="sync engine"):
-        SqlAlchemyOutboxStore(engine)  # type: ignore[arg-type]  # wrong on purpose

@@ -68,6 +68,7 @@ def test_any_story_on_sqlite(request: pytest.FixtureRequest, tmp_path: Path) -> 
         pytest.param("mariadb", marks=pytest.mark.service("mariadb")),
     ],
 )
+@pytest.mark.slow
 def test_any_story_on_a_server(request: pytest.FixtureRequest, database: str) -> None:
     with shop_on(database) as shop:
         assert tell_stories(request, shop, shop.engine, examples=25) > 25

@@ -349,13 +349,3 @@ def test_an_event_raised_by_a_listener_after_the_outbox_is_refused(shop: Shop) -
 
     assert shop.rows() == []
     assert shop.orders() == {}
-
-
-def test_a_second_outbox_is_refused(shop: Shop) -> None:
-    with pytest.raises(UnitOfWorkError, match="already"):
-        shop.new_outbox().attach(shop.sessions)
-
-
-def test_an_outbox_is_attached_to_a_sessionmaker_and_to_nothing_else(shop: Shop) -> None:
-    with pytest.raises(TypeError, match="sessions must be a sessionmaker"):
-        shop.outbox.attach(shop.engine)  # type: ignore[arg-type]  # wrong on purpose

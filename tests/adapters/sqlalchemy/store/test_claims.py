@@ -1,7 +1,9 @@
 """Claims: READ COMMITTED on any engine, the byte limit of a batch, and unreadable rows."""
 
 import datetime as dt
+import time
 import tracemalloc
+import types
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -10,10 +12,11 @@ import pytest
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
-from pragmatic_ddd.ports import Delivered, OutboxStatus
+from pragmatic_ddd.ports import Delivered, FailedTry, OutboxStatus
 from pragmatic_ddd.testing.faults import ScriptedPublisher
 from pragmatic_ddd.testing.messages import A_MINUTE, a_message, message_ids
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from pragmatic_ddd_sqlalchemy.store import claims
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from tests import databases
 from tests.adapters.sqlalchemy.outboxes import outbox
@@ -207,3 +210,119 @@ def test_behind_an_unreadable_row_the_claim_looks_again(outbox: OutboxDatabase) 
     entry = store.find("a1")
     assert entry is not None
     assert entry.status is OutboxStatus.FAILED
+
+
+@pytest.fixture
+def long_backlog(monkeypatch):
+    """Yield a PostgreSQL outbox whose store has claimed m2 and resumes there."""
+    monkeypatch.setattr(claims, "_LONG_BACKLOG_ROWS", 1)
+    monkeypatch.setattr(claims, "_RESUME_SECONDS", 3600)
+    with outbox_database(postgresql_engine()) as database, database.engine.connect() as late:
+        store = database.store()
+        store.store_in(late, [a_message("late", of="a")])
+        store.store([a_message("m2", of="b"), a_message("m3", of="c")])
+        assert _claim_one(store) == ["m2"]
+        late.commit()
+        yield store
+
+
+def _claim_one(store):
+    return message_ids(store.claim_pending(batch_size=1, lease=A_MINUTE))
+
+
+@pytest.mark.service("postgresql")
+def test_a_resumed_claim_that_finds_nothing_starts_again_from_the_earliest_row(long_backlog):
+    assert [_claim_one(long_backlog) for _ in range(3)] == [["m3"], ["late"], []]
+
+
+@pytest.mark.service("postgresql")
+def test_a_resumed_claim_does_not_overtake_a_row_before_its_position(long_backlog):
+    assert _claim_one(long_backlog) == ["m3"]
+    long_backlog.store([a_message("successor", of="a", version=2)])
+
+    assert [_claim_one(long_backlog) for _ in range(2)] == [["late"], []]
+
+
+@pytest.mark.service("postgresql")
+def test_a_resumed_claim_passes_over_rows_behind_a_claimed_one(long_backlog):
+    long_backlog.store([a_message("blocked", of="b", version=2), a_message("m4", of="d")])
+
+    assert [_claim_one(long_backlog) for _ in range(4)] == [["m3"], ["late"], ["m4"], []]
+
+
+@pytest.mark.service("postgresql")
+def test_a_resumed_claim_does_not_take_a_retry_together_with_its_successor(long_backlog):
+    (claimed,) = long_backlog.claim_pending(batch_size=1, lease=A_MINUTE)
+    long_backlog.retry_later([FailedTry(claimed=claimed, error="down", retry_in=dt.timedelta())])
+    long_backlog.store([a_message("successor", of="c", version=2)])
+
+    assert message_ids(long_backlog.claim_pending(batch_size=9, lease=A_MINUTE)) == ["late", "m3"]
+
+
+@pytest.mark.service("postgresql")
+def test_claims_resume_only_for_a_limited_time(long_backlog, monkeypatch):
+    later = time.monotonic() + 3601
+    monkeypatch.setattr(claims, "time", types.SimpleNamespace(monotonic=lambda: later))
+
+    assert _claim_one(long_backlog) == ["late"]
+
+
+@pytest.mark.service("postgresql")
+@pytest.mark.parametrize("kind", ["retry", "expired lease"])
+def test_rows_that_resuming_passes_over_are_not_limited_to_one_batch(long_backlog, kind):
+    long_backlog.store([a_message("m4", of="d")])
+    lease = A_MINUTE if kind == "retry" else dt.timedelta(microseconds=1)
+    claimed = long_backlog.claim_pending(batch_size=9, lease=lease)  # m3 and m4, by resuming
+    if kind == "retry":
+        now = dt.timedelta()
+        long_backlog.retry_later([FailedTry(claimed=it, error="x", retry_in=now) for it in claimed])
+    long_backlog.store([a_message("new", of="e")])
+    long_backlog.claim([long_backlog.find("late").id], lease=A_MINUTE)
+
+    first, second, third = (_claim_one(long_backlog) for _ in range(3))
+
+    assert (sorted(first + second), third) == (["m3", "m4"], ["new"])
+
+
+@pytest.mark.service("postgresql")
+def test_a_resumed_claim_does_not_undo_a_concurrent_return_to_earlier_rows(
+    long_backlog, monkeypatch
+):
+    long_backlog.store([a_message(f"m{n}", of=str(n)) for n in range(4, 8)])
+    held = [long_backlog.claim_pending(batch_size=1, lease=A_MINUTE) for _ in range(3)]
+    long_backlog.release(held[0])  # m3, which is before the position
+    take = claims.Claimer._take
+
+    def take_after_another_claim(*arguments):
+        monkeypatch.setattr(claims.Claimer, "_take", take)
+        long_backlog._claimer._resume_until = 0.0
+        assert _claim_one(long_backlog) == ["late"]
+        return take(*arguments)
+
+    monkeypatch.setattr(claims.Claimer, "_take", take_after_another_claim)
+
+    assert [_claim_one(long_backlog) for _ in range(2)] == [["m6"], ["m3"]]
+
+
+@pytest.mark.service("postgresql")
+def test_a_resumed_claim_leaves_the_rows_behind_a_dead_letter_parked(long_backlog):
+    (claimed,) = long_backlog.claim_pending(batch_size=1, lease=A_MINUTE)
+    long_backlog.store([a_message("parked", of="c", version=2)])
+    long_backlog.mark_failed([FailedTry(claimed=claimed, error="bad", retry_in=dt.timedelta())])
+    parked = long_backlog.find("parked")
+    long_backlog.store([a_message("newcomer", of="c", version=3)])
+
+    assert _claim_one(long_backlog) == ["late"]
+    assert long_backlog.find("parked").due_at == parked.due_at
+
+
+@pytest.mark.service("postgresql")
+def test_a_claim_that_locked_only_blocked_rows_is_repeated(monkeypatch):
+    """Otherwise two claims that skipped each other's rows both return nothing, and both sleep."""
+    with outbox_database(postgresql_engine()) as database, database.engine.connect() as other:
+        store, table, take = database.store(), database.table, claims.Claimer._take
+        store.store([a_message(f"a{n}", of="a", version=n) for n in (1, 2)])
+        other.execute(sa.select(table.c.id).where(table.c.message_id == "a1").with_for_update())
+        monkeypatch.setattr(claims.Claimer, "_take", lambda *it: (take(*it), other.rollback())[0])
+
+        assert _claim_one(store) == ["a1"]

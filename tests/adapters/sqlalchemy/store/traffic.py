@@ -7,8 +7,8 @@ import secrets
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import attrs
 import sqlalchemy as sa
@@ -90,11 +90,12 @@ class Traffic:
             )
 
     def run(self, *, writers: int, relays: int) -> None:
-        work: list[Callable[[random.Random], None]] = [self._write] * writers
-        work += [self._relay] * relays
-        with ThreadPoolExecutor(len(work)) as pool:
-            futures = [pool.submit(each, random.Random(n)) for n, each in enumerate(work)]
-            for future in futures:
+        with ThreadPoolExecutor(writers + relays) as pool:
+            writing = [pool.submit(self._write, random.Random(n)) for n in range(writers)]
+            relaying = [
+                pool.submit(self._relay, random.Random(writers + n), writing) for n in range(relays)
+            ]
+            for future in writing + relaying:
                 future.result()
 
     def _write(self, chance: random.Random) -> None:
@@ -137,13 +138,13 @@ class Traffic:
             self._deliver(claimed, chance)
             ids = [each for each in ids if each not in {one.id for one in claimed}]
 
-    def _relay(self, chance: random.Random) -> None:
+    def _relay(self, chance: random.Random, writers: Sequence[Future[None]]) -> None:
         for tick in itertools.count():
             claimed = self.store.claim_pending(batch_size=50, lease=_LEASE)
             self._deliver(claimed, chance)
             if claimed:
                 continue
-            is_over = self.stored >= self.events and self.broker.taken >= self.stored
+            is_over = all(each.done() for each in writers) and self.broker.taken >= self.stored
             if is_over or time.monotonic() > self._end:
                 return
             if tick % 20 == 0:

@@ -243,3 +243,9 @@ def test_an_unlisted_dead_letter_error_propagates_and_keeps_the_failure():
 
     assert consumer.attempt("m1") is None
     assert consumer.calls == ["last", "dead letter 1", "dead letter 1"]
+
+
+def test_the_dead_letter_log_names_the_groups_topic(caplog):
+    report_dead_letter(LOGGER, WHERE, a_failure(ValueError("no shelf")), group="shop")
+
+    assert f"{WHERE} was dead-lettered to shop-dead-letter after 1 attempt(s)" in caplog.text

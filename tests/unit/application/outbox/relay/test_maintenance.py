@@ -14,6 +14,7 @@ from tests.unit.application.outbox.builders import WatchedStore
 class CountingStore(WatchedStore):
     """Counts what a relay does beside sending, and has a backlog of rows to purge."""
 
+    settles_beside_claims = True
     to_purge = 0
     to_tidy = 0
     fails: str = ""
@@ -91,7 +92,7 @@ def test_while_many_rows_are_in_the_way_it_tidies_after_each_round(
     assert moved == [0, 5000, 5000, 2000, 0]
 
 
-def test_it_purges_in_batches_a_second_apart_and_then_once_a_minute(
+def test_it_purges_in_batches_and_then_once_a_minute(
     maintenance: OutboxMaintenance, store: CountingStore, now: dict[str, float]
 ) -> None:
     store.to_purge = 250
@@ -168,4 +169,52 @@ def test_it_says_when_it_is_due_and_a_full_purge_is_due_soon(
     store.to_purge = 1000
     now["now"] += 60.0
     maintenance.step(round_was_full=False)
+    assert maintenance.due_in() == dt.timedelta()
+
+
+@pytest.mark.parametrize(("claimed", "batch_seconds"), [(50, 0.01), (1000, 0.01), (1000, 2.0)])
+def test_the_purge_keeps_up_with_sending_but_takes_at_most_half_of_the_time(
+    now: dict[str, float], claimed: int, batch_seconds: float
+) -> None:
+    class SlowStore(CountingStore):
+        def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
+            now["now"] += batch_seconds
+            return super().purge(older_than=older_than, batch_size=batch_size)
+
+    store = SlowStore()
+    store.to_purge = 10**9
+    maintenance = OutboxMaintenance(
+        store=store,
+        metrics=CountingMetrics(),
+        retention=dt.timedelta(days=7),
+        purge_batch=100,
+        monotonic=lambda: now["now"],
+    )
+    rounds, round_seconds = 200, claimed / 4000
+
+    for _ in range(rounds):
+        now["now"] += round_seconds
+        maintenance.step(round_was_full=True, claimed=claimed)
+
+    batches = store.names().count("purge")
+    assert batches * batch_seconds <= rounds * round_seconds + batch_seconds
+    if batch_seconds < 1:  # the database can keep up
+        assert batches * 100 >= 2 * rounds * claimed
+
+
+def test_a_store_with_a_single_writer_is_purged_once_a_second(now):
+    class SingleWriter(CountingStore):
+        settles_beside_claims = False
+
+    store = SingleWriter()
+    store.to_purge = 10**9
+    maintenance = OutboxMaintenance(
+        store=store,
+        metrics=CountingMetrics(),
+        retention=dt.timedelta(),
+        monotonic=lambda: now["now"],
+    )
+
+    maintenance.step(round_was_full=False)
+
     assert maintenance.due_in() == dt.timedelta(seconds=1)

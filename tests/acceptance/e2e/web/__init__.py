@@ -1,0 +1,1 @@
+"""The order service example under uvicorn, with cancelled requests and a killed worker."""

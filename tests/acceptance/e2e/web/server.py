@@ -1,0 +1,91 @@
+"""The example's API, plus a middleware that cancels requests and a subscriber that journals."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+
+import anyio
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession
+from starlette.datastructures import Headers
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from examples.order_service.api import create_api
+from examples.order_service.composition_root import create_app
+from pragmatic_ddd import DomainEvent
+
+CANCEL_AFTER = "x-cancel-after"  # a multiple of the typical duration of a request
+CANCEL_WITH = "x-cancel-with"
+CANCELLED = 504
+DUPLICATE = "was already handled by journal"
+
+# Without a unique event id, so that an event that is applied twice has two rows.
+journal = sa.Table(
+    "journal",
+    sa.MetaData(),
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("event_id", sa.Text, nullable=False),
+    sa.Column("order_id", sa.Text, nullable=False),
+    sa.Column("version", sa.Integer, nullable=False),
+    sa.Column("process_id", sa.Integer, nullable=False),
+)
+
+
+def create_server() -> ASGIApp:
+    logging.basicConfig(format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
+    logging.getLogger("pragmatic_ddd.application.inbox").setLevel(logging.DEBUG)  # for DUPLICATE
+    app = create_app()
+
+    @app.subscriber("journal", inbox=True)
+    async def record(event: DomainEvent, session: AsyncSession) -> None:
+        row = sa.insert(journal).values(
+            event_id=event.event_id,
+            order_id=event.aggregate_id,
+            version=event.aggregate_version,
+            process_id=os.getpid(),
+        )
+        await session.execute(row)
+
+    return Cancelling(create_api(app))
+
+
+@attrs.define
+class Cancelling:
+    """A request timeout that the client chooses. A disconnect would not cancel the handler."""
+
+    api: ASGIApp
+    typical_seconds: float = 0.05
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await self.api(scope, receive, send)
+        elif CANCEL_AFTER in Headers(scope=scope):
+            await self._call_with_timeout(scope, receive, send)
+        else:
+            start = time.monotonic()
+            await self.api(scope, receive, send)
+            self.typical_seconds += (time.monotonic() - start - self.typical_seconds) / 10
+
+    async def _call_with_timeout(self, scope: Scope, receive: Receive, send: Send) -> None:
+        headers = Headers(scope=scope)
+        seconds = float(headers[CANCEL_AFTER]) * self.typical_seconds
+        response: list[Message] = []
+
+        async def buffer(message: Message) -> None:
+            response.append(message)
+
+        if headers[CANCEL_WITH] == "anyio":  # cancels every later await too
+            with anyio.move_on_after(seconds):
+                await self.api(scope, receive, buffer)
+        else:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self.api(scope, receive, buffer)
+        if not response:
+            await Response(status_code=CANCELLED)(scope, receive, send)
+        for message in response:
+            await send(message)

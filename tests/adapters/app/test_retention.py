@@ -1,0 +1,181 @@
+"""The outbox archive, and the purges that an application runs."""
+
+import asyncio
+import datetime as dt
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, OutboxStoreError
+from pragmatic_ddd.testing.messages import A_MINUTE, a_message, delivered
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyOutboxStore,
+    inbox_table,
+    make_sqlite_safe,
+    outbox_archive_table,
+)
+from tests import databases
+from tests.adapters.app.shop import ASYNC_DRIVERS, Paid, an_app, column, database, eventually
+from tests.databases import EVERY_DATABASE, OutboxDatabase
+
+_AN_HOUR = dt.timedelta(hours=1)
+
+
+@pytest.fixture(params=EVERY_DATABASE)
+def outbox(request, tmp_path):
+    engines = {
+        "sqlite": lambda: databases.sqlite_engine(tmp_path),
+        "postgresql": databases.postgresql_engine,
+        "mariadb": lambda: databases.mariadb_engine(None),
+    }
+    with databases.outbox_database(engines[request.param]()) as outbox:
+        yield outbox
+
+
+@pytest.fixture
+def store(outbox):
+    archive = outbox_archive_table(sa.MetaData(), f"archive_{outbox.table.name[-12:]}")
+    archive.create(outbox.engine)
+    yield SqlAlchemyOutboxStore(outbox.engine, outbox.table, archive=archive)
+    archive.drop(outbox.engine, checkfirst=True)
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with database("sqlite", tmp_path) as engine:
+        yield engine
+
+
+def send_long_ago(outbox, messages):
+    store = outbox.store()
+    store.store(messages)
+    store.mark_sent(delivered(*store.claim_pending(batch_size=len(messages), lease=A_MINUTE)))
+    outbox.pass_time(_AN_HOUR)
+
+
+def rows(store, table):
+    query = sa.select(*(table.c[one.name] for one in store.archive.c)).order_by(table.c.id)
+    with store.engine.connect() as connection:
+        return connection.execute(query).all()
+
+
+def test_concurrent_purges_move_each_finished_row_once_and_unchanged(outbox, store):
+    send_long_ago(outbox, [a_message(of=f"ü{number}") for number in range(1500)])
+    expired = rows(store, store.table)
+    store.store([a_message("unsent")])
+    store.validate_schema()
+
+    def purge(size):
+        return sum(iter(lambda: store.purge(older_than=A_MINUTE, batch_size=size), 0))
+
+    with ThreadPoolExecutor(3) as pool:
+        moved = sum(pool.map(purge, [50, 70, 600]))
+
+    assert moved + purge(1000) == len(expired)
+    assert rows(store, store.archive) == expired
+    assert [row.message_id for row in rows(store, store.table)] == ["unsent"]
+
+
+def test_an_interrupted_purge_changes_nothing_and_can_be_repeated(outbox, store):
+    send_long_ago(outbox, [a_message("twice")])
+
+    def interrupt(_connection, _cursor, statement, *_):
+        if statement.lstrip().startswith("DELETE"):
+            raise KeyboardInterrupt
+
+    sa.event.listen(store.engine, "after_cursor_execute", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        store.purge(older_than=A_MINUTE)
+    sa.event.remove(store.engine, "after_cursor_execute", interrupt)
+    assert (len(rows(store, store.table)), rows(store, store.archive)) == (1, [])
+
+    eventually(lambda: store.purge(older_than=A_MINUTE) == 1)  # once the server has rolled back
+    send_long_ago(outbox, [a_message("twice")])
+    assert store.purge(older_than=A_MINUTE) == 1
+    assert [row.message_id for row in rows(store, store.archive)] == ["twice", "twice"]
+
+
+def test_nothing_is_deleted_while_the_archive_is_missing(outbox, store):
+    send_long_ago(outbox, [a_message()])
+    store.archive.drop(store.engine)
+
+    with pytest.raises(OutboxStoreError, match=store.archive.name):
+        store.purge(older_than=A_MINUTE)
+    with pytest.raises(OutboxSchemaError, match="outbox_archive_ddl"):
+        store.validate_schema()
+    assert len(rows(store, store.table)) == 1
+
+
+def test_invalid_retention_options_are_rejected(engine):
+    store = an_app(engine).store
+    assert "outbox_archive" not in store.table.metadata.tables
+    with pytest.raises(ValueError, match=r"outbox_archive_table\(\), got 'outbox_message'"):
+        SqlAlchemyOutboxStore(engine, archive=store.table)
+    with pytest.raises(TypeError, match="archive"):
+        SqlAlchemyOutboxStore(engine, archive=True)
+    with pytest.raises(ConfigurationError, match="either archive or store"):
+        an_app(engine, store=store, archive=True)
+    with pytest.raises(ConfigurationError, match=r"inbox\.retention"):
+        an_app(engine, settings={"inbox.retention": "0s"})
+    with pytest.raises(OutboxSchemaError, match="outbox_archive does not exist"):
+        an_app(engine, metadata=sa.MetaData(), archive=True).start()
+
+
+def fill_inbox(engine, count):
+    now = dt.datetime.now(dt.UTC)
+    times = {"recent": now - dt.timedelta(days=28)}
+    times |= {str(number): now - dt.timedelta(days=32) for number in range(count)}
+    values = [{"subscriber": "s", "message_id": key, "handled_at": at} for key, at in times.items()]
+    with engine.begin() as connection:
+        connection.execute(inbox_table(sa.MetaData()).insert(), values)
+
+
+@pytest.mark.parametrize("driver", ["sqlite", *ASYNC_DRIVERS])
+def test_an_application_archives_the_outbox_and_purges_the_inbox(driver, tmp_path):
+    with database(driver, tmp_path) as direct:
+        make_sqlite_safe(direct)
+        url, metadata = direct.url.set(drivername=driver), sa.MetaData()
+        app = an_app(
+            direct if driver == "sqlite" else create_async_engine(url),
+            metadata=metadata,
+            archive=True,
+            settings={"outbox.retention": "1min", "inbox.retention": "30d"},
+        )
+
+        async def pack(event: Paid, session): ...
+
+        handler = (lambda *_: None) if driver == "sqlite" else pack
+        app.subscriber("packing", event_type=Paid, inbox=True)(handler)
+        metadata.create_all(direct)
+        send_long_ago(OutboxDatabase(direct, app.store.table), [a_message("old")])
+        fill_inbox(direct, 1100)
+
+        def is_done():
+            tables = ("outbox_message", "outbox_archive", "inbox_message")
+            found = [column(direct, f"SELECT message_id FROM {table}") for table in tables]
+            return found == [[], ["old"], ["recent"]]
+
+        async def run():
+            async with app.lifespan():
+                await asyncio.to_thread(eventually, is_done)
+
+        asyncio.run(run())
+
+    assert "inbox-purge" not in [thread.name for thread in threading.enumerate()]
+
+
+@pytest.mark.parametrize(
+    ("settings", "roles"), [({}, "relay,consume"), ({"inbox.retention": "1d"}, [])]
+)
+def test_the_inbox_is_purged_only_by_a_consumer_with_the_setting(engine, settings, roles):
+    app = an_app(engine, settings=settings, roles=roles)
+    app.subscriber("packing", event_type=Paid, inbox=True)(lambda *_: None)
+    fill_inbox(engine, 1)
+
+    with app:
+        pass  # a purge would finish its first batch before the shutdown
+
+    assert len(column(engine, "SELECT message_id FROM inbox_message")) == 2

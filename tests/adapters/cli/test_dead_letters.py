@@ -1,0 +1,132 @@
+"""``pragmatic-ddd dead-letters`` against a running application. Each adapter tests its queue."""
+
+import datetime as dt
+import sys
+import types
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd import DomainEvent
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+from tests.adapters.cli.test_commands import cli
+from tests.adapters.rabbitmq.waiting import wait_until
+from tests.adapters.redis.conftest import client, group, topic
+from tests.adapters.redis.shop import server_address
+
+__all__ = ["cli", "client", "group", "topic"]
+
+pytestmark = [
+    pytest.mark.service("redis"),
+    pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning"),
+]
+
+
+class Paid(DomainEvent, name="shop.order.paid"):
+    sku: str
+
+
+@pytest.fixture
+def shop(tmp_path, topic, group, monkeypatch):
+    """A running service, importable as ``shop:app``, that has given up on three events."""
+    url = "redis://{}:{}/0".format(*server_address())
+    engine, metadata = sa.create_engine(f"sqlite:///{tmp_path}/shop.db"), sa.MetaData()
+    settings = {"redis.max-attempts": 1, "redis.partitions": 1}
+    app = Application(
+        engine,
+        metadata=metadata,
+        events=[Paid],
+        broker=url,
+        topic=topic,
+        group=group,
+        settings=settings,
+    )
+    metadata.create_all(engine)
+    shop = types.SimpleNamespace(app=app, url=url, shelves=set(), packed=[])
+
+    @app.subscriber("packing", inbox=True)
+    def pack(event: Paid, _session):
+        if event.sku not in shop.shelves:
+            raise LookupError(f"no shelf for {event.sku}")
+        shop.packed.append(event.aggregate_id)
+
+    monkeypatch.setitem(sys.modules, "shop", shop)
+    monkeypatch.setenv("PRAGMATIC_DDD_APP", "shop:app")
+    with app:
+        for count, (key, sku) in enumerate([("a", "pot"), ("b", "pot"), ("c[red]", "cup")], 1):
+            with app.session() as session, session.begin():
+                app.outbox.recorder(session).record("order", key, Paid(aggregate_id=key, sku=sku))
+            wait_until(lambda count=count: len(app.dead_letters.search()) == count)
+        yield shop
+    app.store.close()
+    engine.dispose()
+
+
+def listed(cli, words=""):
+    letters = cli(f"dead-letters list --json {words}").json["dead_letters"]
+    return [one["aggregate_id"][:1] for one in letters]
+
+
+def test_list_and_show_filter_and_remove_nothing(cli, shop, group):
+    text = cli("dead-letters list").out
+    first = cli("dead-letters list --json --limit 1").json
+
+    assert "packing: LookupError: no shelf for pot" in text
+    assert "order c[red]" in text
+    assert "SubscribersFailedError" not in text
+    assert (first["group"], first["has_more"]) == (group, True)
+    for name in ("id", "message_id"):
+        shown = cli("dead-letters show --json", first["dead_letters"][0][name]).json
+        assert '"sku":"pot"' in shown["payload"]
+    assert "header dead_letter_error" in cli("dead-letters show", shown["id"]).out
+    assert listed(cli, "--error CUP") == ["c"]
+    assert listed(cli, "--aggregate b --type shop.order.paid --since 1h") == ["b"]
+    assert listed(cli, "--until 1h") == []
+    assert listed(cli, f"--broker {shop.url} --group {group}") == ["a", "b", "c"]
+    cli("dead-letters show 1-1").assert_error(1, f"1-1 was not found in group {group}")
+    with pytest.raises(ValueError, match="only to the outbox"):
+        shop.app.dead_letters.search(MessageFilter(sent_since=dt.datetime.now(dt.UTC)))
+
+
+def test_redrive_changes_only_what_was_confirmed(cli, shop, group):
+    shop.shelves.add("pot")
+
+    assert cli("dead-letters redrive --error pot --dry-run").out.startswith("would redrive 2")
+    assert cli("dead-letters redrive --error pot", typed="n\n").code == 1
+    assert listed(cli) == ["a", "b", "c"]
+    result = cli("dead-letters redrive --error pot", typed="y\n")
+
+    assert result.out == f"redrove 2 dead letters of group {group}\n"
+    wait_until(lambda: sorted(shop.packed) == ["a", "b"])
+    assert listed(cli) == ["c"]
+
+
+def test_what_cannot_be_redriven_is_reported_and_can_be_discarded(cli, shop, client, group):
+    junk = client.xadd(f"{group}-dead-letter", {"data": b"\xff\x1b[2J"}).decode()
+    event_id = shop.app.dead_letters.search()[0].message_id
+    shop.shelves.add("pot")
+
+    result = cli(f"dead-letters redrive {event_id} {junk} unknown")
+
+    assert (result.code, result.out.split()[:2]) == (1, ["redrove", "1"])
+    assert "unknown was not found" in result.err
+    assert f"{junk} cannot be redriven: it is not a valid" in result.err
+    assert "\\xff\\x1b[2J" in cli(f"dead-letters show {junk}").out
+    assert cli(f"dead-letters discard {junk}").code == 1  # not confirmed
+    assert cli(f"dead-letters discard {junk} --yes --json").json["changed"] == 1
+    assert listed(cli) == ["b", "c"]
+    wait_until(lambda: shop.packed == ["a"])
+
+
+def test_a_misspelt_group_and_a_partial_redrive_get_a_warning(cli, shop, group):
+    with shop.app.session() as session, session.begin():
+        shop.app.outbox.recorder(session).record("order", "a", Paid(aggregate_id="a", sku="cup"))
+    wait_until(lambda: len(shop.app.dead_letters.search()) == 4)
+
+    assert "leaves out 1 dead" in cli("dead-letters redrive --error pot --dry-run").err
+    assert cli("dead-letters redrive --aggregate a --dry-run").err == ""
+    assert "warning" not in cli("dead-letters list --type none").err
+    for command in ("list", "list --json", "redrive --all"):
+        result = cli(f"dead-letters {command} --broker {shop.url} --group {group}x")
+        assert f"{group}x-dead-letter does not exist" in result.err

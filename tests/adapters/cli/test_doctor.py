@@ -1,0 +1,88 @@
+"""The output and exit codes of ``doctor``. The checks are tested in app/test_checks.py."""
+
+import json
+
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.testing.messages import a_message
+from pragmatic_ddd_sqlalchemy import metadata
+from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
+from tests import servers
+from tests.adapters.cli.test_commands import cli, module, pytestmark, store
+from tests.adapters.sqlalchemy.test_operations import fail
+from tests.databases import EVERY_DATABASE, own_database
+from tests.script import ROOT
+from tests.tcp_gate import TcpGate
+
+__all__ = ["cli", "module", "pytestmark", "store"]
+
+
+@pytest.mark.parametrize("name", EVERY_DATABASE)
+def test_with_only_a_url_the_checks_of_an_application_are_skipped(cli, tmp_path, name):
+    with own_database(name, tmp_path) as url:
+        (tmp_path / "own.db").touch()
+        empty = cli("doctor --database", url)
+        metadata.create_all(sa.create_engine(url, poolclass=sa.NullPool))
+        report = cli("doctor --strict --json --database", url).json
+
+    assert (empty.code, empty.err) == (1, "")
+    assert (
+        "error    schema\n         table outbox_message does not exist\n         fix: " in empty.out
+    )
+    assert "\n1 error, 0 warnings, " in empty.out
+    assert "`pragmatic-ddd schema --create --database URL`" in empty.out
+    assert "consumers need --app" in empty.out
+    assert (report["ok"], report["findings"]) == (True, [])
+    assert [one["check"] for one in report["checks"]] == list(CHECKS)
+    assert report["checks"][0] == {"check": "schema", "status": "ok", "skip_reason": None}
+    assert {one["skip_reason"] for one in report["checks"][-6:]} == {"needs --app"}
+
+
+def test_a_warning_fails_only_with_strict_and_stays_text(cli, store):
+    fail(store, "a-1", error="\x1b[2Jrejected")
+
+    lenient, strict = cli("doctor"), cli("doctor --strict --json")
+
+    assert (lenient.code, strict.code) == (0, 1)
+    assert "warning  dead-letters\n" in lenient.out
+    assert r"\x1b[2Jrejected" in lenient.out
+    report = json.loads(strict.out)
+    assert (report["ok"], report["errors"], report["warnings"]) == (False, 0, 1)
+    assert report["findings"][0].keys() == {"check", "severity", "problem", "fix"}
+    assert cli("doctor --strict --skip dead-letters").code == 0
+
+
+def test_an_event_that_the_code_cannot_decode_stops_a_deploy(cli, store, module, monkeypatch):
+    assert cli(f"doctor --strict --app {module}:create_async").code == 0
+    store.store([a_message("m1")])
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+
+    result = cli(f"doctor --app {module}:app")
+
+    assert result.code == 1
+    assert "cannot decode 1 unsent event of shop.order.paid version 1, such as m1" in result.out
+    assert "decoding unsent events" in result.err
+
+
+@pytest.mark.service("postgresql")
+def test_an_unreachable_database_is_one_line(cli):
+    url = sa.make_url(servers.postgresql_url())
+    with TcpGate((url.host, url.port)) as gate, gate.shut():
+        result = cli(f"doctor --database postgresql://shop:hunter2@127.0.0.1:{gate.port}/shop")
+
+    result.assert_error(1, "refused")
+
+
+@pytest.mark.parametrize(
+    "option", ["--skip shema", "--long-transaction 5", "--long-transaction 0s", "--roles writer"]
+)
+def test_an_invalid_option_is_named(cli, store, option):
+    cli(f"doctor {option}").assert_error(2, option.split()[0].lstrip("-"))
+
+
+def test_every_check_is_documented():
+    page = (ROOT / "docs/how-to/check-a-deployment.md").read_text()
+
+    assert [check for check in CHECKS if f"\n| `{check}` |" not in page] == []

@@ -1,0 +1,51 @@
+"""Chromium, and the demo for it to open."""
+
+import contextlib
+import signal
+import subprocess
+import sys
+
+from playwright.sync_api import sync_playwright
+
+from tests import servers
+from tests.script import ROOT, child_environment
+
+_FLAGS = [
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-sync",
+    "--no-first-run",
+]
+
+
+@contextlib.contextmanager
+def chromium():
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=servers.chromium(), args=_FLAGS)
+        with contextlib.closing(browser):
+            yield browser
+
+
+@contextlib.contextmanager
+def demo():
+    """Run the console's demo, yield its address with the token, and check that Ctrl-C ends it."""
+    environment = child_environment()
+    environment.pop("PRAGMATIC_DDD_CONSOLE_TOKEN", None)
+    with subprocess.Popen(
+        [sys.executable, "-W", "error", "-m", "examples.console_demo"],
+        cwd=ROOT,
+        env=environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as process:
+        try:
+            line = process.stdout.readline()
+            assert line.startswith("Open "), line
+            yield line.split()[1]
+        finally:
+            process.send_signal(signal.SIGINT)
+        printed, _ = process.communicate(timeout=30)
+    assert (process.returncode, "Traceback" in printed) == (0, False), printed

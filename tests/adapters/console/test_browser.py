@@ -1,0 +1,118 @@
+"""The demo in Chromium."""
+
+import contextlib
+import http.server
+import threading
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.adapters.console.browser import chromium, demo
+
+pytestmark = pytest.mark.service("chromium")
+
+TIMEOUT_MS = 30_000
+
+
+@pytest.fixture(scope="module")
+def address():
+    with demo() as address:
+        yield address
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(browser, address):
+    with contextlib.closing(browser.new_context(base_url=address.partition("?")[0])) as context:
+        page = context.new_page()
+        page.goto(address)
+        assert "token" not in page.url
+        yield page
+
+
+def open_dead_letter(page, error):
+    """Find a dead letter by its error, once the demo has produced one."""
+    page.get_by_role("link", name="Outbox", exact=True).click()
+    page.get_by_label("Error contains").fill(error)
+    page.get_by_role("button", name="Filter").click()
+    page.wait_for_url("**error=*")
+    link = page.locator(".group a.name").first
+    for _ in range(TIMEOUT_MS // 200):
+        if link.count():
+            break
+        page.wait_for_timeout(200)
+        page.reload()
+    link.click()
+    page.wait_for_url("**/message?*")
+
+
+@contextlib.contextmanager
+def other_site(html):
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.send_header("Content-Type", "text/html")
+            self.end_headers()
+            self.wfile.write(html.encode())
+
+        def log_message(self, *_): ...
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.02,)).start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+
+
+def test_a_replayed_dead_letter_and_its_successors_go_out(page):
+    problems = []
+    page.on("console", lambda message: problems.append(message.text))  # such as CSP violations
+    open_dead_letter(page, "TimeoutError")
+    timeline = page.locator(".timeline .badge")
+    expect(timeline).to_have_text(["Sent", "Failed", "Pending", "Pending"])
+
+    page.go_back()
+    page.get_by_role("checkbox").first.check()
+    page.get_by_role("button", name="Replay selected").click()
+    page.get_by_role("button", name="Replay 1 dead letter").click()
+
+    expect(page.get_by_role("status")).to_have_text("Replayed 1 dead letter.")
+    expect(timeline).to_have_text(["Sent"] * 4, timeout=TIMEOUT_MS)
+    assert problems == []
+
+
+def test_markup_is_text_and_a_foreign_request_changes_nothing(page):
+    open_dead_letter(page, "LookupError")
+    message = page.url
+    expect(page.locator(".payload")).to_contain_text('"Ring <b>twice</b>"')
+    assert page.locator(".payload b").count() == 0
+    page.get_by_role("link", name="Skip").click()
+    page.wait_for_url("**/confirm?*")
+    # Even with the right CSRF token, and from another port, to which the cookies are sent.
+    form = page.locator("form").evaluate("it => it.outerHTML")
+    form = form.replace('action="/', f'action="{message.partition("message?")[0]}')
+
+    def submit():
+        page.get_by_label("Reason").fill("forged")
+        page.get_by_role("button", name="Skip 1 dead letter").click()
+        return page.get_by_role("alert")
+
+    with other_site(form) as port:
+        page.goto(f"http://127.0.0.1:{port}/")
+        expect(submit()).to_contain_text("came from another site")
+    page.goto(message)
+    page.get_by_role("link", name="Skip").click()
+    page.wait_for_url("**/confirm?*")
+    cookies = page.context.cookies()
+    page.context.clear_cookies()
+    expect(submit()).to_contain_text("token is missing")
+
+    page.context.add_cookies(cookies)
+    page.goto(message)
+    expect(page.locator("main > header .badge")).to_have_text("Failed")

@@ -1,0 +1,60 @@
+"""``pragmatic-ddd console``."""
+
+import importlib.util
+import signal
+import socket
+import subprocess
+import sys
+
+import httpx
+import pytest
+
+from tests.adapters.cli.test_commands import cli
+from tests.script import child_environment
+
+__all__ = ["cli"]
+
+pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
+
+VARIABLE = "PRAGMATIC_DDD_CONSOLE_TOKEN"
+
+
+def test_it_serves_on_loopback_and_never_prints_a_given_token(store):
+    token = "0123456789abcdef"
+    arguments = ["console", "--database", str(store.engine.url), "--port", "0", "--read-only"]
+    with subprocess.Popen(
+        [sys.executable, "-m", "pragmatic_ddd_cli", *arguments],
+        env=child_environment(**{VARIABLE: f"{token}\n"}),  # as read from a file
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    ) as process:
+        try:
+            address = process.stdout.readline().removeprefix("Console: ").strip()
+            with httpx.Client(follow_redirects=True, trust_env=False, timeout=30) as client:
+                refused = client.get(address)
+                page = client.get(address.replace(f"${VARIABLE}", token))
+        finally:
+            process.send_signal(signal.SIGTERM)
+        printed = process.communicate(timeout=30)
+
+    assert address.startswith("http://127.0.0.1:")
+    assert (refused.status_code, page.status_code) == (403, 200)
+    assert "Read-only" in page.text
+    assert (process.returncode, *printed) == (0, "", "")
+
+
+def test_a_mistake_is_reported_on_one_line(cli, store, monkeypatch):
+    monkeypatch.delenv(VARIABLE, raising=False)
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        cli(f"console --port {busy.getsockname()[1]}").assert_error(2, "change --host or --port")
+    cli("console --port 0 --host", "").assert_error(2, "--host must not be empty")
+    cli("console --port 0 --allowed-host *").assert_error(2, "without a scheme, port or wildcard")
+    cli("console --port 0 --table missing").assert_error(1, "missing")
+    monkeypatch.setenv(VARIABLE, "hunter2")
+    cli("console --port 0").assert_error(2, "at least 16 characters")
+    find_spec = importlib.util.find_spec
+    monkeypatch.setattr(
+        importlib.util, "find_spec", lambda it: None if it == "jinja2" else find_spec(it)
+    )
+    cli("console --port 0").assert_error(2, "pip install 'pragmatic-ddd[console]'")

@@ -1,0 +1,41 @@
+"""The doctor's checks of Kafka."""
+
+import datetime as dt
+
+import pytest
+
+from tests import servers
+from tests.adapters.kafka.shop import an_event_manager, as_user, unique
+
+pytestmark = pytest.mark.service("kafka")
+
+MINUTE = dt.timedelta(minutes=1)
+
+
+def test_healthy_topics_have_no_findings(topic, group):
+    assert an_event_manager(topic, consumer_group=group, delay=MINUTE).diagnose([topic]) == []
+
+
+def test_missing_and_lossy_topics_are_findings(topics):
+    topic, group = unique("events"), unique("shop")
+    topics.create(topic, cleanup_policy="compact", max_message_bytes="1000")
+    topics.create(f"{group}-delay", retention_ms="1000")
+
+    findings = an_event_manager(topic, consumer_group=group, delay=MINUTE).diagnose([topic])
+
+    missing, compacted, size, retention = findings
+    assert f"--create --topic {group}-dead-letter" in missing.fix
+    assert compacted.fix.endswith(f"--topic {topic} --add-config cleanup.policy=delete")
+    assert size.check == "size-limits"
+    assert retention.fix.endswith("retention.ms=120000")
+
+
+@pytest.mark.slow
+def test_a_wrong_password_is_a_finding():
+    user = as_user("restricted", "wrong-secret", at=servers.kafka_sasl_bootstrap())
+    manager = an_event_manager("events", send_timeout=dt.timedelta(milliseconds=500), **user)
+
+    (finding,) = manager.diagnose(["events"])
+
+    assert finding.check == "broker"
+    assert "wrong-secret" not in repr(finding)

@@ -1,0 +1,48 @@
+"""A tracer provider that records spans in memory, and is global for one test."""
+
+import pytest
+
+pytest.importorskip("opentelemetry.sdk")
+
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from tests.adapters.app.shop import database, eventually
+
+
+class Traces:
+    def __init__(self):
+        self.exporter = InMemorySpanExporter()
+        self.provider = TracerProvider(shutdown_on_exit=False)
+        self.provider.add_span_processor(SimpleSpanProcessor(self.exporter))
+
+    def request(self, **options):
+        return self.provider.get_tracer("test").start_as_current_span("request", **options)
+
+    def spans(self, operation):
+        spans = self.exporter.get_finished_spans()
+        return [one for one in spans if one.name.partition(" ")[0] == operation]
+
+    def wait_for(self, operation, count=1):
+        eventually(lambda: len(self.spans(operation)) >= count)
+        return self.spans(operation)
+
+
+@pytest.fixture
+def local_traces():
+    return Traces()
+
+
+@pytest.fixture
+def traces(local_traces, monkeypatch):
+    # set_tracer_provider() works only once in a process.
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", local_traces.provider)
+    return local_traces
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with database("sqlite", tmp_path) as engine:
+        yield engine

@@ -1,0 +1,437 @@
+"""One trace from the request to the subscriber, in process and over real brokers."""
+
+import asyncio
+import json
+import logging
+import secrets
+import sys
+
+import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import Span, Tracer, TracerProvider
+from opentelemetry.trace import SpanKind, StatusCode
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.outbox import EventEncoding
+from pragmatic_ddd.application.outbox.delivery.sending import is_pipelined, publishes_runs
+from pragmatic_ddd.errors import EventRejectedError, SubscriptionError
+from pragmatic_ddd.ports import Receipt
+from pragmatic_ddd_local import InMemoryEventManager, ThreadPoolEventManager
+from pragmatic_ddd_opentelemetry import Tracing
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from tests import servers
+from tests.acceptance.brokers import catalogue
+from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, Shipped, an_app, column, eventually
+
+_SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped))
+_SECRET = "hunter2"
+_TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+
+
+class Pipelined(InMemoryEventManager):
+    """Rejects the message of order 2, and loses the whole batch with that of order 3."""
+
+    def publish_many(self, messages):
+        if any(one.aggregate_id == "3" for one in messages):
+            raise TimeoutError
+        return [
+            EventRejectedError(one.message_id, "shop", "too large")
+            if one.aggregate_id == "2"
+            else self.publish_stored(one)
+            for one in messages
+        ]
+
+
+def pay(app, order_id=1, times=1):
+    order = Order(id=order_id)
+    for cents in range(times):
+        order.pay(cents, note=_SECRET)
+    with app.session() as session:
+        session.add(order)
+        session.commit()
+
+
+def stored_headers(engine):
+    rows = column(engine, "SELECT headers FROM outbox_message ORDER BY id")
+    return [json.loads(one or "{}") for one in rows]
+
+
+def a_message(order_id=1, headers=dict):
+    encoding = EventEncoding(serializer=_SERIALIZER, headers=headers)
+    return encoding.encode(Paid(aggregate_id=order_id, cents=1), aggregate_type="app.order")
+
+
+def ids(context):
+    return context.trace_id, context.span_id
+
+
+def parents(spans):
+    return sorted(ids(one.parent) for one in spans)
+
+
+@pytest.fixture
+def broker(request):
+    """The arguments of an application on a new topic."""
+    name = f"traces-{secrets.token_hex(6)}"
+    arguments = {"topic": name, "group": name, "settings": FAST_RETRIES}
+    if request.param == "kafka":
+        from tests.adapters.kafka.shop import Topics
+
+        Topics(servers.kafka_bootstrap()).create(name, f"{name}-dead-letter", partitions=1)
+        yield arguments | {"broker": f"kafka://{servers.kafka_bootstrap()}"}
+    else:
+        import redis
+
+        yield arguments | {"broker": servers.redis_url()}
+        with redis.Redis.from_url(servers.redis_url()) as client:
+            for key in client.scan_iter(f"*{name}*"):
+                client.delete(key)
+
+
+@pytest.mark.parametrize(
+    "broker",
+    [pytest.param(name, marks=pytest.mark.service(name)) for name in ("redis", "kafka")],
+    indirect=True,
+)
+def test_each_request_is_one_trace_over_a_broker_on_both_paths(engine, traces, broker):
+    app, received, requests = an_app(engine, **broker), [], []
+    app.subscriber("packing", event_type=Paid)(lambda event: received.append(origin_of(event)))
+
+    def request(order_id):
+        with traces.request() as span:
+            pay(app, order_id)
+        requests.append(ids(span.get_span_context()))
+
+    request(1)
+    request(2)
+    relay = app.relay_application()
+    with relay.lifecycles[-1]:
+        assert is_pipelined(relay.relay.publisher)
+        relay.relay.run_once()
+    app.start(roles=["write", "consume"])  # no relay, so the eager publisher sends
+    try:
+        request(3)
+        sends, processes = traces.wait_for("send", 3), traces.wait_for("process", 3)
+    finally:
+        app.shutdown()
+
+    assert parents(sends) == parents(processes) == sorted(requests)
+    assert sends[1].start_time < sends[0].end_time  # one pipelined batch
+    received.sort(key=lambda message: message.aggregate_id)
+    assert [dict(one.headers) for one in received] == stored_headers(engine)
+    for span in [*sends, *processes]:
+        assert span.name.partition(" ")[2] == broker["topic"]
+        assert span.attributes["messaging.system"] == broker["broker"].partition(":")[0]
+        assert span.status.is_ok
+    assert processes[0].attributes["messaging.consumer.group.name"] == broker["group"]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("rabbitmq", marks=pytest.mark.service("rabbitmq")),
+        pytest.param("rocketmq", marks=[pytest.mark.service("rocketmq"), pytest.mark.slow]),
+    ],
+)
+def test_the_trace_crosses_the_other_brokers(engine, traces, name, monkeypatch):
+    topic, url = f"traces-{secrets.token_hex(6)}", servers.rabbitmq_url()
+    if name == "rocketmq":
+        url = f"rocketmq://{servers.rocketmq_name_server()}"
+        monkeypatch.setenv("PRAGMATIC_DDD_ROCKETMQ_LIBRARY", str(servers.rocketmq_library()))
+    catalogue.broker(name).create_topic(topic)
+    app = an_app(engine, broker=url, topic=topic, group=f"group-{topic}")
+    app.subscriber("packing", event_type=Paid)(lambda _: None)
+
+    with app, traces.request() as request:
+        pay(app)
+        (send,), (process,) = traces.wait_for("send"), traces.wait_for("process")
+
+    assert parents([send]) == parents([process]) == [ids(request.get_span_context())]
+    assert send.attributes["messaging.system"] == process.attributes["messaging.system"] == name
+
+
+@pytest.mark.parametrize("path", ["eager", "relay"])
+def test_spans_in_process_follow_the_conventions(engine, traces, path):
+    app, events = an_app(engine, headers=lambda: {"correlation-id": "checkout-7"}), []
+    app.subscriber("packing", event_type=Paid)(events.append)
+
+    if path == "eager":
+        app.start()
+    with traces.request() as request:
+        pay(app)
+    with app:
+        (send,), (process,) = traces.wait_for("send"), traces.wait_for("process")
+    app.shutdown()
+
+    for span, operation, kind, extra in [
+        (send, "send", SpanKind.CLIENT, {}),
+        (
+            process,
+            "process",
+            SpanKind.CONSUMER,
+            {"messaging.destination.subscription.name": "packing"},
+        ),
+    ]:
+        assert (span.name, span.kind) == (f"{operation} app.order.paid", kind)
+        assert ids(span.parent) == ids(span.links[0].context) == ids(request.get_span_context())
+        assert dict(span.attributes) == extra | {
+            "messaging.system": "pragmatic_ddd",
+            "messaging.operation.name": operation,
+            "messaging.operation.type": operation,
+            "messaging.destination.name": "app.order.paid",
+            "messaging.message.id": events[0].event_id,
+            "messaging.message.conversation_id": "checkout-7",
+            "cloudevents.event_type": "app.order.paid",
+            "cloudevents.event_subject": "1",
+        }
+
+
+def test_async_inbox_handlers_and_their_events_continue_the_trace(engine, traces):
+    app = an_app(create_async_engine(engine.url.set(drivername="sqlite+aiosqlite")))
+    current = []
+
+    @app.subscriber("shipping", inbox=True)
+    async def ship(event: Paid, session):
+        (await session.get(Order, int(event.aggregate_id))).ship()
+        current.append(ids(trace.get_current_span().get_span_context()))
+
+    @app.subscriber("mailing")
+    async def mail(_: Shipped):
+        await asyncio.sleep(0)
+        current.append(ids(trace.get_current_span().get_span_context()))
+
+    async def serve():
+        async with app.lifespan():
+            with traces.request() as request:
+                async with app.session() as session:
+                    session.add(Order(id=1).pay(1))
+                    await session.commit()
+            await asyncio.to_thread(traces.wait_for, "process", 2)
+        return ids(request.get_span_context())
+
+    request = asyncio.run(serve())
+
+    shipping, mailing = sorted(traces.spans("process"), key=lambda one: one.start_time)
+    assert current == [ids(shipping.context), ids(mailing.context)]
+    assert [ids(shipping.parent), ids(mailing.parent)] == [request, ids(shipping.context)]
+    assert parents(traces.spans("send")) == sorted([request, ids(shipping.context)])
+
+
+def test_dependent_subscribers_and_follow_up_events_continue_the_trace(engine, traces):
+    app = an_app(engine)
+    app.subscriber("first", event_type=Paid)(lambda _: None)
+    app.subscriber("mailing", event_type=Shipped)(lambda _: None)
+
+    @app.subscriber("shipping", inbox=True, depends_on=["first"])
+    def ship(_: Paid, session):
+        session.get(Order, 1).ship()
+
+    with app:
+        with traces.request() as request:
+            pay(app)
+        spans = traces.wait_for("process", 3)
+
+    assert {one.context.trace_id for one in spans} == {request.get_span_context().trace_id}
+
+
+def test_a_failure_is_named_by_its_class_only_and_the_retry_stays_in_the_trace(engine, traces):
+    app, errors = an_app(engine), [ValueError(_SECRET)]
+
+    @app.subscriber("packing")
+    def pack(_: Paid):
+        if errors:
+            raise errors.pop()
+
+    with app:
+        with traces.request() as request:
+            pay(app)
+        sends, processes = traces.wait_for("send", 2), traces.wait_for("process", 2)
+
+    assert [one.attributes.get("error.type") for one in processes] == ["ValueError", None]
+    assert sends[0].attributes["error.type"].startswith("pragmatic_ddd.errors.")
+    assert [one.status.status_code for one in sends] == [StatusCode.ERROR, StatusCode.UNSET]
+    assert set(parents(sends + processes)) == {ids(request.get_span_context())}
+    assert not any(_SECRET in one.to_json() for one in sends + processes)
+
+
+def test_a_provider_may_be_set_after_the_start(engine, local_traces, monkeypatch):
+    app = an_app(engine)
+    with app:
+        with local_traces.request():
+            pay(app, 1)
+        assert app.wait_until_idle()
+        monkeypatch.setattr(trace, "_TRACER_PROVIDER", local_traces.provider)
+        with local_traces.request():
+            pay(app, 2)
+
+    assert [list(one) for one in stored_headers(engine)] == [[], ["traceparent"]]
+    assert len(local_traces.spans("send")) == 1
+
+
+@pytest.mark.parametrize("reason", ["turned off", "not installed"])
+def test_an_application_runs_without_tracing(engine, traces, monkeypatch, reason):
+    with monkeypatch.context() as patch:
+        if reason == "not installed":
+            patch.setitem(sys.modules, "opentelemetry", None)
+        app, events = an_app(engine, tracing=reason != "turned off"), []
+    app.subscriber("packing", event_type=Paid)(events.append)
+
+    with app, traces.request():
+        pay(app)
+
+    assert len(events) == 1
+    assert stored_headers(engine) == [{}]
+    assert traces.spans("send") == traces.spans("process") == []
+
+
+@pytest.mark.parametrize(
+    "step", [(TracerProvider, "get_tracer"), (Tracer, "start_span"), (Span, "end")]
+)
+@pytest.mark.parametrize("manager", [ThreadPoolEventManager, Pipelined])
+@pytest.mark.usefixtures("traces")
+def test_failing_tracing_neither_fails_nor_reorders_a_send(
+    engine, caplog, monkeypatch, step, manager
+):
+    def fail(*_, **__):
+        raise RuntimeError("tracing is broken")
+
+    app, cents = an_app(engine, event_manager=manager, roles=["relay", "consume"]), []
+    app.subscriber("packing", event_type=Paid)(lambda event: cents.append(event.cents))
+    monkeypatch.setattr(*step, fail)
+
+    with app:
+        pay(app, times=5)
+        assert app.wait_until_idle()
+
+    assert cents == [0, 1, 2, 3, 4]
+    assert column(engine, "SELECT DISTINCT status FROM outbox_message") == ["SENT"]
+    warnings = [one for one in caplog.records if one.levelno >= logging.WARNING]
+    assert [one.message.partition(";")[0] for one in warnings] == ["tracing failed"]
+
+
+@pytest.mark.parametrize("traceparent", ["", "00-1", "ü" * 600, f"00-{'0' * 32}-{'0' * 16}-01"])
+def test_a_malformed_traceparent_starts_a_new_trace(traces, traceparent):
+    events, received = Tracing().event_manager(InMemoryEventManager(_SERIALIZER)), []
+    events.register_subscriber("packing", Paid, received.append)
+
+    with events:
+        events.publish_stored(a_message(headers=lambda: {"traceparent": traceparent}))
+
+    (send,), (process,) = traces.spans("send"), traces.spans("process")
+    assert (send.parent, send.links, process.links) == (None, (), ())
+    assert origin_of(received[0]).headers == {"traceparent": traceparent}
+
+
+def test_each_message_of_a_batch_has_its_own_result(local_traces):
+    with Tracing(local_traces.provider).event_manager(Pipelined(_SERIALIZER)) as events:
+        results = events.publish_many([a_message(1), a_message(2)])
+        with pytest.raises(TimeoutError):
+            events.publish_many([a_message(1), a_message(3)])
+
+    assert [type(one) for one in results] == [Receipt, EventRejectedError]
+    errors = [one.attributes.get("error.type") for one in local_traces.spans("send")]
+    assert errors == [None, "pragmatic_ddd.errors.EventRejectedError", *["TimeoutError"] * 2]
+
+
+@pytest.mark.parametrize("base", [InMemoryEventManager, Pipelined])
+def test_each_tried_message_of_a_run_has_a_span(local_traces, base):
+    class Runs(base):
+        publishes_runs = True
+
+        def publish_runs(self, runs):
+            if len(runs) == 1:
+                raise TimeoutError
+            return [[Receipt("1"), EventRejectedError("2", "shop", "too large")], [Receipt("3")]]
+
+    class Audited(Runs):
+        def publish_stored(self, message):
+            raise NotImplementedError
+
+    tracing = Tracing(local_traces.provider)
+    events, run = tracing.event_manager(Runs(_SERIALIZER)), [a_message(1)] * 3
+
+    assert [len(one) for one in events.publish_runs([run, [a_message(2)] * 2])] == [2, 1]
+    with pytest.raises(TimeoutError):
+        events.publish_runs([run])
+
+    errors = [one.attributes.get("error.type") for one in local_traces.spans("send")]
+    assert errors == [None, "pragmatic_ddd.errors.EventRejectedError", None, "TimeoutError"]
+    assert publishes_runs(events)
+    assert not publishes_runs(tracing.event_manager(Audited(_SERIALIZER)))
+    assert not publishes_runs(tracing.event_manager(base(_SERIALIZER)))
+
+
+@pytest.mark.parametrize(("entries", "is_kept"), [(1, True), (32, False)])
+def test_tracestate_is_stored_unless_it_would_fail_the_commit(traces, entries, is_kept):
+    state = trace.TraceState([(f"vendor{number}", "x" * 200) for number in range(entries)])
+    caller = trace.SpanContext(1, 2, is_remote=True, trace_state=state)
+
+    with trace.use_span(trace.NonRecordingSpan(caller)):
+        headers = a_message(headers=Tracing().headers(lambda: {"tenant": "acme"})).headers
+
+    assert headers["tenant"] == "acme"
+    assert headers["traceparent"] == f"00-{1:032}-{2:016}-00"
+    assert ("tracestate" in headers) is is_kept
+    assert traces.spans("send") == []
+
+
+def test_the_traceparent_of_the_application_takes_precedence(traces):
+    with traces.request():
+        headers = Tracing().headers(lambda: {"traceparent": _TRACEPARENT})()
+
+    assert headers == {"traceparent": _TRACEPARENT}
+
+
+def test_the_proxy_has_the_capabilities_of_its_event_manager():
+    tracing, manager = Tracing(), ThreadPoolEventManager(_SERIALIZER)
+    events = tracing.event_manager(manager)
+
+    assert not is_pipelined(events)
+    assert is_pipelined(tracing.event_manager(Pipelined(_SERIALIZER)))
+    assert isinstance(events, ThreadPoolEventManager)
+    assert (events.config, events.wait_until_idle) == (manager.config, manager.wait_until_idle)
+    assert Tracing().event_manager(events) is events
+
+
+def test_the_application_exposes_the_event_manager_itself(engine, traces):
+    manager = ThreadPoolEventManager(_SERIALIZER)
+    app, events = an_app(engine, event_manager=manager), []
+    app.subscriber("packing", event_type=Paid)(events.append)
+
+    with app:
+        assert app.event_manager is manager
+        app.event_manager.publish(Paid(aggregate_id=1, cents=1))
+        eventually(lambda: events)
+
+    assert traces.wait_for("process")[0].attributes["messaging.message.id"] == events[0].event_id
+
+
+def test_the_outbox_tester_works_with_a_provider(engine, traces, outbox_tester):
+    app, events = an_app(engine), []
+    app.subscriber("packing", event_type=Paid)(events.append)
+    outbox = outbox_tester(app)
+
+    with traces.request():
+        pay(app)
+
+    assert outbox.deliver() == events
+    assert "traceparent" in origin_of(events[0]).headers
+
+
+def test_invalid_arguments_are_rejected(engine):
+    async def coroutine(_=None): ...
+
+    events = Tracing().event_manager(InMemoryEventManager(_SERIALIZER))
+    for message, call in [
+        ("provider = 'otlp': expected a TracerProvider", lambda: Tracing("otlp")),
+        ("manager = None: expected an IEventManager", lambda: Tracing().event_manager(None)),
+        ("headers = <dict object>: expected a function", lambda: an_app(engine, headers={})),
+        ("headers must be a synchronous function", lambda: an_app(engine, headers=coroutine)),
+        ("tracing = 'no': expected a bool", lambda: an_app(engine, tracing="no")),
+    ]:
+        with pytest.raises(TypeError, match=message):
+            call()
+    for handler in (None, coroutine):
+        with pytest.raises(SubscriptionError, match="handler must be"):
+            events.register_subscriber("packing", Paid, handler)

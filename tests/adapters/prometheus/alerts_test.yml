@@ -1,0 +1,127 @@
+# For `promtool test rules`. Each alert is checked just before it fires and once it has fired.
+rule_files: [../../../adapters/pragmatic_ddd_prometheus/alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: the backlog of two relays is not added up, and excludes dead letters
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_outbox_backlog{job="shop", instance="a", outbox="default", state="pending"}
+        values: 800x9 801x9
+      - series: pragmatic_ddd_outbox_backlog{job="shop", instance="a", outbox="default", state="processing"}
+        values: 200x19
+      - series: pragmatic_ddd_outbox_backlog{job="shop", instance="b", outbox="default", state="pending"}
+        values: 900x19
+      - series: pragmatic_ddd_outbox_backlog{job="shop", instance="a", outbox="default", state="failed"}
+        values: 0 2x18
+    alert_rule_test:
+      - {alertname: OutboxBacklogHigh, eval_time: 14m}
+      - alertname: OutboxBacklogHigh
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: default, severity: warning}
+            exp_annotations:
+              summary: 1001 events are waiting in the outbox of shop
+              runbook_url: docs/how-to/runbook.md#backlog
+      - {alertname: OutboxDeadLetters, eval_time: 0m}
+      - alertname: OutboxDeadLetters
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: default, severity: critical}
+            exp_annotations:
+              summary: 2 FAILED event(s) of shop block their aggregates
+              runbook_url: docs/how-to/runbook.md#dead-letters
+
+  - name: the oldest event passes five minutes
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_outbox_oldest_unsent_age_seconds{job="shop", outbox="default"}
+        values: 0+60x10
+    alert_rule_test:
+      - {alertname: OutboxOldestUnsentTooOld, eval_time: 5m}
+      - alertname: OutboxOldestUnsentTooOld
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: default, severity: warning}
+            exp_annotations:
+              summary: An event of shop has been unsent for 6m 0s
+              runbook_url: docs/how-to/runbook.md#backlog
+
+  - name: 98% of sends succeed; 99.5%, a short outage and an idle service do not alert
+    interval: 1m
+    input_series:
+      - {series: 'pragmatic_ddd_sends_total{job="shop", result="success"}', values: 0+98x20}
+      - {series: 'pragmatic_ddd_sends_total{job="shop", result="failure"}', values: 0+2x20}
+      - {series: 'pragmatic_ddd_sends_total{job="good", result="success"}', values: 0+199x20}
+      - {series: 'pragmatic_ddd_sends_total{job="good", result="failure"}', values: 0+1x20}
+      - {series: 'pragmatic_ddd_sends_total{job="short", result="success"}', values: 0+10x20}
+      - {series: 'pragmatic_ddd_sends_total{job="short", result="failure"}', values: 0 50x19}
+      - {series: 'pragmatic_ddd_sends_total{job="idle", result="success"}', values: 5x20}
+      - {series: 'pragmatic_ddd_sends_total{job="idle", result="failure"}', values: 5x20}
+    alert_rule_test:
+      - {alertname: OutboxSendSuccessLow, eval_time: 10m}
+      - alertname: OutboxSendSuccessLow
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: shop, severity: critical}
+            exp_annotations:
+              summary: Only 98% of the sends of shop succeed
+              runbook_url: docs/how-to/runbook.md#failing-sends
+
+  - name: a consumer dead letter alerts for 15 minutes, also as the first value of its series
+    interval: 1m
+    input_series:
+      - {series: 'pragmatic_ddd_consumer_dead_letters_total{job="shop", subscriber="old"}', values: 0x19 1x30}
+      - {series: 'pragmatic_ddd_consumer_dead_letters_total{job="shop", subscriber="new"}', values: _x20 1x30}
+    alert_rule_test:
+      - {alertname: ConsumerDeadLetters, eval_time: 19m}
+      - alertname: ConsumerDeadLetters
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: shop, subscriber: old, severity: critical}
+            exp_annotations:
+              summary: Subscriber old of shop has exhausted its retries
+              runbook_url: docs/how-to/runbook.md#dead-letters
+          - exp_labels: {job: shop, subscriber: new, severity: critical}
+            exp_annotations:
+              summary: Subscriber new of shop has exhausted its retries
+              runbook_url: docs/how-to/runbook.md#dead-letters
+      - {alertname: ConsumerDeadLetters, eval_time: 36m}
+
+  - name: one relay stalls, one is replaced, and one job loses its only relay
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_relay_last_round_timestamp_seconds{job="shop", instance="a", outbox="default"}
+        values: 0+60x5 300x10
+      - series: pragmatic_ddd_relay_last_round_timestamp_seconds{job="shop", instance="b", outbox="default"}
+        values: 0 60 stale
+      - series: pragmatic_ddd_relay_last_round_timestamp_seconds{job="mail", instance="c", outbox="default"}
+        values: 0+60x5 stale
+    alert_rule_test:
+      - {alertname: OutboxRelayStalled, eval_time: 8m}
+      - alertname: OutboxRelayStalled
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {job: shop, instance: a, outbox: default, severity: critical}
+            exp_annotations:
+              summary: The relay on a has finished no round for 4m 0s
+              runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay
+      - {alertname: OutboxRelayAbsent, eval_time: 8m}
+      - alertname: OutboxRelayAbsent
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {job: mail, outbox: default, severity: critical}
+            exp_annotations:
+              summary: No relay reports metrics for mail
+              runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay
+
+  - name: no relay has ever run
+    interval: 1m
+    alert_rule_test:
+      - {alertname: OutboxRelayAbsent, eval_time: 2m}
+      - alertname: OutboxRelayAbsent
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: No relay reports metrics
+              runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay

@@ -1,0 +1,203 @@
+"""What ``PrometheusMetrics`` records, in one process and in several."""
+
+import datetime as dt
+import time
+
+import pytest
+from prometheus_client import CollectorRegistry
+from prometheus_client.parser import text_string_to_metric_families
+
+from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.outbox import OutboxRelay
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import Backlog, Delivered, FailedTry, PublishPath
+from pragmatic_ddd_prometheus import PrometheusMetrics
+from pragmatic_ddd_sqlalchemy import outbox_message
+from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, eventually
+from tests.benchmarks.publisher import NoPublisher
+from tests.databases import EVERY_DATABASE, OutboxDatabase
+from tests.script import needs_fork, run_script
+from tests.unit.application.outbox.builders import a_claim
+
+_MINUTE = dt.timedelta(minutes=1)
+
+
+@pytest.fixture
+def metrics():
+    return PrometheusMetrics(CollectorRegistry())
+
+
+def samples(text, name, **labels):
+    return [
+        sample.value
+        for family in text_string_to_metric_families(text)
+        for sample in family.samples
+        if sample.name == f"pragmatic_ddd_{name}" and labels.items() <= sample.labels.items()
+    ]
+
+
+def total(metrics, name, **labels):
+    return sum(samples(metrics.exposition()[0].decode(), name, **labels))
+
+
+@pytest.mark.parametrize("driver", EVERY_DATABASE)
+def test_a_relay_reports_retries_and_latency_by_the_database_clock(driver, tmp_path, metrics):
+    with database(driver, tmp_path) as engine:
+        app = an_app(engine, roles=[])
+        with app.session() as session, session.begin():
+            session.add_all([Order(id=1).pay(1), Order(id=2).pay(2)])
+        outbox = OutboxDatabase(engine, outbox_message)
+        store = outbox.store()
+        (first,) = store.claim_pending(batch_size=1, lease=_MINUTE)
+        store.retry_later([FailedTry(claimed=first, error="timed out")])
+        outbox.pass_time(2 * _MINUTE)
+
+        OutboxRelay(store=store, publisher=NoPublisher(), metrics=metrics).run_once()
+        app.store.close()
+
+    assert total(metrics, "sends_total", path="relay", result="success") == 2
+    assert total(metrics, "commit_to_broker_seconds_count", path="relay") == 2
+    assert 240 <= total(metrics, "commit_to_broker_seconds_sum") < 280
+    assert total(metrics, "outbox_sent_by_retries_total", retries="0") == 1
+    assert total(metrics, "outbox_sent_by_retries_total", retries="1") == 1
+    assert abs(time.time() - total(metrics, "relay_last_round_timestamp_seconds")) < 20
+
+
+def test_the_eager_path_reports_its_latency(tmp_path, metrics):
+    with database("sqlite", tmp_path) as engine:
+        app = an_app(engine, metrics=metrics)
+        app.subscriber("warehouse")(_accept)
+        with app:
+            with app.session() as session, session.begin():
+                session.add(Order(id=1).pay(1))
+            eventually(lambda: total(metrics, "commit_to_broker_seconds_count", path="eager"))
+
+    assert 0 < total(metrics, "commit_to_broker_seconds_sum") < 20
+
+
+def _accept(paid: Paid):
+    pass
+
+
+def test_a_process_without_a_relay_reports_no_gauges(metrics):
+    text = metrics.exposition()[0].decode()
+
+    assert samples(text, "outbox_backlog") == []
+    assert samples(text, "relay_last_round_timestamp_seconds") == []
+
+
+def test_an_outbox_dead_letter_is_not_counted_as_a_consumer_dead_letter(tmp_path, metrics):
+    with database("sqlite", tmp_path) as engine:
+        app = an_app(engine, metrics=metrics, settings=FAST_RETRIES | {"outbox.max-attempts": 2})
+
+        @app.subscriber("warehouse")
+        def pack(paid: Paid):
+            raise LookupError("no shelf")
+
+        with app:
+            with app.session() as session, session.begin():
+                session.add(Order(id=1).pay(1))
+            eventually(lambda: total(metrics, "outbox_dead_letters_total"))
+
+    assert total(metrics, "sends_total", result="failure") == 2
+    assert total(metrics, "subscriber_calls_total", result="failure") == 2
+    assert total(metrics, "consumer_dead_letters_total") == 0
+
+
+def test_optional_methods_are_not_looked_up_on_a_forwarding_object(tmp_path):
+    class Forwarding(NoMetrics):
+        def __getattr__(self, name):
+            raise AssertionError(name)
+
+    with database("sqlite", tmp_path) as engine:
+        app = an_app(engine, roles=[])
+        with app.session() as session, session.begin():
+            session.add(Order(id=1).pay(1))
+        relay = OutboxRelay(store=app.store, publisher=NoPublisher(), metrics=Forwarding())
+
+        assert relay.run_once().sent == 1
+
+
+def test_a_store_that_reports_no_age_adds_retries_but_no_latency(metrics):
+    confirmed = [Delivered(claimed=a_claim(attempts=n), receipt="r") for n in (3, 4, 9, 10, 999)]
+
+    metrics.sends_confirmed(confirmed, PublishPath.RELAY)
+
+    counts = [
+        total(metrics, "outbox_sent_by_retries_total", retries=n) for n in ("3-4", "5-9", "10+")
+    ]
+    assert counts == [2, 1, 2]
+    assert total(metrics, "commit_to_broker_seconds_count") == 0
+
+
+def test_instances_share_their_counters_and_keep_their_outboxes_apart():
+    first, second = PrometheusMetrics(outbox="first"), PrometheusMetrics(outbox="second")
+
+    for pending, metrics in enumerate([first, second], 1):
+        metrics.published("test.shared", PublishPath.EAGER)
+        metrics.backlog(Backlog(pending=pending, processing=0, failed=0, oldest_unsent_age=_MINUTE))
+
+    assert total(first, "sends_total", event_type="test.shared") == 2
+    assert total(first, "outbox_backlog", outbox="first") == 1
+    assert total(first, "outbox_backlog", outbox="second", state="pending") == 2
+    assert total(first, "outbox_oldest_unsent_age_seconds", outbox="first") == 60
+    assert first.exposition()[1].startswith("text/plain")
+
+
+def test_the_number_of_event_types_is_limited(metrics, caplog):
+    for number in range(600):
+        metrics.dead_lettered(f'\ud800"\n{number}')
+
+    assert len(samples(metrics.exposition()[0].decode(), "outbox_dead_letters_total")) == 501
+    assert total(metrics, "outbox_dead_letters_total", event_type="(other)") == 100
+    assert len(caplog.records) == 1
+
+
+@needs_fork
+def test_multiprocess_mode_adds_counters_and_reports_the_latest_backlog(tmp_path):
+    script = """
+        import datetime as dt, os
+        from prometheus_client import CollectorRegistry
+        from pragmatic_ddd.ports import Backlog, PublishPath
+        from pragmatic_ddd_prometheus import PrometheusMetrics
+
+        metrics = PrometheusMetrics()
+        metrics.published("paid", PublishPath.EAGER)
+        for pending in (9, 5):
+            if os.fork() == 0:
+                for one in (metrics, PrometheusMetrics(CollectorRegistry()), metrics):
+                    one.published("paid", PublishPath.EAGER)
+                age = dt.timedelta()
+                backlog = Backlog(pending=pending, processing=0, failed=0, oldest_unsent_age=age)
+                metrics.backlog(backlog)
+                metrics.relay_round_finished()
+                os._exit(0)
+            os.wait()
+        print(metrics.exposition()[0].decode())
+    """
+    variables = {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
+
+    done = run_script("", script, timeout_seconds=60, variables=variables)
+
+    assert done.stderr == ""
+    assert samples(done.stdout, "sends_total", result="success") == [7]
+    assert samples(done.stdout, "outbox_backlog", state="pending") == [5]
+    (last_round,) = samples(done.stdout, "relay_last_round_timestamp_seconds")
+    assert abs(time.time() - last_round) < 60
+
+
+@pytest.mark.parametrize(
+    ("folder", "problem"), [("missing", "must be an existing directory"), (".", "was set after")]
+)
+def test_an_unusable_multiprocess_directory_is_rejected(folder, problem, tmp_path, monkeypatch):
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path / folder))
+
+    with pytest.raises(ConfigurationError, match=f"PROMETHEUS_MULTIPROC_DIR {problem}"):
+        PrometheusMetrics()
+
+
+def test_invalid_arguments_are_named():
+    with pytest.raises(TypeError, match="registry = 'shop': expected a CollectorRegistry"):
+        PrometheusMetrics("shop")
+    with pytest.raises(ValueError, match="outbox = '': must not be blank"):
+        PrometheusMetrics(outbox="")

@@ -1,0 +1,178 @@
+"""The alert rules and the dashboard, with promtool and with a Prometheus that scrapes a relay."""
+
+import contextlib
+import json
+import math
+import re
+import secrets
+import subprocess
+import sys
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import urlencode, urlsplit
+
+import pytest
+import redis
+from prometheus_client import CollectorRegistry, start_http_server
+
+from pragmatic_ddd_prometheus import PrometheusMetrics
+from tests import servers
+from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, eventually
+from tests.script import ROOT, child_environment
+from tests.services import prometheus
+from tests.tcp_gate import TcpGate
+
+_PACKAGE = ROOT / "adapters" / "pragmatic_ddd_prometheus"
+_RULES = (_PACKAGE / "alerts.yml").read_text()
+_DASHBOARD = (_PACKAGE / "dashboard.json").read_text()
+
+
+def export(*arguments):
+    command = [sys.executable, "-m", "pragmatic_ddd_prometheus", *arguments]
+    return subprocess.run(
+        command, env=child_environment(), capture_output=True, text=True, check=False
+    )
+
+
+def promtool(*arguments, stdin=b""):
+    command = [prometheus.path("promtool"), *arguments]
+    done = subprocess.run(command, input=stdin, capture_output=True, check=False)
+    assert done.returncode == 0, (done.stdout + done.stderr).decode()
+
+
+def request(method, path):
+    connection = HTTPConnection(urlsplit(servers.prometheus_url()).netloc, timeout=20)
+    with contextlib.closing(connection):
+        connection.request(method, path)
+        response = connection.getresponse()
+        body = response.read()
+    assert response.status == 200, body
+    return body
+
+
+def query(expression):
+    """Return the values of an instant query, without NaN."""
+    found = json.loads(request("GET", f"/api/v1/query?{urlencode({'query': expression})}"))
+    values = [float(one["value"][1]) for one in found["data"]["result"]]
+    return [value for value in values if not math.isnan(value)]
+
+
+@contextlib.contextmanager
+def scraped(metrics, job):
+    """Have Prometheus scrape the metrics and evaluate the rules, with ``for: 1s``."""
+    server, thread = start_http_server(0, "127.0.0.1", metrics.registry)
+    folders = prometheus.Prometheus()
+    targets, rules = folders.targets / f"{job}.json", folders.rules / f"{job}.yml"
+    try:
+        target = {"targets": [f"127.0.0.1:{server.server_port}"], "labels": {"job": job}}
+        targets.write_text(json.dumps([target]))
+        rules.write_text(re.sub(r"for: \d+m", "for: 1s", _RULES))
+        request("POST", "/-/reload")
+        yield
+    finally:
+        targets.unlink(missing_ok=True)
+        rules.unlink(missing_ok=True)
+        server.shutdown()
+        server.server_close()
+        thread.join()
+        request("POST", "/-/reload")
+
+
+@pytest.fixture
+def job():
+    """A name for the Prometheus job, the topic and the consumer group."""
+    name = f"monitor-{secrets.token_hex(6)}"
+    yield name
+    with redis.Redis.from_url(servers.redis_url()) as client:
+        for key in client.scan_iter(f"*{name}*"):
+            client.delete(key)
+
+
+@pytest.mark.service("prometheus", "redis")
+def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_path):
+    metrics = PrometheusMetrics(CollectorRegistry())
+    broker = urlsplit(servers.redis_url())
+
+    def firing(name=".+"):
+        return query(f'ALERTS{{job="{job}", alertstate="firing", alertname=~"{name}"}}')
+
+    def scraped_sends():
+        return sum(query(f'pragmatic_ddd_sends_total{{job="{job}", result="success"}}'))
+
+    with (
+        scraped(metrics, job),
+        database("sqlite", tmp_path) as engine,
+        TcpGate((broker.hostname, broker.port)) as gate,
+    ):
+        app = an_app(
+            engine,
+            broker=f"redis://127.0.0.1:{gate.port}{broker.path}",
+            topic=job,
+            group=job,
+            metrics=metrics,
+            settings=FAST_RETRIES | {"redis.max-attempts": 1, "redis.partitions": 1},
+            roles="relay,consume",
+        )
+
+        @app.subscriber("warehouse")
+        def pack(paid: Paid):
+            if paid.note:
+                raise LookupError(paid.note)
+
+        def pay(order_id, note=""):
+            with app.session() as session, session.begin():
+                session.add(Order(id=order_id).pay(1, note))
+
+        with app:
+            pay(1)
+            eventually(lambda: scraped_sends() == 1)
+            assert not firing()
+
+            pay(2, "no shelf")
+            eventually(lambda: firing("ConsumerDeadLetters"))
+            assert not firing("OutboxSendSuccessLow")
+
+            with gate.shut():
+                pay(3)
+                eventually(lambda: firing("OutboxSendSuccessLow"))
+            eventually(lambda: scraped_sends() == 3)
+            assert not firing("OutboxRelay.+")
+
+            panels = json.loads(_DASHBOARD)["panels"]
+            expressions = [target["expr"] for panel in panels for target in panel["targets"]]
+            filled = [e.replace("$job", job).replace("$__rate_interval", "1m") for e in expressions]
+            assert len(filled) >= 12
+            assert [expression for expression in filled if not query(expression)] == []
+            (jobs_from,) = re.findall(r"label_values\((\w+), job\)", _DASHBOARD)
+            assert query(f'{jobs_from}{{job="{job}"}}')
+
+    used = {f"{name}{{job='{job}'}}" for name in re.findall(r"pragmatic_ddd_\w+", _RULES)}
+    assert [series for series in used if not query(f"last_over_time({series}[1m])")] == []
+    promtool("check", "metrics", stdin=metrics.exposition()[0])
+
+
+@pytest.mark.service("prometheus")
+def test_the_rules_pass_their_promtool_tests():
+    promtool("test", "rules", str(Path(__file__).with_name("alerts_test.yml")))
+
+
+def test_each_alert_links_to_a_section_of_the_runbook():
+    runbook = (ROOT / "docs" / "how-to" / "runbook.md").read_text()
+    anchors = {title.lower().replace(" ", "-") for title in re.findall(r"(?m)^## (.+)", runbook)}
+
+    printed = export("alerts", "--runbook-url", "https://wiki.example/outbox").stdout
+
+    links = re.findall(r"runbook_url: https://wiki\.example/outbox#(\S+)", printed)
+    assert len(links) == printed.count("- alert:") == 7
+    assert set(links) <= anchors
+
+
+def test_the_dashboard_is_printed_unchanged():
+    assert export("dashboard").stdout == _DASHBOARD
+
+
+def test_a_runbook_url_with_a_fragment_is_rejected():
+    done = export("alerts", "--runbook-url", "https://wiki.example/outbox#top")
+
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "--runbook-url must be a URL without spaces or a #fragment" in done.stderr

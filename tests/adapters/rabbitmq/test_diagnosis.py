@@ -1,0 +1,53 @@
+"""The doctor's checks of RabbitMQ."""
+
+import pytest
+
+from pragmatic_ddd_rabbitmq import TopologyMode
+from tests.adapters.rabbitmq.shop import an_event_manager
+from tests.adapters.rabbitmq.test_dead_letter_queue import a_consumer
+
+pytestmark = pytest.mark.service("rabbitmq")
+
+
+def findings(space, **changes):
+    settings = {"url": space.client.url, "consumer_group": space.group} | changes
+    return an_event_manager(space.exchange, **settings).diagnose([space.exchange])
+
+
+def test_missing_objects_matter_only_if_they_are_not_declared(space):
+    assert findings(space) == []
+    assert [one.problem for one in findings(space, topology=TopologyMode.CHECK)] == [
+        f"exchange {space.exchange} does not exist",
+        f"exchange {space.group} does not exist",
+        f"exchange {space.group}-dead-letter does not exist",
+        f"queue {space.group}-dead-letter does not exist",
+        f"queue {space.group} does not exist",
+    ]
+
+    with a_consumer(space, print):
+        assert [findings(space, topology=mode) for mode in TopologyMode] == [[], [], []]
+
+
+def test_objects_that_differ_are_findings(space):
+    space.client.exchange(space.exchange, "fanout")
+    space.queue(f"{space.group}-1")
+    letters = f"{space.group}-dead-letter"
+    space.queue(
+        space.group, queue_type="classic", overflow="reject-publish", dead_letter_exchange=letters
+    )
+
+    exchange, unused, queue = findings(space, durability="classic")
+    *_, unordered = findings(space, durability="classic", topology=TopologyMode.TRUST)
+
+    assert "cannot be declared" in exchange.problem
+    assert "not consumed with rabbitmq.queues = 1" in unused.problem
+    assert "exists with other arguments" in queue.problem
+    assert "does not keep events in order" in unordered.problem
+
+
+@pytest.mark.slow  # RabbitMQ delays a rejection by 3 s
+def test_a_wrong_password_is_a_finding(space):
+    (finding,) = findings(space, url=space.client.url.replace(":guest@", ":wrong-secret@"))
+
+    assert finding.check == "broker"
+    assert "wrong-secret" not in repr(finding)

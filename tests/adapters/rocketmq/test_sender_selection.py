@@ -1,0 +1,133 @@
+"""Which sender is used, and what works without the native client."""
+
+import importlib.metadata
+import json
+
+import pytest
+
+from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_app.brokers import broker_at
+from pragmatic_ddd_rocketmq import RocketMqConfig
+from tests.adapters.rocketmq import child
+from tests.adapters.rocketmq.letters import plant
+from tests.adapters.rocketmq.shop import OrderPaid, a_stored_event, an_event_manager, unique
+from tests.services.admin import create_topic
+from tests.services.rocketmq_messages import stored_messages
+
+_WITHOUT_CLIENT = """
+import sys
+sys.modules["rocketmq"] = None
+"""
+
+
+@pytest.mark.parametrize(
+    ("settings", "error"),
+    [
+        ({"sender": "python"}, "must be one of auto, native, builtin"),
+        ({"sender": "native", "tls": True}, "use 'builtin'"),
+        ({"sender": "native", "namespace": "tenant"}, "use 'builtin'"),
+        ({"namespace": "a b"}, "namespace = 'a b'"),
+        ({"tls_ca_file": "ca.pem"}, "need tls = true"),
+        ({"tls": True, "tls_key_file": "key.pem"}, "needs a tls_certificate_file"),
+    ],
+)
+def test_invalid_settings_are_rejected(settings, error):
+    with pytest.raises(ValueError, match=error):
+        RocketMqConfig(name_server="localhost:9876", **settings)
+
+
+@pytest.mark.parametrize("settings", [{"tls": True}, {"namespace": "tenant"}])
+def test_subscribers_do_not_start_with_settings_that_their_client_would_ignore(settings):
+    manager = an_event_manager("shop", consumer_group="billing", **settings)
+    manager.register_subscriber("show", OrderPaid, print)
+
+    with pytest.raises(ConfigurationError, match=r"not supported with subscribers.*gRPC"):
+        manager.start()
+
+
+def test_an_application_does_not_require_the_client(monkeypatch):
+    def distribution(name):
+        raise importlib.metadata.PackageNotFoundError(name)
+
+    monkeypatch.setattr(importlib.metadata, "distribution", distribution)
+    settings = MappingConfigurationSource({"rocketmq.sender": "builtin"})
+
+    broker = broker_at("rocketmq://mq:9876", topic="shop", group=None, events=[], settings=settings)
+
+    assert broker.config.sender == "builtin"
+
+
+def test_a_missing_tls_file_is_named(tmp_path):
+    with pytest.raises(ConfigurationError, match=r"rocketmq\.tls-ca-file"):
+        an_event_manager("shop", tls=True, tls_ca_file=tmp_path / "missing.pem").start()
+
+
+@pytest.mark.service("rocketmq")
+def test_auto_prefers_the_native_client_which_publishes_no_runs(events):
+    assert not events.publishes_runs
+    assert len(events.publish_runs([[a_stored_event(), a_stored_event()]])[0]) == 1
+
+
+@pytest.mark.service("rocketmq")
+def test_without_the_client_it_publishes_redrives_and_survives_a_fork(topic):
+    group = unique("warehouse")
+    create_topic(f"{group}-dead-letter", 1)
+    plant(
+        an_event_manager(topic, consumer_group=group).dead_letter_queue(), dead_letter_topic=topic
+    )
+    script = f"""
+        import json, logging
+        from pragmatic_ddd_rocketmq import NativeLibraryError
+        logging.basicConfig(level=logging.INFO)
+
+        def manager(**changes):
+            timeout = timedelta(seconds=30)
+            usual = dict(library=None, consumer_group={group!r}, send_msg_timeout=timeout)
+            return an_event_manager({topic!r}, **usual | changes)
+
+        def error_of(events):
+            try:
+                events.start()
+            except NativeLibraryError as error:
+                return str(error)
+
+        def publish(events, who):
+            for number in range(10):
+                events.publish_stored(a_stored_event(message_id=f"{{who}}-{{number}}"))
+
+        with manager() as events:
+            assert events.publishes_runs
+            publish(events, "before")
+            pid = os.fork()
+            if pid == 0:
+                publish(events, "child")
+                events.start()
+                events.shutdown()
+                os._exit(0)
+            publish(events, "during")
+            assert os.waitpid(pid, 0)[1] == 0
+            publish(events, "after")
+        letters = manager().dead_letter_queue()
+        assert letters.redrive([one.id for one in letters.read()], lambda _: None) == 1
+        consumer = manager()
+        consumer.register_subscriber("show", OrderPaid, print)
+        failing = [consumer, manager(sender="native"), manager(library="missing.so")]
+        print(json.dumps(list(map(error_of, failing))))
+    """
+
+    done = child.run(
+        script,
+        timeout=120,
+        before_imports=_WITHOUT_CLIENT,
+        environment={"PRAGMATIC_DDD_ROCKETMQ_LIBRARY": ""},
+    )
+
+    assert done.returncode == 0, done.stderr
+    consumer, native, configured = json.loads(done.stdout)
+    assert "subscribers need librocketmq" in consumer
+    assert "gRPC adapter" in consumer
+    assert "install the client" in native
+    assert "no librocketmq at missing.so" in configured
+    assert done.stderr.count("publishing with the built-in sender") == 1
+    assert len({one.properties["UNIQ_KEY"] for one in stored_messages(topic)}) == 41

@@ -1,0 +1,137 @@
+"""The time from ``commit()`` in one process to the start of the handler in another.
+
+An ``Application`` commits one event per transaction at a steady rate and publishes it on the eager
+path. Both processes read the machine's monotonic clock.
+"""
+
+import json
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import IO, NoReturn
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from tests.acceptance.brokers.broker import Lane
+from tests.acceptance.brokers.catalogue import broker
+from tests.benchmarks.broker_process import measure_each, report
+from tests.benchmarks.databases import BenchError, bench_database
+from tests.benchmarks.findings import Findings
+from tests.benchmarks.measurement import percentile
+from tests.benchmarks.orders import Order, OrderChanged, map_orders
+from tests.benchmarks.topics import bench_topic, event_manager
+from tests.benchmarks.verification import check_delivered
+
+_MODULE = "tests.benchmarks.latency"
+_COMMITS_PER_SECOND = 100
+_WARM_UP = 200
+_TIMEOUT_SECONDS = 60
+
+
+def run(*, quick: bool) -> Findings:
+    """Measure each broker, with the outbox on PostgreSQL."""
+    return measure_each(_MODULE, quick=quick)
+
+
+def measure(name: str, *, quick: bool) -> Findings:
+    """Commit in this process, and consume in a child process."""
+    count = _COMMITS_PER_SECOND * (3 if quick else 10)
+    ids = [f"order-{number}" for number in range(_WARM_UP + count)]
+    with ExitStack() as stack:
+        lane = stack.enter_context(bench_topic(name))
+        reports = stack.enter_context(_consumer(name, lane, count))
+        database = stack.enter_context(bench_database("postgresql"))
+        stack.callback(map_orders(database.orders).dispose)
+        with database.engine.begin() as connection:
+            rows = [{"id": one, "version": 1, "steps": 0} for one in ids]
+            connection.execute(database.orders.insert(), rows)
+        app = Application(
+            database.engine,
+            metadata=sa.MetaData(),
+            events=[OrderChanged],
+            store=SqlAlchemyOutboxStore(database.engine, database.outbox, separate_pool=True),
+            event_manager=event_manager(name, attrs.evolve(lane, group=None)),
+            roles=["write", "relay"],
+        )
+        _next_report(reports)
+        with app:
+            _commit_steadily(app, ids[:_WARM_UP])
+            _next_report(reports)
+            committed_at = _commit_steadily(app, ids[_WARM_UP:])
+            handled = _next_report(reports)
+        database.check_all_sent()
+    check_delivered([(one, 1) for one, _ in handled], [(one, 1) for one in committed_at])
+    milliseconds = [(at - committed_at[one]) * 1000 for one, at in handled]
+    findings = Findings()
+    findings.figure(f"commit_to_handler_p50_ms.{name}", percentile(milliseconds, 0.5))
+    findings.figure(f"commit_to_handler_p99_ms.{name}", percentile(milliseconds, 0.99))
+    seconds = committed_at[ids[-1]] - committed_at[ids[_WARM_UP]]
+    findings.rate(f"commits_per_second.{name}", (count - 1) / seconds)
+    return findings
+
+
+def _commit_steadily(app: Application, ids: list[str]) -> dict[str, float]:
+    """Change each order on a fixed schedule, and return when each ``commit()`` was called."""
+    committed_at = {}
+    started = time.monotonic()
+    for number, order_id in enumerate(ids):
+        time.sleep(max(0.0, started + number / _COMMITS_PER_SECOND - time.monotonic()))
+        with app.unit_of_work() as work:
+            work.get(Order, order_id).change_and_tell()
+            committed_at[order_id] = time.monotonic()
+            work.commit()
+    return committed_at
+
+
+@contextmanager
+def _consumer(name: str, lane: Lane, count: int) -> Iterator[IO[str]]:
+    """Run ``_consume`` in a child process, and yield its output."""
+    arguments = json.dumps([name, attrs.asdict(lane), count])
+    command = [sys.executable, "-m", _MODULE, "--consume", arguments]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as child:
+        try:
+            yield child.stdout
+        finally:
+            child.kill()  # a gRPC consumer would wait for its long poll
+
+
+def _next_report(output: IO[str]) -> list[tuple[str, float]]:
+    for line in output:
+        if line.startswith('{"handled"'):  # client libraries print too
+            return json.loads(line)["handled"]
+    raise BenchError("the consumer exited before it had handled every event")
+
+
+def _consume(name: str, lane: Lane, count: int) -> NoReturn:
+    """Report three times: after the start, after the warm-up, and after the measured events."""
+    handled: list[tuple[str, float]] = []
+    arrived = threading.Event()
+    ends = (_WARM_UP, _WARM_UP + count)
+
+    def handle(event: OrderChanged) -> None:
+        handled.append((event.aggregate_id, time.monotonic()))
+        if len(handled) in ends:
+            arrived.set()
+
+    events = event_manager(name, lane)
+    events.register_subscriber("bench", OrderChanged, handle)
+    with events:
+        for _ in range(3):
+            print(json.dumps({"handled": handled[_WARM_UP:]}), flush=True)
+            if not arrived.wait(_TIMEOUT_SECONDS):
+                break
+            arrived.clear()
+    broker(name).leave()
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "--consume":
+        broker_name, fields, expected = json.loads(sys.argv[2])
+        _consume(broker_name, Lane(**fields), expected)
+    report(measure)

@@ -1,0 +1,121 @@
+"""A relay's liveness and readiness."""
+
+import threading
+import time
+
+import pytest
+
+from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
+from pragmatic_ddd.testing.faults import ScriptedPublisher, takes, unavailable, waits_for
+from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
+from tests.unit.application.outbox.builders import a_message, seconds
+
+_STALL = 0.25
+
+
+def a_relay(store=None, publisher=None, metrics=None, **settings):
+    defaults = {"stall_timeout": seconds(_STALL), "poll_interval": seconds(0.02)}
+    return OutboxRelay(
+        store=store or InMemoryOutboxStore(),
+        publisher=publisher or a_publisher(),
+        metrics=metrics or CountingMetrics(),
+        config=OutboxRelayConfig(**defaults | settings),
+    )
+
+
+def a_publisher():
+    return ScriptedPublisher(longest_call=seconds(0.1))
+
+
+def becomes(relay, detail):
+    deadline = time.monotonic() + 20
+    while not (state := relay.check_health()).detail.startswith(detail):
+        assert time.monotonic() < deadline, state
+        time.sleep(0.005)
+    return state.is_live, state.is_ready
+
+
+def stays_live(relay):
+    end = time.monotonic() + 2 * _STALL
+    while time.monotonic() < end:
+        assert relay.check_health().is_live
+        time.sleep(0.005)
+
+
+def test_a_relay_is_live_only_while_it_runs_however_long_it_sleeps():
+    relay = a_relay(poll_interval=seconds(3600))
+    assert becomes(relay, "not running") == (False, False)
+    with relay:
+        assert relay.check_health().is_live
+        assert becomes(relay, "running") == (True, True)
+        stays_live(relay)
+    assert becomes(relay, "not running") == (False, False)
+
+
+def test_a_send_that_hangs_is_a_stall_although_a_stand_in_keeps_claiming():
+    store, publisher, gate = InMemoryOutboxStore(), a_publisher(), threading.Event()
+    store.store([a_message()])
+    publisher.next(waits_for(gate))
+    with a_relay(store, publisher, send_timeout=seconds(0.01), stall_timeout=seconds(0.5)) as relay:
+        try:
+            assert becomes(relay, "stalled: a send") == (False, False)
+        finally:
+            gate.set()
+        assert becomes(relay, "running") == (True, True)
+
+
+def test_a_relay_that_hangs_elsewhere_is_stalled():
+    gate = threading.Event()
+
+    class Hanging(CountingMetrics):
+        def backlog(self, backlog):
+            gate.wait(30)
+
+    with a_relay(metrics=Hanging()) as relay:
+        try:
+            assert becomes(relay, "stalled: no progress") == (False, False)
+        finally:
+            gate.set()
+        assert becomes(relay, "running") == (True, True)
+
+
+def test_a_broker_outage_is_not_a_stall():
+    store, publisher = InMemoryOutboxStore(), a_publisher()
+    store.store([a_message()])
+    with publisher.always(unavailable()), a_relay(store, publisher) as relay:
+        assert becomes(relay, "the broker is unavailable") == (True, False)
+        stays_live(relay)
+
+
+def test_a_store_that_hangs_and_then_fails_is_not_a_stall():
+    gate = threading.Event()
+
+    class Down(InMemoryOutboxStore):
+        def claim_pending(self, **_):
+            gate.wait(30)
+            raise OutboxStoreError("secret")
+
+    with a_relay(Down()) as relay:
+        try:
+            assert becomes(relay, "waiting for the database") == (True, False)
+        finally:
+            gate.set()
+        stays_live(relay)
+        assert relay.check_health().detail == "the last round failed with OutboxStoreError"
+
+
+def test_the_stall_timeout_must_exceed_the_longest_call():
+    with pytest.raises(ConfigurationError, match=r"outbox\.stall-timeout .* longest call"):
+        a_relay(stall_timeout=seconds(0.1))
+
+
+def test_a_relay_that_keeps_sending_is_live_without_a_store_call():
+    store, publisher = InMemoryOutboxStore(), a_publisher()
+    store.store([a_message(f"m{number}") for number in range(40)])
+    relay = a_relay(store, publisher, stall_timeout=seconds(1), send_timeout=seconds(60))
+
+    with publisher.always(takes(seconds(0.05), lambda _: time.sleep(0.05))), relay:
+        while len(publisher.delivered) < 35:
+            assert relay.check_health().is_live
+            time.sleep(0.01)
