@@ -5,26 +5,43 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.services import debian
+from tests.services.connect import KafkaConnect
 from tests.services.kafka import Kafka
+from tests.services.mariadb import MariaDbForCdc
 from tests.services.mysql import MySql
 from tests.services.port import Port
+from tests.services.postgresql import PostgreSqlForCdc
 from tests.services.rabbitmq import RabbitMq, RabbitMq4
 from tests.services.redis import Redis
 from tests.services.rocketmq_proxy import RocketMqProxy
 from tests.services.service import Service
 
 _SERVERS = {
-    server.name: server for server in (Kafka, MySql, RabbitMq, RabbitMq4, Redis, RocketMqProxy)
+    server.name: server
+    for server in (
+        Kafka,
+        KafkaConnect,
+        MariaDbForCdc,
+        MySql,
+        PostgreSqlForCdc,
+        RabbitMq,
+        RabbitMq4,
+        Redis,
+        RocketMqProxy,
+    )
 }
 
 
 @contextmanager
-def disposable(name: str, folder: Path) -> Iterator[Service]:
+def disposable(name: str, folder: Path, **options: object) -> Iterator[Service]:
     """Start a server on free ports, and kill it on exit.
 
     Args:
-        name: ``kafka``, ``mysql``, ``rabbitmq``, ``rabbitmq4``, ``redis`` or ``rocketmq-proxy``.
+        name: ``connect``, ``kafka``, ``mariadb-cdc``, ``mysql``, ``postgresql-cdc``,
+            ``rabbitmq``, ``rabbitmq4``, ``redis`` or ``rocketmq-proxy``.
         folder: The folder for its data and log. The data survives a restart.
+        **options: For ``connect``, the keyword arguments of ``KafkaConnect``. Give each
+            cluster a unique name.
 
     Raises:
         KeyError: There is no such kind.
@@ -32,7 +49,7 @@ def disposable(name: str, folder: Path) -> Iterator[Service]:
     """
     server = _SERVERS[name]
     with Port.kept(server.ports_in_a_row) as port:
-        service = Service(server(folder, port))
+        service = Service(server(folder, port, **options))
         debian.check([service.server.packages])
         try:
             service.start()

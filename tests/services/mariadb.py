@@ -23,10 +23,12 @@ class MariaDb:
 
     name = "mariadb"
     stop_signal = signal.SIGTERM
+    ports_in_a_row = 1
+    default_port = 33069
 
-    def __init__(self) -> None:
-        self._port = Port.of(self.name, 33069)
-        self.folder = STATE / self.name
+    def __init__(self, folder: Path | None = None, port: Port | None = None) -> None:
+        self._port = port or Port.of(self.name, self.default_port)
+        self.folder = folder or STATE / self.name
         self._data = self.folder / "data"
         self._set_up = self.folder / "set_up.sql"
 
@@ -77,11 +79,22 @@ class MariaDb:
                 program.path("mariadb-install-db"),
                 "--no-defaults",
                 f"--datadir={data}",
+                f"--tmpdir={self.folder / TEMPORARY}",
                 *options,
                 *as_root(),
             ],
             log=self.folder / "log",
         )
+
+
+class MariaDbForCdc(MariaDb):
+    """A server that writes a row-based binary log."""
+
+    name = "mariadb-cdc"
+    default_port = 23069
+
+    def command(self) -> Sequence[str]:
+        return [*super().command(), "--log-bin=binlog", "--binlog-format=ROW", "--server-id=1"]
 
 
 def greets(port: Port) -> bool:

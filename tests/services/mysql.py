@@ -13,7 +13,10 @@ from tests.services.process import run
 
 
 class MySql:
-    """One server, of the version in ``PRAGMATIC_DDD_MYSQL_VERSION``; commits are not synced."""
+    """One server, of the version in ``PRAGMATIC_DDD_MYSQL_VERSION``; commits are not synced.
+
+    MySQL writes a row-based binary log by default, so this server also supports CDC.
+    """
 
     name = "mysql"
     stop_signal = signal.SIGTERM

@@ -20,10 +20,12 @@ class PostgreSql:
 
     name = "postgresql"
     stop_signal = signal.SIGINT  # SIGTERM would wait until every client has left
+    ports_in_a_row = 1
+    default_port = 54329
 
-    def __init__(self) -> None:
-        self._port = Port.of(self.name, 54329)
-        self.folder = STATE / self.name
+    def __init__(self, folder: Path | None = None, port: Port | None = None) -> None:
+        self._port = port or Port.of(self.name, self.default_port)
+        self.folder = folder or STATE / self.name
         self._data = self.folder / "data"
 
     @property
@@ -101,3 +103,14 @@ class PostgreSql:
             return change
         # A parent folder is private, such as /root: keep the capability to traverse it.
         return [*change, "--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
+
+
+class PostgreSqlForCdc(PostgreSql):
+    """A cluster whose WAL supports logical decoding."""
+
+    name = "postgresql-cdc"
+    default_port = 24329
+
+    def command(self) -> Sequence[str]:
+        settings = ["--wal-level=logical", "--max-replication-slots=50", "--max-wal-senders=50"]
+        return [*super().command(), *settings]
