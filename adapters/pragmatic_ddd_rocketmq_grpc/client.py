@@ -23,6 +23,7 @@ from collections.abc import Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
 
 import attrs
 
@@ -58,6 +59,7 @@ SHUTDOWN_TIMEOUT = dt.timedelta(seconds=10)
 
 _FAILURES_IN_A_ROW: Final = 3
 _SECONDS_BETWEEN: Final = 5.0
+_SECONDS_BETWEEN_SETTINGS: Final = 60.0
 
 
 @attrs.frozen(kw_only=True, repr=False)
@@ -265,6 +267,7 @@ class Connection:
         reject_after_fork(self.library.rpc_client)
         record_client()
         producer = self.library.producer(self._configuration(), tls_enable=self.tls)
+        _skip_repeated_settings(producer.rpc_client)
         producer.startup()
         return producer
 
@@ -272,13 +275,15 @@ class Connection:
         """Create a consumer. The caller must call its ``startup``."""
         reject_after_fork(self.library.rpc_client)
         record_client()
-        return self.library.simple_consumer(
+        consumer = self.library.simple_consumer(
             self._configuration(),
             group,
             {topic: self.library.filter_expression() for topic in topics},
             await_duration=math.ceil(long_poll.total_seconds()),
             tls_enable=self.tls,
         )
+        _skip_repeated_settings(consumer.rpc_client)
+        return consumer
 
     def run(self, work: Coroutine[Any, Any, ResultT]) -> "Future[ResultT]":
         """Schedule a coroutine on the I/O thread that all clients of this process share."""
@@ -298,6 +303,31 @@ class Connection:
         return self.library.configuration(
             str(self.endpoints), credentials, self.namespace, request_timeout=seconds
         )
+
+
+def _skip_repeated_settings(rpc_client: Any) -> None:  # noqa: ANN401 - the client ships no types
+    """Keep a client from sending its settings twice in quick succession on one stream.
+
+    It sends them when it opens a stream, one second after startup, and then every five minutes. If
+    the proxy answers two of them concurrently, it can send its response headers twice. That closes
+    the connection and fails every call on it.
+    """
+    write = rpc_client.telemetry_write_async
+    sent_at: WeakKeyDictionary[Any, float] = WeakKeyDictionary()
+
+    def write_unless_repeated(address: Any, request: Any) -> "Future[None]":  # noqa: ANN401
+        stream = rpc_client.retrieve_or_create_channel(address).telemetry_stream_stream_call
+        if stream is not None and request.HasField("settings"):
+            now = time.monotonic()
+            if now - sent_at.get(stream, -math.inf) < _SECONDS_BETWEEN_SETTINGS:
+                skipped: Future[None] = Future()
+                skipped.set_result(None)
+                return skipped
+            sent_at[stream] = now
+        written: Future[None] = write(address, request)
+        return written
+
+    rpc_client.telemetry_write_async = write_unless_repeated
 
 
 def whole_seconds(timeout: dt.timedelta) -> dt.timedelta:

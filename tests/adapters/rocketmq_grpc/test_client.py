@@ -1,5 +1,6 @@
-"""Importing the client: without its side effects, and never beside the remoting client."""
+"""Importing and creating clients: without their side effects and known faults."""
 
+import queue
 from pathlib import Path
 
 import pytest
@@ -9,9 +10,10 @@ from pragmatic_ddd_rocketmq_grpc.client import (
     GRPC_CLIENT,
     REMOTING_CLIENT,
     load_client_library,
+    shut_down,
 )
 from tests.adapters.rocketmq_grpc import child
-from tests.adapters.rocketmq_grpc.shop import an_event_manager
+from tests.adapters.rocketmq_grpc.shop import a_connection, an_event_manager
 
 _NO_PREAMBLE = ""
 
@@ -143,3 +145,19 @@ def test_a_client_that_lacks_something_is_one_clear_error(monkeypatch: pytest.Mo
 
 def test_the_names_of_the_two_clients_are_easily_mixed_up() -> None:
     assert {GRPC_CLIENT, REMOTING_CLIENT} == {"rocketmq-python-client", "rocketmq-client-python"}
+
+
+def test_repeated_settings_do_not_make_the_proxy_close_the_connection() -> None:
+    producer = a_connection().started_producer()
+    responses = queue.SimpleQueue()
+    producer.reset_setting = responses.put
+    address = producer.client_configuration.rpc_endpoints
+    try:
+        for _ in range(200):
+            producer.on_new_endpoints(address)  # opens a stream and sends the settings
+            request = producer.sync_setting_req(address)
+            producer.rpc_client.telemetry_write_async(address, request).result(30)
+            responses.get(timeout=30)
+        assert responses.empty()
+    finally:
+        shut_down(producer)
