@@ -6,12 +6,18 @@
 # To test MySQL instead of MariaDB:
 #   PRAGMATIC_DDD_MARIADB_URL='mysql+pymysql://test:test@127.0.0.1:33068/test?charset=utf8mb4'
 #
+# To add Kafka Connect with Debezium, and two databases that it can read:
+#   docker compose --profile cdc up --detach --wait
+# The worker uses the containers' addresses, so give the application these settings:
+#   CDC_CONNECT_URL=http://127.0.0.1:28083 CDC_KAFKA_BOOTSTRAP_SERVERS=kafka:29095
+#   CDC_DATABASE_HOST=postgresql-cdc CDC_DATABASE_PORT=5432 (or mariadb-cdc or mysql, and 3306)
+#
 # Tests that kill Kafka, RabbitMQ or Redis start a disposable server outside these containers.
 # Tests that need Prometheus use the one from `python3 tests/services start prometheus`.
 name: pragmatic-ddd
 
 services:
-  postgresql:
+  postgresql: &postgresql
     image: postgres:15
     environment:
       POSTGRES_HOST_AUTH_METHOD: trust
@@ -21,7 +27,7 @@ services:
       interval: 2s
       retries: 30
 
-  mariadb:
+  mariadb: &mariadb
     image: mariadb:10.11
     environment: &test-account
       MYSQL_ROOT_PASSWORD: test
@@ -89,6 +95,45 @@ services:
       interval: 2s
       retries: 60
 
+  connect:
+    profiles: [cdc]
+    image: quay.io/debezium/connect:3.7
+    environment:
+      BOOTSTRAP_SERVERS: kafka:29095
+      GROUP_ID: connect
+      CONFIG_STORAGE_TOPIC: connect-configs
+      OFFSET_STORAGE_TOPIC: connect-offsets
+      STATUS_STORAGE_TOPIC: connect-status
+      OFFSET_FLUSH_INTERVAL_MS: "1000"
+      CONNECT_CONFIG_STORAGE_REPLICATION_FACTOR: "1"
+      CONNECT_OFFSET_STORAGE_REPLICATION_FACTOR: "1"
+      CONNECT_STATUS_STORAGE_REPLICATION_FACTOR: "1"
+      CONNECT_SCHEDULED_REBALANCE_MAX_DELAY_MS: "0"
+      CONNECT_CONFIG_PROVIDERS: env,file
+      CONNECT_CONFIG_PROVIDERS_ENV_CLASS: org.apache.kafka.common.config.provider.EnvVarConfigProvider
+      CONNECT_CONFIG_PROVIDERS_FILE_CLASS: org.apache.kafka.common.config.provider.FileConfigProvider
+      CDC_DATABASE_PASSWORD: test
+    ports: ["127.0.0.1:28083:8083"]
+    depends_on:
+      kafka:
+        condition: service_healthy
+    healthcheck:
+      test: ["CMD", "curl", "--fail", "--silent", "http://127.0.0.1:8083/health"]
+      interval: 5s
+      retries: 60
+
+  postgresql-cdc:
+    <<: *postgresql
+    profiles: [cdc]
+    command: postgres -c wal_level=logical
+    ports: ["127.0.0.1:24329:5432"]
+
+  mariadb-cdc:
+    <<: *mariadb
+    profiles: [cdc]
+    command: --log-bin=binlog --binlog-format=ROW --server-id=1
+    ports: ["127.0.0.1:23069:3306"]
+
   rabbitmq:
     image: rabbitmq:3.13
     configs:
@@ -134,10 +179,10 @@ configs:
       process.roles=broker,controller
       node.id=1
       controller.quorum.voters=1@localhost:29093
-      listeners=PLAINTEXT://:29092,SASL_PLAINTEXT://:29094,CONTROLLER://:29093
-      advertised.listeners=PLAINTEXT://127.0.0.1:29092,SASL_PLAINTEXT://127.0.0.1:29094
+      listeners=PLAINTEXT://:29092,SASL_PLAINTEXT://:29094,CONTROLLER://:29093,CONTAINERS://:29095
+      advertised.listeners=PLAINTEXT://127.0.0.1:29092,SASL_PLAINTEXT://127.0.0.1:29094,CONTAINERS://kafka:29095
       controller.listener.names=CONTROLLER
-      listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT
+      listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT,CONTAINERS:PLAINTEXT
       sasl.enabled.mechanisms=PLAIN
       listener.name.sasl_plaintext.plain.sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required user_test="test" user_restricted="restricted";
       authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer

@@ -61,6 +61,7 @@ class KafkaConnect:
         cluster: The group id, which is also the prefix of the worker's three topics.
         databases: The connectors to install: ``postgresql``, ``mariadb`` or ``mysql``.
         variables: Environment variables, for ``${env:NAME}`` in a connector's configuration.
+            ``CDC_DATABASE_PASSWORD`` defaults to the test databases' password.
         optimize: Use the optimizing compiler, which pays off only in a long run.
     """
 
@@ -68,7 +69,7 @@ class KafkaConnect:
     stop_signal = signal.SIGTERM
     ports_in_a_row = 1
 
-    def __init__(  # noqa: PLR0913 - independent options
+    def __init__(
         self,
         folder: Path | None = None,
         port: Port | None = None,
@@ -84,7 +85,7 @@ class KafkaConnect:
         self._bootstrap = bootstrap or kafka.Kafka().url
         self._cluster = cluster
         self._connectors = [_CONNECTORS[database] for database in databases]
-        self._variables = variables or {}
+        self._variables = {"CDC_DATABASE_PASSWORD": "test", **(variables or {})}
         self._java = _JAVA if optimize else [*_JAVA, "-XX:TieredStopAtLevel=1"]
         self._settings = self.folder / "worker.properties"
 
