@@ -14,7 +14,13 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd.ports import OutboxMessage, OutboxStatus, Reservation, StoredMessage
+from pragmatic_ddd.ports import (
+    OutboxMessage,
+    OutboxMode,
+    OutboxStatus,
+    Reservation,
+    StoredMessage,
+)
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, read_only
 from pragmatic_ddd_sqlalchemy.connections.engine import reads_only
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
@@ -60,9 +66,10 @@ class RecordedRows:
         connection: sa.Connection,
         messages: Sequence[OutboxMessage],
         reservation: Reservation | None,
+        mode: OutboxMode,
     ) -> list[StoredMessage]:
         """Insert and record messages, in place of the store's inserter."""
-        stored = self._inserter.store(connection, messages, reservation)
+        stored = self._inserter.store(connection, messages, reservation, mode)
         self._inserted.update({one.id: one for one in stored})
         return stored
 

@@ -20,7 +20,12 @@ from pragmatic_ddd.ports.outbox_message import (
     OutboxStatus,
 )
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH, MAX_KEY_LENGTH, MAX_TOKEN_LENGTH
+from pragmatic_ddd_sqlalchemy.tables import (
+    MAX_ERROR_LENGTH,
+    MAX_KEY_LENGTH,
+    MAX_TOKEN_LENGTH,
+    UNCONFIRMED_AT,
+)
 
 # PostgreSQL cannot store NUL, and a lone surrogate cannot be encoded for any database.
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
@@ -169,7 +174,7 @@ def entry_of(row: Row) -> OutboxEntry:
         last_error=last_error,
         created_at=_utc(created_at),
         due_at=_utc(due_at),
-        sent_at=None if sent_at is None else _utc(sent_at),
+        sent_at=None if sent_at is None or _utc(sent_at) == UNCONFIRMED_AT else _utc(sent_at),
         receipt=receipt,
     )
 

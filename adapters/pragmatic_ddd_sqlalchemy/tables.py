@@ -39,6 +39,12 @@ DUE = "status IN ('PENDING', 'PROCESSING')"
 UNSENT = "status NOT IN ('SENT', 'SKIPPED')"
 BLOCKING = f"{UNSENT} AND (status <> 'PENDING' OR failures > 0 OR claim_token IS NOT NULL)"
 FAILED = "status = 'FAILED'"
+
+# The ``sent_at`` of a SENT row that a connector may not have sent yet. It is not NULL because the
+# index on ``sent_at`` leaves out NULL.
+UNCONFIRMED_AT = dt.datetime(9999, 1, 1, tzinfo=dt.UTC)
+CDC_RECEIPT = "cdc"
+
 _STATES = f"status IN ({', '.join(repr(str(status)) for status in OutboxStatus)})"
 
 # Each generated column is NULL for the rows that a partial index would exclude.

@@ -36,6 +36,21 @@ class OutboxStatus(enum.StrEnum):
     SKIPPED = "SKIPPED"
 
 
+class OutboxMode(enum.StrEnum):
+    """What sends an outbox's events. Processes may differ only by one step in this list.
+
+    Attributes:
+        RELAY: The eager publisher and the relay.
+        SWITCHING: Not this process. New rows are PENDING, for another process's relay or for a
+            change data capture connector.
+        CDC: Only the connector. New rows are *unconfirmed*, and no relay claims them.
+    """
+
+    RELAY = "relay"
+    SWITCHING = "switching"
+    CDC = "cdc"
+
+
 def _check_payload(_: object, attribute: "attrs.Attribute[bytes]", value: object) -> None:
     if not isinstance(value, bytes) or not value or b"\0" in value:
         raise ValueError(f"{attribute.name} must be non-empty UTF-8 bytes without NUL")
@@ -177,7 +192,8 @@ class OutboxEntry:
         created_at: When it was stored, by the store's clock, in UTC.
         due_at: End of the grace period, lease, backoff or postponement, by the store's clock, in
             UTC.
-        sent_at: When it was marked SENT or SKIPPED, by the store's clock, in UTC.
+        sent_at: When it was marked SENT or SKIPPED, by the store's clock, in UTC. ``None``
+            for an unconfirmed row.
         receipt: The broker's confirmation.
     """
 
@@ -192,6 +208,11 @@ class OutboxEntry:
     sent_at: dt.datetime | None
     receipt: str | None
 
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether it was stored in ``cdc`` mode, and the connector may not have sent it yet."""
+        return self.status is OutboxStatus.SENT and self.sent_at is None
+
 
 @attrs.frozen(kw_only=True)
 class Backlog:
@@ -203,9 +224,13 @@ class Backlog:
         failed: Rows in FAILED, which need an operator's attention.
         oldest_unsent_age: Age of the oldest PENDING or PROCESSING row, or zero if there is none.
             Includes rows awaiting a retry or blocked by a dead letter, but not dead letters.
+        unconfirmed: Rows that were stored in ``cdc`` mode and are not confirmed yet.
+        oldest_unconfirmed_age: Age of the oldest of them, which is the connector's lag, or zero.
     """
 
     pending: int
     processing: int
     failed: int
     oldest_unsent_age: dt.timedelta
+    unconfirmed: int = 0
+    oldest_unconfirmed_age: dt.timedelta = dt.timedelta()

@@ -279,6 +279,12 @@ class IOutboxDialect(Protocol):
         """
 
     @abstractmethod
+    def insert_unconfirmed(
+        self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
+    ) -> dict[str, Inserted]:
+        """Like ``insert``, but for a connector: as SENT at ``UNCONFIRMED_AT``."""
+
+    @abstractmethod
     def take(
         self,
         connection: sa.Connection,

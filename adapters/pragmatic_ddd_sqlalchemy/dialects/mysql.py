@@ -30,6 +30,10 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
 )
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
+from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
+
+UNCONFIRMED_SQL = f"'{UNCONFIRMED_AT.date()}'"
+_UNCONFIRMED_STATE = {"status": "SENT", "sent_at": UNCONFIRMED_AT.replace(tzinfo=None)}
 
 # The locking statement returns at most 8 MiB of payloads. Larger ones are read afterwards, and
 # only for the rows that fit into the batch.
@@ -284,10 +288,10 @@ _CLOCK = "SELECT UTC_TIMESTAMP(6) AS clock"
 _INSERT = """
 INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
     event_type, event_version, payload, headers, status, attempts, failures, due_at,
-    claim_token, claimed_at, created_at)
+    claim_token, claimed_at, created_at{sent_at})
 VALUES (:message_id, :aggregate_type, :aggregate_id, :aggregate_version, :event_index,
     :event_type, :event_version, :payload, :headers, :status, :attempts, :failures, :due_at,
-    :claim_token, :claimed_at, :created_at)
+    :claim_token, :claimed_at, :created_at{sent_at_value})
 """
 
 _INSERTED = """
@@ -341,6 +345,7 @@ class _MySqlInsert:
     _clock: Sql
     _reserve: Sql
     _insert: Sql
+    _insert_unconfirmed: Sql
     _inserted: Sql
 
     @classmethod
@@ -350,7 +355,10 @@ class _MySqlInsert:
         return cls(
             clock=render(_CLOCK, names),
             reserve=render(_RESERVE, names),
-            insert=render(_INSERT, names),
+            insert=render(_INSERT, {"sent_at": "", "sent_at_value": ""} | names),
+            insert_unconfirmed=render(
+                _INSERT, {"sent_at": ", sent_at", "sent_at_value": ", :sent_at"} | names
+            ),
             inserted=render(_INSERTED, names),
         )
 
@@ -370,6 +378,18 @@ class _MySqlInsert:
             row["message_id"]: state["claim_token"] is not None
             for row, state in zip(rows, states, strict=True)
         }
+        return self._read_ids(connection, owned)
+
+    def insert_unconfirmed(
+        self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
+    ) -> dict[str, Inserted]:
+        """Insert rows for a connector; see ``IOutboxDialect.insert_unconfirmed``."""
+        check_packet_size(connection, rows)
+        state = _unclaimed_state(self._clock.execute(connection).scalar_one()) | _UNCONFIRMED_STATE
+        self._insert_unconfirmed.execute_many(connection, [row | state for row in rows])
+        return self._read_ids(connection, {row["message_id"]: False for row in rows})
+
+    def _read_ids(self, connection: sa.Connection, owned: dict[str, bool]) -> dict[str, Inserted]:
         return {
             row.message_id: Inserted(
                 id=row.id, owned=owned[row.message_id], default_schema=row.default_schema
@@ -470,6 +490,11 @@ class MySqlDialect:
         reservation: Reservation | None,
     ) -> dict[str, Inserted]:
         return self._insert.insert(connection, rows, reservation)
+
+    def insert_unconfirmed(
+        self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
+    ) -> dict[str, Inserted]:
+        return self._insert.insert_unconfirmed(connection, rows)
 
     def take(
         self,

@@ -24,6 +24,9 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import (
 )
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import Row, as_json
+from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
+
+UNCONFIRMED_SQL = f"TIMESTAMPTZ '{UNCONFIRMED_AT.date()} UTC'"
 
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
@@ -296,6 +299,16 @@ FROM (
 RETURNING message_id, id, claim_token IS NOT NULL AS owned, current_schema()
 """
 
+_INSERT_UNCONFIRMED = """
+INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_version, event_index,
+    event_type, event_version, payload, headers, status, attempts, failures, due_at, created_at,
+    sent_at)
+SELECT n.message_id, n.aggregate_type, n.aggregate_id, n.aggregate_version, n.event_index,
+    n.event_type, n.event_version, n.payload, n.headers, 'SENT', 0, 0, n.clock, n.clock, {mark}
+FROM (SELECT b.*, clock_timestamp() AS clock FROM {rows} AS b ORDER BY b.place) AS n
+RETURNING message_id, id, false AS owned, current_schema()
+"""
+
 _COLUMNS = {
     "message_id": "text",
     "aggregate_type": "text",
@@ -375,12 +388,12 @@ class _PostgreSqlInsert:
     _insert_one: Sql
 
     @classmethod
-    def for_table(cls, table: sa.Table, dialect: sa.Dialect) -> Self:
+    def for_table(cls, table: sa.Table, dialect: sa.Dialect, text: str = _INSERT) -> Self:
         """Build the statements for a table."""
-        names = names_of(table, dialect)
+        names = {"mark": UNCONFIRMED_SQL} | names_of(table, dialect)
         return cls(
-            insert_many=render(_INSERT, {"rows": _MANY_ROWS} | names),
-            insert_one=render(_INSERT, {"rows": _ONE_ROW} | names),
+            insert_many=render(text, {"rows": _MANY_ROWS} | names),
+            insert_one=render(text, {"rows": _ONE_ROW} | names),
         )
 
     def insert(
@@ -421,6 +434,7 @@ class PostgreSqlDialect:
     has_concurrent_writers: bool = True
     min_server_version: str = "PostgreSQL 12 (AS MATERIALIZED)"
     _insert: _PostgreSqlInsert
+    _insert_unconfirmed: _PostgreSqlInsert
     _take: Sql
     _park_successors: Sql
 
@@ -431,6 +445,7 @@ class PostgreSqlDialect:
         return cls(
             statements=render_all(STATEMENTS, names),
             insert=_PostgreSqlInsert.for_table(table, dialect),
+            insert_unconfirmed=_PostgreSqlInsert.for_table(table, dialect, _INSERT_UNCONFIRMED),
             lock_due_from=render(_LOCK_DUE_FROM, names),
             take=render(_TAKE, names),
             park_successors=render(_PARK_SUCCESSORS, names),
@@ -446,6 +461,11 @@ class PostgreSqlDialect:
         reservation: Reservation | None,
     ) -> dict[str, Inserted]:
         return self._insert.insert(connection, rows, reservation)
+
+    def insert_unconfirmed(
+        self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
+    ) -> dict[str, Inserted]:
+        return self._insert_unconfirmed.insert(connection, rows, None)
 
     def take(
         self,

@@ -357,6 +357,11 @@ class SqliteDialect:
             for row in inserted
         }
 
+    def insert_unconfirmed(
+        self, connection: sa.Connection, rows: Sequence[dict[str, Any]]
+    ) -> dict[str, Inserted]:
+        raise NotImplementedError  # a store on SQLite rejects the mode
+
     def take(
         self,
         connection: sa.Connection,

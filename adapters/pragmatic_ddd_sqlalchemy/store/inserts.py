@@ -16,6 +16,7 @@ from pragmatic_ddd.errors import OutboxSchemaError, UnitOfWorkError
 from pragmatic_ddd.ports.outbox_message import (
     ClaimedMessage,
     OutboxMessage,
+    OutboxMode,
     Reservation,
     StoredMessage,
 )
@@ -25,6 +26,7 @@ from pragmatic_ddd_sqlalchemy.dialects.dialect import Inserted, IOutboxDialect
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import translate_error
 from pragmatic_ddd_sqlalchemy.rows import check_within_horizon, checked_token, row_of
+from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
 
 _SCHEMA_ON_POSTGRESQL = sa.text("""
 SELECT n.nspname FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
@@ -121,24 +123,33 @@ class Inserter:
     horizon: dt.timedelta
     dialect: IOutboxDialect
     location: TableLocation
+    largest_record_bytes: int
 
     def store(
         self,
         connection: sa.Connection,
         messages: Sequence[OutboxMessage],
         reservation: Reservation | None,
+        mode: OutboxMode = OutboxMode.RELAY,
     ) -> list[StoredMessage]:
         """Validate the messages and insert them in the connection's open transaction."""
         if reservation is not None:
             check_within_horizon(reservation.grace, self.horizon, "grace")
             checked_token(reservation.claim_token)
         rows = [row_of(message) for message in messages]
+        if mode is not OutboxMode.RELAY:
+            reservation = None
+            for row in rows:
+                check_record_size(row, self.largest_record_bytes)
         started = time.monotonic()
         try:  # like ``translated``, but without the cost of a generator on every commit
             check_not_rolled_back(connection)
             check_character_set(connection)
             self.location.check_translation(connection)
-            inserted = self.dialect.insert(connection, rows, reservation)
+            if mode is OutboxMode.CDC:
+                inserted = self.dialect.insert_unconfirmed(connection, rows)
+            else:
+                inserted = self.dialect.insert(connection, rows, reservation)
             if first := next(iter(inserted.values()), None):
                 self.location.check_default_schema(connection, first.default_schema)
         except SQLAlchemyError as error:

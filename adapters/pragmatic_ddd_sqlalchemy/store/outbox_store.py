@@ -1,6 +1,7 @@
 """The SQLAlchemy implementation of ``IOutboxStore``."""
 
 import datetime as dt
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol, cast
@@ -9,7 +10,9 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type, of_type
+from pragmatic_ddd.application.outbox.config import checked_mode
 from pragmatic_ddd.application.process import reset_in_child
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.outbox_message import (
     Backlog,
     ClaimedMessage,
@@ -17,6 +20,7 @@ from pragmatic_ddd.ports.outbox_message import (
     FailedTry,
     OutboxEntry,
     OutboxMessage,
+    OutboxMode,
     Reservation,
     StoredMessage,
 )
@@ -31,6 +35,7 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.dialects import IOutboxDialect, outbox_dialect
+from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import cdc_sql
 from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.errors import DDL
@@ -45,6 +50,7 @@ from pragmatic_ddd_sqlalchemy.rows import (
     truncated,
 )
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
+from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, NEEDS_SERVER, CdcRows
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer, dead_letter
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.listener import Listener, check_can_listen
@@ -104,6 +110,12 @@ class SqlAlchemyOutboxStore:
             in one transaction. Set it in every process that purges or runs a relay.
         notify: Wake relays in other processes with PostgreSQL's LISTEN/NOTIFY, in addition to their
             polling. Set it in writers and relays. Needs psycopg, psycopg2 or asyncpg.
+        mode: ``relay``, ``switching`` or ``cdc``; see ``OutboxMode``. In the last two, the store
+            grants no claims, so no relay or eager publisher sends anything through it. They need
+            PostgreSQL, MariaDB or MySQL.
+        largest_record_bytes: In those two modes, an event is rejected before the commit if its
+            Kafka record, with key and headers, could be larger. It would stop the connector.
+        cdc: Confirms and releases the rows that a connector sends.
     """
 
     engine: sa.Engine = attrs.field(converter=_sync_engine)
@@ -119,6 +131,11 @@ class SqlAlchemyOutboxStore:
     separate_pool: bool = attrs.field(default=False, validator=of_type(bool), kw_only=True)
     archive: sa.Table | None = attrs.field(default=None, validator=_check_archive, kw_only=True)
     notify: bool = attrs.field(default=False, validator=of_type(bool), kw_only=True)
+    mode: OutboxMode = attrs.field(default=OutboxMode.RELAY, converter=checked_mode, kw_only=True)
+    largest_record_bytes: int = attrs.field(default=LARGEST_RECORD_BYTES, kw_only=True)
+    cdc: CdcRows = attrs.field(init=False, repr=False)
+    # Whether the latest look found no unconfirmed rows.
+    _is_released: bool = attrs.field(default=False, init=False, repr=False)
     _notifier: Notifier | None = attrs.field(default=None, init=False, repr=False)
     _dialect: IOutboxDialect = attrs.field(init=False, repr=False)
     _inserter: Inserter = attrs.field(init=False, repr=False)
@@ -129,10 +146,14 @@ class SqlAlchemyOutboxStore:
 
     def __attrs_post_init__(self) -> None:
         check_engine(self.engine, allow_async=True)
+        check_count("largest_record_bytes", self.largest_record_bytes)
+        if self.mode is not OutboxMode.RELAY and self.engine.dialect.name == "sqlite":
+            raise ConfigurationError([NEEDS_SERVER])
         watch_errors(self.engine.dialect)
         self._dialect = outbox_dialect(self.table, self.engine.dialect)
+        location = TableLocation(self.engine, self.table)
         self._inserter = Inserter(
-            self.table, self.horizon, self._dialect, TableLocation(self.engine, self.table)
+            self.table, self.horizon, self._dialect, location, self.largest_record_bytes
         )
         self._store_transactions = StoreTransactions(
             self.engine, self._dialect, self.table, StorePool(self.engine, self.separate_pool)
@@ -140,6 +161,12 @@ class SqlAlchemyOutboxStore:
         self._claimer = Claimer(self._dialect, self._store_transactions)
         self._maintenance = Maintenance(
             self._dialect.statements, self._store_transactions, self.horizon, self.archive
+        )
+        self.cdc = CdcRows(
+            cdc_sql(self.table, self.engine.dialect),
+            self._store_transactions,
+            functools.partial(self._inserter.store, reservation=None, mode=self.mode),
+            self.largest_record_bytes,
         )
         if self.notify:
             check_can_listen(self.engine)
@@ -168,8 +195,9 @@ class SqlAlchemyOutboxStore:
         """Like ``store``, but in the open transaction of ``connection``."""
         if not messages:
             return []
-        stored = self._inserter.store(connection, messages, reservation)
-        if self._notifier is not None and reservation is None:  # or an eager publisher sends them
+        stored = self._inserter.store(connection, messages, reservation, self.mode)
+        # Otherwise an eager publisher or a connector sends them.
+        if self._notifier is not None and reservation is None and self.mode is not OutboxMode.CDC:
             self._notifier.request_at_checkin(connection)
         return stored
 
@@ -183,7 +211,7 @@ class SqlAlchemyOutboxStore:
 
     def listening(self, wake: Callable[[], None]) -> AbstractContextManager[None]:
         """Return a context in which notifications call ``wake``. A running relay enters it."""
-        if self._notifier is None:
+        if self._notifier is None or self.mode is not OutboxMode.RELAY:
             return nullcontext()
         return Listener(self.engine, self.table, self._notifier, wake)
 
@@ -210,18 +238,34 @@ class SqlAlchemyOutboxStore:
         has_many = not isinstance(self.engine.pool, SINGLE_CONNECTION_POOLS)
         return has_many and self._dialect.has_concurrent_writers
 
+    def check_may_send(self) -> None:
+        """Raise ``ConfigurationError`` while a send could overtake an unconfirmed row.
+
+        Claims and the eager publisher call it. It reads the table until it finds no such row, and
+        again only after ``backlog`` has seen one.
+        """
+        if not self._is_released:
+            self.cdc.check_released()
+            self._is_released = True
+
     def claim_pending(
         self, *, batch_size: int, lease: dt.timedelta, confirmed_token: str | None = None
     ) -> list[ClaimedMessage]:
         check_within_horizon(lease, self.horizon, "lease")
+        if self.mode is not OutboxMode.RELAY:
+            return []
+        self.check_may_send()
         return self._claimer.claim_pending(batch_size, lease.total_seconds(), confirmed_token)
 
     def claim(self, ids: Sequence[int], *, lease: dt.timedelta) -> list[ClaimedMessage]:
         check_within_horizon(lease, self.horizon, "lease")
+        if self.mode is not OutboxMode.RELAY:
+            return []
+        self.check_may_send()
         return self._claimer.claim(ids, lease.total_seconds())
 
     def unclaimed(self, ids: Sequence[int]) -> set[int]:
-        if not ids:
+        if not ids or self.mode is not OutboxMode.RELAY:
             return set()
         statement, batch = self._dialect.statements.unclaimed, as_json(sorted(set(ids)))
         return self._store_transactions.read(
@@ -276,11 +320,15 @@ class SqlAlchemyOutboxStore:
     def backlog(self) -> Backlog:
         statement = self._dialect.statements.backlog
         row = self._store_transactions.read(lambda connection: statement.execute(connection).one())
+        lag = self.cdc.lag()
+        self._is_released = not lag.unconfirmed
         return Backlog(
             pending=row.pending,
             processing=row.processing,
             failed=row.failed,
             oldest_unsent_age=dt.timedelta(seconds=max(0.0, float(row.oldest_age or 0))),
+            unconfirmed=lag.unconfirmed,
+            oldest_unconfirmed_age=lag.age,
         )
 
     def list_failed(self, *, limit: int = 100, after_id: int = 0) -> list[OutboxEntry]:

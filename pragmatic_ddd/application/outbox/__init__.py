@@ -12,6 +12,7 @@ before they send it::
         batches                  one round: claim a batch, send it, record the results
         heartbeat                liveness and readiness
         maintenance              retention, rescheduling of blocked rows, backlog metrics
+    confirmation                 with change data capture: marks what the connector has sent
     delivery/                    used by both paths
         sending                  sends each aggregate's messages in order
         failure_classification   treats a failed send as an outage, a retry or a dead letter
@@ -21,6 +22,7 @@ before they send it::
 
 from pragmatic_ddd import _moved_modules
 from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig
+from pragmatic_ddd.application.outbox.confirmation import ConfirmationLoop
 from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
@@ -30,6 +32,7 @@ from pragmatic_ddd.application.outbox.unit_of_work import OutboxRecorder, Outbox
 
 __all__ = [
     "BrokerHealth",
+    "ConfirmationLoop",
     "EagerOutboxPublisher",
     "EagerPoolConfig",
     "EventEncoding",

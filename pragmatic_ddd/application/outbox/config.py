@@ -6,11 +6,12 @@ from typing import Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import of_type
+from pragmatic_ddd.application.arguments import of_type, safe_repr
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
+from pragmatic_ddd.ports.outbox_message import OutboxMode
 
 _ZERO = dt.timedelta()
 _MARGIN = dt.timedelta(seconds=2)
@@ -39,6 +40,19 @@ def _count(default: int, maximum: int) -> int:
     return field
 
 
+def checked_mode(mode: OutboxMode | str) -> OutboxMode:
+    """Return the mode with this name, or raise ``ValueError``."""
+    if mode not in list(OutboxMode):
+        raise ValueError(f"mode must be one of {', '.join(OutboxMode)}, got {safe_repr(mode)}")
+    return OutboxMode(mode)
+
+
+def mode_of(store: object) -> OutboxMode:
+    """Return a store's optional ``mode``."""
+    mode = getattr(store, "mode", None)
+    return mode if isinstance(mode, OutboxMode) else OutboxMode.RELAY
+
+
 @attrs.frozen(kw_only=True)
 class OutboxRelayConfig:
     """Timing, batching and retry settings, with keys such as ``outbox.poll-interval``.
@@ -65,6 +79,8 @@ class OutboxRelayConfig:
         retention: How long SENT and SKIPPED rows are kept.
         notify: Whether writers wake the relays of other processes. ``Application`` passes it to
             its store; a relay rejects a store that was created without it.
+        mode: What sends the events. ``Application`` passes it to its store, whose mode counts.
+            Unless it is ``relay``, a relay or an eager publisher rejects a store in another mode.
     """
 
     poll_interval: dt.timedelta = _duration(dt.timedelta(minutes=5))
@@ -90,6 +106,7 @@ class OutboxRelayConfig:
     backoff_cap: dt.timedelta = _duration(dt.timedelta(minutes=5))
     retention: dt.timedelta = _duration(dt.timedelta(days=7), dt.timedelta(days=36_500))
     notify: bool = attrs.field(default=False, validator=of_type(bool))
+    mode: OutboxMode = attrs.field(default=OutboxMode.RELAY, converter=checked_mode)
 
     @classmethod
     def default_config(cls) -> Self:
@@ -109,6 +126,15 @@ class OutboxRelayConfig:
     def backoff(self) -> Backoff:
         """The retry schedule for failed sends."""
         return Backoff(base=self.backoff_base, cap=self.backoff_cap)
+
+    def check_mode_of(self, store: object) -> None:
+        """Raise ``ConfigurationError`` if ``mode`` is set, but would have no effect on a store."""
+        if self.mode not in (OutboxMode.RELAY, mode_of(store)):
+            problem = (
+                f"outbox.mode is {self.mode}, but the store's mode is {mode_of(store)}: create it "
+                f'with SqlAlchemyOutboxStore(..., mode="{self.mode}")'
+            )
+            raise ConfigurationError([problem])
 
     def check_against(self, longest_call: dt.timedelta) -> None:
         """Check that the lease, grace period and stall timeout cover one call to the broker.

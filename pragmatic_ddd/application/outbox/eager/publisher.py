@@ -24,7 +24,7 @@ import attrs
 from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
-from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig
+from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig, mode_of
 from pragmatic_ddd.application.outbox.delivery.failure_classification import (
     BrokerHealth,
     ResultClassifier,
@@ -37,11 +37,16 @@ from pragmatic_ddd.application.outbox.eager.lanes import DueClaim, FinishedLane
 from pragmatic_ddd.application.outbox.eager.queue import EagerQueue
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
 from pragmatic_ddd.application.threads import join_all, start_thread
-from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, PragmaticError
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore
-from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Reservation, StoredMessage
+from pragmatic_ddd.ports.outbox_message import (
+    ClaimedMessage,
+    OutboxMode,
+    Reservation,
+    StoredMessage,
+)
 
 _logger = logging.getLogger(__name__)
 
@@ -59,7 +64,7 @@ class EagerOutboxPublisher:
 
     Its threads start with the first event, are recreated in a forked child, and never keep the
     interpreter alive. At exit, it sends queued messages for up to ``pool.shutdown_timeout`` and
-    releases the rest to the relay.
+    releases the rest to the relay. Unless the store's mode is ``relay``, it does nothing.
 
     Attributes:
         store: The outbox store.
@@ -71,7 +76,8 @@ class EagerOutboxPublisher:
         wake_relay: Called when messages are left to the relay; typically ``relay.wake``.
 
     Raises:
-        ConfigurationError: The lease or grace period is too short for ``publisher.longest_call``.
+        ConfigurationError: The lease or grace period is too short for ``publisher.longest_call``,
+            or ``config.mode`` is set but the store was created without it.
         TypeError: An argument has the wrong type.
     """
 
@@ -90,9 +96,11 @@ class EagerOutboxPublisher:
     _queue: EagerQueue = attrs.field(init=False)
     _starting: threading.Lock = attrs.field(init=False)
     _threads: list[threading.Thread] = attrs.field(init=False)
+    _is_held: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         self.config.check_against(self.publisher.longest_call)
+        self.config.check_mode_of(self.store)
         self._limited_store = with_limits(self.store, self.config, self.metrics, PublishPath.EAGER)
         self._delivery = LaneDelivery(
             publisher=self.publisher,
@@ -121,7 +129,7 @@ class EagerOutboxPublisher:
             is full, the publisher is shutting down or the broker is unavailable. In that case the
             rows are inserted unclaimed, and the relay can take them immediately.
         """
-        if self.health.probe_in > _ZERO:
+        if self.health.probe_in > _ZERO or mode_of(self.store) is not OutboxMode.RELAY:
             return None
         token = os.urandom(16).hex()
         if not self._queue.reserve(token, count, self._end_of_grace()):
@@ -192,7 +200,7 @@ class EagerOutboxPublisher:
 
     def _announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
         token = None if reservation is None else reservation.claim_token
-        if not stored:
+        if not stored or mode_of(self.store) is not OutboxMode.RELAY:
             if token is not None:
                 self._queue.unreserve(token)
             return
@@ -217,6 +225,21 @@ class EagerOutboxPublisher:
             self.wake_relay()
         except Exception:  # the relay polls, so nothing is lost
             _logger.exception("eager publisher could not wake the relay")
+
+    def _may_send(self) -> bool:
+        """Ask a store that can tell whether a send could overtake a row of a connector."""
+        try:
+            if (check := getattr(self._limited_store, "check_may_send", None)) is not None:
+                check()
+        except ConfigurationError as error:
+            if not self._is_held:
+                _logger.error("eager publisher sends nothing: %s", error)  # noqa: TRY400  # expected
+            self._is_held = True
+        except OutboxStoreError as error:  # the coordinator reports an outage
+            _logger.debug("eager publisher cannot check for unconfirmed rows: %s", error)
+        else:
+            self._is_held = False
+        return not self._is_held
 
     def _start_threads(self) -> None:
         if len(self._threads) > self.pool.workers:
@@ -257,6 +280,7 @@ class EagerOutboxPublisher:
             delivery=self._delivery,
             send_timeout=self.config.send_timeout,
             replace=self._replace_worker,
+            may_send=self._may_send,
             health=self.health,
             leave_to_relay=self._leave_to_relay,
         )
@@ -274,6 +298,7 @@ class EagerWorker:
         send_timeout: The duration after which a send is overdue.
         replace: Starts a replacement worker and returns whether it did. If so, this worker exits
             after its current lane.
+        may_send: Whether the store allows sending. If not, lanes are left to the relay.
     """
 
     queue: EagerQueue
@@ -282,6 +307,7 @@ class EagerWorker:
     leave_to_relay: Callable[[int], None]
     send_timeout: dt.timedelta
     replace: Callable[[], bool]
+    may_send: Callable[[], bool]
     _sender: Sender = attrs.field(factory=Sender, init=False)
     _is_replaced: bool = attrs.field(default=False, init=False)
     # How many confirmations of the current lane the coordinator already has.
@@ -303,7 +329,7 @@ class EagerWorker:
     ) -> BatchResults:
         setbacks = self.health.setbacks
         is_probe = self.health.is_away
-        may_send = self.health.allowance(1)
+        may_send = self.may_send() and self.health.allowance(1)
 
         def stopped() -> bool:
             return not may_send or queue.is_aborted or self.health.setbacks != setbacks

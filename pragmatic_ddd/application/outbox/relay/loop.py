@@ -58,7 +58,8 @@ class OutboxRelay:
     """Publishes due messages from the outbox. Any number of relays can run, on any hosts.
 
     ``run_once`` runs one round in the calling thread. ``start`` runs rounds in a background
-    thread until ``shutdown``; that thread logs errors and keeps running.
+    thread until ``shutdown``; that thread logs errors and keeps running. Unless the store's mode
+    is ``relay``, it sends nothing, and only purges old rows and measures the backlog.
 
     Attributes:
         store: The outbox store.
@@ -69,7 +70,7 @@ class OutboxRelay:
 
     Raises:
         ConfigurationError: The lease or grace period is too short for ``publisher.longest_call``,
-            or ``config.notify`` is set but the store does not notify.
+            or ``config.notify`` or ``config.mode`` is set but the store was created without it.
         TypeError: An argument has the wrong type.
     """
 
@@ -95,6 +96,7 @@ class OutboxRelay:
 
     def __attrs_post_init__(self) -> None:
         self.config.check_against(self.publisher.longest_call)
+        self.config.check_mode_of(self.store)
         if self.config.notify and not getattr(self.store, "notify", False):
             problem = (
                 "outbox.notify is set, but the store does not notify: create it with "

@@ -1,0 +1,201 @@
+"""The rows that a change data capture (CDC) connector sends in place of a relay.
+
+In ``cdc`` mode a row is inserted *unconfirmed*: as SENT, with a ``sent_at`` far in the future. No
+relay claims it, counts it as backlog or purges it, not even a relay of an earlier release::
+
+    INSERT ──▶ unconfirmed ──confirm──▶ SENT ──purge──▶ deleted
+                    └───────release──▶ PENDING
+
+The connector sends every INSERT and ignores updates. A row that was requeued by an UPDATE, such as
+a resend or a replay, is therefore deleted and inserted again.
+"""
+
+import datetime as dt
+import functools
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import check_count, check_type
+from pragmatic_ddd.errors import ConfigurationError, EventSerializationError
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import RECORD_COLUMNS, CdcSql
+from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
+from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
+from pragmatic_ddd_sqlalchemy.rows import Row, as_json, message_of, row_of, truncated
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
+
+_logger = logging.getLogger(__name__)
+T = TypeVar("T")
+
+# The default of both the producer's max.request.size and, nearly, Kafka's max.message.bytes.
+LARGEST_RECORD_BYTES = 1024 * 1024
+# For the header names, the numbers, the source and Kafka's framing.
+_RECORD_OVERHEAD_BYTES = 1024
+
+_ROWS_PER_UPDATE = 5000
+_ROWS_PER_REINSERT = 100  # their payloads are in memory
+
+NEEDS_SERVER = (
+    "change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite: set outbox.mode to relay"
+)
+
+
+@attrs.frozen(kw_only=True)
+class CdcLag:
+    """The rows that were stored in ``cdc`` mode and are not confirmed yet.
+
+    Attributes:
+        unconfirmed: Their number.
+        age: The age of the oldest, or zero.
+    """
+
+    unconfirmed: int = 0
+    age: dt.timedelta = dt.timedelta()
+
+
+def check_record_size(row: Mapping[str, Any], largest_bytes: int) -> None:
+    """Raise ``EventSerializationError`` for a row that would stop the connector permanently."""
+    texts = [row[name] for name in RECORD_COLUMNS]
+    size = _RECORD_OVERHEAD_BYTES + sum(len(one.encode()) for one in texts)
+    if size > largest_bytes:
+        raise EventSerializationError(
+            row["event_type"],
+            "",
+            f"up to {size} bytes with its key and headers, but the connector accepts at most "
+            f"{largest_bytes}: make the event or its headers smaller, or increase Kafka's limit "
+            "and kafka.largest-body-bytes (without Application, the store's largest_record_bytes)",
+        )
+
+
+@attrs.frozen(eq=False)
+class CdcRows:
+    """Reads, confirms and releases the rows of a connector, as ``store.cdc``. Thread-safe.
+
+    It works in every mode, and from several processes. The methods block, and raise
+    ``OutboxStoreError`` if the database fails. On SQLite there are no such rows.
+    """
+
+    _sql: CdcSql | None
+    _transactions: StoreTransactions
+    _insert: Callable[[sa.Connection, Sequence[OutboxMessage]], object]
+    _largest_record_bytes: int
+
+    @property
+    def snapshot_condition(self) -> str:
+        """The SQL condition for the rows that a new connector must send: unsent or unconfirmed."""
+        return self._statements.snapshot_condition
+
+    def read(self, work: Callable[[sa.Connection], T]) -> T:
+        """Run read-only ``work`` on a connection of the store, with an async engine too."""
+        return self._transactions.read(work)
+
+    def unconfirmed_ids(self, *, after_id: int = 0, limit: int = 10_000) -> list[int]:
+        """Return the ids of unconfirmed, PENDING and PROCESSING rows, in ascending order."""
+        check_type("after_id", after_id, int)
+        check_count("limit", limit)
+        return self._ids(self._statements.waiting_ids, after_id=after_id, limit=limit)
+
+    def confirm(self, ids: Sequence[int]) -> int:
+        """Mark rows as sent, which starts their retention, and return how many were changed.
+
+        A row that was resent, replayed or retried is inserted again with a new id instead, because
+        the connector may not have seen it. It is not counted.
+
+        Args:
+            ids: From ``unconfirmed_ids``. The connector must have passed a log position that was
+                read after them.
+        """
+        confirmed = self._update(self._statements.confirm, ids)
+        if confirmed < len(ids):
+            # Also the older ones that are not among the ids, to keep each aggregate's order.
+            requeued = sorted(self._ids(self._statements.requeued_ids, top=max(ids)))
+            for start in range(0, len(requeued), _ROWS_PER_REINSERT):
+                batch = requeued[start : start + _ROWS_PER_REINSERT]
+                self._transactions.write(functools.partial(self._reinsert, batch))
+        return confirmed
+
+    def release(self) -> int:
+        """Make all unconfirmed rows PENDING, for a relay, and return their number.
+
+        Call it once no process runs in ``cdc`` mode. If it is interrupted, call it again.
+        """
+        if self._sql is None:
+            return 0
+        return self._update(self._sql.release, self._ids(self._sql.unconfirmed_ids))
+
+    def lag(self) -> CdcLag:
+        """Return the number and the age of the unconfirmed rows. It reads no other rows."""
+        if self._sql is None:
+            return CdcLag()
+        ((count, oldest, now),) = self._rows(self._sql.lag)
+        age = dt.timedelta() if oldest is None else max(now - oldest, dt.timedelta())
+        return CdcLag(unconfirmed=count, age=age)
+
+    def oversized_ids(self, *, limit: int = 10) -> list[str]:
+        """Return the message ids of unsent rows that would stop the connector, oldest first."""
+        check_count("limit", limit)
+        largest = self._largest_record_bytes - _RECORD_OVERHEAD_BYTES
+        rows = self._rows(self._statements.oversized, largest=largest, limit=limit)
+        return [message_id for (message_id,) in rows]
+
+    def check_released(self) -> None:
+        """Raise ``ConfigurationError`` if a relay could overtake an unconfirmed row."""
+        if self._sql is not None and self._rows(self._sql.any_unconfirmed):
+            problem = (
+                f"outbox.mode is relay, but {self._transactions.table.name} has events that were "
+                "stored in cdc mode and are not confirmed, which a relay would overtake: set "
+                "outbox.mode to switching in every process, run `pragmatic-ddd cdc release`, and "
+                "then set it to relay"
+            )
+            raise ConfigurationError([problem])
+
+    @property
+    def _statements(self) -> CdcSql:
+        if self._sql is None:
+            raise ConfigurationError([NEEDS_SERVER])
+        return self._sql
+
+    def _rows(self, statement: Sql, **parameters: object) -> Sequence[Row]:
+        def work(connection: sa.Connection) -> Sequence[Row]:
+            if (opening := self._statements.opening) is not None:
+                opening.execute(connection)
+            return statement.execute(connection, parameters).all()
+
+        return self._transactions.read(work)
+
+    def _ids(self, statement: Sql, **parameters: object) -> list[int]:
+        return [row_id for (row_id,) in self._rows(statement, **parameters)]
+
+    def _update(self, statement: Sql, ids: Sequence[int]) -> int:
+        def work(batch: Sequence[int], connection: sa.Connection) -> int:
+            return statement.execute(connection, {"batch": as_json(batch)}).rowcount
+
+        ordered = sorted(ids)
+        return sum(
+            self._transactions.write(functools.partial(work, ordered[at : at + _ROWS_PER_UPDATE]))
+            for at in range(0, len(ordered), _ROWS_PER_UPDATE)
+        )
+
+    def _reinsert(self, ids: Sequence[int], connection: sa.Connection) -> None:
+        """Replace the rows that are still requeued. One that cannot be sent is dead-lettered."""
+        rows = self._statements.lock_requeued.execute(connection, {"batch": as_json(ids)}).all()
+        messages: dict[int, OutboxMessage] = {}
+        for row_id, _, _, *values in sorted(rows, key=lambda row: row.id):
+            try:
+                message = message_of(values)
+                check_record_size(row_of(message), self._largest_record_bytes)
+            except (ValueError, EventSerializationError, RefusedByDatabaseError) as error:
+                reason = truncated(f"cannot be passed to the connector: {error}", MAX_ERROR_LENGTH)
+                self._statements.fail.execute(connection, {"id": row_id, "error": reason})
+                _logger.error("row %d is now FAILED: it %s", row_id, reason)  # noqa: TRY400  # expected
+            else:
+                messages[row_id] = message
+        if messages:
+            delete = self._transactions.dialect.statements.delete
+            delete.execute(connection, {"batch": as_json(list(messages))})
+            self._insert(connection, list(messages.values()))
