@@ -1,8 +1,9 @@
 """Creates missing topics for ``pragmatic-ddd topics create``. It never alters an existing one."""
 
 import datetime as dt
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
+import attrs
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing from __all__
     AdminClient,
@@ -40,6 +41,23 @@ def create_topics(
         if name in found
         else _create(client, name, _settings(config, name, options), options)
         for name in dict.fromkeys([*topics, *config.topics_of_the_group])
+    ]
+
+
+def create_single_partition_topics(
+    config: KafkaConfig,
+    topics: Mapping[str, Mapping[str, str]],
+    options: TopicOptions,
+    oauth_callback: OAuthCallback | None,
+) -> list[SetupResult]:
+    """Create the missing ones among these topics, each with one partition and its own settings."""
+    client, found = connect_admin(config, oauth_callback)
+    options = attrs.evolve(options, queues=1)
+    return [
+        _compared(name, found[name], options)
+        if name in found
+        else _create(client, name, {**_settings(config, name, options), **settings}, options)
+        for name, settings in topics.items()
     ]
 
 

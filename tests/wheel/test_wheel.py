@@ -96,7 +96,7 @@ def test_the_import_rules_know_every_adapter(pyproject: dict[str, Any]) -> None:
 
     assert rules["root_packages"] == ["pragmatic_ddd", *_ADAPTERS]
     above_the_adapters = {f"pragmatic_ddd_{name}" for name in ("app", "cli", "console", "pytest")}
-    other_layers = {*above_the_adapters, "pragmatic_ddd_rocketmq_remoting"}
+    other_layers = {*above_the_adapters, "pragmatic_ddd_cdc", "pragmatic_ddd_rocketmq_remoting"}
     assert independence["modules"] == [one for one in _ADAPTERS if one not in other_layers]
 
 

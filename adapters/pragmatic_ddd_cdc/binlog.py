@@ -1,0 +1,144 @@
+"""The binary log of MariaDB and MySQL."""
+
+import zlib
+from collections.abc import Iterator, Mapping
+from typing import Any, Self
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+
+from pragmatic_ddd_cdc.errors import CdcError
+from pragmatic_ddd_cdc.transaction_log import LogState, TableName, execute, write
+from pragmatic_ddd_cdc.transforms import regex_literal
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.errors import server_code
+from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
+
+_DENIED = 1227
+_DAY_SECONDS = 86_400
+_REQUIRED = {
+    "log_bin": "ON",
+    "sql_log_bin": "ON",
+    "binlog_format": "ROW",
+    "binlog_row_image": "FULL",
+    "log_bin_compress": "OFF",  # MariaDB only
+}
+_NAMES = (*_REQUIRED, "server_id", "binlog_expire_logs_seconds")
+# A session keeps the values that it started with, so the writers may use either.
+_SCOPES = ("SESSION", "GLOBAL")
+
+
+@attrs.frozen
+class Binlog:
+    """See ``ITransactionLog``. A position combines the file's number and the offset in it."""
+
+    store: SqlAlchemyOutboxStore
+    name: str
+    table: TableName
+    is_mariadb: bool
+    status_statement: str
+
+    @classmethod
+    def of(cls, store: SqlAlchemyOutboxStore, name: str) -> Self:
+        """Look up the store's database, and the kind of server."""
+        query = "SELECT DATABASE(), VERSION()"
+        database, version = store.cdc.read(lambda connection: execute(connection, query).one())
+        table = TableName(schema_of(store.table, store.engine) or database, store.table.name)
+        is_mariadb = "mariadb" in version.lower()
+        is_renamed = not is_mariadb and tuple(map(int, version.split(".")[:2])) >= (8, 2)
+        statement = "SHOW BINARY LOG STATUS" if is_renamed else "SHOW MASTER STATUS"
+        return cls(store, name, table, is_mariadb, statement)
+
+    def properties(self) -> dict[str, str]:
+        kind = "mariadb.MariaDb" if self.is_mariadb else "mysql.MySql"
+        return {
+            "connector.class": f"io.debezium.connector.{kind}Connector",
+            "database.include.list": regex_literal(self.table.schema),
+            # Must differ from the ids of the server and its other replicas.
+            "database.server.id": str(2**30 + zlib.crc32(self.name.encode()) % 2**30),
+            "include.schema.changes": "false",
+            "schema.history.internal.store.only.captured.tables.ddl": "true",
+            "schema.history.internal.store.only.captured.databases.ddl": "true",
+        }
+
+    def state(self) -> LogState:
+        variables, status = self.store.cdc.read(lambda it: (_variables(it), self._status(it)))
+        problems = [*_setting_problems(variables)]
+        if status is None:
+            return LogState(identity=None, end=0, problems=tuple(problems))
+        file, position, included, excluded, *_ = status
+        schema = self.table.schema
+        if schema not in included.split(",") if included else schema in excluded.split(","):
+            problem = f"the binary log leaves out database {schema}"
+            problems.append(Problem(problem, "change binlog_do_db or binlog_ignore_db"))
+        identity = int(variables[0]["server_id"]), file.rpartition(".")[0]
+        return LogState(identity=identity, end=_position(file, position), problems=tuple(problems))
+
+    def position_of(self, offset: Mapping[str, Any], state: LogState) -> int | None:
+        # Within a transaction, pos is the position at which it began.
+        file = offset.get("file", "")
+        if (offset.get("server_id"), file.rpartition(".")[0]) != state.identity:
+            return None
+        return _position(file, offset["pos"])
+
+    def advance(self, row_id: int) -> None:
+        """Touch a waiting row: Debezium sends heartbeats only when it reads a log event."""
+        statement = (
+            f"UPDATE {self.table.quoted('`')} SET due_at = due_at - INTERVAL 1 MICROSECOND "  # noqa: S608  # quoted
+            f"WHERE id = {row_id:d}"
+        )
+        write(self.store, statement)
+
+    def server_problems(self) -> Iterator[Problem]:
+        return iter(self.state().problems)
+
+    def warnings(self) -> Iterator[Problem]:
+        seconds = int(self.store.cdc.read(_variables)[0].get("binlog_expire_logs_seconds", 0))
+        if 0 < seconds < _DAY_SECONDS:
+            yield warning(
+                f"the binary log expires after {seconds} s; after a longer outage, the connector "
+                "needs a new snapshot, which locks the server briefly",
+                f"set binlog_expire_logs_seconds to at least {_DAY_SECONDS}",
+            )
+
+    def has_objects(self) -> bool:
+        return False
+
+    def reset(self) -> None:
+        """Do nothing, because the server keeps no state for a replica."""
+
+    def remove(self) -> None:
+        """Do nothing, because the server keeps no state for a replica."""
+
+    def _status(self, connection: sa.Connection) -> sa.Row[Any] | None:
+        try:
+            return execute(connection, self.status_statement).first()
+        except DBAPIError as error:
+            if server_code(error) != _DENIED:
+                raise
+            privilege = "BINLOG MONITOR" if self.is_mariadb else "REPLICATION CLIENT"
+            raise CdcError(
+                "the application's user may not read the binary log's position: "
+                f"GRANT {privilege} ON *.* TO that user"
+            ) from error
+
+
+def _variables(connection: sa.Connection) -> list[dict[str, str]]:
+    queries = (f"SHOW {scope} VARIABLES WHERE Variable_name IN {_NAMES}" for scope in _SCOPES)
+    return [{row[0]: row[1] for row in execute(connection, query)} for query in queries]
+
+
+def _setting_problems(variables: list[dict[str, str]]) -> Iterator[Problem]:
+    for name, expected in _REQUIRED.items():
+        if others := {scope.get(name, expected) for scope in variables} - {expected}:
+            yield Problem(
+                f"{name} must be {expected}, got {min(others)}",
+                f"set {name} in the server's configuration and restart it; if a connector was "
+                "running, run `pragmatic-ddd cdc apply --reset` before a relay role starts",
+            )
+
+
+def _position(file: str, offset: int) -> int:
+    return (int(file.rpartition(".")[2]) << 64) + offset

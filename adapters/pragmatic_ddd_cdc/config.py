@@ -1,0 +1,143 @@
+"""The ``cdc.*`` settings."""
+
+import datetime as dt
+import re
+from typing import Any, Self
+from urllib.parse import urlsplit
+
+import attrs
+from attrs import validators
+
+from pragmatic_ddd.application.arguments import (
+    between,
+    check_port,
+    check_type,
+    non_blank,
+    optional_secret,
+    safe_repr,
+)
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.ports import IConfigurationSource
+
+MAX_NAME_LENGTH = 63  # of a PostgreSQL replication slot
+
+_NAME = re.compile(f"[a-z_][a-z0-9_]{{0,{MAX_NAME_LENGTH - 1}}}")
+_URL = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+(?:/[A-Za-z0-9._~%/-]*)?")
+# A comma before a property name, which always contains a dot.
+_SEPARATOR = re.compile(r",(?=\s*\w+\.[\w.-]+\s*=)")
+_optional_text = validators.optional(non_blank())
+
+
+def _urls(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
+    if value is None:
+        return
+    check_type(attribute.name, value, str)
+    for url in map(str.strip, value.split(",")):
+        if not _URL.fullmatch(url) or not urlsplit(url).hostname or urlsplit(url).port == 0:
+            raise ValueError("connect_url must be http(s)://host:port, without credentials")
+
+
+def _name(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
+    if value is not None and not (isinstance(value, str) and _NAME.fullmatch(value)):
+        raise ValueError(
+            f"{attribute.name} = {safe_repr(value)}: must be 1 to {MAX_NAME_LENGTH} lowercase "
+            "letters, digits or '_', and not start with a digit"
+        )
+
+
+def _properties(_: object, attribute: "attrs.Attribute[Any]", value: tuple[str, ...]) -> None:
+    check_type(attribute.name, value, tuple)
+    for index, line in enumerate(value):
+        if not isinstance(line, str) or not re.match(r"\s*[\w.-]+\s*=", line):
+            raise ValueError(f"{attribute.name}[{index}]: expected name=value")
+
+
+@attrs.frozen(eq=False)
+class _PropertiesSource:
+    """Wraps a source so that ``cdc.properties`` is not split at commas inside a value."""
+
+    source: IConfigurationSource
+
+    def get(self, key: str) -> object:
+        value = self.source.get(key)
+        if key == "cdc.properties" and isinstance(value, str) and value.strip():
+            return [line.strip() for line in _SEPARATOR.split(value)]
+        return value
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self.source, name)  # the optional methods, such as keys and origin
+
+
+@attrs.frozen(kw_only=True)
+class CdcConfig:
+    """The settings of ``CdcConnector``. Their keys are ``cdc.connect-url`` and so on.
+
+    Attributes:
+        connect_url: The REST API of Kafka Connect, as ``http://host:port`` or ``https://…``,
+            without credentials. Several workers, separated by commas, are tried in turn.
+        name: The name of the connector, and of PostgreSQL's slot and publication. It must be unique
+            in the Kafka cluster. The default joins the names of the database, schema and table.
+        connect_username: The user for HTTP basic authentication.
+        connect_password: That user's password.
+        connect_ca_file: The trusted certificates. ``None`` uses the system's.
+        connect_certificate_file: The client certificate.
+        connect_key_file: Its private key, unencrypted.
+        connect_timeout: The time that a worker may take to respond.
+        database_host: The database server as Connect reaches it. The default is the engine's.
+        database_port: Its port. The default is the engine's.
+        database_user: The connector's database user. The default is the engine's.
+        database_password: That user's password, or a placeholder for one of Connect's config
+            providers. The engine's password is never sent to Connect.
+        kafka_bootstrap_servers: The brokers as Connect reaches them, for the schema history of
+            MariaDB and MySQL. The default is the application's.
+        properties: Additional connector properties, each as ``name=value``. Those that the
+            delivery guarantees depend on are rejected.
+    """
+
+    # repr=False keeps a rejected URL, which may contain a password, out of the error.
+    connect_url: str | None = attrs.field(default=None, validator=_urls, repr=False)
+    name: str | None = attrs.field(default=None, validator=_name)
+    connect_username: str | None = attrs.field(default=None, validator=optional_secret)
+    connect_password: str | None = attrs.field(default=None, validator=optional_secret, repr=False)
+    connect_ca_file: str | None = attrs.field(default=None, validator=_optional_text)
+    connect_certificate_file: str | None = attrs.field(default=None, validator=_optional_text)
+    connect_key_file: str | None = attrs.field(default=None, validator=_optional_text)
+    connect_timeout: dt.timedelta = attrs.field(
+        default=dt.timedelta(seconds=30),
+        validator=between(dt.timedelta(milliseconds=100), dt.timedelta(minutes=10)),
+    )
+    database_host: str | None = attrs.field(default=None, validator=_optional_text)
+    database_port: int | None = attrs.field(
+        default=None, validator=validators.optional(between(1, 65535))
+    )
+    database_user: str | None = attrs.field(default=None, validator=_optional_text)
+    database_password: str = attrs.field(
+        default="${env:CDC_DATABASE_PASSWORD}", validator=optional_secret, repr=False
+    )
+    kafka_bootstrap_servers: str | None = attrs.field(default=None, validator=_optional_text)
+    properties: tuple[str, ...] = attrs.field(default=(), validator=_properties, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        if (self.connect_username is None) is not (self.connect_password is None):
+            raise ValueError("connect_username and connect_password must be set together")
+        if (self.connect_certificate_file is None) is not (self.connect_key_file is None):
+            raise ValueError("connect_certificate_file and connect_key_file must be set together")
+        has_tls_files = self.connect_ca_file or self.connect_certificate_file
+        if has_tls_files and "http://" in (self.connect_url or ""):
+            raise ValueError("connect_ca_file and connect_certificate_file need an https URL")
+
+    @classmethod
+    def bind(cls, source: IConfigurationSource) -> Self:
+        """Read the keys ``cdc.*``.
+
+        Raises:
+            ConfigurationError: A setting is invalid.
+        """
+        check_port("source", source, IConfigurationSource)
+        return bind(cls, _PropertiesSource(source), prefix="cdc")
+
+    @property
+    def extra_properties(self) -> dict[str, str]:
+        """``properties`` by name."""
+        pairs = (line.split("=", 1) for line in self.properties)
+        return {name.strip(): value.strip() for name, value in pairs}

@@ -1,0 +1,81 @@
+"""Decides which rows Kafka has acknowledged, from the log's position and the connector's offset.
+
+A row that is visible before the log's position P is read has committed at or before P. Once the
+connector's committed offset is past P, Kafka has acknowledged the row: either the stream contained
+its INSERT, or the snapshot that preceded the stream contained the row.
+"""
+
+import array
+import collections
+from collections.abc import Iterator, Sequence
+
+import attrs
+
+from pragmatic_ddd_cdc.transaction_log import ITransactionLog, LogState
+from pragmatic_ddd_sqlalchemy.store.cdc import CdcRows
+
+_PAGE_SIZE = 100_000
+_MAX_ROUND_SIZE = 500_000
+_MAX_WAITING = 5_000_000  # 40 MB
+
+
+@attrs.frozen
+class _Batch:
+    """Rows, in ascending order, that had committed when the log ended at ``position``."""
+
+    ids: Sequence[int]
+    position: int
+
+
+@attrs.define(eq=False)
+class Confirmations:
+    """Remembers rows until the offset passes them. Forgetting only delays them. Not thread-safe."""
+
+    rows: CdcRows
+    _waiting: collections.deque[_Batch] = attrs.field(factory=collections.deque, init=False)
+    _identity: object = attrs.field(default=None, init=False)
+
+    def confirm(self, state: LogState, sent: int | None) -> int:
+        """Confirm the remembered rows that committed before ``sent``, and return their number."""
+        if state.identity != self._identity or any(b.position > state.end for b in self._waiting):
+            self.forget()
+        if sent is not None and state.consumed is not None:
+            sent = min(sent, state.consumed)
+        ids: list[int] = []
+        while self._waiting and len(ids) < _MAX_ROUND_SIZE:
+            if sent is None or self._waiting[0].position >= sent:
+                break
+            ids += self._waiting.popleft().ids
+        return self.rows.confirm(ids) if ids else 0
+
+    def remember(self, log: ITransactionLog, state: LogState) -> None:
+        """Read the rows that are not yet remembered, and then the log's position."""
+        self._identity = state.identity
+        if ids := array.array("q", self._new_ids()):
+            after = log.state()
+            if after.identity == state.identity and not after.problems:
+                self._waiting.append(_Batch(ids, after.end))
+        if self._waiting:
+            log.advance(self._waiting[-1].ids[-1])
+
+    def forget(self) -> None:
+        """Start again, because the remembered positions may no longer be valid."""
+        self._waiting.clear()
+
+    def _new_ids(self) -> Iterator[int]:
+        if sum(len(one.ids) for one in self._waiting) >= _MAX_WAITING:
+            return
+        if self._waiting:
+            # Ids commit out of order. A late one is found once no smaller id is remembered.
+            yield from self._ids_between(0, min(one.ids[0] for one in self._waiting))
+        yield from self._ids_between(max((one.ids[-1] for one in self._waiting), default=0), None)
+
+    def _ids_between(self, after_id: int, before_id: int | None) -> Iterator[int]:
+        size = _PAGE_SIZE if before_id is None else _PAGE_SIZE // 20
+        for _ in range(_MAX_ROUND_SIZE // _PAGE_SIZE):
+            page = self.rows.unconfirmed_ids(after_id=after_id, limit=size)
+            found = page if before_id is None else [one for one in page if one < before_id]
+            yield from found
+            if len(found) < size:
+                return
+            after_id = found[-1]

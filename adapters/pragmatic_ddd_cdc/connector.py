@@ -1,0 +1,428 @@
+"""The Debezium connector of one outbox: its configuration, life cycle and state."""
+
+import contextlib
+import functools
+import threading
+from collections.abc import Iterator, Sequence
+
+import attrs
+
+from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.events import ConfigurableTopicResolver
+from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE, is_source
+from pragmatic_ddd.application.process import reset_in_child
+from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import ITopicResolver, OutboxMode
+from pragmatic_ddd_cdc.binlog import Binlog
+from pragmatic_ddd_cdc.config import CdcConfig
+from pragmatic_ddd_cdc.confirmation import Confirmations
+from pragmatic_ddd_cdc.errors import CdcError
+from pragmatic_ddd_cdc.postgresql import PostgresLog
+from pragmatic_ddd_cdc.properties import (
+    Drift,
+    check_extra_properties,
+    default_name,
+    heartbeat_topic,
+    history_topic,
+    source_properties,
+)
+from pragmatic_ddd_cdc.redaction import masked
+from pragmatic_ddd_cdc.rest_api import FAILED, MISSING, RUNNING, UNASSIGNED, ConnectApi, TaskState
+from pragmatic_ddd_cdc.transaction_log import APPLY, ITransactionLog, LogState
+from pragmatic_ddd_cdc.transforms import transform_properties
+from pragmatic_ddd_kafka import KafkaConfig, KafkaStartError, checked_topic
+from pragmatic_ddd_kafka.admin import connect_admin
+from pragmatic_ddd_kafka.client import OAuthCallback
+from pragmatic_ddd_kafka.topic_setup import create_single_partition_topics
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
+
+_MAX_LISTED = 5
+_HEARTBEAT_SETTINGS = {"cleanup.policy": "delete", "retention.ms": "3600000"}
+_HISTORY_SETTINGS = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+
+
+@attrs.frozen(kw_only=True)
+class CdcStatus:
+    """The state of a connector.
+
+    Attributes:
+        name: The connector's name.
+        state: ``MISSING``, or Connect's state of its task, such as ``RUNNING`` or ``FAILED``.
+        worker: The ``host:port`` of the worker that runs the task.
+        is_streaming: Whether it has finished its snapshot and committed a position in the log.
+        retained_bytes: The WAL that PostgreSQL keeps for it.
+        problems: What keeps it from delivering events as the application expects.
+    """
+
+    name: str
+    state: str
+    worker: str | None
+    is_streaming: bool
+    retained_bytes: int | None
+    problems: tuple[Finding, ...]
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it is streaming and has no problem."""
+        return self.is_streaming and not self.problems
+
+
+@attrs.frozen
+class _Reading:
+    """What Connect and then the database reported. ``sent`` is the committed position."""
+
+    drift: Drift | None
+    task: TaskState
+    log: LogState
+    sent: int | None
+
+    @property
+    def is_ahead(self) -> bool:
+        return self.sent is not None and self.sent > self.log.end
+
+
+@attrs.define(kw_only=True, eq=False, slots=False)
+class CdcConnector:
+    """Manages the Debezium connector that sends an outbox to Kafka. Thread-safe.
+
+    Creating it connects to nothing. Its methods block. They raise ``OutboxStoreError`` if the
+    database fails, ``CdcError`` if Kafka Connect does, and ``ConfigurationError`` if they need
+    ``cdc.connect-url`` and it is not set.
+
+    Attributes:
+        store: The outbox store, on PostgreSQL, MariaDB or MySQL.
+        settings: The ``cdc.*`` settings.
+        kafka: The application's Kafka settings, for checking and creating topics.
+        topics: Resolves the topic of each event type, once.
+        event_types: The names of the events. Others go to ``event.topic.default``. With a custom
+            resolver, or without that setting, they stop the connector until it is updated.
+        source: The CloudEvents ``source`` of the messages.
+        oauth_callback: See ``KafkaEventManager``.
+
+    Raises:
+        ConfigurationError: The database is not supported, or ``cdc.properties`` sets a property
+            that delivery depends on.
+    """
+
+    store: SqlAlchemyOutboxStore = attrs.field(validator=of_type(SqlAlchemyOutboxStore))
+    settings: CdcConfig = attrs.field(validator=of_type(CdcConfig))
+    kafka: KafkaConfig = attrs.field(validator=of_type(KafkaConfig))
+    topics: ITopicResolver = attrs.field(validator=implements(ITopicResolver))
+    event_types: Sequence[str]
+    source: str = attrs.field(default=DEFAULT_SOURCE, validator=is_source)
+    oauth_callback: OAuthCallback | None = attrs.field(default=None, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        if (dialect := self.store.engine.dialect.name) not in ("postgresql", "mariadb", "mysql"):
+            raise ConfigurationError([f"CDC needs PostgreSQL, MariaDB or MySQL, got {dialect}"])
+        check_extra_properties(self.settings)
+        self._api = ConnectApi(self.settings, self.name)
+        self._start_confirmations()
+        reset_in_child(self._start_confirmations)
+
+    @property
+    def name(self) -> str:
+        """The name of the connector, and of PostgreSQL's slot and publication."""
+        return self.settings.name or default_name(self.store)
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the outbox is not in ``relay`` mode, or ``cdc.connect-url`` is set."""
+        return self.store.mode is not OutboxMode.RELAY or self.settings.connect_url is not None
+
+    def config(self) -> dict[str, str]:
+        """Return the connector's properties. Secrets are masked, unless they are placeholders."""
+        return masked(self._properties)
+
+    def apply(self, *, reset: bool = False, dry_run: bool = False) -> str:
+        """Create, update, restart or repair the connector, without waiting until it is ready.
+
+        A connector that may have missed rows is reset: it loses its offset and slot, and starts
+        with a snapshot of the rows that are not confirmed.
+
+        Args:
+            reset: Reset it in any case, even if it reads another server or table.
+            dry_run: Change nothing.
+
+        Returns:
+            ``created``, ``reset``, ``updated``, ``restarted`` or ``unchanged``.
+
+        Raises:
+            CdcError: A server setting, a missing topic or an oversized event would stop the
+                connector, or its name is taken. Nothing was changed.
+            KafkaStartError: Kafka is unreachable.
+        """
+        reading = self._read()
+        if not reset:
+            self._check_ownership(reading.drift)
+        _reject([*self._log.server_problems(), *self._missing_topics(), *self._oversized_rows()])
+        action = self._action(reading, reset=reset)
+        if dry_run or action == "unchanged":
+            return action
+        if action == "created":
+            self._log.reset()
+            self._api.create_stopped(self._properties)
+        if action in ("created", "reset"):
+            self._api.stop()
+            self._api.delete_offsets()  # those of a deleted connector remain
+        if action == "reset":  # only now, so that an interrupted reset is repeated
+            self._log.reset()
+        if reading.drift is not None and reading.drift.names:
+            self._api.update(self._properties)
+        if action in ("restarted", "updated") and reading.task.state == FAILED:
+            self._api.restart()
+        self._api.resume()
+        return action
+
+    def status(self) -> CdcStatus:
+        """Return the connector's state, with the problems of its task, properties and topics."""
+        reading = self._read()
+        problems = [*self._delivery_problems(reading), *self._missing_topics()]
+        if reading.drift is not None and reading.drift.names and not reading.drift.unsafe:
+            problem = f"connector {self.name} differs in {_listed(reading.drift.names)}"
+            problems.append(Problem(problem, APPLY))
+        # A new slot is past the offset of the previous one, until a snapshot replaces that offset.
+        consumed = reading.log.consumed
+        has_slot = consumed is None or consumed > 0
+        return CdcStatus(
+            name=self.name,
+            state=reading.task.state,
+            worker=reading.task.worker,
+            is_streaming=reading.task.state == RUNNING and reading.sent is not None and has_slot,
+            retained_bytes=reading.log.retained_bytes,
+            problems=tuple(map(_finding, problems)),
+        )
+
+    def confirm(self) -> int:
+        """Mark the rows that Kafka has acknowledged as sent, and return their number.
+
+        A call notes the waiting rows, and a later call confirms them, so call it about once a
+        second. It does not wait for the connector. Any number of processes may call it.
+
+        Raises:
+            CdcError: The connector is not running, or its offset does not prove delivery. Nothing
+                was confirmed.
+        """
+        with self._lock:
+            try:
+                reading = self._read()
+                _reject(list(self._delivery_problems(reading)))
+                count = self._confirmations.confirm(reading.log, reading.sent)
+                self._confirmations.remember(self._log, reading.log)
+            except BaseException:
+                self._confirmations.forget()
+                raise
+            return count
+
+    def remove(self, *, dry_run: bool = False) -> bool:
+        """Delete the connector, its offsets, slot and publication. Topics stay.
+
+        Returns:
+            Whether there was anything to delete.
+
+        Raises:
+            CdcError: Events still depend on the connector, or it belongs to another outbox.
+                Nothing was changed.
+        """
+        if self.store.mode is not OutboxMode.RELAY:
+            raise CdcError(
+                f"outbox.mode is {self.store.mode}, so only the connector sends events: deploy "
+                "switching, run `pragmatic-ddd cdc release`, and deploy relay first"
+            )
+        if count := self.store.cdc.lag().unconfirmed:
+            raise CdcError(
+                f"no relay would send the unconfirmed events ({count}): make sure that no process "
+                "has outbox.mode cdc, and run `pragmatic-ddd cdc release` first"
+            )
+        drift = self._drift()
+        self._check_ownership(drift)
+        exists = drift is not None or self._log.has_objects()
+        if not dry_run:
+            if drift is not None:
+                self._api.stop()
+                self._api.delete_offsets()
+                self._api.delete()
+            self._log.remove()
+        return exists
+
+    def create_topics(self, options: TopicOptions) -> list[SetupResult]:
+        """Create the connector's own topics, where missing. Each has one partition."""
+        return create_single_partition_topics(
+            self.kafka, self._own_topics, options, self.oauth_callback
+        )
+
+    def diagnose(self) -> list[Finding]:
+        """Return the problems for ``doctor``. If CDC is not in use, that is a leftover slot."""
+        try:
+            if not self.is_in_use:
+                return list(map(_finding, self._leftovers()))
+            problems = [*self._log.warnings(), *self._oversized_rows(), *self._dead_letters()]
+            try:
+                status = self.status()
+            except (CdcError, ConfigurationError, KafkaStartError) as error:
+                fix = "check the cdc.* settings, and that Kafka and Kafka Connect are running"
+                problems = [*self._log.server_problems(), Problem(str(error), fix), *problems]
+                return list(map(_finding, problems))
+        except (CdcError, ConfigurationError) as error:
+            problem, _, fix = str(error).rpartition(": ")
+            return [_finding(Problem(problem, fix))] if self.is_in_use else []
+        if status.state == MISSING:
+            problems += self._leftovers()
+        elif not status.is_streaming and not status.problems:
+            problem = f"connector {self.name} has not finished its snapshot or committed an offset"
+            problems.append(warning(problem, "wait; if it stays so, read the worker's log"))
+        findings = [*status.problems, *map(_finding, problems)]
+        if self.store.mode is OutboxMode.RELAY:  # no event depends on the connector
+            return [attrs.evolve(one, severity=Severity.WARNING) for one in findings]
+        return findings
+
+    def _start_confirmations(self) -> None:
+        self._lock, self._confirmations = threading.Lock(), Confirmations(self.store.cdc)
+
+    @property
+    def _is_postgresql(self) -> bool:
+        return self.store.engine.dialect.name == "postgresql"
+
+    @functools.cached_property
+    def _log(self) -> ITransactionLog:
+        return (PostgresLog if self._is_postgresql else Binlog).of(self.store, self.name)
+
+    @functools.cached_property
+    def _routes(self) -> dict[str, str]:
+        try:
+            return {name: checked_topic(self.topics.resolve(name)) for name in self.event_types}
+        except ValueError as error:
+            raise ConfigurationError([str(error)]) from error
+
+    @functools.cached_property
+    def _properties(self) -> dict[str, str]:
+        default_topic = None
+        if type(self.topics) is ConfigurableTopicResolver:
+            with contextlib.suppress(ConfigurationError):
+                default_topic = self.topics.resolve("default")
+        properties = source_properties(
+            name=self.name,
+            settings=self.settings,
+            store=self.store,
+            log=self._log,
+            kafka=self.kafka.bootstrap_servers,
+        )
+        transforms = transform_properties(
+            source=self.source,
+            topics=self._routes,
+            default_topic=default_topic,
+            heartbeat_topic=heartbeat_topic(self.name),
+        )
+        return properties | self.settings.extra_properties | transforms
+
+    @property
+    def _own_topics(self) -> dict[str, dict[str, str]]:
+        history = {} if self._is_postgresql else {history_topic(self.name): _HISTORY_SETTINGS}
+        return {heartbeat_topic(self.name): _HEARTBEAT_SETTINGS} | history
+
+    def _drift(self) -> Drift | None:
+        actual = self._api.properties()
+        return None if actual is None else Drift(self._properties, actual)
+
+    def _read(self) -> _Reading:
+        # The offset is read first: the rest must describe the time up to its commit.
+        offset = self._api.offset()
+        drift, task, state = self._drift(), self._api.task(), self._log.state()
+        if drift is not None and task.state == MISSING:
+            task = TaskState(UNASSIGNED)  # just created
+        is_in_snapshot = offset.get("snapshot", False) not in (False, "false")
+        sent = None if is_in_snapshot else self._log.position_of(offset, state)
+        return _Reading(drift, task, state, sent)
+
+    def _action(self, reading: _Reading, *, reset: bool) -> str:
+        if reading.drift is None:
+            return "created"
+        if reset or reading.drift.unsafe or reading.log.problems or reading.is_ahead:
+            return "reset"
+        if reading.drift.names:
+            return "updated"
+        return "unchanged" if reading.task.state in (RUNNING, UNASSIGNED) else "restarted"
+
+    def _check_ownership(self, drift: Drift | None) -> None:
+        if drift is not None and drift.of_source:
+            _reject([self._foreign(drift)])
+
+    def _foreign(self, drift: Drift) -> Problem:
+        return Problem(
+            f"connector {self.name} reads another server or table ({_listed(drift.of_source)})",
+            "set another cdc.name, or correct cdc.database-host and cdc.database-port; if the "
+            "outbox has moved, run `pragmatic-ddd cdc apply --reset`",
+        )
+
+    def _delivery_problems(self, reading: _Reading) -> Iterator[Problem]:
+        drift, task = reading.drift, reading.task
+        if drift is None:
+            yield from self._log.server_problems()
+            yield Problem(f"connector {self.name} does not exist", APPLY)
+            return
+        yield from reading.log.problems
+        if drift.unsafe and drift.of_source:
+            yield self._foreign(drift)
+        elif drift.unsafe:
+            problem = (
+                f"connector {self.name} may skip events: it differs in {_listed(drift.unsafe)}"
+            )
+            yield Problem(problem, APPLY)
+        elif reading.is_ahead:
+            problem = f"the offset of connector {self.name} is ahead of the database's log"
+            yield Problem(problem, APPLY)
+        if task.state == FAILED:
+            problem = f"connector {self.name} has failed: {task.error}"
+            yield Problem(problem, f"fix the cause, and {APPLY}")
+        elif task.state != RUNNING:
+            is_starting = task.state in (UNASSIGNED, "RESTARTING")
+            fix = "wait until a worker starts its task" if is_starting else APPLY
+            yield Problem(f"connector {self.name} is {task.state}", fix)
+
+    def _missing_topics(self) -> Iterator[Problem]:
+        _, found = connect_admin(self.kafka, self.oauth_callback)
+        if missing := sorted({*self._routes.values(), *self._own_topics} - found.keys()):
+            yield Problem(
+                f"missing topics would hold up all events: {_listed(missing)}",
+                "run `pragmatic-ddd topics create`",
+            )
+
+    def _oversized_rows(self) -> Iterator[Problem]:
+        if ids := self.store.cdc.oversized_ids():
+            yield Problem(
+                f"events above {self.store.largest_record_bytes} bytes would stop the connector: "
+                f"{_listed(ids)}",
+                "skip them, or increase kafka.largest-body-bytes and the topics' max.message.bytes",
+            )
+
+    def _dead_letters(self) -> Iterator[Problem]:
+        if self.store.mode is OutboxMode.RELAY and (count := self.store.backlog().failed):
+            yield warning(
+                f"the connector sends dead letters ({count}) and the events that they block",
+                "replay or skip them first; see `pragmatic-ddd list --status FAILED`",
+            )
+
+    def _leftovers(self) -> Iterator[Problem]:
+        if not self._is_postgresql or (size := self._log.state().retained_bytes) is None:
+            return
+        yield warning(
+            f"replication slot {self.name} retains WAL ({size // 1024**2} MiB), but no connector "
+            "is known to read it",
+            "set cdc.connect-url, and run `pragmatic-ddd cdc apply` or `pragmatic-ddd cdc remove`",
+        )
+
+
+def _finding(problem: Problem) -> Finding:
+    return Finding(check="cdc", **attrs.asdict(problem))
+
+
+def _reject(problems: Sequence[Problem]) -> None:
+    if problems:
+        raise CdcError("; ".join(f"{one.problem}: {one.fix}" for one in problems))
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:_MAX_LISTED]) + (" and more" if len(names) > _MAX_LISTED else "")

@@ -1,0 +1,187 @@
+"""PostgreSQL's write-ahead log, with the connector's replication slot and publication."""
+
+import time
+from collections.abc import Iterator, Mapping
+from typing import Any, Self
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_cdc.errors import CdcError
+from pragmatic_ddd_cdc.transaction_log import APPLY, LogState, TableName, write
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
+
+_MIB = 1024 * 1024
+_MAX_RETAINED_BYTES = 1024 * _MIB
+_RELEASE_SECONDS = 10
+
+_LOCATION = sa.text("""
+SELECT current_database(), n.nspname
+FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+WHERE c.oid = to_regclass(concat(quote_ident(:schema) || '.', quote_ident(:table)))
+""")
+# The insert position also covers commits with synchronous_commit off. Row filters (rowfilter)
+# exist since PostgreSQL 15.
+_STATE = sa.text("""
+SELECT pg_postmaster_start_time() AS started,
+    pg_current_wal_insert_lsn() - '0/0' AS inserted,
+    current_setting('wal_level') AS wal_level,
+    current_setting('max_slot_wal_keep_size') = '-1' AS is_unlimited,
+    (SELECT count(*) FROM pg_replication_slots)
+        >= CAST(current_setting('max_replication_slots') AS int) AS is_full,
+    EXISTS (SELECT FROM pg_publication WHERE pubname = :name) AS has_publication,
+    EXISTS (
+        SELECT FROM pg_publication JOIN pg_publication_tables AS t USING (pubname)
+        WHERE pubname = :name AND pubinsert AND schemaname = :schema AND tablename = :table
+            AND to_jsonb(t) ->> 'rowfilter' IS NULL
+    ) AS is_published,
+    s.slot_name IS NOT NULL AS has_slot,
+    s.slot_name IS NOT NULL AND s.database IS DISTINCT FROM current_database() AS is_foreign,
+    s.active, s.wal_status = 'lost' AS is_lost,
+    s.confirmed_flush_lsn - '0/0' AS flushed,
+    pg_current_wal_insert_lsn() - s.restart_lsn AS retained
+FROM (SELECT) AS one LEFT JOIN pg_replication_slots AS s ON s.slot_name = :name
+""")
+
+
+@attrs.frozen
+class PostgresLog:
+    """See ``ITransactionLog``. The slot and the publication have the connector's name."""
+
+    store: SqlAlchemyOutboxStore
+    name: str
+    database: str
+    table: TableName
+
+    @classmethod
+    def of(cls, store: SqlAlchemyOutboxStore, name: str) -> Self:
+        """Look up the store's table."""
+        names = {"schema": schema_of(store.table, store.engine), "table": store.table.name}
+        found = store.cdc.read(lambda connection: connection.execute(_LOCATION, names).first())
+        if found is None:
+            raise CdcError(f"table {store.table.fullname} does not exist: run your migrations")
+        return cls(store, name, found[0], TableName(found[1], store.table.name))
+
+    def properties(self) -> dict[str, str]:
+        return {
+            "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
+            "database.dbname": self.database,
+            "plugin.name": "pgoutput",
+            "slot.name": self.name,
+            "publication.name": self.name,
+            "publication.autocreate.mode": "disabled",
+            # PostgreSQL streams no commits of other tables, so the offset and the slot of an idle
+            # outbox would stand still. This commit needs no table and no privilege.
+            "heartbeat.action.query": "SELECT pg_logical_emit_message(true, 'heartbeat', '')",
+            "message.prefix.exclude.list": ".*",
+        }
+
+    def state(self) -> LogState:
+        row = self._read()
+        return LogState(
+            identity=row.started,  # after a crash or failover, positions and ids may be reused
+            end=int(row.inserted),
+            consumed=int(row.flushed or 0),
+            problems=tuple(self._server_problems(row)) or tuple(self._object_problems(row)),
+            retained_bytes=None if row.retained is None else int(row.retained),
+        )
+
+    def position_of(self, offset: Mapping[str, Any], state: LogState) -> int | None:
+        position: int | None = offset.get("lsn_commit")
+        return position
+
+    def advance(self, row_id: int) -> None:
+        """Do nothing, because the heartbeat writes to the log."""
+
+    def server_problems(self) -> Iterator[Problem]:
+        return self._server_problems(self._read())
+
+    def warnings(self) -> Iterator[Problem]:
+        row = self._read()
+        if not row.has_slot or row.is_foreign:
+            return
+        if (row.retained or 0) > _MAX_RETAINED_BYTES:
+            yield warning(
+                f"replication slot {self.name} retains {row.retained // _MIB} MiB of WAL",
+                "check the connector with `pragmatic-ddd cdc status`, and end long transactions",
+            )
+        if row.is_unlimited:
+            yield warning(
+                "max_slot_wal_keep_size is unlimited, so a stopped connector can fill the disk",
+                "set it to the space you can spare: ALTER SYSTEM SET max_slot_wal_keep_size = "
+                "'10GB'; SELECT pg_reload_conf()",
+            )
+
+    def has_objects(self) -> bool:
+        row = self._read()
+        return bool(row.has_publication or (row.has_slot and not row.is_foreign))
+
+    def reset(self) -> None:
+        self._drop_slot()
+        row = self._read()
+        if not row.is_published:
+            drop = [f'DROP PUBLICATION "{self.name}"'] if row.has_publication else []
+            create = (
+                f'CREATE PUBLICATION "{self.name}" FOR TABLE {self.table.quoted()} '
+                "WITH (publish = 'insert', publish_via_partition_root = true)"
+            )
+            self._run([*drop, create], "the table's owner, with CREATE on the database")
+
+    def remove(self) -> None:
+        self._drop_slot()
+        if self._read().has_publication:
+            self._run([f'DROP PUBLICATION "{self.name}"'], "the publication's owner")
+
+    def _read(self) -> sa.Row[Any]:
+        names = {"name": self.name, "schema": self.table.schema, "table": self.table.name}
+        return self.store.cdc.read(lambda connection: connection.execute(_STATE, names).one())
+
+    def _server_problems(self, row: sa.Row[Any]) -> Iterator[Problem]:
+        if row.wal_level != "logical":
+            yield Problem(
+                f"wal_level must be logical, got {row.wal_level}",
+                "run ALTER SYSTEM SET wal_level = logical, and restart PostgreSQL",
+            )
+        if row.is_foreign:
+            yield Problem(
+                f"replication slot {self.name} belongs to another database", "set another cdc.name"
+            )
+        if row.is_full and not row.has_slot:
+            yield Problem(
+                "all replication slots are in use",
+                "increase max_replication_slots, and restart PostgreSQL",
+            )
+
+    def _object_problems(self, row: sa.Row[Any]) -> Iterator[Problem]:
+        if not row.is_published:
+            problem = f"publication {self.name} does not publish the inserts of {self.table}"
+            yield Problem(problem, APPLY)
+        if row.is_lost:
+            problem = f"replication slot {self.name} has exceeded max_slot_wal_keep_size"
+            yield Problem(problem, APPLY)
+
+    def _drop_slot(self) -> None:
+        deadline = time.monotonic() + _RELEASE_SECONDS
+        while (row := self._read()).has_slot and not row.is_foreign:
+            if not row.active:
+                statement = f"SELECT pg_drop_replication_slot('{self.name}')"
+                self._run([statement], "a user with REPLICATION")
+            elif time.monotonic() > deadline:
+                raise CdcError(
+                    f"replication slot {self.name} is in use, perhaps by a connector in another "
+                    "Connect cluster: stop its client, and run this command again"
+                )
+            else:
+                time.sleep(0.1)
+
+    def _run(self, statements: list[str], user: str) -> None:
+        try:
+            write(self.store, *statements)
+        except OutboxStoreError as error:
+            cause = str(getattr(error.__cause__, "orig", error)).partition("\n")[0]
+            raise CdcError(
+                f"{cause}; run this as {user}, then repeat the command: {'; '.join(statements)}"
+            ) from error

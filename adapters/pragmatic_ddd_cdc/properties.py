@@ -1,0 +1,165 @@
+"""The connector's properties, and how those in Kafka Connect differ from them."""
+
+import re
+import zlib
+from collections.abc import Mapping
+
+import attrs
+
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_cdc.config import MAX_NAME_LENGTH, CdcConfig
+from pragmatic_ddd_cdc.transaction_log import ITransactionLog
+from pragmatic_ddd_cdc.transforms import COLUMNS, regex_literal
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+
+_TEXT_CONVERTER = "org.apache.kafka.connect.storage.StringConverter"
+_REQUEST_OVERHEAD_BYTES = 4096
+
+_ADDRESS = ("database.hostname", "database.port")
+_TABLE = ("connector.class", "database.dbname", "table.include.list")
+# With other values, the connector may commit an offset past a row that Kafka does not have.
+_ESSENTIAL_PREFIXES = (
+    *_TABLE,
+    *("column.", "database.exclude.", "database.include.", "schema.exclude.", "schema.include."),
+    *("table.exclude.", "errors.tolerance", "event.processing.", "gtid.source.", "skipped."),
+    *("inconsistent.schema.", "offset.mismatch.", "lsn.flush.mode", "publication.", "slot.name"),
+    *("snapshot.mode", "snapshot.include.", "snapshot.select.", "topic.prefix"),
+    "producer.override.acks",
+)
+_RESERVED_PREFIXES = (
+    *_ESSENTIAL_PREFIXES,
+    *_ADDRESS,
+    *("transforms", "predicates", "key.converter", "value.converter", "header.converter"),
+    *(
+        "topic.heartbeat.",
+        "topic.naming.",
+        "topic.delimiter",
+        "schema.history.internal.kafka.topic",
+    ),
+    *("producer.override.enable.idempotence", "producer.override.partitioner."),
+)
+
+
+def default_name(store: SqlAlchemyOutboxStore) -> str:
+    """Join the names of the database, schema and table. A checksum replaces what is invalid."""
+    parts = store.engine.url.database, schema_of(store.table, store.engine), store.table.name
+    full = "_".join(filter(None, parts))
+    name = re.sub(r"^[0-9]|[^a-z0-9_]", "_", full.lower())
+    if name == full and len(name) <= MAX_NAME_LENGTH:
+        return name
+    return f"{name[: MAX_NAME_LENGTH - 9]}_{zlib.crc32(full.encode()):08x}"
+
+
+def heartbeat_topic(name: str) -> str:
+    """Return the topic whose records move the offset of an idle connector."""
+    return f"cdc-heartbeat.{name}"
+
+
+def history_topic(name: str) -> str:
+    """Return the topic in which Debezium keeps the table's schema, on MariaDB and MySQL."""
+    return f"cdc-history.{name}"
+
+
+def check_extra_properties(settings: CdcConfig) -> None:
+    """Raise ``ConfigurationError`` if ``cdc.properties`` would weaken a guarantee."""
+    names = settings.extra_properties
+    if reserved := [one for one in names if one.startswith(_RESERVED_PREFIXES) or one == "name"]:
+        problem = f"cdc.properties must not set {', '.join(reserved)}: delivery depends on it"
+        raise ConfigurationError([problem])
+
+
+def source_properties(
+    *,
+    name: str,
+    settings: CdcConfig,
+    store: SqlAlchemyOutboxStore,
+    log: ITransactionLog,
+    kafka: str,
+) -> dict[str, str]:
+    """Return the generated properties, other than the transforms."""
+    url, is_postgresql = store.engine.url, store.engine.dialect.name == "postgresql"
+    host, user = settings.database_host or url.host, settings.database_user or url.username
+    if not host or not user:
+        missing = "user" if host else "host"
+        raise ConfigurationError([f"the engine's URL has no {missing}: set cdc.database-{missing}"])
+    port = settings.database_port or url.port or (5432 if is_postgresql else 3306)
+    table = regex_literal(str(log.table))
+    quoted = log.table.quoted('"' if is_postgresql else "`")
+    history = {
+        "schema.history.internal.kafka.bootstrap.servers": settings.kafka_bootstrap_servers
+        or kafka,
+        "schema.history.internal.kafka.topic": history_topic(name),
+    }
+    return {
+        "name": name,
+        **log.properties(),
+        **({} if is_postgresql else history),
+        "database.hostname": host,
+        "database.port": str(port),
+        "database.user": user,
+        "database.password": settings.database_password,
+        "topic.prefix": name,
+        "table.include.list": table,
+        "column.include.list": rf"{table}\.(?:{'|'.join(COLUMNS)})",
+        "skipped.operations": "u,d,t",
+        # If the log no longer has the offset, a new snapshot sends what is not confirmed.
+        "snapshot.mode": "when_needed",
+        "snapshot.select.statement.overrides": log.table.quoted(),
+        f"snapshot.select.statement.overrides.{log.table.quoted()}": (
+            f"SELECT * FROM {quoted} WHERE {store.cdc.snapshot_condition} ORDER BY id"  # noqa: S608  # quoted
+        ),
+        "topic.heartbeat.prefix": heartbeat_topic(name).partition(".")[0],
+        "heartbeat.interval.ms": "500",
+        "poll.interval.ms": "10",
+        "max.queue.size.in.bytes": str(64 * 1024 * 1024),
+        "extended.headers.enabled": "false",
+        "errors.tolerance": "none",
+        "key.converter": _TEXT_CONVERTER,
+        "value.converter": _TEXT_CONVERTER,
+        "header.converter": _TEXT_CONVERTER,
+        "producer.override.acks": "all",
+        "producer.override.enable.idempotence": "true",
+        "producer.override.max.in.flight.requests.per.connection": "5",
+        "producer.override.batch.size": str(128 * 1024),
+        "producer.override.max.request.size": str(
+            store.largest_record_bytes + _REQUEST_OVERHEAD_BYTES
+        ),
+    }
+
+
+@attrs.frozen
+class Drift:
+    """Compares the properties in Kafka Connect with those that the application expects."""
+
+    expected: Mapping[str, str]
+    actual: Mapping[str, str]
+
+    @property
+    def names(self) -> list[str]:
+        """The properties that differ. Their values may be secret."""
+        names = self.expected.keys() | self.actual.keys()
+        return sorted(one for one in names if self.expected.get(one) != self.actual.get(one))
+
+    @property
+    def of_source(self) -> list[str]:
+        """The differences that suggest that the connector belongs to another outbox."""
+        return [one for one in self.names if one in (*_ADDRESS, *_TABLE)]
+
+    @property
+    def unsafe(self) -> list[str]:
+        """The differences with which the connector's offset does not prove delivery."""
+        types = {value for name, value in self.expected.items() if _is_transform_type(name)}
+        # A slot identifies its server, but a position in a binary log does not.
+        prefixes = (*_ESSENTIAL_PREFIXES, *(() if "slot.name" in self.expected else _ADDRESS))
+        return [
+            one
+            for one in self.names
+            if one.startswith(prefixes)
+            or (_is_transform_type(one) and one in self.actual and self.actual[one] not in types)
+            or (one == "transforms" and "event" not in self.actual.get(one, "").split(","))
+        ]
+
+
+def _is_transform_type(name: str) -> bool:
+    return name.startswith("transforms.") and name.endswith(".type")

@@ -1,0 +1,111 @@
+"""What the connector needs from a database's log. ``postgresql`` and ``binlog`` implement it."""
+
+import re
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping
+from typing import Any, Protocol
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem
+
+APPLY = "run `pragmatic-ddd cdc apply`"
+
+
+@attrs.frozen
+class TableName:
+    """The outbox table as the server resolves it. On MariaDB and MySQL, a schema is a database."""
+
+    schema: str
+    name: str
+
+    def __attrs_post_init__(self) -> None:
+        if re.search(r',|"|\$\{', str(self)):
+            problem = f'Debezium cannot capture table {self}: its name contains , or " or ${{'
+            raise ConfigurationError([problem])
+
+    def __str__(self) -> str:
+        return f"{self.schema}.{self.name}"
+
+    def quoted(self, mark: str = '"') -> str:
+        """Return the qualified name for SQL."""
+        parts = (one.replace(mark, 2 * mark) for one in (self.schema, self.name))
+        return ".".join(f"{mark}{one}{mark}" for one in parts)
+
+
+@attrs.frozen
+class LogState:
+    """One reading of the log.
+
+    Attributes:
+        identity: Positions can be compared only while this stays the same.
+        end: A position at or after the commit of every row that was visible before the reading.
+        consumed: How far the server knows that the log was consumed, if it tracks that.
+        problems: Reasons why the connector may miss rows.
+        retained_bytes: The amount of log that the server keeps for the connector, if it tracks it.
+    """
+
+    identity: object
+    end: int
+    consumed: int | None = None
+    problems: tuple[Problem, ...] = ()
+    retained_bytes: int | None = None
+
+
+class ITransactionLog(Protocol):
+    """The log of one outbox table. Methods raise ``OutboxStoreError`` if the database fails."""
+
+    @property
+    @abstractmethod
+    def table(self) -> TableName:
+        """The captured table."""
+
+    @abstractmethod
+    def properties(self) -> dict[str, str]:
+        """Return the connector properties that are specific to this database."""
+
+    @abstractmethod
+    def state(self) -> LogState:
+        """Read the log's position, and check that it contains the table's inserts."""
+
+    @abstractmethod
+    def position_of(self, offset: Mapping[str, Any], state: LogState) -> int | None:
+        """Return the position before which all commits were sent, if the offset proves one."""
+
+    @abstractmethod
+    def advance(self, row_id: int) -> None:
+        """Make sure that an idle connector moves past the current position."""
+
+    @abstractmethod
+    def server_problems(self) -> Iterator[Problem]:
+        """Report the server settings that no connector can work with."""
+
+    @abstractmethod
+    def warnings(self) -> Iterator[Problem]:
+        """Report the risks of the server's log retention."""
+
+    @abstractmethod
+    def has_objects(self) -> bool:
+        """Return whether the database has a slot or publication for the connector."""
+
+    @abstractmethod
+    def reset(self) -> None:
+        """Prepare the database for a connector that starts with a snapshot."""
+
+    @abstractmethod
+    def remove(self) -> None:
+        """Drop the slot and the publication, where they exist."""
+
+
+def execute(connection: sa.Connection, statement: str) -> sa.CursorResult[Any]:
+    """Execute SQL without parameters, whose names may contain colons or percent signs."""
+    return connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+
+
+def write(store: SqlAlchemyOutboxStore, *statements: str) -> None:
+    """Execute statements in one transaction of the store."""
+    transactions = store._store_transactions  # noqa: SLF001  # also works with an async engine
+    transactions.write(lambda connection: [execute(connection, one).close() for one in statements])

@@ -1,0 +1,125 @@
+"""The stock transforms that turn Debezium's change event into the record that a relay would send.
+
+No transform reads an optional member of a JSON column, but ``EventRouter`` can apply a regular
+expression to a column to choose the topic. So the change event is saved in headers and routed three
+times: to its time, to its ``traceparent`` and finally to its real topic. After each of the first
+two, the "topic" is copied to a header, and the change event is restored.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+
+from pragmatic_ddd.application.timestamp import TIMESTAMP
+
+_KAFKA = "org.apache.kafka.connect.transforms"
+_ROUTER = "io.debezium.transforms.outbox.EventRouter"
+_INSERT_FIELD = f"{_KAFKA}.InsertField$Value"
+_HEADER_FROM = f"{_KAFKA}.HeaderFrom$Value"
+
+_HEADER_OF_COLUMN = {
+    "message_id": "ce_id",
+    "event_type": "ce_type",
+    "aggregate_id": "ce_subject",
+    "aggregate_type": "ce_aggregatetype",
+    "aggregate_version": "ce_aggregateversion",
+    "event_index": "ce_eventindex",
+    "event_version": "ce_eventversion",
+    "headers": "ce_headers",
+}
+COLUMNS = ("id", "payload", *_HEADER_OF_COLUMN)
+
+_ENVELOPE = "after,source,op,ts_ms"
+_TRACEPARENT = "[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}"
+# For each attribute: its column, its syntax, and the text before it. The time is found only where
+# ``occurred_at_in`` finds it too; otherwise a consumer would decode an additional header.
+_EXTRACTED = {
+    "time": ("payload", TIMESTAMP, r'\{(?>[^{]{0,1000}?"occurred_at")\s*:\s*"'),
+    "traceparent": ("headers", _TRACEPARENT, r'.*?[{ ]"traceparent": "'),
+}
+
+_Transform = tuple[str, dict[str, str]]
+
+
+def transform_properties(
+    *, source: str, topics: Mapping[str, str], default_topic: str | None, heartbeat_topic: str
+) -> dict[str, str]:
+    """Return the properties ``transforms*`` and ``predicates*``.
+
+    Args:
+        source: The CloudEvents source.
+        topics: The topic of each event type.
+        default_topic: The topic of other types. Without one, such an event stops the task.
+        heartbeat_topic: The topic of the records that stay unchanged.
+    """
+    chain = dict([*_attributes(source), *_message(), *_routes(topics, default_topic)])
+    patterns = {"heartbeat": regex_literal(heartbeat_topic)}
+    patterns |= {name: syntax for name, (_, syntax, _) in _EXTRACTED.items()}
+    properties = {"transforms": ",".join(chain)}
+    for name, options in chain.items():
+        condition = {} if "predicate" in options else {"predicate": "heartbeat", "negate": "true"}
+        properties |= {f"transforms.{name}.{k}": v for k, v in (options | condition).items()}
+    properties["predicates"] = ",".join(patterns)
+    for name, pattern in patterns.items():
+        properties[f"predicates.{name}.type"] = f"{_KAFKA}.predicates.TopicNameMatches"
+        properties[f"predicates.{name}.pattern"] = pattern
+    return properties
+
+
+def regex_literal(text: str) -> str:
+    """Escape text for a Java regular expression, which Connect may split at commas."""
+    escaped = re.sub(r"[^A-Za-z0-9_.-]", lambda found: f"\\x{{{ord(found[0]):x}}}", text)
+    return escaped.replace(".", r"\.")
+
+
+def _attributes(source: str) -> Iterator[_Transform]:
+    # InsertHeader would parse these values, and send 1.0 as 1.
+    for name, value in {"specversion": "1.0", "source": source}.items():
+        yield name, {"type": _INSERT_FIELD, "static.field": f"ce_{name}", "static.value": value}
+    yield "save", _to_headers(f"ce_specversion,ce_source,{_ENVELOPE}")
+    for name, (column, syntax, before) in _EXTRACTED.items():
+        router = _router(column, f'(?s){before}({syntax})".*', "$1", "id:envelope")
+        yield f"{name}_find", router | {"table.field.event.payload": "event_index"}
+        is_found = {"predicate": name}
+        yield f"{name}_field", {"type": _INSERT_FIELD, "topic.field": f"ce_{name}"} | is_found
+        yield f"{name}_header", _to_headers(f"ce_{name}") | is_found
+        restore = {"headers": _ENVELOPE, "fields": _ENVELOPE, "operation": "copy"}
+        yield f"{name}_restore", {"type": "io.debezium.transforms.HeaderToValue"} | restore
+        rename = {"type": f"{_KAFKA}.SetSchemaMetadata$Value", "schema.name": "outbox.Envelope"}
+        yield f"{name}_rename", rename
+
+
+def _message() -> Iterator[_Transform]:
+    placement = ",".join(f"{column}:header:{name}" for column, name in _HEADER_OF_COLUMN.items())
+    # A colon is invalid in a topic, so no route applies to the result of another.
+    yield "event", _router("event_type", "(?s)(.*)", "type:$1", placement)
+    yield "clean", {"type": f"{_KAFKA}.DropHeaders", "headers": f"id,{_ENVELOPE}"}
+    content_type = {"header": "content-type", "value.literal": "application/json"}
+    yield "content_type", {"type": f"{_KAFKA}.InsertHeader"} | content_type
+
+
+def _routes(topics: Mapping[str, str], default_topic: str | None) -> Iterator[_Transform]:
+    patterns = {
+        topic: "|".join(regex_literal(name) for name in sorted(topics) if topics[name] == topic)
+        for topic in sorted(set(topics.values()) - {default_topic})
+    }
+    if default_topic is not None:
+        patterns[default_topic] = ".*"
+    for index, (topic, pattern) in enumerate(patterns.items(), 1):
+        route = {"regex": f"type:(?:{pattern})", "replacement": topic}
+        yield f"topic_{index}", {"type": f"{_KAFKA}.RegexRouter"} | route
+
+
+def _to_headers(fields: str) -> dict[str, str]:
+    return {"type": _HEADER_FROM, "fields": fields, "headers": fields, "operation": "copy"}
+
+
+def _router(column: str, regex: str, replacement: str, placement: str) -> dict[str, str]:
+    return {
+        "type": _ROUTER,
+        "table.field.event.id": "message_id",
+        "table.field.event.key": "aggregate_id",
+        "table.fields.additional.placement": placement,
+        "route.by.field": column,
+        "route.topic.regex": regex,
+        "route.topic.replacement": replacement,
+    }

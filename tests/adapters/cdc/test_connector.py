@@ -1,0 +1,295 @@
+"""The connector on real databases, Kafka and Kafka Connect."""
+
+import datetime as dt
+import json
+
+import attrs
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.application.events import ConfigurableTopicResolver
+from pragmatic_ddd.ports import Delivered
+from pragmatic_ddd_cdc import CdcError
+from pragmatic_ddd_kafka import KafkaEventManager
+from pragmatic_ddd_kafka.messages import received
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_sqlalchemy import outbox_table
+from tests.adapters.cdc.outbox import PAID, SHIPPED, a_message, an_outbox
+from tests.adapters.kafka.shop import a_config, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.service("kafka"), pytest.mark.timeout(600)]
+on_postgresql = pytest.mark.parametrize("database", ["postgresql"])
+on_binlog = pytest.mark.parametrize("database", ["mariadb", "mysql"])
+
+TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+TIME = '"occurred_at":"2026-01-02T03:04:05.000006+09:00"'
+VARIANTS = [
+    {},
+    {
+        "aggregate_id": "订单-😀",
+        "payload": f'{{"aggregate_id":"订单-😀",{TIME},"a":"$1\\\\"}}'.encode(),
+    },
+    {"aggregate_id": "Größe", "aggregate_version": None, "event_index": 3, "event_version": 2},
+    {"aggregate_id": "1.0", "aggregate_version": 2**40, "event_type": SHIPPED},
+    {"aggregate_id": "[a]", "event_type": "shop.order.unlisted"},
+    {"headers": {"correlation-id": "c", "traceparent": TRACEPARENT, "größe": '"\\é', "empty": ""}},
+    {"headers": {"note": f' "traceparent": "{TRACEPARENT}"'}},
+    {"payload": f'{{"inner":{{{TIME}}}}}'.encode()},
+    {"payload": f'{{"text":"{"😀" * 1100}",{TIME}}}'.encode()},
+    {"payload": f'{{"aggregate_id":"occurred_at",{TIME}}}'.encode()},
+    {"payload": f'{{{TIME},\n"text":"{"x" * 999_000}"}}'.encode()},
+]
+
+
+def test_records_equal_those_of_the_relay(outbox):
+    def messages(phase):
+        return [a_message(f"{phase}-é{index}", **one) for index, one in enumerate(VARIANTS)]
+
+    outbox.store.store(messages("snapshot"))
+    outbox.start()
+    outbox.store.store(messages("stream"))
+    outbox.confirm_all()
+    serializer = OrjsonEventSerializer(EventTypeRegistry())
+    with KafkaEventManager(a_config(), serializer, outbox.cdc.topics, source="/shop") as relay:
+        for message in messages("snapshot") + messages("stream"):
+            relay.publish_stored(message)
+
+    pairs = {}
+    for record in outbox.records() + outbox.records(".out"):
+        pairs.setdefault(received(record).message.message_id, []).append(record)
+    assert len(pairs) == 2 * len(VARIANTS)
+    for captured, relayed in pairs.values():
+        assert (captured.partition_id, captured.key) == (relayed.partition_id, relayed.key)
+        assert captured.value == relayed.value
+        assert received(captured) == received(relayed)
+        actual, expected = dict(captured.headers), dict(relayed.headers)
+        assert len(actual) == len(captured.headers)
+        assert json.loads(actual.pop("ce_headers")) == received(relayed).message.headers
+        for name in ("ce_headers", "ce_correlationid"):
+            expected.pop(name, None)
+        assert actual == {"ce_aggregateversion": None} | expected
+
+
+def test_the_snapshot_neither_resends_nor_reorders(outbox):
+    relayed = outbox.in_mode("relay")
+    relayed.store([a_message("sent")])
+    (claim,) = relayed.claim_pending(batch_size=1, lease=dt.timedelta(minutes=1))
+    relayed.mark_sent([Delivered(claimed=claim, receipt="by a relay")])
+    relayed.store([a_message("1"), a_message("2")])
+    outbox.add("3", "4")
+    outbox.sql("UPDATE outbox_message SET receipt = NULL WHERE message_id IN ('1', '3')")
+
+    outbox.start()
+    outbox.confirm_all()
+
+    assert outbox.sent_ids() == ["1", "2", "3", "4"]
+
+
+def test_any_schema_and_table_name_is_captured(database, admin_url, connect_url):
+    names = {"table": "Out box+(ü)", "schema": "My.Shop" if database == "postgresql" else None}
+    with an_outbox(admin_url(database), connect_url, **names) as outbox:
+        outbox.add("1", "2")
+        outbox.store.cdc.confirm(outbox.store.cdc.unconfirmed_ids(limit=1))
+        outbox.start()
+        outbox.add("3")
+        outbox.confirm_all()
+
+        assert outbox.sent_ids() == ["2", "3"]
+
+
+def test_apply_updates_and_resumes_and_remove_leaves_nothing(outbox):
+    with pytest.raises(CdcError, match="missing topics"):
+        outbox.cdc.apply()
+    outbox.add("1")
+    outbox.wait_for_refusal("does not exist")
+    outbox.create_topics()
+    assert (outbox.cdc.apply(dry_run=True), outbox.cdc.status().state) == ("created", "MISSING")
+    outbox.start()
+    assert outbox.cdc.apply() == "unchanged"
+    outbox.confirm_all()
+
+    outbox.cdc = outbox.connector(source="/other")
+    assert "differs in transforms.source.static.value" in outbox.problems()[0]
+    outbox.connect("PUT", "/pause")
+    assert outbox.cdc.apply() == "updated"
+    outbox.wait_until_ready()
+    outbox.stop()
+    outbox.add("2")
+    outbox.wait_for_refusal("STOPPED")
+    assert outbox.cdc.apply() == "restarted"
+    outbox.confirm_all()
+    assert outbox.sent_ids() == ["1", "2"]
+
+    outbox.add("3")
+    in_relay_mode = outbox.connector(store=outbox.in_mode("relay"))
+    with pytest.raises(CdcError, match=r"outbox\.mode is cdc"):
+        outbox.cdc.remove()
+    with pytest.raises(CdcError, match="cdc release"):
+        in_relay_mode.remove()
+    outbox.store.cdc.release()
+    assert in_relay_mode.remove()
+    wait_until(lambda: outbox.cdc.status().state == "MISSING")
+    assert not in_relay_mode.remove()
+
+
+def test_a_row_that_commits_after_its_successor_is_confirmed_only_once_sent(outbox):
+    outbox.start()
+    with outbox.store.engine.begin() as connection:
+        outbox.store.store_in(connection, [a_message("late", aggregate_id="2")])
+        outbox.add("early")
+        outbox.confirm_all()
+    outbox.confirm_all()
+
+    assert sorted(outbox.sent_ids()) == ["early", "late"]
+
+
+@on_postgresql
+def test_an_idle_outbox_releases_the_wal_of_other_tables(outbox):
+    outbox.start()
+    ((end,),) = outbox.sql(
+        "CREATE TABLE other AS SELECT generate_series(1, 10000)", "SELECT pg_current_wal_lsn()"
+    )
+    query = f"SELECT confirmed_flush_lsn > '{end}' FROM pg_replication_slots WHERE active"
+
+    wait_until(lambda: outbox.sql(query) == [(True,)])
+    assert outbox.sql("SELECT pubinsert, pubupdate, pubdelete FROM pg_publication") == [
+        (True, False, False)
+    ]
+
+
+@on_postgresql
+@pytest.mark.parametrize("loss", ["dropped", "recreated", "deleted with its connector"])
+def test_rows_are_sent_after_the_loss_of_the_slot(outbox, loss):
+    outbox.start()
+    outbox.add("1")
+    outbox.confirm_all()
+    outbox.stop()
+    outbox.cdc._log._drop_slot()
+    outbox.add("2")
+    if loss == "recreated":
+        outbox.sql(f"SELECT pg_create_logical_replication_slot('{outbox.cdc.name}', 'pgoutput')")
+    if loss == "deleted with its connector":
+        outbox.connect("DELETE", "")
+        wait_until(lambda: outbox.cdc.status().state == "MISSING")
+        assert outbox.cdc.apply() == "created"
+    else:
+        outbox.connect("PUT", "/resume")
+    outbox.confirm_all()
+
+    assert outbox.sent_ids() == ["1", "2"]
+
+
+@on_postgresql
+def test_apply_replaces_a_slot_that_exceeded_its_limit(outbox):
+    outbox.start()
+    outbox.stop()
+    outbox.add("1")
+    outbox.sql("ALTER SYSTEM SET max_slot_wal_keep_size = 0", "SELECT pg_reload_conf()")
+
+    def is_lost():
+        outbox.sql("SELECT pg_logical_emit_message(true, 'x', ''), pg_switch_wal()", "CHECKPOINT")
+        return "exceeded" in outbox.problems()[0]
+
+    wait_until(is_lost)
+    outbox.sql("ALTER SYSTEM RESET max_slot_wal_keep_size", "SELECT pg_reload_conf()")
+    assert outbox.cdc.apply() == "reset"
+    outbox.confirm_all()
+
+    assert outbox.sent_ids() == ["1"]
+
+
+@on_postgresql
+def test_rows_that_the_publication_left_out_are_sent_after_apply(outbox):
+    outbox.start()
+    outbox.sql(f"ALTER PUBLICATION {outbox.cdc.name} DROP TABLE outbox_message")
+    outbox.add("1")
+    outbox.wait_for_refusal("does not publish")
+
+    assert outbox.cdc.apply() == "reset"
+    outbox.confirm_all()
+    assert outbox.sent_ids() == ["1"]
+
+
+@on_postgresql
+def test_rows_that_a_tolerant_connector_dropped_are_sent_after_apply(outbox):
+    outbox.start()
+    changes = {"errors.tolerance": "all", "producer.override.max.request.size": "5000"}
+    outbox.connect("PUT", "/config", outbox.cdc.config() | changes)
+    outbox.wait_for_refusal("errors.tolerance")
+    outbox.store.store([a_message("large", payload=b'{"a":"%s"}' % (b"x" * 9000))])
+
+    assert outbox.cdc.apply() == "reset"
+    outbox.confirm_all()
+    assert "large" in outbox.sent_ids()
+
+
+@on_postgresql
+def test_an_event_without_a_topic_stops_the_task_until_apply_adds_one(outbox):
+    complete = outbox.cdc
+    topics = MappingConfigurationSource({f"event.topic.{PAID}": outbox.name})
+    outbox.cdc = outbox.connector(topics=ConfigurableTopicResolver(topics), event_types=[PAID])
+    outbox.start()
+    outbox.store.store([a_message("1", event_type="shop.order.new"), a_message("2")])
+    outbox.wait_for_refusal("has failed")
+    assert outbox.sent_ids() == []
+
+    outbox.cdc = complete
+    assert outbox.cdc.apply() == "updated"
+    outbox.confirm_all()
+    assert outbox.sent_ids() == ["1", "2"]
+
+
+@on_postgresql
+def test_the_connector_of_another_table_is_neither_trusted_nor_changed(outbox):
+    outbox.start()
+    store = attrs.evolve(outbox.in_mode("relay"), table=outbox_table(sa.MetaData(), "other"))
+    store.table.create(store.engine)
+    settings = attrs.evolve(outbox.cdc.settings, name=outbox.cdc.name)
+    other = outbox.connector(store=store, settings=settings)
+
+    for method in (other.confirm, other.apply, other.remove):
+        with pytest.raises(CdcError, match="reads another server or table"):
+            method()
+
+
+@on_postgresql
+def test_doctor_reports_a_slot_without_a_connector(outbox):
+    settings = attrs.evolve(outbox.cdc.settings, connect_url=None)
+    unused = outbox.connector(store=outbox.in_mode("relay"), settings=settings)
+    assert unused.diagnose() == []
+    outbox.sql(f"SELECT pg_create_logical_replication_slot('{outbox.cdc.name}', 'pgoutput')")
+
+    for connector in (unused, outbox.cdc):
+        assert any("no connector" in one.problem for one in connector.diagnose())
+
+
+@on_binlog
+def test_rows_are_sent_across_a_rollover_and_a_purge_of_the_binlog(outbox):
+    outbox.start()
+    outbox.add("1")
+    outbox.sql("FLUSH BINARY LOGS")
+    outbox.add("2")
+    outbox.confirm_all()
+    outbox.stop()
+    outbox.add("3")
+    file = outbox.sql("FLUSH BINARY LOGS", "SHOW BINARY LOGS")[-1][0]
+    purge = f"PURGE BINARY LOGS TO '{file}'", "SHOW BINARY LOGS"
+    wait_until(lambda: outbox.sql(*purge)[0][0] == file, seconds=120)
+
+    outbox.cdc.apply()
+    outbox.confirm_all()
+    assert outbox.sent_ids() == ["1", "2", "3"]
+
+
+@on_binlog
+def test_a_statement_based_binlog_is_reported(outbox):
+    outbox.sql("SET GLOBAL binlog_format = 'MIXED'")
+    try:
+        assert "binlog_format must be ROW, got MIXED" in [
+            one.problem for one in outbox.cdc.diagnose()
+        ]
+        with pytest.raises(CdcError, match="binlog_format"):
+            outbox.cdc.apply()
+    finally:
+        outbox.sql("SET GLOBAL binlog_format = 'ROW'")
