@@ -17,7 +17,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import Any, Generic, Protocol, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, cast, overload
 
 import attrs
 import punq
@@ -31,7 +31,12 @@ from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.application.health import HealthReport
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.application.outbox import (
+    ConfirmationLoop,
+    EagerOutboxPublisher,
+    OutboxRelay,
+    OutboxRelayConfig,
+)
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.encoding import LARGEST_PAYLOAD_BYTES, HeaderSource
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
@@ -46,6 +51,7 @@ from pragmatic_ddd.ports import (
     IEventSerializer,
     IOutboxStore,
     ITopicResolver,
+    OutboxMode,
     PublishPath,
 )
 from pragmatic_ddd.ports.inbox import IGapPolicy
@@ -60,6 +66,15 @@ from pragmatic_ddd_app.arguments import (
 )
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_app.brokers import Broker, broker_at
+from pragmatic_ddd_app.cdc import (
+    broker_problem,
+    check_can_confirm,
+    chosen_mode,
+    connector_for,
+    database_problem,
+    largest_record_bytes,
+    with_mode,
+)
 from pragmatic_ddd_app.checks import ApplicationChecks
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.encoding import ApplicationEncoding
@@ -104,6 +119,9 @@ from pragmatic_ddd_sqlalchemy.connections.event_loops import (
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from pragmatic_ddd_sqlalchemy.operations.checks import LONG_TRANSACTION, CheckResult, DatabaseChecks
+
+if TYPE_CHECKING:
+    from pragmatic_ddd_cdc import CdcConnector
 
 _logger = logging.getLogger(__name__)
 
@@ -161,6 +179,8 @@ class Application(Generic[EngineT]):
         roles: What this process does once started, as a collection or a comma-separated string:
             ``write`` publishes its own events right after their commit, ``relay`` publishes any
             that are due, and ``consume`` runs the subscribers. Events are stored in every role.
+        mode: Overrides the setting ``outbox.mode``. With ``cdc`` or ``switching``, a connector on
+            Kafka Connect publishes the events, and the ``relay`` role confirms and purges them.
         settings: A mapping that overrides the environment, or a source that replaces it.
         serializer: Replaces the orjson serializer, for example to add upcasters.
         event_manager: Replaces the broker: an event manager, or a function that takes the
@@ -201,6 +221,7 @@ class Application(Generic[EngineT]):
         group: str | None = None,
         source: str = DEFAULT_SOURCE,
         roles: Roles = ALL_ROLES,
+        mode: OutboxMode | str | None = None,
         settings: Mapping[str, object] | IConfigurationSource | None = None,
         serializer: IEventSerializer | None = None,
         event_manager: IEventManager | Callable[[IEventSerializer], IEventManager] | None = None,
@@ -234,25 +255,21 @@ class Application(Generic[EngineT]):
             )
         make_sqlite_safe(sync_engine)
         archive_table = archive_for(metadata, is_wanted=archive, has_store=store is not None)
+        mode = chosen_mode(mode, self._settings, store)
+        manager = self._new_event_manager()
         if store is None:
-            store = SqlAlchemyOutboxStore(
-                sync_engine,
-                outbox_table(metadata),
-                separate_pool=True,
-                archive=archive_table,
-                notify=OutboxRelayConfig.bind(self._settings).notify,
-            )
+            store = self._new_store(outbox_table(metadata), archive_table, mode, manager)
         check_store(store, sync_engine)
         self.store, self.operations = store, OutboxOperations(store)
-        container = self._container()
-        manager = container.resolve(IEventManager)
+        self._settings = with_mode(self._settings, store.mode)
+        self._container(manager)  # checks the settings
         self._has_broker = not isinstance(manager, InMemoryEventManager | ThreadPoolEventManager)
         self._roles = checked_roles(roles, has_broker=self._has_broker)
         self._notifier = CommitNotifier(expects_start=bool(self._roles))
         self.outbox = SqlAlchemyOutbox(
             store=store,
             encoding=self._encoding(headers, largest_payload_bytes, manager),
-            eager=None if store.has_single_connection else self._notifier,
+            eager=self._notifier if self._sends and not store.has_single_connection else None,
             places=EventPlaces(detect_gaps, event_places_table(metadata)) if detect_gaps else None,
             strict=strict,
         )
@@ -380,6 +397,16 @@ class Application(Generic[EngineT]):
             return None
         return ConsumerDeadLetters(manager.dead_letter_queue())
 
+    @functools.cached_property
+    def cdc(self) -> "CdcConnector":
+        """The connector for change data capture, in any mode. The application need not be running.
+
+        Raises:
+            ConfigurationError: The broker is not Kafka, the database is SQLite, or a ``cdc.*``
+                setting is invalid.
+        """
+        return connector_for(self.store, self._settings, self._new_event_manager(), self._events)
+
     @property
     def is_running(self) -> bool:
         """Whether the application is running in this process."""
@@ -434,6 +461,7 @@ class Application(Generic[EngineT]):
             broker=self._broker,
             manager=self._new_event_manager(),
             dead_letters=self.dead_letters,
+            connector=lambda: self.cdc,
             on_progress=on_progress,
         ).run(skip)
 
@@ -451,7 +479,8 @@ class Application(Generic[EngineT]):
 
         Returns:
             A result for each topic and group; check them for the status ``FAILED``. The list is
-            empty unless the broker is RocketMQ or Kafka.
+            empty unless the broker is RocketMQ or Kafka. With change data capture, it includes the
+            connector's own topics.
 
         Raises:
             ConfigurationError: An argument does not fit the broker.
@@ -468,7 +497,11 @@ class Application(Generic[EngineT]):
             serializer=self.outbox.encoding.serializer,
         )
         create = getattr(use.administrator(), "create_topics", None)
-        return [] if create is None else list(create(use.names(), options))
+        results = [] if create is None else list(create(use.names(), options))
+        is_possible = not (database_problem(self.store) or broker_problem(use.manager))
+        if is_possible and self.cdc.is_in_use:
+            results += self.cdc.create_topics(options)
+        return results
 
     def health(self) -> HealthReport:
         """Return the liveness and readiness of this process's relay and consumers.
@@ -529,7 +562,8 @@ class Application(Generic[EngineT]):
             roles: Replaces the application's roles until ``shutdown``.
 
         Raises:
-            ConfigurationError: The engine or the arguments do not support the roles.
+            ConfigurationError: The engine or the arguments do not support the roles or the mode,
+                or a relay would overtake events that a connector has not confirmed.
             InfrastructureError: The database or the broker failed. Nothing was started.
             OutboxSchemaError: A table is missing or invalid.
             SubscriptionError: A subscriber depends on one that does not exist.
@@ -597,7 +631,8 @@ class Application(Generic[EngineT]):
     def wait_until_idle(self, timeout: dt.timedelta = _IDLE_TIMEOUT) -> bool:
         """Block until the outbox has nothing left to send; return ``False`` on timeout.
 
-        Without a broker, the subscribers have then run too. On an event loop, use
+        Without a broker, the subscribers have then run too. With change data capture, it waits
+        for the confirmations. On an event loop, use
         ``await asyncio.to_thread(app.wait_until_idle)``.
 
         Raises:
@@ -624,8 +659,8 @@ class Application(Generic[EngineT]):
         checks = Runtime((), container, self.store, lambda: self._validate(roles))
         self._notifier.runtime = checks  # subscribers may store events
         lifecycles = [checks, manager]
-        if (purge := self._new_inbox_purge(roles)) is not None:
-            lifecycles.append(purge)
+        optional = self._new_confirmation(roles), self._new_inbox_purge(roles)
+        lifecycles += [one for one in optional if one is not None]
         return RelayApplication(relay=container.resolve(OutboxRelay), lifecycles=lifecycles)
 
     @contextlib.contextmanager
@@ -642,12 +677,15 @@ class Application(Generic[EngineT]):
         expects_start = self._notifier.expects_start
         self._notifier.expects_start, self._notifier.runtime = False, None
         self._runtime = self._test_runtime = runtime
+        mode = self.store.mode
+        if mode is OutboxMode.CDC:  # no connector confirms a test's rows
+            self.store.mode = OutboxMode.SWITCHING
         try:
             yield Wiring(self._subscriptions, self._context, self._serializer, self._metrics)
         finally:
             self.shutdown()
             self._runtime = self._test_runtime = None
-            self._notifier.expects_start = expects_start
+            self._notifier.expects_start, self.store.mode = expects_start, mode
 
     async def _off_loop(self, function: Callable[[], None]) -> None:
         """Call a function in a thread, because it may wait for subscribers on this loop."""
@@ -730,7 +768,8 @@ class Application(Generic[EngineT]):
             self._subscribe(manager, self._context)
             self._subscribed_manager = manager
         self.outbox.attach(self.engine)  # another application may have been created since
-        runtime = Runtime(roles, container, self.store, lambda: self._validate(roles))
+        confirmation = self._new_confirmation(roles)
+        runtime = Runtime(roles, container, self.store, lambda: self._validate(roles), confirmation)
         self._runtime = self._notifier.runtime = runtime
         runtime.start()
         call_at_exit(self.shutdown)
@@ -738,12 +777,46 @@ class Application(Generic[EngineT]):
         if self._inbox_purge is not None:
             self._inbox_purge.start()
 
+    @property
+    def _sends(self) -> bool:
+        return self.store.mode is OutboxMode.RELAY
+
+    def _new_store(
+        self, table: sa.Table, archive: sa.Table | None, mode: OutboxMode, manager: IEventManager
+    ) -> SqlAlchemyOutboxStore:
+        if mode is not OutboxMode.RELAY and self._broker and (reason := broker_problem(manager)):
+            raise ConfigurationError([reason])
+        is_sqlite = self.engine.dialect.name == "sqlite"
+        store = SqlAlchemyOutboxStore(
+            sync_engine_of(self.engine),
+            table,
+            separate_pool=True,
+            archive=archive,
+            notify=OutboxRelayConfig.bind(self._settings).notify,
+            mode=OutboxMode.RELAY if is_sqlite else mode,
+            largest_record_bytes=largest_record_bytes(manager),
+        )
+        if store.mode is not mode:  # on SQLite it can be tested, but not started
+            store.mode = OutboxMode.SWITCHING
+        return store
+
+    def _new_confirmation(self, roles: frozenset[str] | set[str]) -> ConfirmationLoop | None:
+        if self._sends or not roles:
+            return None
+        connector = self.cdc  # checks the database and the broker in every role
+        if "relay" not in roles:
+            return None
+        check_can_confirm(connector)
+        return ConfirmationLoop(confirm=connector.confirm, metrics=self._metrics)
+
     def _new_inbox_purge(self, roles: frozenset[str] | set[str]) -> InboxPurge | None:
         if self._inbox_retention is None or not self._uses_inbox_table(roles):
             return None
         return InboxPurge(self._limited_store(), self._context.inbox_table, self._inbox_retention)
 
     def _validate(self, roles: frozenset[str] | set[str]) -> None:
+        if not self._sends and (reason := database_problem(self.store)):
+            raise ConfigurationError([reason])
         if roles and self.store.has_single_connection:
             problem = (
                 "engine has a single connection (in-memory SQLite or StaticPool), which background "
@@ -760,6 +833,8 @@ class Application(Generic[EngineT]):
         store = self._limited_store()
         for table in self._tables_for(roles):
             store.validate_schema(table)
+        if self._sends and not roles.isdisjoint({"write", "relay"}):
+            store.check_may_send()
 
     def _tables_for(self, roles: frozenset[str] | set[str]) -> list[sa.Table]:
         inboxes = [one.inbox for one in self._subscriptions if "consume" in roles]
@@ -788,13 +863,13 @@ class Application(Generic[EngineT]):
         for subscription in self._subscriptions:
             subscription.register(registry, context)
 
-    def _container(self) -> punq.Container:
+    def _container(self, manager: IEventManager | None = None) -> punq.Container:
         container = punq.Container()
         container.register(IConfigurationSource, instance=self._settings)
         container.register(IEventSerializer, instance=self._serializer)
         container.register(IEventMetrics, instance=self._metrics)
         container.register(IOutboxStore, instance=self.store)
-        manager = self._new_event_manager()
+        manager = self._new_event_manager() if manager is None else manager
         # Only the relay and the eager publisher get the tracing proxy; the last registration wins.
         container.register(IEventManager, instance=self._tracing.event_manager(manager))
         register_core_services(container)

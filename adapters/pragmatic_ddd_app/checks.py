@@ -5,7 +5,7 @@ import functools
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import attrs
 import sqlalchemy as sa
@@ -16,9 +16,10 @@ from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.application.outbox import EagerPoolConfig, EventEncoding, OutboxRelayConfig
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError, UnknownEventTypeError
-from pragmatic_ddd.ports import IConfigurationSource, IEventManager
+from pragmatic_ddd.ports import IConfigurationSource, IEventManager, OutboxMode
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_app.brokers import Broker
+from pragmatic_ddd_app.cdc import broker_problem, database_problem
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.retention import InboxConfig
 from pragmatic_ddd_app.subscribers import Subscription
@@ -31,6 +32,9 @@ from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, Check, CheckResul
 from pragmatic_ddd_sqlalchemy.operations.server_checks import CheckSkippedError, Problem, warning
 from pragmatic_ddd_sqlalchemy.rows import message_of
 
+if TYPE_CHECKING:
+    from pragmatic_ddd_cdc import CdcConnector
+
 _INDEX = re.compile(r"\[[^]]*\]")
 _MIB = 1024 * 1024
 _MAX_COUNTED_LETTERS = 100
@@ -42,6 +46,7 @@ class ApplicationChecks:
 
     Attributes:
         manager: An event manager, which is not started.
+        connector: Returns the application's connector, or raises ``ConfigurationError``.
         on_progress: Called with the number of rows decoded so far, and the total.
     """
 
@@ -54,6 +59,7 @@ class ApplicationChecks:
     broker: Broker | None
     manager: IEventManager
     dead_letters: ConsumerDeadLetters | None
+    connector: Callable[[], "CdcConnector"]
     on_progress: Callable[[int, int], object] | None
 
     def run(self, skip: Collection[str]) -> list[CheckResult]:
@@ -66,6 +72,7 @@ class ApplicationChecks:
             "topics": functools.partial(self._from_broker, "topics"),
             "size-limits": functools.partial(self._size_limits, asks_broker="broker" not in skip),
             "decoding": self._decoding,
+            "cdc": functools.partial(self._cdc, asks_broker="broker" not in skip),
         }
         if not isinstance(skip, str) and "broker" in skip:
             skip = [*skip, "topics"]
@@ -127,6 +134,8 @@ class ApplicationChecks:
             if other is not None and hasattr(other, "bind"):
                 with contextlib.suppress(ConfigurationError):  # its address may be an argument
                     other.bind(recorder)
+        with contextlib.suppress(ConfigurationError):  # the check cdc reports it
+            self.connector().settings.bind(recorder)
         names = [
             "default",
             *(one.event_type for one in self.events),
@@ -138,6 +147,23 @@ class ApplicationChecks:
             keys = map(str, keys_of(self.settings))
             valid.update(key for key in keys if serializer.knows(key.removeprefix("event.topic.")))
         return unknown_settings(self.settings, valid)
+
+    def _cdc(self, *, asks_broker: bool) -> Iterator[Problem]:
+        store = self.database.store
+        reason = database_problem(store) or broker_problem(self.manager)
+        if reason and store.mode is OutboxMode.RELAY:
+            raise CheckSkippedError("change data capture is not in use")
+        try:
+            connector = self.connector()
+        except ConfigurationError as error:
+            for text in error.problems:
+                problem, _, fix = text.partition(": ") if reason else (text, "", "correct it")
+                yield Problem(problem, fix)
+            return
+        if connector.is_in_use and not asks_broker:
+            raise CheckSkippedError("the broker is skipped on request")
+        for one in connector.diagnose():
+            yield Problem(one.problem, one.fix, one.severity)
 
     @functools.cached_property
     def _broker_findings(self) -> Sequence[Finding] | None:

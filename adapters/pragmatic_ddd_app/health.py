@@ -33,6 +33,8 @@ def health_of(runtime: object, *, is_running: bool, has_subscribers: bool) -> He
     if isinstance(runtime, Runtime):  # a test runtime has no threads
         if runtime.relay is not None:
             components["relay"] = runtime.relay.check_health()
+        if runtime.confirmation is not None:
+            components["confirmation"] = runtime.confirmation.check_health()
         if has_subscribers and "consume" in runtime.roles:
             components["consumers"] = _consumer_health(runtime.container.resolve(IEventManager))
     return HealthReport(components)

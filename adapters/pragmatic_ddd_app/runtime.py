@@ -11,7 +11,7 @@ from typing import Literal, get_args
 import attrs
 import punq
 
-from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay
+from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublisher, OutboxRelay
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IEventManager, Reservation, StoredMessage
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
@@ -55,6 +55,7 @@ class Runtime:
         container: Provides the event manager, the relay and the eager publisher.
         store: The outbox store, whose pool is closed last.
         validate: Checks the database before anything starts.
+        confirmation: Confirms what a connector has sent, if this process is to do so.
         process_id: The process that created it. A forked child has none of its threads.
     """
 
@@ -62,6 +63,7 @@ class Runtime:
     container: punq.Container
     store: SqlAlchemyOutboxStore
     validate: Callable[[], None]
+    confirmation: ConfirmationLoop | None = None
     process_id: int = attrs.field(factory=os.getpid, init=False)
     relay: OutboxRelay | None = attrs.field(default=None, init=False)
     eager: EagerOutboxPublisher | None = attrs.field(default=None, init=False)
@@ -84,6 +86,8 @@ class Runtime:
                 stack.callback(manager.shutdown)
                 if "relay" in self.roles:
                     self.relay = stack.enter_context(relay)
+                if self.confirmation is not None:
+                    stack.enter_context(self.confirmation)
                 if "write" in self.roles:
                     eager: EagerOutboxPublisher = self.container.resolve(EagerOutboxPublisher)
                     if self.relay is None and self.store.notify:
@@ -101,9 +105,9 @@ class Runtime:
             started.close()
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
-        """Wait until the outbox has no pending or claimed message."""
+        """Wait until the outbox has no pending, claimed or unconfirmed message."""
         end = time.monotonic() + timeout.total_seconds()
-        while (backlog := self.store.backlog()).pending or backlog.processing:
+        while (rows := self.store.backlog()).pending or rows.processing or rows.unconfirmed:
             if time.monotonic() > end:
                 return False
             time.sleep(_POLL_SECONDS)

@@ -7,7 +7,7 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd.ports import OutboxMode, OutboxStatus
 from pragmatic_ddd_console.charts import latency_chart, throughput_chart
 from pragmatic_ddd_console.rendering import Routes, Visit
 from pragmatic_ddd_console.workers import Workers
@@ -46,6 +46,7 @@ class OutboxPages:
         return visit.render(
             "overview",
             status=status,
+            uses_cdc=self.operations.store.mode is not OutboxMode.RELAY,
             intervals=intervals,
             throughput=throughput_chart(intervals),
             latency=latency_chart(intervals),

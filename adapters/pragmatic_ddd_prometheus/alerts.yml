@@ -23,6 +23,15 @@ groups:
           summary: "An event of {{ $labels.job }} has been unsent for {{ $value | humanizeDuration }}"
           runbook_url: docs/how-to/runbook.md#backlog
 
+      # The lag includes Kafka Connect's offset.flush.interval.ms, which is one minute by default.
+      - alert: OutboxCdcLag
+        expr: max by (job, outbox) (pragmatic_ddd_outbox_cdc_lag_seconds) > 300
+        labels:
+          severity: critical
+        annotations:
+          summary: "An event of {{ $labels.job }} has been unconfirmed for {{ $value | humanizeDuration }}"
+          runbook_url: docs/how-to/runbook.md#connector-lag
+
       - alert: OutboxSendSuccessLow
         expr: >-
           sum by (job) (rate(pragmatic_ddd_sends_total{result="success"}[5m]))

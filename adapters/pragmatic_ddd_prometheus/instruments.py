@@ -38,6 +38,12 @@ class Instruments:
             "Age of the oldest pending or processing row.",
             ["outbox"],
         )
+        self.unconfirmed = gauge(
+            "outbox_unconfirmed", "Rows stored in cdc mode and not confirmed yet.", ["outbox"]
+        )
+        self.cdc_lag = gauge(
+            "outbox_cdc_lag_seconds", "Age of the oldest unconfirmed row.", ["outbox"]
+        )
         self.last_round = gauge(
             "relay_last_round_timestamp_seconds",
             "When the relay last finished a round.",

@@ -92,6 +92,9 @@ class PrometheusMetrics(IEventMetrics):
             self._instruments.backlog.labels(self._outbox, state).set(getattr(backlog, state))
         age = backlog.oldest_unsent_age.total_seconds()
         self._instruments.oldest_unsent_age.labels(self._outbox).set(age)
+        self._instruments.unconfirmed.labels(self._outbox).set(backlog.unconfirmed)
+        lag = backlog.oldest_unconfirmed_age.total_seconds()
+        self._instruments.cdc_lag.labels(self._outbox).set(lag)
 
     def sends_confirmed(self, confirmed: Sequence[Delivered], path: PublishPath) -> None:
         """Record the latency and the retries of sent outbox messages."""

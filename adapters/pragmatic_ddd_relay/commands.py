@@ -30,14 +30,18 @@ def backlog(outbox: IOutboxOperations) -> CommandOutput:
         OutboxStoreError: Nothing was changed.
     """
     waiting = outbox.backlog()
-    return CommandOutput(
-        lines=[
-            f"pending {waiting.pending}",
-            f"processing {waiting.processing}",
-            f"failed {waiting.failed}",
-            f"oldest_unsent_age_seconds {waiting.oldest_unsent_age.total_seconds():.1f}",
+    lines = [
+        f"pending {waiting.pending}",
+        f"processing {waiting.processing}",
+        f"failed {waiting.failed}",
+        f"oldest_unsent_age_seconds {waiting.oldest_unsent_age.total_seconds():.1f}",
+    ]
+    if waiting.unconfirmed:
+        lines += [
+            f"unconfirmed {waiting.unconfirmed}",
+            f"oldest_unconfirmed_age_seconds {waiting.oldest_unconfirmed_age.total_seconds():.1f}",
         ]
-    )
+    return CommandOutput(lines=lines)
 
 
 def failed(outbox: IOutboxOperations, *, limit: int, after_id: int) -> CommandOutput:

@@ -24,8 +24,9 @@ from types import FrameType
 import attrs
 
 from pragmatic_ddd.application.arguments import of_type
+from pragmatic_ddd.application.outbox.config import mode_of
 from pragmatic_ddd.errors import PragmaticError
-from pragmatic_ddd.ports import ILifecycle
+from pragmatic_ddd.ports import ILifecycle, OutboxMode
 from pragmatic_ddd_relay.application import RelayApplication, describe_error
 
 _logger = logging.getLogger(__name__)
@@ -140,6 +141,8 @@ class RelayService:
         return SUCCESS
 
     def _relay_and_maintain(self) -> int:
+        if (mode := mode_of(self.application.relay.store)) is not OutboxMode.RELAY:
+            _logger.warning("outbox.mode is %s: --once only purges, and confirms nothing", mode)
         exit_code = self._drain()
         if self._signal is None:
             self.application.relay.run_maintenance()

@@ -133,8 +133,8 @@ class IOutboxStore(IOutboxOperations, Protocol):
     a store has a true attribute ``has_single_connection``, the relay waits for a slow batch instead
     of calling the store from another thread. If it has a method ``listening(wake)``, a running
     relay enters the context manager that it returns, and polls whenever the store calls ``wake()``.
-    If it has a ``mode`` other than ``OutboxMode.RELAY``, it must grant no claims. If it has a method
-    ``check_may_send()``, the eager publisher sends nothing while that raises ``ConfigurationError``.
+    If it has a ``mode`` other than ``OutboxMode.RELAY``, it must grant no claims. The eager
+    publisher sends nothing while an optional ``check_may_send()`` raises ``ConfigurationError``.
 
     Implementations must be thread-safe and pass ``OutboxStoreContract``.
     """

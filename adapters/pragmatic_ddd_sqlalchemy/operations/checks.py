@@ -18,7 +18,7 @@ from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.errors import OutboxSchemaError, OutboxStoreError
-from pragmatic_ddd.ports import IOutboxStore, PublishPath
+from pragmatic_ddd.ports import IOutboxStore, OutboxMode, PublishPath
 from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory, read_only
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
@@ -27,6 +27,7 @@ from pragmatic_ddd_sqlalchemy.errors import DDL, translated
 from pragmatic_ddd_sqlalchemy.operations import row_checks, server_checks
 from pragmatic_ddd_sqlalchemy.operations.server_checks import CheckSkippedError, Problem, warning
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
+from pragmatic_ddd_sqlalchemy.store.cdc import RELEASE_ADVICE
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, OUTBOX_DDL
 
@@ -37,7 +38,7 @@ LONG_TRANSACTION = dt.timedelta(minutes=5)
 
 CHECKS = (
     *("schema", "grants", "isolation", "long-transactions", "relay", "retries", "dead-letters"),
-    *("aggregates", "settings", "broker", "topics", "size-limits", "decoding"),
+    *("aggregates", "settings", "broker", "topics", "size-limits", "decoding", "cdc"),
 )
 # A deploy must not pass its gate because these could not be completed.
 _ESSENTIAL = ("schema", "decoding")
@@ -50,6 +51,12 @@ _PURGE_MARGIN = dt.timedelta(hours=1)
 _START_RELAY = (
     "start a relay with `pragmatic-ddd run --app MODULE:NAME`; if one is running, read its log, "
     "and check that it uses this database and that no transaction locks these rows"
+)
+# Connect commits offsets once a minute by default.
+_LONGEST_CDC_LAG = dt.timedelta(minutes=5)
+_CHECK_CONNECTOR = (
+    "see `pragmatic-ddd cdc status`, and check that a process has the relay role and reaches Kafka "
+    "Connect; if the connector is no longer used, run `pragmatic-ddd cdc release`"
 )
 _UNREADABLE = "cannot read the outbox table: see schema and grants"
 _CREATE = "run your migrations, or `pragmatic-ddd schema --create`"
@@ -249,7 +256,9 @@ class DatabaseChecks:
         kind = table.info.get(DDL)
         if kind == OUTBOX_DDL:
             is_relay = "relay" in self.roles
-            is_needed = (True, is_writer, is_relay or "write" in self.roles, is_relay)
+            # The confirmation inserts resent rows again.
+            inserts = is_writer or (is_relay and self.store.mode is not OutboxMode.RELAY)
+            is_needed = (True, inserts, is_relay or "write" in self.roles, is_relay)
             return [one for one, needed in zip(_PRIVILEGES, is_needed, strict=True) if needed]
         if kind == ARCHIVE_DDL:
             return ["INSERT"]
@@ -263,14 +272,31 @@ class DatabaseChecks:
             return self._run_on(pool, _connected(server_checks.isolation_problems))
 
     def _relay(self) -> list[Problem]:
+        if problems := self._unconfirmed():
+            return problems
         if not self._missing_relay():
             return []
         # Replayed rows are overdue at once, so give a relay the time for one poll.
         time.sleep(min(2 * self._config.poll_interval, _MAX_RECHECK_DELAY).total_seconds())
         return self._missing_relay()
 
+    def _unconfirmed(self) -> list[Problem]:
+        (lag,) = self.read(lambda connection: [self.store.cdc.lag(connection)])
+        events = row_checks.counted(lag.unconfirmed, "event")
+        if lag.unconfirmed and self.config is not None and self.store.mode is OutboxMode.RELAY:
+            problem = f"the mode is relay, which could overtake {events} stored in cdc mode"
+            return [Problem(problem, RELEASE_ADVICE)]
+        if lag.age > _LONGEST_CDC_LAG:
+            seconds = lag.age.total_seconds()
+            problem = f"the connector lags by {seconds:.0f} s, with {events} unconfirmed"
+            return [Problem(problem, _CHECK_CONNECTOR)]
+        return []
+
     def _missing_relay(self) -> list[Problem]:
         table, overdue = self.store.table, self._overdue_after
+        if self.store.mode is not OutboxMode.RELAY:
+            found = self.read(row_checks.unclaimed_rows, table, _LONGEST_CDC_LAG, _LONGEST_CDC_LAG)
+            return [warning(f"nothing confirms events: {one}", _CHECK_CONNECTOR) for one in found]
         if found := self.read(row_checks.unclaimed_rows, table, overdue, overdue):
             return [Problem(f"no relay is at work: {found[0]}", _START_RELAY)]
         poll = _ASSUMED_POLL_INTERVAL if self.config is None else self.config.poll_interval

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.rows import truncated
-from pragmatic_ddd_sqlalchemy.tables import MYSQL, UNSENT, index_name
+from pragmatic_ddd_sqlalchemy.tables import MYSQL, UNCONFIRMED_AT, UNSENT, index_name
 
 _ENDED = frozenset({OutboxStatus.SENT, OutboxStatus.SKIPPED})
 
@@ -53,7 +53,8 @@ class MessageFilter:
         since: The earliest time at which the message was stored.
         until: The latest such time.
         sent_since: The earliest time at which the message was marked SENT or SKIPPED.
-        sent_until: The latest such time.
+        sent_until: The latest such time. Neither matches an unconfirmed message.
+        only_unconfirmed: Only the messages that a connector may not have sent yet.
 
     Raises:
         TypeError: A condition has the wrong type.
@@ -69,6 +70,7 @@ class MessageFilter:
     until: dt.datetime | None = None
     sent_since: dt.datetime | None = None
     sent_until: dt.datetime | None = None
+    only_unconfirmed: bool = False
 
     def __attrs_post_init__(self) -> None:
         for name in ("event_type", "aggregate_type", "aggregate_id", "error"):
@@ -80,6 +82,7 @@ class MessageFilter:
                         f"{name} must be non-empty text without NUL or lone surrogates, "
                         f"got {safe_repr(text)}"
                     )
+        check_type("only_unconfirmed", self.only_unconfirmed, bool)
         check_range(self.since, self.until)
         check_range(self.sent_since, self.sent_until, "sent_")
 
@@ -116,6 +119,10 @@ class FilterSql:
                 yield columns[name] == key
         if where.error is not None:
             yield columns.last_error.icontains(where.error, autoescape=True)
+        yield from self._time_conditions(where)
+
+    def _time_conditions(self, where: MessageFilter) -> Iterator[sa.ColumnElement[bool]]:
+        columns = self.table.c
         for column, since, until in (
             (columns.created_at, where.since, where.until),
             (columns.sent_at, where.sent_since, where.sent_until),
@@ -124,6 +131,10 @@ class FilterSql:
                 yield column >= self._stored(since)
             if until is not None:
                 yield column <= self._stored(until)
+        if where.sent_since is not None or where.sent_until is not None:
+            yield columns.sent_at < self._stored(UNCONFIRMED_AT)
+        if where.only_unconfirmed:
+            yield columns.sent_at == self._stored(UNCONFIRMED_AT)
 
     def _is_unsent(self, where: MessageFilter) -> bool:
         return bool(where.statuses) and _ENDED.isdisjoint(where.statuses)

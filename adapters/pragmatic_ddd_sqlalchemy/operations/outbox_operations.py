@@ -36,6 +36,7 @@ from pragmatic_ddd_sqlalchemy.operations.status import (
 )
 from pragmatic_ddd_sqlalchemy.rows import ENTRY_COLUMNS, as_json, entry_of
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
 _logger = logging.getLogger(__name__)
@@ -104,7 +105,7 @@ class OutboxOperations:
     def status(self, *, limit: int = 20) -> StatusReport:
         """Return the backlog, the drain rate and up to ``limit`` blocked aggregates.
 
-        Its cost grows with the number of unsent rows, but not with the number of SENT rows.
+        Its cost grows with the number of unsent and unconfirmed rows, but not with the others.
         """
         check_count("limit", limit)
         backlog, table = self.store.backlog(), self.store.table
@@ -119,6 +120,8 @@ class OutboxOperations:
             sent_per_second=rate,
             blocked_aggregates=total,
             blocked=blocked,
+            unconfirmed=backlog.unconfirmed,
+            oldest_unconfirmed_age=backlog.oldest_unconfirmed_age,
         )
 
     def activity(
@@ -284,13 +287,16 @@ class OutboxOperations:
         requeued in one transaction, whatever ``batch_size`` is. They are therefore sent in their
         original order, and before any message of the aggregate that has not been claimed yet.
 
+        With change data capture, the confirmation inserts them again for the connector. They keep
+        their order, but follow the messages that were stored meanwhile.
+
         A message that is sent again gets a new ``sent_at``, so a second call with the same
         ``until`` continues an interrupted one.
 
         Args:
             since: The start of the range, on the database's clock.
-            until: Its end. Without it, messages that are sent during the call are repeated too,
-                so that they follow their aggregate's resent ones.
+            until: Its end. Without it, unconfirmed messages and those that are sent during the
+                call are repeated too, so that they follow their aggregate's resent ones.
             on_progress: Called after each batch.
         """
         check_instant("since", since)
@@ -300,19 +306,20 @@ class OutboxOperations:
         if since > end:
             return 0
         sent = MessageFilter(statuses=[OutboxStatus.SENT], sent_since=since)
-        sources, newest_id = [sent], None
+        sources, matching, newest_id = [sent], [sent], None
         if until is None:
             query = sa.select(sa.func.max(self.store.table.c.id))
             newest_id = self._transactions.read(lambda it: it.scalar(query)) or 0
             # These may be sent before their batch is reached. Read first, so that none is missed.
             unsent = [OutboxStatus.PENDING, OutboxStatus.PROCESSING]
-            sources.insert(0, MessageFilter(statuses=unsent))
+            matching.insert(0, MessageFilter(only_unconfirmed=True))
+            sources = [MessageFilter(statuses=unsent), *matching]
         else:
-            sent = sources[0] = attrs.evolve(sent, sent_until=end)
+            sources = matching = [attrs.evolve(sent, sent_until=end)]
         changed = purged = 0
         for batch in self._whole_aggregates(sources):
             count, missing = self._transactions.write(
-                functools.partial(self._requeue, sent, sorted(set(batch)), newest_id)
+                functools.partial(self._requeue, matching, sorted(set(batch)), newest_id)
             )
             changed, purged = changed + count, purged + missing
             on_progress(count)
@@ -370,7 +377,7 @@ class OutboxOperations:
 
     def _requeue(
         self,
-        where: MessageFilter,
+        filters: Sequence[MessageFilter],
         ids: Sequence[int],
         newest_id: int | None,
         connection: sa.Connection,
@@ -384,9 +391,10 @@ class OutboxOperations:
         replay = self._transactions.dialect.statements.replay
         # The filter is checked again under the lock: another resend may have handled the rows.
         # It is a column, not a condition, so that the database reads by primary key.
-        matches = sa.and_(*FilterSql(table, connection.dialect).conditions(where))
+        sql = FilterSql(table, connection.dialect)
+        matches = sa.or_(*(sa.and_(*sql.conditions(where)) for where in filters))
         aggregate = table.c["aggregate_type", "aggregate_id"]
-        query = sa.select(table.c.id, sa.case((matches, 1), else_=0), *aggregate)
+        query = sa.select(table.c.id, sa.case((matches, 1), else_=0), *aggregate, table.c.receipt)
         query = query.order_by(table.c.id).with_for_update()
         for name in ("mysql", "mariadb"):  # a scan would wait for the locks of a claim
             query = query.with_hint(table, "FORCE INDEX (PRIMARY)", name)
@@ -396,7 +404,12 @@ class OutboxOperations:
             found = 0
             for part in _parts(chosen):
                 rows = connection.execute(query.where(table.c.id.in_(part))).all()
-                locked = {row_id: (kind, key) for row_id, is_match, kind, key in rows if is_match}
+                matched = [row for row in rows if row[1]]
+                locked = {row.id: (row.aggregate_type, row.aggregate_id) for row in matched}
+                # Without a receipt, a row would be confirmed instead of being inserted again.
+                if bare := [row.id for row in matched if row.receipt is None]:
+                    marking = table.update().where(table.c.id.in_(bare))
+                    connection.execute(marking.values(receipt=CDC_RECEIPT))
                 replay.execute(connection, {"batch": as_json(list(locked))})
                 changed.update(locked)
                 found += len(rows)

@@ -80,6 +80,8 @@ class StatusReport:
             message was sent if that is shorter.
         blocked_aggregates: The number of blocked aggregates, including those not in ``blocked``.
         blocked: Those with a dead letter first, then by the number of waiting messages.
+        unconfirmed: The number of messages that were stored in ``cdc`` mode and are not confirmed.
+        oldest_unconfirmed_age: The age of the oldest, which is the connector's lag, or zero.
     """
 
     pending: int
@@ -89,6 +91,8 @@ class StatusReport:
     sent_per_second: float
     blocked_aggregates: int
     blocked: tuple[BlockedAggregate, ...]
+    unconfirmed: int = 0
+    oldest_unconfirmed_age: dt.timedelta = dt.timedelta()
 
 
 def database_time(connection: sa.Connection, table: sa.Table) -> dt.datetime:

@@ -14,14 +14,17 @@ import datetime as dt
 import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_count, check_type
+from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.outbox import OutboxRelayConfig
+from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.errors import ConfigurationError, EventSerializationError
-from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports import IOutboxStore, OutboxMessage, PublishPath
 from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import RECORD_COLUMNS, CdcSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
@@ -42,6 +45,10 @@ _ROWS_PER_REINSERT = 100  # their payloads are in memory
 
 NEEDS_SERVER = (
     "change data capture needs PostgreSQL, MariaDB or MySQL, got SQLite: set outbox.mode to relay"
+)
+RELEASE_ADVICE = (
+    "set outbox.mode to switching in every process, run `pragmatic-ddd cdc release`, and then set "
+    "it to relay"
 )
 
 
@@ -84,6 +91,14 @@ class CdcRows:
     _transactions: StoreTransactions
     _insert: Callable[[sa.Connection, Sequence[OutboxMessage]], object]
     _largest_record_bytes: int
+    # With the default store timeout, so that a dead connection cannot stop confirmation forever.
+    _limited: StoreTransactions = attrs.field(init=False)
+
+    @_limited.default
+    def _with_timeout(self) -> StoreTransactions:
+        target = cast("IOutboxStore", self._transactions)
+        limited = with_limits(target, OutboxRelayConfig(), NoMetrics(), PublishPath.RELAY)
+        return cast("StoreTransactions", limited)
 
     @property
     def snapshot_condition(self) -> str:
@@ -92,7 +107,7 @@ class CdcRows:
 
     def read(self, work: Callable[[sa.Connection], T]) -> T:
         """Run read-only ``work`` on a connection of the store, with an async engine too."""
-        return self._transactions.read(work)
+        return self._limited.read(work)
 
     def unconfirmed_ids(self, *, after_id: int = 0, limit: int = 10_000) -> list[int]:
         """Return the ids of unconfirmed, PENDING and PROCESSING rows, in ascending order."""
@@ -116,7 +131,7 @@ class CdcRows:
             requeued = sorted(self._ids(self._statements.requeued_ids, top=max(ids)))
             for start in range(0, len(requeued), _ROWS_PER_REINSERT):
                 batch = requeued[start : start + _ROWS_PER_REINSERT]
-                self._transactions.write(functools.partial(self._reinsert, batch))
+                self._limited.write(functools.partial(self._reinsert, batch))
         return confirmed
 
     def release(self) -> int:
@@ -128,11 +143,13 @@ class CdcRows:
             return 0
         return self._update(self._sql.release, self._ids(self._sql.unconfirmed_ids))
 
-    def lag(self) -> CdcLag:
-        """Return the number and the age of the unconfirmed rows. It reads no other rows."""
+    def lag(self, connection: sa.Connection | None = None) -> CdcLag:
+        """Count and date the unconfirmed rows, by default on a connection of the store."""
         if self._sql is None:
             return CdcLag()
-        ((count, oldest, now),) = self._rows(self._sql.lag)
+        if connection is None:
+            return self._transactions.read(self.lag)
+        ((count, oldest, now),) = self._query(self._sql.lag)(connection)
         age = dt.timedelta() if oldest is None else max(now - oldest, dt.timedelta())
         return CdcLag(unconfirmed=count, age=age)
 
@@ -140,17 +157,18 @@ class CdcRows:
         """Return the message ids of unsent rows that would stop the connector, oldest first."""
         check_count("limit", limit)
         largest = self._largest_record_bytes - _RECORD_OVERHEAD_BYTES
-        rows = self._rows(self._statements.oversized, largest=largest, limit=limit)
+        rows = self.read(self._query(self._statements.oversized, largest=largest, limit=limit))
         return [message_id for (message_id,) in rows]
 
     def check_released(self) -> None:
         """Raise ``ConfigurationError`` if a relay could overtake an unconfirmed row."""
-        if self._sql is not None and self._rows(self._sql.any_unconfirmed):
+        if self._sql is not None and self._transactions.read(
+            self._query(self._sql.any_unconfirmed)
+        ):
             problem = (
                 f"outbox.mode is relay, but {self._transactions.table.name} has events that were "
-                "stored in cdc mode and are not confirmed, which a relay would overtake: set "
-                "outbox.mode to switching in every process, run `pragmatic-ddd cdc release`, and "
-                "then set it to relay"
+                "stored in cdc mode and are not confirmed, which a relay would overtake: "
+                f"{RELEASE_ADVICE}"
             )
             raise ConfigurationError([problem])
 
@@ -160,16 +178,18 @@ class CdcRows:
             raise ConfigurationError([NEEDS_SERVER])
         return self._sql
 
-    def _rows(self, statement: Sql, **parameters: object) -> Sequence[Row]:
+    def _query(
+        self, statement: Sql, **parameters: object
+    ) -> Callable[[sa.Connection], Sequence[Row]]:
         def work(connection: sa.Connection) -> Sequence[Row]:
             if (opening := self._statements.opening) is not None:
                 opening.execute(connection)
             return statement.execute(connection, parameters).all()
 
-        return self._transactions.read(work)
+        return work
 
     def _ids(self, statement: Sql, **parameters: object) -> list[int]:
-        return [row_id for (row_id,) in self._rows(statement, **parameters)]
+        return [row_id for (row_id,) in self.read(self._query(statement, **parameters))]
 
     def _update(self, statement: Sql, ids: Sequence[int]) -> int:
         def work(batch: Sequence[int], connection: sa.Connection) -> int:
@@ -177,7 +197,7 @@ class CdcRows:
 
         ordered = sorted(ids)
         return sum(
-            self._transactions.write(functools.partial(work, ordered[at : at + _ROWS_PER_UPDATE]))
+            self._limited.write(functools.partial(work, ordered[at : at + _ROWS_PER_UPDATE]))
             for at in range(0, len(ordered), _ROWS_PER_UPDATE)
         )
 

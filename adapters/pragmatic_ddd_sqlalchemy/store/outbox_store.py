@@ -319,8 +319,10 @@ class SqlAlchemyOutboxStore:
 
     def backlog(self) -> Backlog:
         statement = self._dialect.statements.backlog
-        row = self._store_transactions.read(lambda connection: statement.execute(connection).one())
-        lag = self.cdc.lag()
+        # The lag comes last, because it changes the planner's settings for the transaction.
+        row, lag = self._store_transactions.read(
+            lambda connection: (statement.execute(connection).one(), self.cdc.lag(connection))
+        )
         self._is_released = not lag.unconfirmed
         return Backlog(
             pending=row.pending,
