@@ -19,7 +19,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-all test-mysql check format services services-stop services-status e2e model once faults guards bench bench-peers docs lock wheel clean
+.PHONY: help setup demo demo-console test test-all test-mysql check format services services-stop services-status e2e cdc model once faults guards bench bench-peers docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -68,6 +68,9 @@ services-status: ## Show which servers are running
 
 e2e: $(READY) $(GRPC_READY) services ## Run the end-to-end scenario on every database and broker; PARTS=web
 	$(BIN)/python -m tests.acceptance.e2e $(PARTS)
+
+cdc: $(READY) ## Test change data capture on Kafka Connect; QUICK=1, PARTS="postgresql switch"
+	$(BIN)/python -m tests.acceptance.cdc $(if $(QUICK),--quick) $(PARTS)
 
 model: $(READY) ## Run the model-based outbox test; SEED=7, EXAMPLES=2000
 	$(BIN)/pytest tests/model $(if $(SEED),--hypothesis-seed=$(SEED))

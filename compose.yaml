@@ -97,7 +97,7 @@ services:
 
   connect:
     profiles: [cdc]
-    image: quay.io/debezium/connect:3.7
+    image: quay.io/debezium/connect:3.7.1.Final
     environment:
       BOOTSTRAP_SERVERS: kafka:29095
       GROUP_ID: connect

@@ -1,0 +1,1 @@
+"""Change data capture with real writers, Kafka Connect workers and a consumer."""
