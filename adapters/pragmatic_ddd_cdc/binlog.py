@@ -67,7 +67,7 @@ class Binlog:
         variables, status = self.store.cdc.read(lambda it: (_variables(it), self._status(it)))
         problems = [*_setting_problems(variables)]
         if status is None:
-            return LogState(identity=None, end=0, problems=tuple(problems))
+            return LogState(identity=(), end=0, problems=tuple(problems))
         file, position, included, excluded, *_ = status
         schema = self.table.schema
         if schema not in included.split(",") if included else schema in excluded.split(","):
@@ -77,10 +77,12 @@ class Binlog:
         return LogState(identity=identity, end=_position(file, position), problems=tuple(problems))
 
     def position_of(self, offset: Mapping[str, Any], state: LogState) -> int | None:
-        # Within a transaction, pos is the position at which it began.
         file = offset.get("file", "")
-        if (offset.get("server_id"), file.rpartition(".")[0]) != state.identity:
+        # The offset that ends a snapshot has no server id.
+        server_id = offset.get("server_id") or next(iter(state.identity), None)
+        if (server_id, file.rpartition(".")[0]) != state.identity:
             return None
+        # Within a transaction, pos is the position at which it began.
         return _position(file, offset["pos"])
 
     def advance(self, row_id: int) -> None:

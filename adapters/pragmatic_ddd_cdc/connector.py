@@ -184,14 +184,13 @@ class CdcConnector:
         if reading.drift is not None and reading.drift.names and not reading.drift.unsafe:
             problem = f"connector {self.name} differs in {_listed(reading.drift.names)}"
             problems.append(Problem(problem, APPLY))
-        # A new slot is past the offset of the previous one, until a snapshot replaces that offset.
-        consumed = reading.log.consumed
-        has_slot = consumed is None or consumed > 0
+        # A task that keeps failing to connect is RUNNING too.
+        is_running = reading.task.state == RUNNING and not reading.log.is_unread
         return CdcStatus(
             name=self.name,
             state=reading.task.state,
             worker=reading.task.worker,
-            is_streaming=reading.task.state == RUNNING and reading.sent is not None and has_slot,
+            is_streaming=is_running and reading.sent is not None,
             retained_bytes=reading.log.retained_bytes,
             problems=tuple(map(_finding, problems)),
         )
@@ -272,7 +271,7 @@ class CdcConnector:
         if status.state == MISSING:
             problems += self._leftovers()
         elif not status.is_streaming and not status.problems:
-            problem = f"connector {self.name} has not finished its snapshot or committed an offset"
+            problem = f"connector {self.name} is not streaming: it may be taking its snapshot"
             problems.append(warning(problem, "wait; if it stays so, read the worker's log"))
         findings = [*status.problems, *map(_finding, problems)]
         if self.store.mode is OutboxMode.RELAY:  # no event depends on the connector

@@ -17,19 +17,21 @@ from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
 _MIB = 1024 * 1024
 _MAX_RETAINED_BYTES = 1024 * _MIB
 _RELEASE_SECONDS = 10
+_MIN_VERSION = 14  # pgoutput streams the heartbeat's message
 
 _LOCATION = sa.text("""
 SELECT current_database(), n.nspname
 FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
 WHERE c.oid = to_regclass(concat(quote_ident(:schema) || '.', quote_ident(:table)))
 """)
-# The insert position also covers commits with synchronous_commit off. Row filters (rowfilter)
-# exist since PostgreSQL 15.
+# The insert position also covers commits with synchronous_commit off. to_jsonb reads columns that
+# older versions lack.
 _STATE = sa.text("""
 SELECT pg_postmaster_start_time() AS started,
     pg_current_wal_insert_lsn() - '0/0' AS inserted,
     current_setting('wal_level') AS wal_level,
-    current_setting('max_slot_wal_keep_size') = '-1' AS is_unlimited,
+    CAST(current_setting('server_version_num') AS int) / 10000 AS version,
+    current_setting('max_slot_wal_keep_size', true) = '-1' AS is_unlimited,
     (SELECT count(*) FROM pg_replication_slots)
         >= CAST(current_setting('max_replication_slots') AS int) AS is_full,
     EXISTS (SELECT FROM pg_publication WHERE pubname = :name) AS has_publication,
@@ -40,7 +42,7 @@ SELECT pg_postmaster_start_time() AS started,
     ) AS is_published,
     s.slot_name IS NOT NULL AS has_slot,
     s.slot_name IS NOT NULL AND s.database IS DISTINCT FROM current_database() AS is_foreign,
-    s.active, s.wal_status = 'lost' AS is_lost,
+    s.active, to_jsonb(s) ->> 'wal_status' = 'lost' AS is_lost,
     s.confirmed_flush_lsn - '0/0' AS flushed,
     pg_current_wal_insert_lsn() - s.restart_lsn AS retained
 FROM (SELECT) AS one LEFT JOIN pg_replication_slots AS s ON s.slot_name = :name
@@ -82,11 +84,12 @@ class PostgresLog:
     def state(self) -> LogState:
         row = self._read()
         return LogState(
-            identity=row.started,  # after a crash or failover, positions and ids may be reused
+            identity=(row.started,),  # after a crash or failover, positions and ids may be reused
             end=int(row.inserted),
             consumed=int(row.flushed or 0),
+            is_unread=not row.active,
             problems=tuple(self._server_problems(row)) or tuple(self._object_problems(row)),
-            retained_bytes=None if row.retained is None else int(row.retained),
+            retained_bytes=None if row.retained is None or row.is_foreign else int(row.retained),
         )
 
     def position_of(self, offset: Mapping[str, Any], state: LogState) -> int | None:
@@ -140,6 +143,9 @@ class PostgresLog:
         return self.store.cdc.read(lambda connection: connection.execute(_STATE, names).one())
 
     def _server_problems(self, row: sa.Row[Any]) -> Iterator[Problem]:
+        if row.version < _MIN_VERSION:
+            problem = f"CDC needs PostgreSQL {_MIN_VERSION} or newer, got {row.version}"
+            yield Problem(problem, "upgrade the server, or use a relay")
         if row.wal_level != "logical":
             yield Problem(
                 f"wal_level must be logical, got {row.wal_level}",

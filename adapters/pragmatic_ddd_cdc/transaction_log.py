@@ -44,13 +44,15 @@ class LogState:
         identity: Positions can be compared only while this stays the same.
         end: A position at or after the commit of every row that was visible before the reading.
         consumed: How far the server knows that the log was consumed, if it tracks that.
+        is_unread: Whether the server knows that no connector is reading the log.
         problems: Reasons why the connector may miss rows.
         retained_bytes: The amount of log that the server keeps for the connector, if it tracks it.
     """
 
-    identity: object
+    identity: tuple[object, ...]
     end: int
     consumed: int | None = None
+    is_unread: bool = False
     problems: tuple[Problem, ...] = ()
     retained_bytes: int | None = None
 
@@ -107,5 +109,5 @@ def execute(connection: sa.Connection, statement: str) -> sa.CursorResult[Any]:
 
 def write(store: SqlAlchemyOutboxStore, *statements: str) -> None:
     """Execute statements in one transaction of the store."""
-    transactions = store._store_transactions  # noqa: SLF001  # also works with an async engine
+    transactions = store.cdc._limited  # noqa: SLF001  # not public, because it can write anything
     transactions.write(lambda connection: [execute(connection, one).close() for one in statements])

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Sequence
 from typing import Annotated, cast
 
+import attrs
 import sqlalchemy as sa
 import typer
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -18,7 +19,7 @@ from pragmatic_ddd.application.configuration.setting_types import duration
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_cli import dead_letters, options, topics, views
+from pragmatic_ddd_cli import cdc, dead_letters, options, topics, views
 from pragmatic_ddd_cli.changes import Advance, BulkChange
 from pragmatic_ddd_cli.console import console
 from pragmatic_ddd_cli.doctor import doctor
@@ -57,6 +58,7 @@ _cli = typer.Typer(
 )
 _cli.add_typer(dead_letters.cli, name="dead-letters")
 _cli.add_typer(topics.cli, name="topics")
+_cli.add_typer(cdc.cli, name="cdc")
 _cli.command()(doctor)
 _cli.command()(console)
 
@@ -150,6 +152,9 @@ def list_messages(
         list[OutboxStatus] | None,
         typer.Option("--status", case_sensitive=False, help="Filter by status. Repeatable."),
     ] = None,
+    unconfirmed: Annotated[
+        bool, typer.Option("--unconfirmed", help="Only those that wait for the CDC connector.")
+    ] = False,
     event_type: options.EventType = None,
     aggregate_type: options.AggregateType = None,
     aggregate_id: options.AggregateId = None,
@@ -174,6 +179,7 @@ def list_messages(
         where = options.filter_of(
             target.operations.database_time, keys, since, until, statuses or ()
         )
+        where = attrs.evolve(where, only_unconfirmed=unconfirmed)
         page = target.operations.search(
             where, limit=limit, after_id=after_id, newest_first=newest_first
         )

@@ -20,6 +20,8 @@ def status_json(report: StatusReport) -> dict[str, object]:
         "processing": report.processing,
         "failed": report.failed,
         "oldest_unsent_seconds": round(report.oldest_unsent_age.total_seconds(), 3),
+        "unconfirmed": report.unconfirmed,
+        "oldest_unconfirmed_seconds": round(report.oldest_unconfirmed_age.total_seconds(), 3),
         "sent_per_second": round(report.sent_per_second, 3),
         "blocked_aggregates": report.blocked_aggregates,
         "blocked": [attrs.asdict(one) for one in report.blocked],
@@ -29,12 +31,15 @@ def status_json(report: StatusReport) -> dict[str, object]:
 def print_status(report: StatusReport) -> None:
     """Print the backlog and the blocked aggregates."""
     age = dt.timedelta(seconds=round(report.oldest_unsent_age.total_seconds()))
+    lag = dt.timedelta(seconds=round(report.oldest_unconfirmed_age.total_seconds()))
+    cdc = {"unconfirmed": report.unconfirmed, "oldest unconfirmed": lag}
     print_fields(
         {
             "pending": report.pending,
             "processing": report.processing,
             "failed": report.failed,
             "oldest unsent": age if report.pending or report.processing else None,
+            **(cdc if report.unconfirmed else {}),
             "sent per second": f"{report.sent_per_second:.2f}",
             "blocked aggregates": report.blocked_aggregates,
         }
@@ -64,6 +69,7 @@ def entry_json(entry: OutboxEntry) -> dict[str, object]:
         "id": entry.id,
         "message_id": message.message_id,
         "status": entry.status,
+        "unconfirmed": entry.is_unconfirmed,
         "event_type": message.event_type,
         "event_version": message.event_version,
         "aggregate_type": message.aggregate_type,
@@ -87,7 +93,7 @@ def print_entries(entries: Sequence[OutboxEntry]) -> None:
         [
             [
                 one.message.message_id,
-                one.status,
+                "UNCONFIRMED" if one.is_unconfirmed else one.status,
                 one.message.event_type,
                 f"{one.message.aggregate_type} {one.message.aggregate_id}",
                 one.created_at,

@@ -144,6 +144,20 @@ def test_a_row_that_commits_after_its_successor_is_confirmed_only_once_sent(outb
     assert sorted(outbox.sent_ids()) == ["early", "late"]
 
 
+def test_restarts_in_the_middle_of_transactions_lose_and_reorder_nothing(outbox):
+    outbox.start()
+    ids = []
+    for _ in range(6):
+        for size in (1, 2000, 3, 700):
+            new = [str(len(ids) + one) for one in range(size)]
+            outbox.add(*new)
+            ids += new
+        outbox.connect("POST", "/tasks/0/restart")
+        outbox.confirm_all()
+
+    assert list(dict.fromkeys(outbox.sent_ids())) == ids
+
+
 @on_postgresql
 def test_an_idle_outbox_releases_the_wal_of_other_tables(outbox):
     outbox.start()

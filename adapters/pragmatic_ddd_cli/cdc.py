@@ -1,0 +1,176 @@
+"""``pragmatic-ddd cdc``: the change data capture connector of an application."""
+
+import contextlib
+import datetime as dt
+import os
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Annotated
+
+import attrs
+import typer
+
+from pragmatic_ddd.application.configuration.setting_types import duration
+from pragmatic_ddd.errors import InfrastructureError
+from pragmatic_ddd.ports import OutboxMode
+from pragmatic_ddd_cli import options
+from pragmatic_ddd_cli.changes import BulkChange
+from pragmatic_ddd_cli.targets import APP_VARIABLE, opened
+from pragmatic_ddd_cli.terminal import (
+    FAILURE,
+    SUCCESS,
+    USAGE_ERROR,
+    CommandError,
+    confirm,
+    print_fields,
+    print_json,
+    print_line,
+    print_remark,
+)
+
+if TYPE_CHECKING:  # it needs the Kafka client
+    from pragmatic_ddd_cdc import CdcConnector, CdcStatus
+
+cli = typer.Typer(help="Manage the change data capture connector.")
+
+_POLL_SECONDS = 0.5
+
+
+@cli.command()
+def config(
+    *, app: options.App = None, _: Annotated[bool, typer.Option("--json", hidden=True)] = False
+) -> None:
+    """Print the connector's JSON. Secrets are placeholders, or masked."""
+    with _connector("config", app) as connector:
+        print_json({"name": connector.name, "config": connector.config()})
+
+
+@cli.command()
+def apply(
+    *,
+    reset: Annotated[
+        bool, typer.Option("--reset", help="Discard the offset, and send all unconfirmed events.")
+    ] = False,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    as_json: options.Json = False,
+) -> None:
+    """Create, update, restart or repair the connector."""
+    with _connector("apply", app) as connector:
+        name, action = connector.name, connector.apply(reset=reset, dry_run=True)
+        if not dry_run and action != "unchanged":
+            if action == "reset" and not yes:
+                confirm(f"Reset connector {name}, so that it sends all unconfirmed events again?")
+            action = connector.apply(reset=reset)
+    if as_json:
+        print_json({"name": name, "action": action, "dry_run": dry_run})
+        return
+    print_line(f"connector {name} {'would be' if dry_run else 'is'} {action}")
+    if not dry_run and action != "unchanged":
+        print_remark("to wait until it is ready, run `pragmatic-ddd cdc status --wait 5min`")
+
+
+@cli.command()
+def status(
+    *,
+    wait: Annotated[
+        str, typer.Option(metavar="DURATION", help="Wait this long for it to become ready.")
+    ] = "0s",
+    app: options.App = None,
+    as_json: options.Json = False,
+) -> int:
+    """Show the connector's state and lag. Exit with 0 only if it is ready."""
+    try:
+        deadline = time.monotonic() + duration(wait).total_seconds()
+    except (ValueError, OverflowError):
+        problem = f"--wait: expected a duration such as 30s or 5min, got {wait!r}"
+        raise CommandError(problem, USAGE_ERROR) from None
+    with _connector("status", app) as connector:
+        found = _ready_status(connector, deadline)
+        lag, mode = connector.store.cdc.lag(), connector.store.mode
+    seconds = lag.age.total_seconds()
+    if as_json:
+        figures = {"unconfirmed": lag.unconfirmed, "oldest_unconfirmed_seconds": round(seconds, 3)}
+        print_json({"ok": found.is_ready, "mode": mode} | attrs.asdict(found) | figures)
+    else:
+        fields: dict[str, object] = {
+            "connector": found.name,
+            "ready": "yes" if found.is_ready else "no",
+            "state": found.state,
+            "worker": found.worker,
+            "streaming": "yes" if found.is_streaming else "no",
+            "outbox mode": mode,
+            "unconfirmed": lag.unconfirmed,
+            "oldest unconfirmed": dt.timedelta(seconds=round(seconds)) if lag.unconfirmed else None,
+            "retained WAL bytes": found.retained_bytes,
+        }
+        print_fields(fields)
+        for one in found.problems:
+            print_line(f"problem: {one.problem}")
+            print_line(f"fix: {one.fix}")
+    return SUCCESS if found.is_ready else FAILURE
+
+
+@cli.command()
+def release(
+    *,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """Make the unconfirmed events PENDING, for a relay."""
+    change = BulkChange("release", "released", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
+    with opened(app, database, table) as target:
+        store = target.operations.store
+        if store.mode is OutboxMode.CDC:
+            raise CommandError(
+                "outbox.mode is cdc, so new events would be unconfirmed too: set it to switching "
+                "in every process first"
+            )
+        change.run(store.cdc.lag().unconfirmed, "unconfirmed events", lambda _: store.cdc.release())
+
+
+@cli.command()
+def remove(
+    *,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    as_json: options.Json = False,
+) -> None:
+    """Delete the connector, its offsets, slot and publication."""
+    with _connector("remove", app) as connector:
+        name, exists = connector.name, connector.remove(dry_run=True)
+        if exists and not dry_run:
+            if not yes:
+                confirm(f"Remove connector {name}? Every process must be in relay mode.")
+            connector.remove()
+    if as_json:
+        print_json({"name": name, "existed": exists, "dry_run": dry_run})
+    elif exists:
+        print_line(f"connector {name} {'would be' if dry_run else 'is'} removed")
+    else:
+        print_line(f"connector {name} does not exist")
+
+
+@contextlib.contextmanager
+def _connector(command: str, app: str | None) -> Iterator["CdcConnector"]:
+    if not (name := app or os.environ.get(APP_VARIABLE)):
+        problem = f"cdc {command} needs --app MODULE:NAME, which defines the table and the topics"
+        raise CommandError(problem, USAGE_ERROR)
+    with opened(name, None, None, must_exist=False) as target:
+        if target.app is not None:
+            yield target.app.cdc
+
+
+def _ready_status(connector: "CdcConnector", deadline: float) -> "CdcStatus":
+    while time.monotonic() < deadline:
+        with contextlib.suppress(InfrastructureError):  # the last attempt reports it
+            if (found := connector.status()).is_ready:
+                return found
+        time.sleep(_POLL_SECONDS)
+    return connector.status()
