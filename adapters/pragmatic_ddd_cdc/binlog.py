@@ -85,6 +85,10 @@ class Binlog:
         # Within a transaction, pos is the position at which it began.
         return _position(file, offset["pos"])
 
+    def is_purged(self, position: int) -> bool:
+        files = self.store.cdc.read(lambda it: execute(it, "SHOW BINARY LOGS").scalars().all())
+        return position < _position(files[0], 0)
+
     def advance(self, row_id: int) -> None:
         """Touch a waiting row: Debezium sends heartbeats only when it reads a log event."""
         statement = (
@@ -114,9 +118,9 @@ class Binlog:
     def remove(self) -> None:
         """Do nothing, because the server keeps no state for a replica."""
 
-    def _status(self, connection: sa.Connection) -> sa.Row[Any] | None:
+    def _status(self, connection: sa.Connection) -> tuple[Any, ...] | None:
         try:
-            return execute(connection, self.status_statement).first()
+            return next(map(tuple, execute(connection, self.status_statement).all()), None)
         except DBAPIError as error:
             if server_code(error) != _DENIED:
                 raise

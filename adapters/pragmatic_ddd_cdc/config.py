@@ -13,6 +13,7 @@ from pragmatic_ddd.application.arguments import (
     check_port,
     check_type,
     non_blank,
+    of_type,
     optional_secret,
     safe_repr,
 )
@@ -37,7 +38,7 @@ def _urls(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> No
             raise ValueError("connect_url must be http(s)://host:port, without credentials")
 
 
-def _name(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
+def _name(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
     if value is not None and not (isinstance(value, str) and _NAME.fullmatch(value)):
         raise ValueError(
             f"{attribute.name} = {safe_repr(value)}: must be 1 to {MAX_NAME_LENGTH} lowercase "
@@ -45,7 +46,7 @@ def _name(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> No
         )
 
 
-def _properties(_: object, attribute: "attrs.Attribute[Any]", value: tuple[str, ...]) -> None:
+def _properties(_: object, attribute: "attrs.Attribute[Any]", value: tuple[object, ...]) -> None:
     check_type(attribute.name, value, tuple)
     for index, line in enumerate(value):
         if not isinstance(line, str) or not re.match(r"\s*[\w.-]+\s*=", line):
@@ -90,6 +91,8 @@ class CdcConfig:
             providers. The engine's password is never sent to Connect.
         kafka_bootstrap_servers: The brokers as Connect reaches them, for the schema history of
             MariaDB and MySQL. The default is the application's.
+        extract_headers: Whether records get the headers ``ce_time`` and ``ce_traceparent``. This
+            library's consumers do not need them, and they cost CPU time in the connector.
         properties: Additional connector properties, each as ``name=value``. Those that the
             delivery guarantees depend on are rejected.
     """
@@ -115,6 +118,7 @@ class CdcConfig:
         default="${env:CDC_DATABASE_PASSWORD}", validator=optional_secret, repr=False
     )
     kafka_bootstrap_servers: str | None = attrs.field(default=None, validator=_optional_text)
+    extract_headers: bool = attrs.field(default=True, validator=of_type(bool))
     properties: tuple[str, ...] = attrs.field(default=(), validator=_properties, repr=False)
 
     def __attrs_post_init__(self) -> None:

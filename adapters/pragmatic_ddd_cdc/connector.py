@@ -314,6 +314,7 @@ class CdcConnector:
             topics=self._routes,
             default_topic=default_topic,
             heartbeat_topic=heartbeat_topic(self.name),
+            extract_headers=self.settings.extract_headers,
         )
         return properties | self.settings.extra_properties | transforms
 
@@ -340,6 +341,9 @@ class CdcConnector:
         if reading.drift is None:
             return "created"
         if reset or reading.drift.unsafe or reading.log.problems or reading.is_ahead:
+            return "reset"
+        # On MariaDB, Debezium fails instead of taking a snapshot.
+        if reading.task.state != RUNNING and reading.sent and self._log.is_purged(reading.sent):
             return "reset"
         if reading.drift.names:
             return "updated"

@@ -96,6 +96,9 @@ class PostgresLog:
         position: int | None = offset.get("lsn_commit")
         return position
 
+    def is_purged(self, position: int) -> bool:
+        return False  # Debezium notices a new slot itself
+
     def advance(self, row_id: int) -> None:
         """Do nothing, because the heartbeat writes to the log."""
 

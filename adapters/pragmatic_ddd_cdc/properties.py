@@ -9,7 +9,7 @@ import attrs
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_cdc.config import MAX_NAME_LENGTH, CdcConfig
 from pragmatic_ddd_cdc.transaction_log import ITransactionLog
-from pragmatic_ddd_cdc.transforms import COLUMNS, regex_literal
+from pragmatic_ddd_cdc.transforms import COLUMNS, TYPES, regex_literal
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 
@@ -149,14 +149,13 @@ class Drift:
     @property
     def unsafe(self) -> list[str]:
         """The differences with which the connector's offset does not prove delivery."""
-        types = {value for name, value in self.expected.items() if _is_transform_type(name)}
         # A slot identifies its server, but a position in a binary log does not.
         prefixes = (*_ESSENTIAL_PREFIXES, *(() if "slot.name" in self.expected else _ADDRESS))
         return [
             one
             for one in self.names
             if one.startswith(prefixes)
-            or (_is_transform_type(one) and one in self.actual and self.actual[one] not in types)
+            or (_is_transform_type(one) and one in self.actual and self.actual[one] not in TYPES)
             or (one == "transforms" and "event" not in self.actual.get(one, "").split(","))
         ]
 

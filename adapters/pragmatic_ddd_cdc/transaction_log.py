@@ -78,6 +78,10 @@ class ITransactionLog(Protocol):
         """Return the position before which all commits were sent, if the offset proves one."""
 
     @abstractmethod
+    def is_purged(self, position: int) -> bool:
+        """Return whether the log has lost a position, in a way that ``state`` does not report."""
+
+    @abstractmethod
     def advance(self, row_id: int) -> None:
         """Make sure that an idle connector moves past the current position."""
 
@@ -102,12 +106,16 @@ class ITransactionLog(Protocol):
         """Drop the slot and the publication, where they exist."""
 
 
-def execute(connection: sa.Connection, statement: str) -> sa.CursorResult[Any]:
+def execute(connection: sa.Connection, statement: str) -> Any:  # noqa: ANN401  # any columns
     """Execute SQL without parameters, whose names may contain colons or percent signs."""
     return connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
 
 
 def write(store: SqlAlchemyOutboxStore, *statements: str) -> None:
     """Execute statements in one transaction of the store."""
-    transactions = store.cdc._limited  # noqa: SLF001  # not public, because it can write anything
-    transactions.write(lambda connection: [execute(connection, one).close() for one in statements])
+
+    def work(connection: sa.Connection) -> None:
+        for statement in statements:
+            execute(connection, statement).close()
+
+    store.cdc._limited.write(work)  # noqa: SLF001  # not public, because it can write anything

@@ -15,6 +15,16 @@ _KAFKA = "org.apache.kafka.connect.transforms"
 _ROUTER = "io.debezium.transforms.outbox.EventRouter"
 _INSERT_FIELD = f"{_KAFKA}.InsertField$Value"
 _HEADER_FROM = f"{_KAFKA}.HeaderFrom$Value"
+_INSERT_HEADER = f"{_KAFKA}.InsertHeader"
+_DROP_HEADERS = f"{_KAFKA}.DropHeaders"
+_TO_VALUE = "io.debezium.transforms.HeaderToValue"
+_RENAME = f"{_KAFKA}.SetSchemaMetadata$Value"
+_REGEX_ROUTER = f"{_KAFKA}.RegexRouter"
+# None of them drops an insert.
+TYPES = (
+    *(_ROUTER, _INSERT_FIELD, _HEADER_FROM, _INSERT_HEADER),
+    *(_DROP_HEADERS, _TO_VALUE, _RENAME, _REGEX_ROUTER),
+)
 
 _HEADER_OF_COLUMN = {
     "message_id": "ce_id",
@@ -41,7 +51,12 @@ _Transform = tuple[str, dict[str, str]]
 
 
 def transform_properties(
-    *, source: str, topics: Mapping[str, str], default_topic: str | None, heartbeat_topic: str
+    *,
+    source: str,
+    topics: Mapping[str, str],
+    default_topic: str | None,
+    heartbeat_topic: str,
+    extract_headers: bool,
 ) -> dict[str, str]:
     """Return the properties ``transforms*`` and ``predicates*``.
 
@@ -50,10 +65,12 @@ def transform_properties(
         topics: The topic of each event type.
         default_topic: The topic of other types. Without one, such an event stops the task.
         heartbeat_topic: The topic of the records that stay unchanged.
+        extract_headers: Whether to add ``ce_time`` and ``ce_traceparent``.
     """
-    chain = dict([*_attributes(source), *_message(), *_routes(topics, default_topic)])
+    extracted = list(_EXTRACTED) if extract_headers else []
+    chain = dict([*_attributes(source, extracted), *_message(), *_routes(topics, default_topic)])
     patterns = {"heartbeat": regex_literal(heartbeat_topic)}
-    patterns |= {name: syntax for name, (_, syntax, _) in _EXTRACTED.items()}
+    patterns |= {name: _EXTRACTED[name][1] for name in extracted}
     properties = {"transforms": ",".join(chain)}
     for name, options in chain.items():
         condition = {} if "predicate" in options else {"predicate": "heartbeat", "negate": "true"}
@@ -71,20 +88,21 @@ def regex_literal(text: str) -> str:
     return escaped.replace(".", r"\.")
 
 
-def _attributes(source: str) -> Iterator[_Transform]:
+def _attributes(source: str, extracted: list[str]) -> Iterator[_Transform]:
     # InsertHeader would parse these values, and send 1.0 as 1.
     for name, value in {"specversion": "1.0", "source": source}.items():
         yield name, {"type": _INSERT_FIELD, "static.field": f"ce_{name}", "static.value": value}
     yield "save", _to_headers(f"ce_specversion,ce_source,{_ENVELOPE}")
-    for name, (column, syntax, before) in _EXTRACTED.items():
+    for name in extracted:
+        column, syntax, before = _EXTRACTED[name]
         router = _router(column, f'(?s){before}({syntax})".*', "$1", "id:envelope")
         yield f"{name}_find", router | {"table.field.event.payload": "event_index"}
         is_found = {"predicate": name}
         yield f"{name}_field", {"type": _INSERT_FIELD, "topic.field": f"ce_{name}"} | is_found
         yield f"{name}_header", _to_headers(f"ce_{name}") | is_found
         restore = {"headers": _ENVELOPE, "fields": _ENVELOPE, "operation": "copy"}
-        yield f"{name}_restore", {"type": "io.debezium.transforms.HeaderToValue"} | restore
-        rename = {"type": f"{_KAFKA}.SetSchemaMetadata$Value", "schema.name": "outbox.Envelope"}
+        yield f"{name}_restore", {"type": _TO_VALUE} | restore
+        rename = {"type": _RENAME, "schema.name": "outbox.Envelope"}
         yield f"{name}_rename", rename
 
 
@@ -92,9 +110,9 @@ def _message() -> Iterator[_Transform]:
     placement = ",".join(f"{column}:header:{name}" for column, name in _HEADER_OF_COLUMN.items())
     # A colon is invalid in a topic, so no route applies to the result of another.
     yield "event", _router("event_type", "(?s)(.*)", "type:$1", placement)
-    yield "clean", {"type": f"{_KAFKA}.DropHeaders", "headers": f"id,{_ENVELOPE}"}
+    yield "clean", {"type": _DROP_HEADERS, "headers": f"id,{_ENVELOPE}"}
     content_type = {"header": "content-type", "value.literal": "application/json"}
-    yield "content_type", {"type": f"{_KAFKA}.InsertHeader"} | content_type
+    yield "content_type", {"type": _INSERT_HEADER} | content_type
 
 
 def _routes(topics: Mapping[str, str], default_topic: str | None) -> Iterator[_Transform]:
@@ -106,7 +124,7 @@ def _routes(topics: Mapping[str, str], default_topic: str | None) -> Iterator[_T
         patterns[default_topic] = ".*"
     for index, (topic, pattern) in enumerate(patterns.items(), 1):
         route = {"regex": f"type:(?:{pattern})", "replacement": topic}
-        yield f"topic_{index}", {"type": f"{_KAFKA}.RegexRouter"} | route
+        yield f"topic_{index}", {"type": _REGEX_ROUTER} | route
 
 
 def _to_headers(fields: str) -> dict[str, str]:

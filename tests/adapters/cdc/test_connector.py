@@ -6,6 +6,7 @@ import json
 import attrs
 import pytest
 import sqlalchemy as sa
+from confluent_kafka.admin import AdminClient
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
@@ -15,8 +16,8 @@ from pragmatic_ddd_kafka import KafkaEventManager
 from pragmatic_ddd_kafka.messages import received
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import outbox_table
-from tests.adapters.cdc.outbox import PAID, SHIPPED, a_message, an_outbox
-from tests.adapters.kafka.shop import a_config, wait_until
+from tests.adapters.cdc.outbox import PAID, PARTITIONS, SHIPPED, a_message, an_outbox
+from tests.adapters.kafka.shop import Topics, a_config, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.service("kafka"), pytest.mark.timeout(600)]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"])
@@ -42,7 +43,12 @@ VARIANTS = [
 ]
 
 
-def test_records_equal_those_of_the_relay(outbox):
+@pytest.mark.parametrize("extract_headers", [True, False])
+def test_records_equal_those_of_the_relay(outbox, extract_headers):
+    settings = attrs.evolve(outbox.cdc.settings, extract_headers=extract_headers)
+    outbox.cdc = outbox.connector(settings=settings)
+    absent = ["ce_correlationid", *([] if extract_headers else ["ce_time", "ce_traceparent"])]
+
     def messages(phase):
         return [a_message(f"{phase}-é{index}", **one) for index, one in enumerate(VARIANTS)]
 
@@ -66,7 +72,7 @@ def test_records_equal_those_of_the_relay(outbox):
         actual, expected = dict(captured.headers), dict(relayed.headers)
         assert len(actual) == len(captured.headers)
         assert json.loads(actual.pop("ce_headers")) == received(relayed).message.headers
-        for name in ("ce_headers", "ce_correlationid"):
+        for name in ("ce_headers", *absent):
             expected.pop(name, None)
         assert actual == {"ce_aggregateversion": None} | expected
 
@@ -279,7 +285,7 @@ def test_doctor_reports_a_slot_without_a_connector(outbox):
 
 
 @on_binlog
-def test_rows_are_sent_across_a_rollover_and_a_purge_of_the_binlog(outbox):
+def test_rows_are_sent_across_a_rollover_and_a_purge_of_the_binlog(outbox, database):
     outbox.start()
     outbox.add("1")
     outbox.sql("FLUSH BINARY LOGS")
@@ -291,7 +297,10 @@ def test_rows_are_sent_across_a_rollover_and_a_purge_of_the_binlog(outbox):
     purge = f"PURGE BINARY LOGS TO '{file}'", "SHOW BINARY LOGS"
     wait_until(lambda: outbox.sql(*purge)[0][0] == file, seconds=120)
 
-    outbox.cdc.apply()
+    if database == "mysql":
+        outbox.connect("PUT", "/resume")
+    else:
+        assert outbox.cdc.apply() == "reset"
     outbox.confirm_all()
     assert outbox.sent_ids() == ["1", "2", "3"]
 
@@ -307,3 +316,79 @@ def test_a_statement_based_binlog_is_reported(outbox):
             outbox.cdc.apply()
     finally:
         outbox.sql("SET GLOBAL binlog_format = 'ROW'")
+
+
+@on_binlog
+def test_a_reset_replaces_a_lost_schema_history(outbox):
+    outbox.start()
+    outbox.stop()
+    admin = AdminClient({"bootstrap.servers": a_config().bootstrap_servers})
+    for deletion in admin.delete_topics([f"cdc-history.{outbox.cdc.name}"]).values():
+        deletion.result()
+    wait_until(lambda: any("cdc-history" in one for one in outbox.problems()))
+    outbox.add("1")
+
+    outbox.create_topics()
+    outbox.cdc.apply(reset=True)
+    outbox.confirm_all()
+    assert outbox.sent_ids() == ["1"]
+
+
+@on_binlog
+def test_a_missing_privilege_for_the_binlog_position_is_named(outbox):
+    outbox.sql(f"REVOKE REPLICATION CLIENT ON *.* FROM {outbox.name}")
+    outbox.store.engine.dispose()
+
+    (finding,) = outbox.cdc.diagnose()
+    assert finding.fix.startswith("GRANT ")
+
+
+@on_postgresql
+def test_an_administrator_can_run_the_statements_that_the_application_may_not(outbox):
+    outbox.sql(
+        f"ALTER ROLE {outbox.name} NOREPLICATION",
+        f"ALTER DATABASE {outbox.name} OWNER TO postgres",
+        "ALTER TABLE outbox_message OWNER TO postgres",
+        f"GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_message TO {outbox.name}",
+    )
+
+    def with_help(method):
+        while True:
+            try:
+                return method()
+            except CdcError as error:
+                _, is_denied, statement = str(error).partition("repeat the command: ")
+                if not is_denied:
+                    raise
+                outbox.sql(statement)
+
+    outbox.create_topics()
+    assert with_help(outbox.cdc.apply) == "created"
+    outbox.add("1")
+    outbox.confirm_all()
+    with_help(outbox.connector(store=outbox.in_mode("relay")).remove)
+
+    assert not outbox.cdc._log.has_objects()
+
+
+@on_postgresql
+def test_apply_rejects_an_unsent_event_that_would_stop_the_connector(outbox):
+    outbox.create_topics()
+    outbox.in_mode("relay").store([a_message("huge", payload=b'"%s"' % (b"x" * 1_100_000))])
+
+    with pytest.raises(CdcError, match="would stop the connector: huge"):
+        outbox.cdc.apply()
+
+
+@on_postgresql
+def test_heartbeats_do_not_carry_the_offset_past_an_event_that_kafka_rejects(outbox):
+    Topics(a_config().bootstrap_servers).create(
+        outbox.name, partitions=PARTITIONS, max_message_bytes="2000"
+    )
+    outbox.start()
+    outbox.store.store([a_message("large", payload=b'"%s"' % (b"x" * 9000))])
+    outbox.wait_for_refusal("has failed")
+
+    assert outbox.cdc.apply() == "restarted"
+    outbox.wait_for_refusal("has failed")
+    assert outbox.store.cdc.lag().unconfirmed == 1
