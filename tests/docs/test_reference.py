@@ -17,6 +17,7 @@ from pragmatic_ddd.application.configuration import MappingConfigurationSource, 
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd_app.retention import InboxConfig
+from pragmatic_ddd_cdc import CdcConfig
 from pragmatic_ddd_kafka import KafkaConfig
 from pragmatic_ddd_local import LocalEventManagerConfig
 from pragmatic_ddd_rabbitmq import RabbitMqConfig
@@ -80,6 +81,7 @@ def _public_base(cls: type[PragmaticError]) -> str:
 _CONFIGS: dict[str, type[Any]] = {
     "outbox": OutboxRelayConfig,
     "outbox.eager": EagerPoolConfig,
+    "cdc": CdcConfig,
     "inbox": InboxConfig,
     "event.local": LocalEventManagerConfig,
     "kafka": KafkaConfig,
@@ -132,7 +134,7 @@ def test_documented_default_matches_the_code(key: str) -> None:
     elif isinstance(default, dt.timedelta):
         assert duration(documented) == default
     else:
-        assert documented == str(default).lower()
+        assert documented.lower() == str(default).lower()
 
 
 @pytest.mark.parametrize("key", sorted(_FIELDS))

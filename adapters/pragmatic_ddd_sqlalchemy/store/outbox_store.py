@@ -242,7 +242,7 @@ class SqlAlchemyOutboxStore:
         """Raise ``ConfigurationError`` while a send could overtake an unconfirmed row.
 
         Claims and the eager publisher call it. It reads the table until it finds no such row, and
-        again only after ``backlog`` has seen one.
+        again only after ``backlog`` has seen one, or after ``close``.
         """
         if not self._is_released:
             self.cdc.check_released()
@@ -391,6 +391,7 @@ class SqlAlchemyOutboxStore:
         if self._notifier is not None:
             self._notifier.close()
         self._store_transactions.pool.close()
+        self._is_released = False
 
     def _reset_pool_after_fork(self) -> None:
         if not is_in_memory(self.engine):

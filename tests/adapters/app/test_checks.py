@@ -158,7 +158,8 @@ def test_nothing_is_changed_and_no_id_is_used(app):
 
     results = with_inbox(app).run_checks()
 
-    skipped = {"broker", "topics", *(["long-transactions"] if app.engine.name == "sqlite" else [])}
+    skipped = {"broker", "topics", "cdc"}
+    skipped |= {"long-transactions"} if app.engine.name == "sqlite" else set()
     assert {one.check for one in results if one.status != "ok"} == skipped
     assert app.operations.search() == before
     assert store(app, "a-2")[0].id == first.id + 1

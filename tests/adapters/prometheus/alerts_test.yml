@@ -46,6 +46,25 @@ tests:
               summary: An event of shop has been unsent for 6m 0s
               runbook_url: docs/how-to/runbook.md#backlog
 
+  - name: a stopped connector alerts after five minutes; one that commits once a minute does not
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_outbox_cdc_lag_seconds{job="shop", instance="a", outbox="default"}
+        values: 0+60x10
+      - series: pragmatic_ddd_outbox_cdc_lag_seconds{job="shop", instance="b", outbox="default"}
+        values: 0+55x10
+      - series: pragmatic_ddd_outbox_cdc_lag_seconds{job="good", instance="a", outbox="default"}
+        values: 65x10
+    alert_rule_test:
+      - {alertname: OutboxCdcLag, eval_time: 5m}
+      - alertname: OutboxCdcLag
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: default, severity: critical}
+            exp_annotations:
+              summary: An event of shop has been unconfirmed for 6m 0s
+              runbook_url: docs/how-to/runbook.md#connector-lag
+
   - name: 98% of sends succeed; 99.5%, a short outage and an idle service do not alert
     interval: 1m
     input_series:

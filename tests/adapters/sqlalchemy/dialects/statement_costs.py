@@ -52,9 +52,11 @@ class Costs:
 
 
 @contextmanager
-def costs_of(engine: sa.Engine, table: sa.Table, meter: ICostMeter) -> Iterator[Costs]:
+def costs_of(
+    engine: sa.Engine, table: sa.Table, meter: ICostMeter, *, statements: object = None
+) -> Iterator[Costs]:
     """Collect the costs of what is executed meanwhile, but of INSERTs by ``executemany``."""
-    names = _names(outbox_dialect(table, engine.dialect), engine.dialect)
+    names = _names(statements or outbox_dialect(table, engine.dialect), engine.dialect)
     costs = Costs()
 
     def before(connection: sa.Connection, *arguments: Any) -> None:  # noqa: ANN401  # of the event
