@@ -71,7 +71,7 @@ def of_troubled_round(database: BenchDatabase) -> list[str]:
     """Return those of a round with failures, a dead letter, and rows parked and given back."""
     relay = OutboxRelay(store=database.store(), publisher=TroubledPublisher())
     refill(database, _TROUBLED)
-    database.store().backlog()  # the first one has more to say to a server
+    relay.store.backlog()  # the first one has more to say to a server
     logging.disable()  # of what fails here a person is to hear nothing
     try:
         with statements_of(database.engine) as statements:

@@ -89,7 +89,6 @@ _POSTGRESQL_FRAGMENTS = {
     "unsent_rows": f"{{outbox}} AS o WHERE o.{UNSENT}",
     "id": "o.id + 0",
     "now": "clock_timestamp()",
-    "mark": postgresql.UNCONFIRMED_SQL,
 }
 _MYSQL_FRAGMENTS = {
     "unconfirmed_rows": "{outbox} AS o FORCE INDEX ({ended}) WHERE o.sent_at = {mark}",
@@ -97,7 +96,6 @@ _MYSQL_FRAGMENTS = {
     "unsent_rows": "{outbox} AS o FORCE INDEX ({unsent}) WHERE o.unsent = 1",
     "id": "o.id",
     "now": "UTC_TIMESTAMP(6)",
-    "mark": mysql.UNCONFIRMED_SQL,
 }
 
 # Statistics from an outage say that most rows are unconfirmed, which would lead to a table scan.

@@ -139,7 +139,8 @@ class Statements(Generic[T]):
             claimed in the future. This detects smaller clock steps.
         reset_due: Makes such rows due now or, if they are claimed, after one lease.
         next_due: Returns the seconds until the next row becomes due.
-        backlog: Returns the counts by status and the age of the oldest row in seconds.
+        backlog: Returns the counts by status, the age of the oldest row in seconds, and whether
+            any row is unconfirmed.
         list_failed: Takes ``after_id`` and ``limit``.
         find: Takes ``message_id``.
         lock_dead_letters: Selects FAILED rows by message id; SKIPPED too with ``also_skipped``.

@@ -32,7 +32,6 @@ from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, Row, as_json, batches
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
-UNCONFIRMED_SQL = f"'{UNCONFIRMED_AT.date()}'"
 _UNCONFIRMED_STATE = {"status": "SENT", "sent_at": UNCONFIRMED_AT.replace(tzinfo=None)}
 
 # The locking statement returns at most 8 MiB of payloads. Larger ones are read afterwards, and
@@ -41,6 +40,7 @@ _SMALL_PAYLOAD = "IF(LENGTH(o.payload) * :limit <= 8388608, o.payload, NULL) AS 
 
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
+    "mark": f"TIMESTAMP '{UNCONFIRMED_AT.date()} 00:00:00'",
     "small_claimed_columns": ", ".join(
         _SMALL_PAYLOAD if column == "payload" else f"o.{column}" for column in CLAIMED_COLUMNS
     ),
@@ -223,7 +223,8 @@ SELECT count(IF(o.status = 'PENDING', 1, NULL)) AS pending,
     count(IF(o.status = 'PROCESSING', 1, NULL)) AS processing,
     count(IF(o.status = 'FAILED', 1, NULL)) AS failed,
     TIMESTAMPDIFF(MICROSECOND, min(IF(o.status = 'FAILED', NULL, o.created_at)),
-        UTC_TIMESTAMP(6)) / 1000000 AS oldest_age
+        UTC_TIMESTAMP(6)) / 1000000 AS oldest_age,
+    (SELECT max(s.sent_at) FROM {outbox} AS s) = {mark} AS has_unconfirmed
 FROM {outbox} AS o FORCE INDEX ({unsent}) WHERE o.unsent = 1
 """,
     list_failed="""

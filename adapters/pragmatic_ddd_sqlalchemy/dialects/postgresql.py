@@ -26,10 +26,9 @@ from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.rows import Row, as_json
 from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
-UNCONFIRMED_SQL = f"TIMESTAMPTZ '{UNCONFIRMED_AT.date()} UTC'"
-
 # Shared SQL fragments. A fragment may refer to the ones after it.
 FRAGMENTS = {
+    "mark": f"TIMESTAMPTZ '{UNCONFIRMED_AT.date()} UTC'",
     "parked": """{aggregates}
 JOIN {outbox} AS o ON o.aggregate_type = b.aggregate_type AND o.aggregate_id = b.aggregate_id
 WHERE o.status NOT IN ('SENT', 'SKIPPED') AND {waits} AND o.due_at > clock_timestamp()""",
@@ -206,7 +205,8 @@ SELECT count(*) FILTER (WHERE o.status = 'PENDING') AS pending,
     count(*) FILTER (WHERE o.status = 'PROCESSING') AS processing,
     count(*) FILTER (WHERE o.status = 'FAILED') AS failed,
     EXTRACT(EPOCH FROM clock_timestamp()
-        - min(o.created_at) FILTER (WHERE o.status <> 'FAILED')) AS oldest_age
+        - min(o.created_at) FILTER (WHERE o.status <> 'FAILED')) AS oldest_age,
+    (SELECT max(s.sent_at) FROM {outbox} AS s) = {mark} AS has_unconfirmed
 FROM {outbox} AS o WHERE o.status NOT IN ('SENT', 'SKIPPED')
 """,
     list_failed="""
@@ -304,8 +304,8 @@ INSERT INTO {outbox} (message_id, aggregate_type, aggregate_id, aggregate_versio
     event_type, event_version, payload, headers, status, attempts, failures, due_at, created_at,
     sent_at)
 SELECT n.message_id, n.aggregate_type, n.aggregate_id, n.aggregate_version, n.event_index,
-    n.event_type, n.event_version, n.payload, n.headers, 'SENT', 0, 0, n.clock, n.clock, {mark}
-FROM (SELECT b.*, clock_timestamp() AS clock FROM {rows} AS b ORDER BY b.place) AS n
+    n.event_type, n.event_version, n.payload, n.headers, 'SENT', 0, 0, n.stored, n.stored, {mark}
+FROM (SELECT b.*, clock_timestamp() AS stored FROM {rows} AS b ORDER BY b.place) AS n
 RETURNING message_id, id, false AS owned, current_schema()
 """
 
@@ -390,7 +390,7 @@ class _PostgreSqlInsert:
     @classmethod
     def for_table(cls, table: sa.Table, dialect: sa.Dialect, text: str = _INSERT) -> Self:
         """Build the statements for a table."""
-        names = {"mark": UNCONFIRMED_SQL} | names_of(table, dialect)
+        names = FRAGMENTS | names_of(table, dialect)
         return cls(
             insert_many=render(text, {"rows": _MANY_ROWS} | names),
             insert_one=render(text, {"rows": _ONE_ROW} | names),

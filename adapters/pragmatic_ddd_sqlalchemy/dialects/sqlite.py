@@ -198,7 +198,8 @@ SELECT count(CASE WHEN o.status = 'PENDING' THEN 1 END) AS pending,
     count(CASE WHEN o.status = 'PROCESSING' THEN 1 END) AS processing,
     count(CASE WHEN o.status = 'FAILED' THEN 1 END) AS failed,
     (julianday('now') - julianday(min(CASE WHEN o.status <> 'FAILED' THEN o.created_at END)))
-        * 86400.0 AS oldest_age
+        * 86400.0 AS oldest_age,
+    0 AS has_unconfirmed
 FROM {outbox} AS o WHERE o.status NOT IN ('SENT', 'SKIPPED')
 """,
     list_failed="""

@@ -50,7 +50,7 @@ from pragmatic_ddd_sqlalchemy.rows import (
     truncated,
 )
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
-from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, NEEDS_SERVER, CdcRows
+from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES, NEEDS_SERVER, CdcLag, CdcRows
 from pragmatic_ddd_sqlalchemy.store.claims import Claimer, dead_letter
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter, TableLocation
 from pragmatic_ddd_sqlalchemy.store.listener import Listener, check_can_listen
@@ -319,10 +319,8 @@ class SqlAlchemyOutboxStore:
 
     def backlog(self) -> Backlog:
         statement = self._dialect.statements.backlog
-        # The lag comes last, because it changes the planner's settings for the transaction.
-        row, lag = self._store_transactions.read(
-            lambda connection: (statement.execute(connection).one(), self.cdc.lag(connection))
-        )
+        row = self._store_transactions.read(lambda connection: statement.execute(connection).one())
+        lag = self.cdc.lag() if row.has_unconfirmed else CdcLag()
         self._is_released = not lag.unconfirmed
         return Backlog(
             pending=row.pending,

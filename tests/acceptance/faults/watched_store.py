@@ -72,6 +72,14 @@ class WatchedStore(SqlAlchemyOutboxStore):
         self.failpoints.fire("insert.after")
         return stored
 
+    def check_may_send(self) -> None:
+        outer = dict(vars(self._now))  # a claim calls it, too
+        try:
+            with self._doing("read"):
+                super().check_may_send()
+        finally:
+            vars(self._now).update(outer)
+
     def claim_pending(
         self, *, batch_size: int, lease: dt.timedelta, confirmed_token: str | None = None
     ) -> list[ClaimedMessage]:

@@ -181,7 +181,7 @@ def test_an_old_transaction_adds_no_writes_or_probes_per_row(*, held: bool) -> N
             if held:
                 long_transaction.exec_driver_sql(f"SELECT count(*) FROM {name}")
             store.store([a_message(of=str(number)) for number in range(rows)])
-            store.next_due_in()  # a connection's server session is looked up once
+            store.backlog()  # the server session and unconfirmed rows are looked up once
             with statements_of(database.engine) as seen:
                 for _ in range(rows // batch):
                     claimed = store.claim_pending(batch_size=batch, lease=A_MINUTE)
