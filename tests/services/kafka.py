@@ -1,7 +1,4 @@
-"""A single Kafka node (KRaft broker and controller), installed from Maven.
-
-A killed node is fenced until its session expires, so a one-second session speeds up restarts.
-"""
+"""A single Kafka node (KRaft broker and controller), installed from Maven."""
 
 import signal
 import struct
@@ -53,7 +50,7 @@ transaction.state.log.min.isr=1
 group.initial.rebalance.delay.ms=0
 group.min.session.timeout.ms=1000
 broker.heartbeat.interval.ms=250
-broker.session.timeout.ms=1000
+broker.session.timeout.ms={session_ms}
 """
 
 
@@ -122,8 +119,16 @@ class Kafka:
             controller=self._controller.address,
             sasl=self._sasl.address,
             data=data,
+            # A killed node cannot rejoin until its old session expires. Otherwise a short session
+            # only does harm: on a busy machine the node misses it, and is fenced for some seconds.
+            session_ms=1000 if _was_killed(data) else 20_000,
         )
         self._settings(purpose).write_text(settings)
+
+
+def _was_killed(data: Path) -> bool:
+    has_run = (data / "__cluster_metadata-0").exists()
+    return has_run and not (data / ".kafka_cleanshutdown").exists()
 
 
 def _fetch_jars() -> None:
