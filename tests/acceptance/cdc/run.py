@@ -69,8 +69,8 @@ class Run:
         backlog = self._waiting_steps()
         self.wait_for(f"a backlog of {len(backlog)}", lambda: not backlog & self._waiting_steps())
 
-    def command(self, *arguments: str, mode: str, check: bool = True) -> bool:
-        """Run ``pragmatic-ddd`` with the settings of that mode, and return whether it succeeded."""
+    def command(self, *arguments: str, mode: str) -> None:
+        """Run ``pragmatic-ddd`` with the settings of that mode; it must succeed."""
         self.log(f"pragmatic-ddd {' '.join(arguments)}")
         done = subprocess.run(
             [Path(sys.executable).with_name("pragmatic-ddd"), *arguments, "--app", _APP],
@@ -84,9 +84,8 @@ class Run:
             check=False,
         )
         self.log(done.stdout)
-        if check and done.returncode:
+        if done.returncode:
             raise RunError(f"{' '.join(arguments)} exited with {done.returncode}: {done.stdout}")
-        return done.returncode == 0
 
     def finish(self, mode: str) -> Figures:
         """Wait for delivery and the purge, and return the figures. The writers must be stopped."""

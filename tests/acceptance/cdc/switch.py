@@ -34,13 +34,14 @@ def switch(run: Run, events: int) -> Figures:
         run.cluster.stop_connector()
         run.wait_for("the task to stop", lambda: not run.cluster.task_holder())
 
-    deploy("relay", "relay", *_WRITERS)
+    deploy("relay", *_WRITERS, "relay")
 
     run.processes.stop("relay")
     build_backlog()
+    run.command("topics", "create", "--replication=1", mode="relay")
     run.command("cdc", "apply", mode="relay")
     deploy("relay", "relay")  # races the snapshot
-    run.wait_for("cdc status", lambda: run.command("cdc", "status", mode="relay", check=False))
+    run.command("cdc", "status", "--wait", "3min", mode="relay")
 
     stop_connector()
     run.processes.stop("relay")

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import time
+from collections.abc import Callable
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
@@ -50,7 +51,7 @@ class Topic:
                 raise RunError(f"could not read the topic to its end in {_TIMEOUT_SECONDS} s")
             for record in self._consumer.consume(10_000, timeout=0.05):
                 if record.error():
-                    raise KafkaException(record.error())
+                    continue  # the client recovers by itself, or the deadline passes
                 event = json.loads(record.value())
                 self._steps.append((event["aggregate_id"], event["step"]))
                 self._read[record.partition()] = record.offset() + 1
@@ -58,7 +59,7 @@ class Topic:
 
     def is_consumed(self) -> bool:
         """Return whether the group has committed every record, including duplicates."""
-        committed = self._consumer.committed(self._partitions, timeout=_TIMEOUT_SECONDS)
+        committed = _retry(lambda: self._consumer.committed(self._partitions, timeout=10))
         return sum(max(0, one.offset) for one in committed) >= self.size()
 
     def skip_all(self) -> None:
@@ -69,7 +70,17 @@ class Topic:
 
     def _ends(self) -> list[int]:
         offsets = self._consumer.get_watermark_offsets
-        return [offsets(one, timeout=_TIMEOUT_SECONDS)[1] for one in self._partitions]
+        return _retry(lambda: [offsets(one, timeout=10)[1] for one in self._partitions])
+
+
+def _retry(request: Callable[[], list]) -> list:
+    """Repeat a request while a partition has no leader or the group has no coordinator."""
+    deadline = time.monotonic() + _TIMEOUT_SECONDS
+    while time.monotonic() < deadline:
+        with contextlib.suppress(KafkaException):
+            return request()
+        time.sleep(0.2)
+    return request()
 
 
 def delete_topics(run: str) -> None:
