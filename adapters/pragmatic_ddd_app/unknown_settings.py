@@ -57,7 +57,7 @@ def unknown_settings(source: IConfigurationSource, valid: Collection[str]) -> It
             continue
         # Even under a prefix, the service's own code reads variables too.
         meant = _meant(variable_of(name), variables, is_ours=False)
-        if meant and not meant.endswith(_ARGUMENTS):
+        if meant and (meant.startswith("CDC_") or not meant.endswith(_ARGUMENTS)):
             yield _unknown(f"environment variable {prefix}{name}", prefix + meant)
 
 

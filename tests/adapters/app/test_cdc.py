@@ -143,14 +143,14 @@ def test_without_connect_the_process_is_live_and_reports_the_lag(engine, closed_
 
 @needs_postgresql
 def test_doctor_knows_the_cdc_settings(engine, closed_port, monkeypatch):
-    monkeypatch.setenv("CDC_CONECT_USERNAME", "ana")
+    monkeypatch.setenv("CDC_CONNECT_URI", f"http://{closed_port}")
     app = on_kafka(engine, closed_port, settings={"cdc.name": "shop"})
 
     results = {one.check: one for one in app.run_checks(skip=["broker", "schema", "grants"])}
 
     app.store.close()
     (finding,) = results["settings"].findings
-    assert "CDC_CONNECT_USERNAME" in finding.fix
+    assert "CDC_CONNECT_URL" in finding.fix
     assert results["cdc"].status == "ok"
 
 
