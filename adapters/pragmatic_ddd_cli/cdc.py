@@ -34,6 +34,10 @@ if TYPE_CHECKING:  # it needs the Kafka client
 cli = typer.Typer(help="Manage the change data capture connector.")
 
 _POLL_SECONDS = 0.5
+_NOT_STREAMING = (
+    "the connector is not streaming: it is starting, taking its snapshot or retrying an error",
+    "wait; if it stays so, check the worker's log and the grants of cdc.database-user",
+)
 
 
 @cli.command()
@@ -103,12 +107,13 @@ def status(
             "outbox mode": mode,
             "unconfirmed": lag.unconfirmed,
             "oldest unconfirmed": dt.timedelta(seconds=round(seconds)) if lag.unconfirmed else None,
-            "retained WAL bytes": found.retained_bytes,
         }
+        if found.retained_bytes is not None:
+            fields["retained WAL bytes"] = found.retained_bytes
         print_fields(fields)
-        for one in found.problems:
-            print_line(f"problem: {one.problem}")
-            print_line(f"fix: {one.fix}")
+        for problem, fix in _problems(found):
+            print_line(f"problem: {problem}")
+            print_line(f"fix: {fix}")
     return SUCCESS if found.is_ready else FAILURE
 
 
@@ -168,9 +173,23 @@ def _connector(command: str, app: str | None) -> Iterator["CdcConnector"]:
 
 
 def _ready_status(connector: "CdcConnector", deadline: float) -> "CdcStatus":
+    reported = None
     while time.monotonic() < deadline:
-        with contextlib.suppress(InfrastructureError):  # the last attempt reports it
+        try:
             if (found := connector.status()).is_ready:
                 return found
+            reason = "; ".join(problem for problem, _ in _problems(found))
+        except InfrastructureError as error:  # the last attempt raises it
+            reason = str(error)
+        if reason != reported:
+            print_remark(f"waiting: {reason}")
+            reported = reason
         time.sleep(_POLL_SECONDS)
     return connector.status()
+
+
+def _problems(found: "CdcStatus") -> list[tuple[str, str]]:
+    """Return each reason why the connector is not ready, with its fix."""
+    if found.is_ready:
+        return []
+    return [(one.problem, one.fix) for one in found.problems] or [_NOT_STREAMING]

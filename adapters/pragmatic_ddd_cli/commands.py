@@ -142,6 +142,8 @@ def status(
         print_json(views.status_json(report))
     else:
         views.print_status(report)
+        if report.unconfirmed:
+            print_remark("for the unconfirmed events, see `pragmatic-ddd cdc status`")
         print_remark("consumers are not included: see `pragmatic-ddd dead-letters list`")
 
 
