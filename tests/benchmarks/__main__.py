@@ -13,6 +13,7 @@ from rich.console import Console
 from tests.benchmarks import (
     broker_process,
     brokers,
+    cdc,
     consumers,
     drain,
     eager,
@@ -58,9 +59,10 @@ _PARTS: dict[str, Part] = {
     "rocketmq": lambda quick: rocketmq.run(quick=quick),
     "brokers": lambda quick: brokers.run(quick=quick),
     "hot": lambda quick: hot_aggregates.run(quick=quick),
+    "cdc": lambda quick: cdc.run(quick=quick),
 }
 # What a part needs beside the databases; brokers.py sees to its own.
-_BROKERS = {"rocketmq": ("rocketmq",)}
+_BROKERS = {"rocketmq": ("rocketmq",), "cdc": ("kafka",)}
 _BROKERS |= dict.fromkeys(("consumers", "latency", "hot"), broker_process.SERVICES)
 
 
