@@ -72,6 +72,7 @@ from pragmatic_ddd_app.cdc import (
     chosen_mode,
     connector_for,
     database_problem,
+    is_in_use,
     largest_record_bytes,
     with_mode,
 )
@@ -499,7 +500,7 @@ class Application(Generic[EngineT]):
         create = getattr(use.administrator(), "create_topics", None)
         results = [] if create is None else list(create(use.names(), options))
         is_possible = not (database_problem(self.store) or broker_problem(use.manager))
-        if is_possible and self.cdc.is_in_use:
+        if is_possible and is_in_use(self.store, self._settings):
             results += self.cdc.create_topics(options)
         return results
 

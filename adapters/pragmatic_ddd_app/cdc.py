@@ -52,6 +52,11 @@ def with_mode(settings: IConfigurationSource, mode: OutboxMode) -> IConfiguratio
     return LayeredConfigurationSource([MappingConfigurationSource({"outbox.mode": mode}), settings])
 
 
+def is_in_use(store: SqlAlchemyOutboxStore, settings: IConfigurationSource) -> bool:
+    """Return whether the ``cdc.*`` settings matter. Other software may use ``CDC_`` variables."""
+    return store.mode is not OutboxMode.RELAY or settings.get("cdc.connect-url") is not None
+
+
 def largest_record_bytes(manager: object) -> int:
     """Return the size limit for a connector that replaces this event manager."""
     if not _is_kafka(manager):

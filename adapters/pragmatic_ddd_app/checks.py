@@ -19,7 +19,7 @@ from pragmatic_ddd.errors import ConfigurationError, PragmaticError, UnknownEven
 from pragmatic_ddd.ports import IConfigurationSource, IEventManager, OutboxMode
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_app.brokers import Broker
-from pragmatic_ddd_app.cdc import broker_problem, database_problem
+from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.retention import InboxConfig
 from pragmatic_ddd_app.subscribers import Subscription
@@ -156,7 +156,7 @@ class ApplicationChecks:
         try:
             connector = self.connector()
         except ConfigurationError as error:
-            for text in error.problems:
+            for text in error.problems if is_in_use(store, self.settings) else ():
                 problem, _, fix = text.partition(": ") if reason else (text, "", "correct it")
                 yield Problem(problem, fix)
             return

@@ -25,7 +25,7 @@ _REQUIRED = {
     "binlog_row_image": "FULL",
     "log_bin_compress": "OFF",  # MariaDB only
 }
-_NAMES = (*_REQUIRED, "server_id", "binlog_expire_logs_seconds")
+_NAMES = (*_REQUIRED, "server_id", "sync_binlog", "binlog_expire_logs_seconds")
 # A session keeps the values that it started with, so the writers may use either.
 _SCOPES = ("SESSION", "GLOBAL")
 
@@ -62,6 +62,9 @@ class Binlog:
             "schema.history.internal.store.only.captured.tables.ddl": "true",
             "schema.history.internal.store.only.captured.databases.ddl": "true",
         }
+
+    def guarded(self, condition: str) -> str:
+        return condition  # the snapshot's read lock waits for commits
 
     def state(self) -> LogState:
         variables, status = self.store.cdc.read(lambda it: (_variables(it), self._status(it)))
@@ -101,13 +104,24 @@ class Binlog:
         return iter(self.state().problems)
 
     def warnings(self) -> Iterator[Problem]:
-        seconds = int(self.store.cdc.read(_variables)[0].get("binlog_expire_logs_seconds", 0))
+        variables = self.store.cdc.read(_variables)[0]
+        if (interval := variables["sync_binlog"]) != "1":
+            yield warning(
+                f"sync_binlog is {interval}, so a power failure can remove committed events from "
+                "the binary log, and they would be confirmed without being sent",
+                "set sync_binlog to 1; otherwise, after a crash of the server's host, run "
+                "`pragmatic-ddd cdc apply --reset` before a relay role starts",
+            )
+        seconds = int(variables.get("binlog_expire_logs_seconds", 0))
         if 0 < seconds < _DAY_SECONDS:
             yield warning(
                 f"the binary log expires after {seconds} s; after a longer outage, the connector "
                 "needs a new snapshot, which locks the server briefly",
                 f"set binlog_expire_logs_seconds to at least {_DAY_SECONDS}",
             )
+
+    def other_table(self) -> str | None:
+        return None
 
     def has_objects(self) -> bool:
         return False

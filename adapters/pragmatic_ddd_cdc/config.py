@@ -29,13 +29,13 @@ _SEPARATOR = re.compile(r",(?=\s*\w+\.[\w.-]+\s*=)")
 _optional_text = validators.optional(non_blank())
 
 
-def _urls(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
-    if value is None:
-        return
-    check_type(attribute.name, value, str)
-    for url in map(str.strip, value.split(",")):
-        if not _URL.fullmatch(url) or not urlsplit(url).hostname or urlsplit(url).port == 0:
-            raise ValueError("connect_url must be http(s)://host:port, without credentials")
+def _is_url(text: str) -> bool:
+    try:
+        parts = urlsplit(text)
+        host = (parts.hostname or "").encode("idna")
+        return bool(_URL.fullmatch(text) and host and parts.port != 0)
+    except ValueError:  # its message may contain a password
+        return False
 
 
 def _name(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
@@ -98,7 +98,9 @@ class CdcConfig:
     """
 
     # repr=False keeps a rejected URL, which may contain a password, out of the error.
-    connect_url: str | None = attrs.field(default=None, validator=_urls, repr=False)
+    connect_url: str | None = attrs.field(
+        default=None, validator=validators.optional(of_type(str)), repr=False
+    )
     name: str | None = attrs.field(default=None, validator=_name)
     connect_username: str | None = attrs.field(default=None, validator=optional_secret)
     connect_password: str | None = attrs.field(default=None, validator=optional_secret, repr=False)
@@ -122,6 +124,10 @@ class CdcConfig:
     properties: tuple[str, ...] = attrs.field(default=(), validator=_properties, repr=False)
 
     def __attrs_post_init__(self) -> None:
+        # Not in a validator, whose message ``bind`` would hide.
+        urls = [] if self.connect_url is None else self.connect_url.split(",")
+        if not all(_is_url(one.strip()) for one in urls):
+            raise ValueError("connect_url must be http(s)://host:port, without credentials")
         if (self.connect_username is None) is not (self.connect_password is None):
             raise ValueError("connect_username and connect_password must be set together")
         if (self.connect_certificate_file is None) is not (self.connect_key_file is None):

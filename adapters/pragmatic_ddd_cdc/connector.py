@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import logging
 import threading
 from collections.abc import Iterator, Sequence
 
@@ -13,7 +14,7 @@ from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE, is_source
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.ports import ITopicResolver, OutboxMode
 from pragmatic_ddd_cdc.binlog import Binlog
 from pragmatic_ddd_cdc.config import CdcConfig
@@ -31,13 +32,15 @@ from pragmatic_ddd_cdc.properties import (
 from pragmatic_ddd_cdc.redaction import masked
 from pragmatic_ddd_cdc.rest_api import FAILED, MISSING, RUNNING, UNASSIGNED, ConnectApi, TaskState
 from pragmatic_ddd_cdc.transaction_log import APPLY, ITransactionLog, LogState
-from pragmatic_ddd_cdc.transforms import transform_properties
+from pragmatic_ddd_cdc.transforms import routed_topic, transform_properties
 from pragmatic_ddd_kafka import KafkaConfig, KafkaStartError, checked_topic
 from pragmatic_ddd_kafka.admin import connect_admin
 from pragmatic_ddd_kafka.client import OAuthCallback
 from pragmatic_ddd_kafka.topic_setup import create_single_partition_topics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
+
+_logger = logging.getLogger(__name__)
 
 _MAX_LISTED = 5
 _HEARTBEAT_SETTINGS = {"cleanup.policy": "delete", "retention.ms": "3600000"}
@@ -120,6 +123,7 @@ class CdcConnector:
             raise ConfigurationError([f"CDC needs PostgreSQL, MariaDB or MySQL, got {dialect}"])
         check_extra_properties(self.settings)
         self._api = ConnectApi(self.settings, self.name)
+        self._misrouted: list[str] = []
         self._start_confirmations()
         reset_in_child(self._start_confirmations)
 
@@ -169,7 +173,11 @@ class CdcConnector:
             self._api.stop()
             self._api.delete_offsets()  # those of a deleted connector remain
         if action == "reset":  # only now, so that an interrupted reset is repeated
-            self._log.reset()
+            try:
+                self._log.reset()
+            except CdcError as error:
+                state = f"connector {self.name} is stopped and sends nothing until it is reset"
+                raise CdcError(f"{state}: {error}") from error
         if reading.drift is not None and reading.drift.names:
             self._api.update(self._properties)
         if action in ("restarted", "updated") and reading.task.state == FAILED:
@@ -209,6 +217,7 @@ class CdcConnector:
             try:
                 reading = self._read()
                 _reject(list(self._delivery_problems(reading)))
+                self._report_routes(reading.drift)
                 count = self._confirmations.confirm(reading.log, reading.sent)
                 self._confirmations.remember(self._log, reading.log)
             except BaseException:
@@ -255,9 +264,12 @@ class CdcConnector:
 
     def diagnose(self) -> list[Finding]:
         """Return the problems for ``doctor``. If CDC is not in use, that is a leftover slot."""
-        try:
-            if not self.is_in_use:
+        if not self.is_in_use:
+            # A server that hides its log, such as a standby, is a problem only for CDC.
+            with contextlib.suppress(CdcError, ConfigurationError, OutboxStoreError):
                 return list(map(_finding, self._leftovers()))
+            return []
+        try:
             problems = [*self._log.warnings(), *self._oversized_rows(), *self._dead_letters()]
             try:
                 status = self.status()
@@ -267,7 +279,7 @@ class CdcConnector:
                 return list(map(_finding, problems))
         except (CdcError, ConfigurationError) as error:
             problem, _, fix = str(error).rpartition(": ")
-            return [_finding(Problem(problem, fix))] if self.is_in_use else []
+            return [_finding(Problem(problem, fix))]
         if status.state == MISSING:
             problems += self._leftovers()
         elif not status.is_streaming and not status.problems:
@@ -352,6 +364,12 @@ class CdcConnector:
     def _check_ownership(self, drift: Drift | None) -> None:
         if drift is not None and drift.of_source:
             _reject([self._foreign(drift)])
+        # Its connector may run in another Connect cluster.
+        if drift is None and (table := self._log.other_table()):
+            raise CdcError(
+                f"publication {self.name} belongs to another table ({table}): set another "
+                "cdc.name; if the outbox has moved, run `pragmatic-ddd cdc apply --reset`"
+            )
 
     def _foreign(self, drift: Drift) -> Problem:
         return Problem(
@@ -385,6 +403,21 @@ class CdcConnector:
             fix = "wait until a worker starts its task" if is_starting else APPLY
             yield Problem(f"connector {self.name} is {task.state}", fix)
 
+    def _report_routes(self, drift: Drift | None) -> None:
+        """Log, once, the event types that the connector sends to the wrong topic."""
+        misrouted = []
+        if drift is not None and any(one.startswith("transforms") for one in drift.names):
+            for name, topic in self._routes.items():
+                if routed_topic(drift.actual, name) not in (topic, None):  # None stops the task
+                    misrouted.append(name)
+        if misrouted and misrouted != self._misrouted:
+            _logger.error(
+                "connector %s sends %s to another topic than this application would: %s, and "
+                "`pragmatic-ddd resend` the events that were stored meanwhile",
+                *(self.name, _listed(misrouted), APPLY),
+            )
+        self._misrouted = misrouted
+
     def _missing_topics(self) -> Iterator[Problem]:
         _, found = connect_admin(self.kafka, self.oauth_callback)
         if missing := sorted({*self._routes.values(), *self._own_topics} - found.keys()):
@@ -410,6 +443,8 @@ class CdcConnector:
 
     def _leftovers(self) -> Iterator[Problem]:
         if not self._is_postgresql or (size := self._log.state().retained_bytes) is None:
+            return
+        if self._log.other_table():
             return
         yield warning(
             f"replication slot {self.name} retains WAL ({size // 1024**2} MiB), but no connector "

@@ -40,6 +40,10 @@ SELECT pg_postmaster_start_time() AS started,
         WHERE pubname = :name AND pubinsert AND schemaname = :schema AND tablename = :table
             AND to_jsonb(t) ->> 'rowfilter' IS NULL
     ) AS is_published,
+    (
+        SELECT min(schemaname || '.' || tablename) FROM pg_publication_tables WHERE pubname = :name
+        HAVING NOT bool_or(schemaname = :schema AND tablename = :table)
+    ) AS other_table,
     s.slot_name IS NOT NULL AS has_slot,
     s.slot_name IS NOT NULL AND s.database IS DISTINCT FROM current_database() AS is_foreign,
     s.active, to_jsonb(s) ->> 'wal_status' = 'lost' AS is_lost,
@@ -47,6 +51,16 @@ SELECT pg_postmaster_start_time() AS started,
     pg_current_wal_insert_lsn() - s.restart_lsn AS retained
 FROM (SELECT) AS one LEFT JOIN pg_replication_slots AS s ON s.slot_name = :name
 """)
+# Only a new slot provides a snapshot that ends exactly where its stream begins. With an existing
+# one, as after an interrupted snapshot, Debezium misses a commit that is logged but not yet
+# visible, such as one that waits for a standby. So drop that slot and fail; Debezium then starts
+# again. It sets this isolation level only to import the snapshot of a new slot.
+_NEW_SLOT_GUARD = (
+    "(SELECT CASE WHEN setting = 'repeatable read' AND source = 'session' THEN true "
+    "ELSE CAST(concat('the snapshot will start again with a new slot', "
+    "pg_drop_replication_slot('{name}')) AS boolean) END "
+    "FROM pg_settings WHERE name = 'transaction_isolation')"
+)
 
 
 @attrs.frozen
@@ -80,6 +94,9 @@ class PostgresLog:
             "heartbeat.action.query": "SELECT pg_logical_emit_message(true, 'heartbeat', '')",
             "message.prefix.exclude.list": ".*",
         }
+
+    def guarded(self, condition: str) -> str:
+        return f"{condition} AND {_NEW_SLOT_GUARD.format(name=self.name)}"
 
     def state(self) -> LogState:
         row = self._read()
@@ -120,6 +137,10 @@ class PostgresLog:
                 "set it to the space you can spare: ALTER SYSTEM SET max_slot_wal_keep_size = "
                 "'10GB'; SELECT pg_reload_conf()",
             )
+
+    def other_table(self) -> str | None:
+        name: str | None = self._read().other_table
+        return name
 
     def has_objects(self) -> bool:
         row = self._read()

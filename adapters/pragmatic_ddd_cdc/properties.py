@@ -25,7 +25,7 @@ _ESSENTIAL_PREFIXES = (
     *("table.exclude.", "errors.tolerance", "event.processing.", "gtid.source.", "skipped."),
     *("inconsistent.schema.", "offset.mismatch.", "lsn.flush.mode", "publication.", "slot.name"),
     *("snapshot.mode", "snapshot.include.", "snapshot.select.", "topic.prefix"),
-    "producer.override.acks",
+    *("snapshot.locking.", "snapshot.isolation.", "post.processors", "producer.override.acks"),
 )
 _RESERVED_PREFIXES = (
     *_ESSENTIAL_PREFIXES,
@@ -38,6 +38,7 @@ _RESERVED_PREFIXES = (
         "schema.history.internal.kafka.topic",
     ),
     *("producer.override.enable.idempotence", "producer.override.partitioner."),
+    *("producer.override.retries", "snapshot.max.threads", "signal."),  # these can reorder events
 )
 
 
@@ -86,6 +87,7 @@ def source_properties(
     port = settings.database_port or url.port or (5432 if is_postgresql else 3306)
     table = regex_literal(str(log.table))
     quoted = log.table.quoted('"' if is_postgresql else "`")
+    condition = log.guarded(store.cdc.snapshot_condition)
     history = {
         "schema.history.internal.kafka.bootstrap.servers": settings.kafka_bootstrap_servers
         or kafka,
@@ -107,7 +109,7 @@ def source_properties(
         "snapshot.mode": "when_needed",
         "snapshot.select.statement.overrides": log.table.quoted(),
         f"snapshot.select.statement.overrides.{log.table.quoted()}": (
-            f"SELECT * FROM {quoted} WHERE {store.cdc.snapshot_condition} ORDER BY id"  # noqa: S608  # quoted
+            f"SELECT * FROM {quoted} WHERE {condition} ORDER BY id"  # noqa: S608  # quoted
         ),
         "topic.heartbeat.prefix": heartbeat_topic(name).partition(".")[0],
         "heartbeat.interval.ms": "500",

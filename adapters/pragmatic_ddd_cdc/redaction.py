@@ -6,14 +6,19 @@ from collections.abc import Mapping
 from pragmatic_ddd_cdc.config import CdcConfig
 
 _MASK = "********"
-_SECRET_NAME = re.compile(r"password|secret|token|credential|jaas|\.key$|user\.info", re.IGNORECASE)
+_SECRET_WORDS = "password|secret|token|credential"  # noqa: S105  # a pattern
+# EventRouter's table.field.event.key names a column.
+_SECRET_NAME = re.compile(rf"{_SECRET_WORDS}|(?<!\.event)\.key$|user\.info", re.IGNORECASE)
 _PLACEHOLDER = re.compile(r"\$\{[^:}]+:[^}]+\}")
-_JAAS_PASSWORD = re.compile(r"""password\s*=\s*["']([^"']+)""")
+_JAAS_SECRET = re.compile(
+    rf"""(?:{_SECRET_WORDS}|key)\w*\s*=\s*(?:"((?:\\.|[^"\\])+)"|'([^']+)'|([^\s;]+))""",
+    re.IGNORECASE,
+)
 
 
 def masked(properties: Mapping[str, str]) -> dict[str, str]:
     """Replace each literal secret. Placeholders stay."""
-    return {name: _MASK if _is_secret(name, value) else value for name, value in properties.items()}
+    return {name: _MASK if _secrets(name, value) else value for name, value in properties.items()}
 
 
 def redacted(text: str, settings: CdcConfig) -> str:
@@ -22,12 +27,16 @@ def redacted(text: str, settings: CdcConfig) -> str:
         "database.password": settings.database_password,
         "connect.password": settings.connect_password or "",
     }
-    secrets = [value for name, value in properties.items() if _is_secret(name, value)]
-    secrets += _JAAS_PASSWORD.findall(" ".join(secrets))
+    secrets = [one for name, value in properties.items() for one in _secrets(name, value)]
     for secret in sorted(secrets, key=len, reverse=True):
         text = text.replace(secret, _MASK)
     return text
 
 
-def _is_secret(name: str, value: str) -> bool:
-    return bool(value and _SECRET_NAME.search(name) and not _PLACEHOLDER.fullmatch(value))
+def _secrets(name: str, value: str) -> list[str]:
+    """Return the literal secrets in a property."""
+    found = [value] if value and _SECRET_NAME.search(name) else []
+    if "jaas" in name.lower():
+        # A line in which no secret is recognised is hidden as a whole.
+        found = ["".join(groups) for groups in _JAAS_SECRET.findall(value)] or [value]
+    return [one for one in found if one and not _PLACEHOLDER.fullmatch(one)]

@@ -118,6 +118,19 @@ class ConnectApi:
         self._change("DELETE", f"/{self.name}")
 
     def _change(self, method: str, path: str, body: object = None) -> None:
+        url, status, result = self._request(method, path, body)
+        if status >= HTTPStatus.MULTIPLE_CHOICES:
+            raise self._rejection(url, status, result)
+
+    def _call(self, method: str, path: str) -> Any:  # noqa: ANN401  # JSON
+        url, status, result = self._request(method, path, None)
+        if isinstance(result, dict) and status == HTTPStatus.OK:
+            return result
+        if status == HTTPStatus.NOT_FOUND and self.name in str(result):  # not a wrong URL
+            return None
+        raise self._rejection(url, status, result)
+
+    def _request(self, method: str, path: str, body: object) -> tuple[str, int, object]:
         """Send a request, and repeat it while the workers rebalance."""
         deadline = time.monotonic() + self.settings.connect_timeout.total_seconds()
         while True:
@@ -125,19 +138,9 @@ class ConnectApi:
             is_rebalancing = status == HTTPStatus.CONFLICT or (
                 status == HTTPStatus.INTERNAL_SERVER_ERROR and "rebalanc" in str(result)
             )
-            if status < HTTPStatus.MULTIPLE_CHOICES:
-                return
             if not is_rebalancing or time.monotonic() > deadline:
-                raise self._rejection(url, status, result)
+                return url, status, result
             time.sleep(_POLL_SECONDS)
-
-    def _call(self, method: str, path: str) -> Any:  # noqa: ANN401  # JSON
-        url, status, result = self._exchange(method, path, None)
-        if isinstance(result, dict) and status == HTTPStatus.OK:
-            return result
-        if status == HTTPStatus.NOT_FOUND and self.name in str(result):  # not a wrong URL
-            return None
-        raise self._rejection(url, status, result)
 
     def _exchange(self, method: str, path: str, body: object) -> tuple[str, int, object]:
         if self.settings.connect_url is None:
@@ -154,7 +157,10 @@ class ConnectApi:
                 self._preferred = url
                 return url, status, result
         causes = ", ".join(f"{url} ({self._summary(str(one))})" for url, one in failures.items())
-        raise CdcError(f"cannot reach Kafka Connect at {causes}") from failures[urls[0]]
+        problem = f"cannot reach Kafka Connect at {causes}"
+        raise CdcError(f"{problem}: check cdc.connect-url, and that a worker runs") from failures[
+            urls[0]
+        ]
 
     def _send(self, url: str, method: str, path: str, body: object) -> tuple[int, object]:
         settings, parts = self.settings, urlsplit(url)
@@ -195,6 +201,8 @@ class ConnectApi:
         reason = self._summary(str(message or "expected JSON; check cdc.connect-url"))
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             reason = "check cdc.connect-username and cdc.connect-password"
+        elif status == HTTPStatus.NOT_FOUND and self.name not in reason:
+            reason = "check cdc.connect-url, which must not include /connectors"
         return CdcError(f"Kafka Connect at {url} responded with status {status}: {reason}")
 
     def _summary(self, text: str) -> str:

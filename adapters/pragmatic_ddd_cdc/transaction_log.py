@@ -70,6 +70,10 @@ class ITransactionLog(Protocol):
         """Return the connector properties that are specific to this database."""
 
     @abstractmethod
+    def guarded(self, condition: str) -> str:
+        """Extend the snapshot's SQL condition, so that it fails if the stream could leave a gap."""
+
+    @abstractmethod
     def state(self) -> LogState:
         """Read the log's position, and check that it contains the table's inserts."""
 
@@ -92,6 +96,10 @@ class ITransactionLog(Protocol):
     @abstractmethod
     def warnings(self) -> Iterator[Problem]:
         """Report the risks of the server's log retention."""
+
+    @abstractmethod
+    def other_table(self) -> str | None:
+        """Return the table that the connector's publication has instead of this one, if any."""
 
     @abstractmethod
     def has_objects(self) -> bool:

@@ -82,6 +82,16 @@ def transform_properties(
     return properties
 
 
+def routed_topic(properties: Mapping[str, str], event_type: str) -> str | None:
+    """Return the topic to which such properties send an event type, if any."""
+    for name in properties.get("transforms", "").split(","):
+        regex = properties.get(f"transforms.{name}.regex", "")
+        choices = regex.removeprefix("type:(?:").removesuffix(")").split("|")
+        if ".*" in choices or regex_literal(event_type) in choices:
+            return properties.get(f"transforms.{name}.replacement")
+    return None
+
+
 def regex_literal(text: str) -> str:
     """Escape text for a Java regular expression, which Connect may split at commas."""
     escaped = re.sub(r"[^A-Za-z0-9_.-]", lambda found: f"\\x{{{ord(found[0]):x}}}", text)

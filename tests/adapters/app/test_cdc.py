@@ -180,3 +180,15 @@ def test_a_service_in_cdc_mode_is_tested_without_a_connector(driver, request, cl
         with pytest.raises(ConfigurationError, match=r"got SQLite.*outbox_tester"):
             app.start(roles=[])
         engine.dispose()
+
+
+@needs_postgresql
+def test_the_cdc_variables_of_other_software_are_not_an_error(engine, closed_port, monkeypatch):
+    monkeypatch.setenv("CDC_DATABASE_PORT", "tcp://db:5432")  # from a Kubernetes service
+
+    def findings(**arguments):
+        results = on_kafka(engine, closed_port, **arguments).run_checks(skip=["broker"])
+        return [one for result in results for one in result.findings if one.check == "cdc"]
+
+    assert not findings()
+    assert findings(mode="cdc")

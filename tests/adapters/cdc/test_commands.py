@@ -100,7 +100,8 @@ def test_a_connector_is_applied_checked_and_removed(cli, deploy, outbox, driver)
     assert cli("cdc apply --reset --yes --json").json["action"] == "reset"
     assert cli("cdc status --wait 2min").code == 0
     findings = json.loads(cli("doctor --json").out)["findings"]
-    assert all("max_slot_wal" in one["problem"] for one in findings), findings
+    risks = "max_slot_wal_keep_size", "sync_binlog"
+    assert all(one["problem"].startswith(risks) for one in findings), findings
     outbox.add("1")
     wait_until(app.cdc.confirm)
     assert outbox.sent_ids() == ["1"]

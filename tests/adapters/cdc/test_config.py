@@ -10,6 +10,7 @@ from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_cdc import CdcConfig, CdcConnector
 from pragmatic_ddd_cdc.properties import Drift
+from pragmatic_ddd_cdc.redaction import masked, redacted
 from pragmatic_ddd_cdc.transaction_log import TableName
 from pragmatic_ddd_kafka import KafkaConfig
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, metadata
@@ -58,13 +59,33 @@ def test_an_invalid_setting_is_rejected_without_its_secret(settings):
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.parametrize("url", ["connect:8083", "http://a:hunter2", "http://a..b", "http://[a"])
+def test_the_error_for_an_invalid_url_says_what_is_expected(url):
+    with pytest.raises(ConfigurationError, match=r"http\(s\)://host:port") as caught:
+        bound({"cdc.connect-url": url})
+
+    assert "hunter2" not in str(caught.value)
+
+
 def test_a_property_may_contain_commas():
     config = bound({"cdc.properties": "a.b=TLSv1.2,TLSv1.3, c.d=e=f"})
 
     assert config.extra_properties == {"a.b": "TLSv1.2,TLSv1.3", "c.d": "e=f"}
 
 
-@pytest.mark.parametrize("line", ["errors.tolerance=all", "transforms.x.type=y", "slot.name=x"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "errors.tolerance=all",
+        "transforms.x.type=y",
+        "slot.name=x",
+        "snapshot.locking.mode=none",
+        "snapshot.max.threads=4",
+        "snapshot.isolation.mode=read_committed",
+        "producer.override.retries=0",
+        "post.processors=x",
+    ],
+)
 def test_a_property_that_delivery_depends_on_is_rejected(line):
     with pytest.raises(ConfigurationError, match="must not set"):
         a_connector(sa.create_engine("postgresql+psycopg:///shop"), {"cdc.properties": line})
@@ -96,6 +117,29 @@ def test_config_shows_placeholders_and_masks_secrets(engine):
     assert "hunter2" not in json.dumps(config)
     assert config["database.hostname"] == "db"
     assert a_connector(engine).config()["database.password"] == "${env:CDC_DATABASE_PASSWORD}"
+
+
+@pytest.mark.service("postgresql")
+def test_config_masks_nothing_but_literal_secrets(engine):
+    login = 'a.sasl.jaas.config=x required username="shop" password="${env:CDC_KAFKA}";'
+    connector = a_connector(engine, {"cdc.properties": login})
+
+    assert connector.config() == connector._properties
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "a.ssl.keystore.key=hunter2",
+        'a.sasl.jaas.config=x password="${env:A}" clientSecret="hunter2";',
+        "a.sasl.jaas.config=x password=hunter2;",
+    ],
+)
+def test_a_literal_secret_is_masked_and_redacted(line):
+    settings = bound({"cdc.properties": line})
+
+    assert "hunter2" not in str(masked(settings.extra_properties))
+    assert "hunter2" not in redacted("Value not specified for key 'hunter2'", settings)
 
 
 @pytest.mark.service("postgresql")
@@ -146,3 +190,15 @@ def test_doctor_reports_the_wal_level_only_if_cdc_is_in_use(engine):
 
     assert (level.severity, level.problem) == ("error", "wal_level must be logical, got replica")
     assert "cdc.connect-url is not set" in url.problem
+
+
+@pytest.mark.service("postgresql")
+def test_doctor_needs_no_access_to_the_log_if_cdc_is_not_in_use(engine):
+    # As on a standby, or on a managed server that hides its log.
+    hiding = sa.create_engine(engine.url, poolclass=sa.NullPool)
+
+    @sa.event.listens_for(hiding, "before_cursor_execute", retval=True)
+    def hide(_connection, _cursor, statement, parameters, *_):
+        return statement.replace("pg_current_wal", "no_such"), parameters
+
+    assert a_connector(hiding).diagnose() == []

@@ -2,6 +2,7 @@
 
 import datetime as dt
 import json
+import threading
 
 import attrs
 import pytest
@@ -164,6 +165,69 @@ def test_restarts_in_the_middle_of_transactions_lose_and_reorder_nothing(outbox)
     assert list(dict.fromkeys(outbox.sent_ids())) == ids
 
 
+def test_an_interrupted_snapshot_loses_and_reorders_nothing(outbox):
+    slow = ("max.batch.size=1", "max.queue.size=2", "poll.interval.ms=100")
+    outbox.cdc = outbox.connector(settings=attrs.evolve(outbox.cdc.settings, properties=slow))
+    ids = [str(one) for one in range(20_000)]
+    outbox.add(*ids)
+    outbox.create_topics()
+    outbox.cdc.apply()
+    wait_until(outbox.cdc._api.offset, seconds=60)
+    outbox.stop()
+    assert outbox.cdc._api.offset()["snapshot"]
+    outbox.add("between")
+    outbox.cdc = outbox.connector()
+    outbox.cdc._api.update(outbox.cdc.config())
+    outbox.cdc._api.resume()  # as after the loss of a worker
+    outbox.wait_until_ready()
+    outbox.add("after")
+    outbox.confirm_all()
+
+    assert list(dict.fromkeys(outbox.sent_ids())) == [*ids, "between", "after"]
+
+
+@on_postgresql
+@pytest.mark.parametrize("isolation", ["read committed", "repeatable read"])
+def test_a_snapshot_with_an_old_slot_does_not_miss_a_commit_that_waits_for_a_standby(
+    outbox, isolation
+):
+    def commit():
+        with outbox.store.engine.begin() as connection:
+            connection.exec_driver_sql("SET LOCAL synchronous_commit = on")
+            outbox.store.store_in(connection, [a_message("stalled")])
+
+    def is_past_the_commit():
+        query = "SELECT FROM pg_stat_activity WHERE query LIKE 'CREATE_REPLICATION_SLOT%'"
+        return outbox.cdc.status().is_ready or outbox.sql(query)
+
+    outbox.start()
+    outbox.stop()
+    outbox.cdc._api.delete_offsets()  # as if the first snapshot had been interrupted
+    outbox.sql(
+        f"ALTER ROLE {outbox.name}_cdc SET default_transaction_isolation = '{isolation}'",
+        "ALTER SYSTEM SET synchronous_commit = local",
+        "ALTER SYSTEM SET synchronous_standby_names = absent",
+        "SELECT pg_reload_conf()",
+        "CHECKPOINT",  # the checkpointer applies the setting
+    )
+    writer = threading.Thread(target=commit)
+    try:
+        writer.start()
+        wait_until(lambda: outbox.sql("SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep'"))
+        outbox.cdc._api.resume()
+        wait_until(is_past_the_commit, outbox.cdc.status, seconds=60)
+    finally:
+        outbox.sql(
+            "ALTER SYSTEM RESET synchronous_standby_names",
+            "ALTER SYSTEM RESET synchronous_commit",
+            "SELECT pg_reload_conf()",
+        )
+        writer.join()
+    outbox.confirm_all()
+
+    assert outbox.sent_ids() == ["stalled"]
+
+
 @on_postgresql
 def test_an_idle_outbox_releases_the_wal_of_other_tables(outbox):
     outbox.start()
@@ -261,6 +325,26 @@ def test_an_event_without_a_topic_stops_the_task_until_apply_adds_one(outbox):
 
 
 @on_postgresql
+def test_an_event_that_the_connector_sends_to_another_topic_is_logged_once(outbox, caplog):
+    current = outbox.cdc
+    default = MappingConfigurationSource({"event.topic.default": outbox.name})
+    outbox.cdc = old = outbox.connector(
+        topics=ConfigurableTopicResolver(default), event_types=[PAID]
+    )
+    outbox.start()
+    current.confirm()
+    current.confirm()
+    (record,) = caplog.records
+    assert f"sends {SHIPPED} to another topic" in record.getMessage()
+
+    current.apply()
+    outbox.cdc = current
+    outbox.wait_until_ready()
+    old.confirm()  # as in the rollout that follows
+    assert len(caplog.records) == 1
+
+
+@on_postgresql
 def test_the_connector_of_another_table_is_neither_trusted_nor_changed(outbox):
     outbox.start()
     store = attrs.evolve(outbox.in_mode("relay"), table=outbox_table(sa.MetaData(), "other"))
@@ -271,6 +355,24 @@ def test_the_connector_of_another_table_is_neither_trusted_nor_changed(outbox):
     for method in (other.confirm, other.apply, other.remove):
         with pytest.raises(CdcError, match="reads another server or table"):
             method()
+
+
+@on_postgresql
+def test_the_slot_of_another_table_survives_although_its_connector_is_elsewhere(outbox):
+    outbox.create_topics()
+    outbox.cdc._log.reset()
+    outbox.sql(f"SELECT pg_create_logical_replication_slot('{outbox.cdc.name}', 'pgoutput')")
+    store = attrs.evolve(outbox.in_mode("relay"), table=outbox_table(sa.MetaData(), "other"))
+    store.table.create(store.engine)
+    settings = attrs.evolve(outbox.cdc.settings, name=outbox.cdc.name)
+    other = outbox.connector(store=store, settings=settings)
+
+    for method in (other.remove, other.apply):
+        with pytest.raises(CdcError, match="belongs to another table"):
+            method()
+    unused = outbox.connector(store=store, settings=attrs.evolve(settings, connect_url=None))
+    assert unused.diagnose() == []
+    assert other.apply(reset=True) == "created"
 
 
 @on_postgresql
@@ -316,6 +418,15 @@ def test_a_statement_based_binlog_is_reported(outbox):
             outbox.cdc.apply()
     finally:
         outbox.sql("SET GLOBAL binlog_format = 'ROW'")
+
+
+@on_binlog
+def test_a_binlog_that_a_crash_can_truncate_is_reported(outbox):
+    ((before,),) = outbox.sql("SELECT @@sync_binlog")
+    for value in (0, 1, before):
+        outbox.sql(f"SET GLOBAL sync_binlog = {value}")
+
+        assert any("sync_binlog" in one.problem for one in outbox.cdc.diagnose()) == (value != 1)
 
 
 @on_binlog
@@ -366,6 +477,8 @@ def test_an_administrator_can_run_the_statements_that_the_application_may_not(ou
     assert with_help(outbox.cdc.apply) == "created"
     outbox.add("1")
     outbox.confirm_all()
+    with pytest.raises(CdcError, match=r"is stopped and sends nothing.*pg_drop_replication_slot"):
+        outbox.cdc.apply(reset=True)
     with_help(outbox.connector(store=outbox.in_mode("relay")).remove)
 
     assert not outbox.cdc._log.has_objects()

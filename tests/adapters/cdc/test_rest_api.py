@@ -10,11 +10,13 @@ import threading
 import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_cdc import CdcConfig, CdcError
+from pragmatic_ddd_cdc import CdcConfig, CdcError, rest_api
 from pragmatic_ddd_cdc.rest_api import ConnectApi
 from tests.adapters.redis.test_tls import certificate
 
 __all__ = ["certificate"]
+
+NO_TLS = dict.fromkeys(["connect_ca_file", "connect_certificate_file", "connect_key_file"])
 
 
 class Echo(http.server.BaseHTTPRequestHandler):
@@ -22,10 +24,13 @@ class Echo(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self):
         login = base64.b64decode(self.headers.get("Authorization", " ").split(" ")[1]).decode()
-        self.send_response(int(self.path.split("/")[1]))
+        status, message = self.path.split("/")[1], login
+        if status == "rebalancing":
+            status, message = self.server.responses.pop(0)
+        self.send_response(int(status))
         self.send_header("Location", "/200")
         self.end_headers()
-        self.wfile.write(json.dumps({"message": login}).encode())
+        self.wfile.write(json.dumps({"message": message}).encode())
 
     def log_message(self, *_): ...
 
@@ -37,6 +42,7 @@ def url(certificate):
     context.load_cert_chain(certificate, certificate.with_suffix(".key"))
     with http.server.HTTPServer(("127.0.0.1", 0), Echo) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
+        server.responses = [(500, "because a rebalance is expected"), (409, "stale"), (200, "ok")]
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         yield f"https://127.0.0.1:{server.server_port}"
@@ -78,6 +84,18 @@ def test_other_responses_are_errors_without_the_password(url, get, status):
         get(f"{url}/{status}")
 
     assert "hunter2" not in str(caught.value)
+
+
+def test_a_read_is_repeated_while_the_workers_rebalance(url, get, monkeypatch):
+    monkeypatch.setattr(rest_api, "_POLL_SECONDS", 0)
+
+    assert get(f"{url}/rebalancing") == {"message": "ok"}
+
+
+def test_the_error_for_a_wrong_url_names_the_setting(url, get):
+    for wrong in (f"{url}/404", url.replace("https", "http")):
+        with pytest.raises(CdcError, match=r"check cdc\.connect-url"):
+            get(wrong, **NO_TLS if wrong.startswith("http:") else {})
 
 
 def test_there_is_no_default_url():
