@@ -6,7 +6,7 @@ from typing import Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import of_type, safe_repr
+from pragmatic_ddd.application.arguments import check_type, of_type, safe_repr
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import ConfigurationError
@@ -41,7 +41,8 @@ def _count(default: int, maximum: int) -> int:
 
 
 def checked_mode(mode: OutboxMode | str) -> OutboxMode:
-    """Return the mode with this name, or raise ``ValueError``."""
+    """Return the mode with this name, or raise ``TypeError`` or ``ValueError``."""
+    check_type("mode", mode, str)
     if mode not in list(OutboxMode):
         raise ValueError(f"mode must be one of {', '.join(OutboxMode)}, got {safe_repr(mode)}")
     return OutboxMode(mode)

@@ -149,7 +149,8 @@ def test_a_wrong_part_is_named_where_it_is_wired(
 @pytest.mark.parametrize("config", [OutboxRelayConfig, EagerPoolConfig, LocalEventManagerConfig])
 def test_a_setting_of_another_type_is_named(config: type[attrs.AttrsInstance]) -> None:
     for field in attrs.fields(config):
-        for wrong in ("3", 1.5, 1 if field.type is bool else True):
+        text = b"3" if isinstance(field.default, str) else "3"
+        for wrong in (text, 1.5, 1 if field.type is bool else True):
             with pytest.raises(TypeError, match=rf"^{field.name} = {wrong!r}: expected an? "):
                 config(**{field.name: wrong})
 
