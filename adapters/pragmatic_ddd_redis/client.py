@@ -15,7 +15,13 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError, describe
+from pragmatic_ddd_redis.errors import (
+    CommandError,
+    NoReplyError,
+    NotSentError,
+    describe,
+    is_from_replica,
+)
 
 Command: TypeAlias = Sequence[bytes | str | int]
 Exchange: TypeAlias = Callable[[Sequence[Command]], list[object]]
@@ -30,6 +36,7 @@ class _IConnection(Protocol):
     """The part of redis-py's connections that is used here; redis-py declares no types for it."""
 
     deadline: float
+    generation: int
     is_admitted: bool
 
     def connect(self) -> None: ...
@@ -50,6 +57,7 @@ class _Bounded:
     """
 
     deadline: float = 0.0
+    generation: int = 0
     is_admitted: bool = False
 
     def disconnect(self, *arguments: object, **options: object) -> None:
@@ -88,6 +96,9 @@ _KINDS = {
 class RedisConnections:
     """An unbounded connection pool. Thread-safe.
 
+    A demoted master keeps its connections open. So when a reply shows that the server is a replica,
+    all connections are replaced, and the new ones reach the server that the address leads to now.
+
     Attributes:
         kind: The URL scheme: ``redis``, ``rediss`` or ``unix``.
         options: The connection arguments for redis-py.
@@ -100,6 +111,7 @@ class RedisConnections:
     _idle: list[_IConnection] = attrs.field(factory=list, init=False, repr=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
     _is_closed: bool = attrs.field(default=False, init=False)
+    _generation: int = attrs.field(default=0, init=False)
 
     def deadline(self, blocking: dt.timedelta = dt.timedelta()) -> float:
         """Return a deadline on the monotonic clock, extended by a command's blocking time."""
@@ -134,6 +146,8 @@ class RedisConnections:
         except BaseException:
             connection.disconnect()
             raise
+        if any(map(is_from_replica, replies)):
+            self._invalidate()
         self._check_in(connection)
         return replies
 
@@ -152,6 +166,12 @@ class RedisConnections:
         """Disconnect. Later calls raise ``NotSentError``."""
         with self._lock:
             self._is_closed = True
+        self._invalidate()
+
+    def _invalidate(self) -> None:
+        """Close the idle connections now, and the others when they are checked in."""
+        with self._lock:
+            self._generation += 1
             idle, self._idle = self._idle, []
         for connection in idle:
             connection.disconnect()
@@ -187,11 +207,12 @@ class RedisConnections:
             retry=Retry(NoBackoff(), 0),
             protocol=_RESP2,
         )
+        connection.generation = self._generation
         return connection
 
     def _check_in(self, connection: _IConnection) -> None:
         with self._lock:
-            if not self._is_closed:
+            if connection.generation == self._generation:
                 self._idle.append(connection)
                 return
         connection.disconnect()

@@ -10,7 +10,7 @@ from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.config import RedisConfig
-from pragmatic_ddd_redis.durability import check_server
+from pragmatic_ddd_redis.durability import check_server, is_sentinel
 from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError, describe
 from pragmatic_ddd_redis.topology import streams_of
 
@@ -22,8 +22,11 @@ def diagnose(config: RedisConfig, topics: Collection[str]) -> list[Finding]:
     """Return the problems of the server and of the topics' streams."""
     with contextlib.closing(config.connections()) as connections:
         try:
+            if _is_sentinel(connections):
+                return list(_server(connections, config))
             return [
                 *_server(connections, config),
+                *_role(connections, config),
                 *_keys(connections, config, topics),
                 *_partitions(connections, config, topics),
                 *_trimming(config),
@@ -42,6 +45,21 @@ def _server(connections: RedisConnections, config: RedisConfig) -> Iterator[Find
         problem, _, fix = str(error).partition("; ")
         fix = fix or "use Redis 7.2 or later for synced, and ACL SETUSER <user> +info +waitaof"
         yield _error(check="broker", problem=problem, fix=fix)
+
+
+def _is_sentinel(connections: RedisConnections) -> bool:
+    (reply,) = connections.exchange([("INFO", "server")])
+    return isinstance(reply, bytes) and is_sentinel(reply)
+
+
+def _role(connections: RedisConnections, config: RedisConfig) -> Iterator[Finding]:
+    (reply,) = connections.exchange([("INFO", "replication")])
+    if isinstance(reply, bytes) and b"role:slave" in reply.splitlines():
+        yield _error(
+            check="broker",
+            problem=f"Redis at {config.address} is a replica, so it cannot store events",
+            fix="set redis.url to the master, or to a proxy or a host name that follows it",
+        )
 
 
 def _keys(

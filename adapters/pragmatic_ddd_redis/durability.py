@@ -28,11 +28,12 @@ APPEND_ONLY: Final = "append-only"
 SYNCED: Final = "synced"
 PROFILES: Final = (MEMORY, APPEND_ONLY, SYNCED)
 
-_SECTIONS = ("persistence", "memory", "cluster")
+_SECTIONS = ("server", "persistence", "memory", "cluster")
 _APPENDS = re.compile(rb"^aof_enabled:1\r?$", re.MULTILINE)
 _EVICTS = re.compile(rb"^maxmemory_policy:(allkeys-\w+)\r?$", re.MULTILINE)
 _UNLIMITED = re.compile(rb"^maxmemory:0\r?$", re.MULTILINE)
 _IN_CLUSTER = re.compile(rb"^cluster_enabled:1\r?$", re.MULTILINE)
+_IS_SENTINEL = re.compile(rb"^(?:redis|server)_mode:sentinel\r?$", re.MULTILINE)
 _WAIT_FRACTION = 0.8  # leaves time for the network round trip
 
 _MEANINGS = {
@@ -97,7 +98,7 @@ class Confirmation:
 
 
 def check_server(exchange: Exchange, profile: str) -> None:
-    """Check that the server's settings meet the profile, and that it is not in a cluster.
+    """Check that the server's settings meet the profile, and that it is a standalone server.
 
     Raises:
         ConfigurationError: The server is unsuitable, or its settings cannot be read.
@@ -105,6 +106,12 @@ def check_server(exchange: Exchange, profile: str) -> None:
         NoReplyError: The server did not reply.
     """
     settings = _settings(exchange, profile)
+    if is_sentinel(settings):
+        problem = (
+            "redis.url: the server is a Redis Sentinel, which stores no data; use the address of "
+            "a proxy or a host name that follows the master"
+        )
+        raise ConfigurationError([problem])
     if _IN_CLUSTER.search(settings):
         problem = (
             "redis.url: Redis Cluster is not supported, because a stream, its leases and its dead "
@@ -129,6 +136,11 @@ def check_server(exchange: Exchange, profile: str) -> None:
         raise ConfigurationError([problem])
     if profile == SYNCED:
         _check_waitaof(exchange)
+
+
+def is_sentinel(info: bytes) -> bool:
+    """Return whether the output of ``INFO server`` is that of a Sentinel."""
+    return _IS_SENTINEL.search(info) is not None
 
 
 def _settings(exchange: Exchange, profile: str) -> bytes:

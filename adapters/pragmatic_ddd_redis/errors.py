@@ -10,6 +10,7 @@
                          EventPublishError        an error of one stream, such as a permission
 """
 
+import re
 from collections.abc import Sequence
 
 from redis import exceptions
@@ -54,6 +55,12 @@ _OUTAGE_CODES = frozenset(
         "WRONGPASS",
     }
 )
+# Redis 6.2 wraps the code in a generic error if the command was called by a script.
+_REPLICA_CODE = re.compile(r"(?:^| -)(?:READONLY|MASTERDOWN) ")
+# Every data server has these commands, and a Sentinel has none of them.
+_NO_DATA_COMMAND = re.compile(
+    r"unknown command .(?:SELECT|SET|EXISTS|XADD|XGROUP|XINFO|XLEN)\b", re.IGNORECASE
+)
 
 
 class RedisStartError(InfrastructureError):
@@ -88,7 +95,18 @@ class CommandError(Exception):
 
 def describe(error: Exception) -> str:
     """Format an exception of redis-py. Its text includes hosts, but no secrets."""
-    return f"{type(error).__name__}: {error}"
+    text = str(error).partition(", with args beginning with")[0]
+    if _NO_DATA_COMMAND.match(text):
+        text += " (this may be the address of a Redis Sentinel instead of the master)"
+    return f"{type(error).__name__}: {text}"
+
+
+def is_from_replica(reply: object) -> bool:
+    """Return whether a reply is an error that only a replica returns, such as a demoted master."""
+    return isinstance(reply, exceptions.ResponseError) and (
+        isinstance(reply, exceptions.ReadOnlyError | exceptions.MasterDownError)
+        or _REPLICA_CODE.search(str(reply)) is not None
+    )
 
 
 def is_access_denied(error: Exception) -> bool:

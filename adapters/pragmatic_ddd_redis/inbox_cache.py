@@ -12,6 +12,7 @@ from redis.retry import Retry
 
 from pragmatic_ddd.application.arguments import check_type, non_blank, of_type
 from pragmatic_ddd.errors import InfrastructureError
+from pragmatic_ddd_redis.errors import describe, is_from_replica
 
 _MILLISECOND = dt.timedelta(milliseconds=1)
 _A_DAY = dt.timedelta(days=1)
@@ -79,12 +80,12 @@ class RedisInboxCache:
         return cls(client, namespace=namespace, keep=keep)
 
     def is_known(self, subscriber: str, message_id: str) -> bool:
-        with _translated():
+        with self._translated():
             return bool(self.client.exists(self._key(subscriber, message_id)))
 
     def note(self, subscriber: str, message_id: str) -> None:
         milliseconds = self.keep // _MILLISECOND
-        with _translated():
+        with self._translated():
             self.client.set(self._key(subscriber, message_id), b"", px=milliseconds)
 
     def close(self) -> None:
@@ -95,10 +96,12 @@ class RedisInboxCache:
         # With the length, no two pairs have the same key.
         return f"{self.namespace}:{len(subscriber)}:{subscriber}:{message_id}"
 
-
-@contextlib.contextmanager
-def _translated() -> Iterator[None]:
-    try:
-        yield
-    except (redis.RedisError, OSError) as error:
-        raise InfrastructureError(f"Redis: {type(error).__name__}: {error}") from error
+    @contextlib.contextmanager
+    def _translated(self) -> Iterator[None]:
+        try:
+            yield
+        except (redis.RedisError, OSError) as error:
+            if is_from_replica(error):  # a demoted master keeps its connections open
+                with contextlib.suppress(TypeError):  # older blocking pools lack the argument
+                    self.client.connection_pool.disconnect(inuse_connections=False)
+            raise InfrastructureError(f"Redis: {describe(error)}") from error
