@@ -96,10 +96,9 @@ class Port:
     def listener(self) -> int | None:
         """Return the pid of the listening process, or None if there is none or it is hidden."""
         sockets = set(_listening(self.number))
-        for descriptor in Path("/proc").glob("[0-9]*/fd/*"):
-            with suppress(OSError):
-                if str(descriptor.readlink()) in sockets:
-                    return int(descriptor.parts[2])
+        for process in Path("/proc").iterdir():
+            if process.name.isdigit() and sockets.intersection(_open_files(process)):
+                return int(process.name)
         return None
 
     def owner(self) -> str:
@@ -129,6 +128,16 @@ def _keepers(numbers: range) -> list[socket.socket]:
             return []
         keeper.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return keepers
+
+
+def _open_files(process: Path) -> list[str]:
+    """Return the targets of a process's descriptors. It may close them or exit meanwhile."""
+    found = []
+    with suppress(OSError):
+        for descriptor in (process / "fd").iterdir():
+            with suppress(OSError):
+                found.append(str(descriptor.readlink()))
+    return found
 
 
 def _listening(number: int) -> list[str]:
