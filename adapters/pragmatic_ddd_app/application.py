@@ -40,6 +40,7 @@ from pragmatic_ddd.application.outbox import (
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.encoding import LARGEST_PAYLOAD_BYTES, HeaderSource
 from pragmatic_ddd.application.process import call_at_exit, reset_in_child
+from pragmatic_ddd.application.signals import STOP_SIGNALS, ChildSignalReset
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
@@ -130,7 +131,6 @@ EngineT = TypeVar("EngineT", sa.Engine, AsyncEngine)
 HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
 Roles = str | Iterable[str]
 
-_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _IDLE_TIMEOUT = dt.timedelta(seconds=10)
 
 
@@ -626,7 +626,8 @@ class Application(Generic[EngineT]):
         """
         if running_loop() is not None:
             raise RuntimeError("run() starts an event loop: in a coroutine, use `async with app`")
-        with health_server(health_host, health_port, self.health_response) as serve:
+        server = health_server(health_host, health_port, self.health_response)
+        with ChildSignalReset(), server as serve:
             asyncio.run(self._run(roles, serve))
 
     def wait_until_idle(self, timeout: dt.timedelta = _IDLE_TIMEOUT) -> bool:
@@ -700,12 +701,12 @@ class Application(Generic[EngineT]):
 
         def on_signal() -> None:
             stop.set()
-            for number in _STOP_SIGNALS:  # a second signal ends the process at once
+            for number in STOP_SIGNALS:  # a second signal ends the process at once
                 loop.remove_signal_handler(number)
                 signal.signal(number, signal.SIG_DFL)
 
-        handlers = {number: signal.getsignal(number) for number in _STOP_SIGNALS}
-        for number in _STOP_SIGNALS:
+        handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+        for number in STOP_SIGNALS:
             loop.add_signal_handler(number, on_signal)
         async with self.lifespan(roles=roles):
             on_start()
