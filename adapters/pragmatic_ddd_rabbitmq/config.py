@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import between, check_type, of_type, safe_repr
+from pragmatic_ddd.application.arguments import between, check_type, of_type, one_of, safe_repr
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.events import Durability
@@ -45,6 +45,9 @@ CLASSIC: Final = Durability(
 PROFILES: Final[Mapping[str, Durability]] = MappingProxyType(
     {profile.name: profile for profile in (QUORUM, CLASSIC)}
 )
+
+FAIL: Final = "fail"
+DISCARD: Final = "discard"
 
 _ZERO: Final = dt.timedelta()
 _MILLISECOND: Final = dt.timedelta(milliseconds=1)
@@ -79,14 +82,6 @@ def _url(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
         raise ValueError(f"'{attribute.name}': {error}") from error
 
 
-def _profile(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
-    check_type(attribute.name, value, str)
-    if value not in PROFILES:
-        raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: must be one of {', '.join(PROFILES)}"
-        )
-
-
 @attrs.frozen(kw_only=True)
 class RabbitMqConfig:
     """The settings of ``RabbitMqEventManager``. Their keys are ``rabbitmq.url`` and so on.
@@ -102,6 +97,8 @@ class RabbitMqConfig:
             queues. Required if there are subscribers.
         durability: The type of the group's queues: ``quorum``, or the weaker ``classic``.
         topology: Whether exchanges, queues and bindings are declared, checked or trusted.
+        unroutable: What happens to an event that no queue is bound for. With ``fail``, it is
+            retried and blocks its aggregate. With ``discard``, it is counted and treated as sent.
         queues: The number of queues in the group. Several queues let processes consume
             concurrently and need the consistent-hash plugin. It cannot be changed later.
         prefetch: The maximum number of unacknowledged events per queue in one process.
@@ -129,10 +126,11 @@ class RabbitMqConfig:
         validator=[of_type(str), validators.min_len(1), validators.max_len(100)],
     )
     consumer_group: str | None = attrs.field(default=None, validator=_group)
-    durability: str = attrs.field(default="quorum", validator=_profile)
+    durability: str = attrs.field(default="quorum", validator=one_of(PROFILES))
     topology: TopologyMode = attrs.field(
         default=TopologyMode.DECLARE, validator=of_type(TopologyMode)
     )
+    unroutable: str = attrs.field(default=FAIL, validator=one_of((FAIL, DISCARD)))
     queues: int = attrs.field(default=1, validator=between(1, 256))
     prefetch: int = attrs.field(default=64, validator=between(1, 2000))
     consumer_threads: int = attrs.field(default=8, validator=between(1, 256))

@@ -3,7 +3,7 @@
 ::
 
     sent ──▶ acked ────────────────▶ Confirmation
-         ──▶ returned, then acked ─▶ UndeliverableError
+         ──▶ returned, then acked ─▶ UnroutableError
          ──▶ nacked ───────────────▶ NotConfirmedError
 
 RabbitMQ returns an unroutable message and then acks it, so returns are recorded until the ack.
@@ -29,7 +29,7 @@ from pragmatic_ddd_rabbitmq.errors import (
     NotConnectedError,
     RejectedMessageError,
     SendError,
-    UndeliverableError,
+    UnroutableError,
 )
 from pragmatic_ddd_rabbitmq.messages import Identity, OutgoingMessage, identity_of, publish_content
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel
@@ -196,8 +196,8 @@ class Confirms:
             self._late.popitem(last=False)
 
 
-def _unroutable(message: OutgoingMessage, reason: str) -> UndeliverableError:
-    return UndeliverableError(
+def _unroutable(message: OutgoingMessage, reason: str) -> UnroutableError:
+    return UnroutableError(
         f"returned, {reason}: no queue is bound to exchange {message.exchange!r} for routing key "
         f"{message.routing_key!r}; subscribe to it, or bind a queue"
     )

@@ -54,9 +54,11 @@ from pragmatic_ddd_rabbitmq.producer import ConfirmingPublisher
 from pragmatic_ddd_rabbitmq.topology import (
     DEFAULT_DELIVERY_LIMIT,
     FIRST_WITH_DELIVERY_LIMIT,
+    NAME_CLASH_FIX,
     GroupTopology,
     TopologyMode,
     delivery_limit_policy,
+    is_name_clash,
 )
 
 _logger = logging.getLogger(__name__)
@@ -437,6 +439,8 @@ def _exists(link: BrokerLink, queue: str, deadline: float) -> bool:
 
 
 def _hint(lost: LinkLostError) -> str:
+    if is_name_clash(lost.reason):
+        return f"; {NAME_CLASH_FIX}"
     if "x-consistent-hash" in lost.reason:
         return "; enable the plugin rabbitmq_consistent_hash_exchange"
     hint = _HINTS.get(lost.code)

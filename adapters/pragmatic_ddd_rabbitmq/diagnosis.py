@@ -19,9 +19,11 @@ from pragmatic_ddd_rabbitmq.errors import LinkLostError
 from pragmatic_ddd_rabbitmq.topology import (
     DEFAULT_DELIVERY_LIMIT,
     FIRST_WITH_DELIVERY_LIMIT,
+    NAME_CLASH_FIX,
     GroupTopology,
     TopologyMode,
     delivery_limit_policy,
+    is_name_clash,
     spare_channel,
 )
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel
@@ -34,6 +36,10 @@ _warning = partial(Finding, check="topics", severity=Severity.WARNING)
 
 def diagnose(config: RabbitMqConfig, topics: Collection[str]) -> list[Finding]:
     """Return the problems of the broker, of these exchanges and of the group's queues."""
+    if config.consumer_group is not None and config.topology is TopologyMode.DECLARE:
+        clashes = config.topology_of(config.consumer_group).name_clashes(topics)
+        if clashes:
+            return [_error(problem=clash, fix=NAME_CLASH_FIX) for clash in clashes]
     deadline = time.monotonic() + config.connect_timeout.total_seconds()
     try:
         link = Connector.of(config).connect("doctor", deadline)
@@ -61,10 +67,14 @@ def _topic(channel: AmqpChannel, config: RabbitMqConfig, topic: str) -> Iterator
             with spare_channel(channel) as spare:
                 spare.exchange_declare(topic, "topic", durable=True, auto_delete=False)
         except (PreconditionFailed, AccessRefused) as error:
+            fix = (
+                "set rabbitmq.topology = check, or use a durable topic exchange that this user may "
+                "configure"
+            )
+            if is_name_clash(str(error.reply_text)):
+                fix += f"; if it belongs to a consumer group, {NAME_CLASH_FIX}"
             yield _error(
-                problem=f"exchange {topic} cannot be declared: {error.reply_text}",
-                fix="set rabbitmq.topology = check, or use a durable topic exchange that this "
-                "user may configure",
+                problem=f"exchange {topic} cannot be declared: {error.reply_text}", fix=fix
             )
 
 
@@ -73,6 +83,7 @@ def _group(link: BrokerLink, config: RabbitMqConfig, topology: GroupTopology) ->
     is_declared = config.topology is TopologyMode.DECLARE
     if is_declared:
         yield from _unused_queues(channel, topology)
+        yield from _group_exchange(channel, topology)
     else:
         for exchange in sorted(topology.own_exchanges):
             yield from _required(channel, "exchange", exchange)
@@ -97,6 +108,16 @@ def _group(link: BrokerLink, config: RabbitMqConfig, topology: GroupTopology) ->
             f"RabbitMQ removes a message after {DEFAULT_DELIVERY_LIMIT} requeues",
             fix=f"unless their policy sets delivery-limit, run: {policy}",
         )
+
+
+def _group_exchange(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Finding]:
+    with contextlib.suppress(AccessRefused):
+        if _exists(channel, "exchange", topology.group) and topology.is_named_like_topic(channel):
+            yield _error(
+                problem=f"consumer group {topology.group} has the name of an existing topic "
+                f"exchange, so no consumer starts",
+                fix=NAME_CLASH_FIX,
+            )
 
 
 def _dead_letters(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Finding]:

@@ -52,6 +52,10 @@ class UndeliverableError(Exception):
     """A message cannot be routed: a queue, an exchange or a permission is missing."""
 
 
+class UnroutableError(UndeliverableError):
+    """RabbitMQ returned a message, because no queue is bound for its routing key."""
+
+
 class NotConnectedError(Exception):
     """RabbitMQ is unreachable or has blocked publishing, or the connection was lost."""
 

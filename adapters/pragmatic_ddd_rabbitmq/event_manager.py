@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime as dt
+import logging
 from collections.abc import Collection, Sequence
 from typing import ClassVar
 
@@ -23,15 +24,19 @@ from pragmatic_ddd_rabbitmq.consumer import GroupConsumer
 from pragmatic_ddd_rabbitmq.dead_letter_queue import RabbitMqDeadLetterQueue
 from pragmatic_ddd_rabbitmq.delayed_delivery import DelayedCopies
 from pragmatic_ddd_rabbitmq.diagnosis import diagnose
-from pragmatic_ddd_rabbitmq.errors import NotConnectedError, SendError, translated
+from pragmatic_ddd_rabbitmq.errors import NotConnectedError, SendError, UnroutableError, translated
 from pragmatic_ddd_rabbitmq.messages import OutgoingMessage, checked_exchange, outgoing
 from pragmatic_ddd_rabbitmq.producer import ConfirmingPublisher, longest_call
 from pragmatic_ddd_rabbitmq.topology import (
+    NAME_CLASH_FIX,
     Binding,
     TopologyMode,
     declare_topic_exchange,
 )
 from pragmatic_ddd_rabbitmq.transport import AmqpChannel
+from pragmatic_ddd_rabbitmq.unroutable import UnroutableEvents
+
+_logger = logging.getLogger(__name__)
 
 
 @attrs.define(eq=False)
@@ -40,8 +45,9 @@ class RabbitMqEventManager(ConfiguredEventManager):
 
     A topic is a topic exchange, and the event type is the routing key. Each event is a persistent
     message that is confirmed when every bound queue has accepted it. Publishing fails if no queue
-    is bound. Each consumer group has its own queues, with one active consumer per queue. Events of
-    one aggregate are handled in order; a retry delays only that aggregate.
+    is bound, unless ``unroutable`` is ``discard``. Each consumer group has its own queues, with one
+    active consumer per queue. Events of one aggregate are handled in order; a retry delays only
+    that aggregate.
 
     Start it in the process that uses it, never before a fork. All processes of a consumer group
     must subscribe to the same events, because a process ignores events without a subscriber.
@@ -61,6 +67,11 @@ class RabbitMqEventManager(ConfiguredEventManager):
     _publisher: ConfirmingPublisher | None = attrs.field(default=None, init=False)
     _consumer: GroupConsumer | None = attrs.field(default=None, init=False)
     _own_exchanges: frozenset[str] = attrs.field(factory=frozenset, init=False)
+    _unroutable: UnroutableEvents = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        super().__attrs_post_init__()
+        self._unroutable = UnroutableEvents(policy=self.config.unroutable, metrics=self.metrics)
 
     @property
     def longest_call(self) -> dt.timedelta:
@@ -91,7 +102,7 @@ class RabbitMqEventManager(ConfiguredEventManager):
                 results[number] = error
         sent = self._sent(list(ready.values()))
         for (number, outgoing_message), result in zip(ready.items(), sent, strict=True):
-            results[number] = _receipt_or_error(outgoing_message, result)
+            results[number] = self._result(outgoing_message, result, EVERYBODY)
         return [results[number] for number in range(len(messages))]
 
     @property
@@ -118,7 +129,7 @@ class RabbitMqEventManager(ConfiguredEventManager):
 
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
         sent = self._outgoing(message, topic, addressee)
-        result = _receipt_or_error(sent, self._sent([sent])[0])
+        result = self._result(sent, self._sent([sent])[0], addressee)
         if isinstance(result, Exception):
             raise result
         return result
@@ -178,14 +189,38 @@ class RabbitMqEventManager(ConfiguredEventManager):
         except NotConnectedError as error:
             return [error] * len(messages)
 
+    def _result(
+        self, message: OutgoingMessage, result: Confirmation | SendError, addressee: Addressee
+    ) -> Receipt | EventPublishError:
+        """Translate a result. An event with a known subscriber is never discarded."""
+        if (
+            isinstance(result, UnroutableError)
+            and addressee.subscriber is None
+            and message.routing_key not in self._names
+        ):
+            return self._unroutable.result(message, result)
+        return _receipt_or_error(message, result)
+
     def _prepare_exchange(self, channel: AmqpChannel, exchange: str) -> None:
         """Declare a topic exchange. The consumer declares the group's own exchanges."""
-        if self.config.topology is TopologyMode.DECLARE and exchange not in self._own_exchanges:
+        if self.config.topology is not TopologyMode.DECLARE:
+            return
+        if exchange not in self._own_exchanges:
             declare_topic_exchange(channel, exchange)
+        elif exchange == self.config.consumer_group:
+            _logger.warning(
+                "topic %s is the exchange of this consumer group, so no other group can subscribe "
+                "to its events; %s",
+                exchange,
+                NAME_CLASH_FIX,
+            )
 
     def _consume(self, connector: Connector, publisher: ConfirmingPublisher, group: str) -> None:
-        """Start the consumer, or raise ``RabbitMqStartError``."""
+        """Start the consumer, or raise ``ConfigurationError`` or ``RabbitMqStartError``."""
         topology = self.config.topology_of(group, self._bindings())
+        clashes = topology.name_clashes(binding.exchange for binding in topology.bindings)
+        if clashes and self.config.topology is TopologyMode.DECLARE:
+            raise ConfigurationError([f"{clash}; {NAME_CLASH_FIX}" for clash in clashes])
         self._own_exchanges = topology.own_exchanges
         copies = None
         if topology.delayed is not None:

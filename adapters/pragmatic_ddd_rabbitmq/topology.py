@@ -16,7 +16,8 @@ which preserves the order within an aggregate.
 import contextlib
 import datetime as dt
 import enum
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import attrs
@@ -31,12 +32,19 @@ NO_DELIVERY_LIMIT: Final = 1_000_000_000
 DEFAULT_DELIVERY_LIMIT: Final = 20
 FIRST_WITH_DELIVERY_LIMIT: Final = (4,)
 
+NAME_CLASH_FIX: Final = (
+    "rename the consumer group or the topic: each needs an exchange with its own name"
+)
+
 _TOPIC: Final = "topic"
 _FANOUT: Final = "fanout"
 _CONSISTENT_HASH: Final = "x-consistent-hash"
 _QUEUE_WEIGHT: Final = "1"  # each queue's weight in the consistent hash
 _DEAD_LETTER: Final = "-dead-letter"
 _DELAY: Final = "-delay-"
+_OTHER_TYPE: Final = re.compile(
+    r"'type' for exchange .* received '+(.+?)'+ but current is '+(.+?)'"
+)
 _MILLISECOND: Final = dt.timedelta(milliseconds=1)
 
 
@@ -114,6 +122,13 @@ class GroupTopology:
             return [f"{self.group}-1"]
         return [self.group, f"{self.group}-{self.queue_count + 1}"]
 
+    def name_clashes(self, topics: Iterable[str]) -> list[str]:
+        """Describe the topics that cannot be declared together with the group's exchanges."""
+        return [
+            f"topic {topic} has the name of an exchange of consumer group {self.group}"
+            for topic in sorted(self.own_exchanges.intersection(topics))
+        ]
+
     def declare(self, channel: AmqpChannel, *, lift_delivery_limit: bool = False) -> list[str]:
         """Declare the exchanges, queues and bindings.
 
@@ -177,6 +192,19 @@ class GroupTopology:
         except PreconditionFailed as error:
             return str(error.reply_text)
         return None
+
+    def is_named_like_topic(self, channel: AmqpChannel) -> bool:
+        """Return whether the group's exchange, which must exist, is a topic exchange.
+
+        Raises:
+            amqp.AccessRefused: The user lacks the configure permission.
+        """
+        try:
+            with spare_channel(channel) as spare:
+                spare.exchange_declare(self.group, _FANOUT, durable=True, auto_delete=False)
+        except PreconditionFailed as error:
+            return is_name_clash(str(error.reply_text))
+        return False
 
     def _declare_exchange(self, channel: AmqpChannel) -> None:
         is_divided = self.queue_count > 1
@@ -244,6 +272,12 @@ def delivery_limit_policy(group: str, queues: Sequence[str], virtual_host: str) 
         f"rabbitmqctl set_policy -p '{virtual_host}' --apply-to queues {group}-delivery-limit "
         f"'^({pattern})$' '{{\"delivery-limit\": {NO_DELIVERY_LIMIT}}}'"
     )
+
+
+def is_name_clash(reason: str) -> bool:
+    """Return whether a declaration was rejected because a topic and a group share a name."""
+    found = _OTHER_TYPE.search(reason)
+    return found is not None and set(found.groups()) - {_FANOUT, _CONSISTENT_HASH} == {_TOPIC}
 
 
 def declare_topic_exchange(channel: AmqpChannel, name: str) -> None:

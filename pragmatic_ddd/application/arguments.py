@@ -8,7 +8,7 @@ import abc
 import datetime as dt
 import functools
 import reprlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import attrs
@@ -83,6 +83,19 @@ def between(minimum: float | dt.timedelta, maximum: float | dt.timedelta) -> Val
     return attrs.validators.and_(
         of_type(type(minimum)), attrs.validators.ge(minimum), attrs.validators.le(maximum)
     )
+
+
+def one_of(choices: Collection[str]) -> Validator:
+    """Return an attrs validator that requires one of these strings."""
+
+    def check(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+        check_type(attribute.name, value, str)
+        if value not in choices:
+            raise ValueError(
+                f"{attribute.name} = {safe_repr(value)}: must be one of {', '.join(choices)}"
+            )
+
+    return check
 
 
 def optional_secret(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:

@@ -1,0 +1,67 @@
+"""A topic and a consumer group that need an exchange of the same name."""
+
+import pytest
+
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
+from tests.adapters.rabbitmq.shop import OrderPaid, a_stored_event, an_event_manager, an_order_paid
+from tests.adapters.rabbitmq.waiting import wait_until
+
+pytestmark = pytest.mark.service("rabbitmq")
+
+
+def a_consumer(topic, group, handler=print, **changes):
+    manager = an_event_manager(topic, consumer_group=group, **changes)
+    manager.register_subscriber("packing", OrderPaid, handler)
+    return manager
+
+
+@pytest.mark.parametrize("suffix", ["", "-dead-letter"])
+def test_a_clash_is_reported_before_anything_is_declared(space, suffix):
+    topic = space.group + suffix
+    consumer = a_consumer(topic, space.group)
+
+    with pytest.raises(ConfigurationError, match="rename the consumer group"):
+        consumer.start()
+    (finding,) = consumer.diagnose([topic])
+
+    assert (finding.severity, "rename the consumer group" in finding.fix) == ("error", True)
+    space.client.exchange(topic, "direct")  # fails if the exchange exists
+
+
+def test_a_clash_with_the_topic_of_another_service_does_not_advise_deleting_it(space):
+    space.client.exchange(space.group, "topic")
+    consumer = a_consumer(space.exchange, space.group)
+
+    with pytest.raises(RabbitMqStartError, match="rename the consumer group") as caught:
+        consumer.start()
+    (finding,) = consumer.diagnose([space.exchange])
+
+    assert "delete" not in str(caught.value)
+    assert "rename the consumer group" in finding.fix
+
+
+def test_publishing_to_the_exchange_of_the_own_group_logs_a_warning(space, caplog):
+    with a_consumer(space.exchange, space.group) as manager:
+        manager.publish_to(space.group, a_stored_event(event_type="shop.order.placed"))
+
+    assert "no other group can subscribe" in caplog.text
+
+
+def test_a_publisher_without_subscribers_may_use_the_name(space):
+    queue = space.keep_everything()
+
+    with an_event_manager(space.exchange, consumer_group=space.exchange) as manager:
+        manager.publish(an_order_paid())
+
+    assert len(space.client.messages(queue)) == 1
+
+
+def test_an_existing_topology_with_one_name_keeps_working(space):
+    name, handled = space.also_group(space.exchange), []
+    space.client.exchange(name)
+    space.queue(name, "shop.order.paid")
+
+    with a_consumer(name, name, handled.append, topology=TopologyMode.TRUST) as manager:
+        manager.publish(an_order_paid())
+        wait_until(lambda: len(handled) == 1)
