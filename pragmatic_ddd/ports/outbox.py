@@ -172,9 +172,10 @@ class IOutboxStore(IOutboxOperations, Protocol):
         """Claim due messages, earliest due time first, preserving each aggregate's order.
 
         A message never has two owners. It is claimed only if the same call also claims all earlier
-        unsent messages of its aggregate. An expired lease counts as an attempt, and such messages
-        are claimed separately from others. One that already had attempts is claimed alone, because
-        it may be crashing the processes that send it.
+        unsent messages of its aggregate. An expired lease counts as an attempt, unless the store
+        knows of an outage that explains it. Such messages are claimed separately from others. One
+        that already had attempts is claimed alone, because it may be crashing the processes that
+        send it.
 
         Args:
             batch_size: The maximum number of messages, at least 1.

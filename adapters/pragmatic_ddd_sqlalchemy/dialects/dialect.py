@@ -129,6 +129,7 @@ class Statements(Generic[T]):
         move_due: Sets ``due_at``.
         mark_sent: Fenced. A row that is already SENT with the same token is not changed.
         release: Fenced.
+        count_attempt: Fenced. Adds one attempt.
         retry_later: Fenced. The delay is capped at ``horizon``.
         mark_failed: Fenced.
         lock_blocked: Selects, among the first ``limit`` due rows, those that a FAILED row blocks.
@@ -161,6 +162,7 @@ class Statements(Generic[T]):
     move_due: T
     mark_sent: T
     release: T
+    count_attempt: T
     retry_later: T
     mark_failed: T
     lock_blocked: T

@@ -20,7 +20,6 @@ from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
 from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     Inserted,
     Locked,
-    LockedRow,
     Statements,
     aggregates_json,
     claimable_on_insert,
@@ -140,6 +139,12 @@ UPDATE {id_and_token}
 {by_id} AND o.claim_token = b.claim_token
 SET o.due_at = LEAST(o.created_at, UTC_TIMESTAMP(6)), o.claim_token = NULL, o.status = 'PENDING'
 WHERE o.status IN ('PENDING', 'PROCESSING')
+""",
+    count_attempt="""
+UPDATE {id_and_token}
+{by_id} AND o.claim_token = b.claim_token
+SET o.attempts = o.attempts + 1
+WHERE o.status = 'PROCESSING'
 """,
     retry_later="""
 UPDATE {failed_tries}
@@ -317,8 +322,7 @@ FROM {aggregates}
 
 _MARK = """
 UPDATE {ids} {by_id}
-SET o.attempts = o.attempts + (o.status = 'PROCESSING' OR o.claim_token IS NOT NULL),
-    o.claim_token = :claim_token, o.claimed_at = UTC_TIMESTAMP(6),
+SET o.claim_token = :claim_token, o.claimed_at = UTC_TIMESTAMP(6),
     o.due_at = UTC_TIMESTAMP(6) + INTERVAL :lease SECOND, o.status = 'PROCESSING'
 """
 
@@ -529,7 +533,7 @@ class MySqlDialect:
                     "lease": lease_seconds,
                 },
             )
-        rows = [_as_marked(row) for row in taken if row.claimed[_PAYLOAD] is not None]
+        rows = [row.claimed for row in taken if row.claimed[_PAYLOAD] is not None]
         if len(rows) < len(taken):
             large = [row.id for row in taken if row.claimed[_PAYLOAD] is None]
             rows += self._read.execute(connection, {"batch": as_json(large)}).all()
@@ -546,11 +550,6 @@ class MySqlDialect:
 def is_mariadb(dialect: sa.Dialect) -> bool:
     """Return whether the connected server is MariaDB."""
     return bool(getattr(dialect, "is_mariadb", False))
-
-
-def _as_marked(row: LockedRow) -> Row:
-    row_id, attempts, *rest = row.claimed
-    return [row_id, attempts + row.lease_expired, *rest]
 
 
 def _unclaimed_state(clock: object) -> dict[str, Any]:

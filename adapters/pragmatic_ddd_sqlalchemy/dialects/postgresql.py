@@ -118,6 +118,11 @@ SET status = 'PENDING', claim_token = NULL, due_at = LEAST(o.created_at, clock_t
 FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text)
 WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
 """,
+    count_attempt="""
+UPDATE {outbox} AS o SET attempts = o.attempts + 1
+FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text)
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
+""",
     retry_later="""
 UPDATE {outbox} AS o
 SET status = 'PENDING', claim_token = NULL, attempts = o.attempts + b.counted,
@@ -356,9 +361,7 @@ WITH mine AS MATERIALIZED (
 UPDATE {outbox} AS o
 SET status = 'PROCESSING', claim_token = CAST(:claim_token AS text),
     claimed_at = clock_timestamp(),
-    due_at = clock_timestamp() + make_interval(secs => CAST(:lease AS float)),
-    attempts = o.attempts
-        + CASE WHEN o.status = 'PROCESSING' OR o.claim_token IS NOT NULL THEN 1 ELSE 0 END
+    due_at = clock_timestamp() + make_interval(secs => CAST(:lease AS float))
 FROM mine JOIN gaps
     ON gaps.aggregate_type = mine.aggregate_type AND gaps.aggregate_id = mine.aggregate_id
 WHERE o.id = mine.id AND (gaps.id IS NULL OR mine.id < gaps.id)

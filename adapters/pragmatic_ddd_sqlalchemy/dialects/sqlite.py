@@ -122,6 +122,11 @@ SET status = 'PENDING', claim_token = NULL, due_at = min(o.created_at, {now})
 FROM {id_and_token}
 WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status IN ('PENDING', 'PROCESSING')
 """,
+    count_attempt="""
+UPDATE {outbox} AS o SET attempts = o.attempts + 1
+FROM {id_and_token}
+WHERE o.id = b.id AND o.claim_token = b.claim_token AND o.status = 'PROCESSING'
+""",
     retry_later="""
 UPDATE {outbox} AS o
 SET status = 'PENDING', claim_token = NULL, attempts = o.attempts + b.counted,
@@ -301,8 +306,7 @@ WITH mine (id, place) AS MATERIALIZED (
 )
 UPDATE {outbox} AS o
 SET status = 'PROCESSING', claim_token = :claim_token, claimed_at = {now},
-    due_at = strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', :lease)) || '000',
-    attempts = o.attempts + (o.status = 'PROCESSING' OR o.claim_token IS NOT NULL)
+    due_at = strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', :lease)) || '000'
 FROM mine JOIN gaps ON gaps.place = mine.place
 WHERE o.id = mine.id AND (gaps.id IS NULL OR mine.id < gaps.id)
 RETURNING {returned_columns}, (julianday('now') - julianday(created_at)) * 86400.0

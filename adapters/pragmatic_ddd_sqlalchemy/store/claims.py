@@ -16,14 +16,22 @@ position, as after a late commit. Step 2 still sees them, so no successor overta
 claim from the start moves the position back, or suspends resuming while it finds retries or expired
 leases.
 
+An expired lease uses an attempt, because the message may have crashed its sender. A database outage
+also makes leases expire, and must use none. Therefore:
+
+- A claim that fails may still have been committed, so it is released before the next one.
+- The attempt is counted in a second transaction, once this process has received the claim.
+- It is not counted if this process has just seen an outage.
+
 A row that is unreadable, because it was edited by hand or by another program, is dead-lettered
 immediately so that other rows can still be claimed.
 """
 
+import functools
 import logging
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter, itemgetter
 from typing import Any
 
@@ -32,6 +40,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox import batch_cutoff
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
+from pragmatic_ddd_sqlalchemy.connections.outages import Outages
 from pragmatic_ddd_sqlalchemy.dialects.dialect import (
     IOutboxDialect,
     Locked,
@@ -51,6 +60,8 @@ _MAX_ROUNDS = 3
 # Resuming pays off once this many rows have been claimed in consecutive full batches.
 _LONG_BACKLOG_ROWS = 10_000
 _RESUME_SECONDS = 0.25
+# A lease that began before an outage expires within one lease, and is taken over within another.
+_LEASES_AFTER_OUTAGE = 2
 
 _id = itemgetter(0)
 _lease_expired = attrgetter("lease_expired")
@@ -63,6 +74,9 @@ class Claimer:
 
     dialect: IOutboxDialect
     transactions: StoreTransactions
+    outages: Outages
+    # The row ids and tokens of claims that failed, but may have been committed.
+    _in_doubt: set[tuple[int, str]] = attrs.field(factory=set, init=False)
     # The number of rows at which the last batch reached its byte limit. The next claim starts with
     # twice as many, because MySQL and SQLite must read a payload to get its size.
     _cutoff: int | None = attrs.field(default=None, init=False)
@@ -80,27 +94,27 @@ class Claimer:
         were attempted before. Rows with ``confirmed_token`` count as SENT, because their results
         are being recorded.
         """
-        confirmed = confirmed_token or NO_TOKEN
+        confirmed, has_locked = confirmed_token or NO_TOKEN, False
 
-        def claim(
-            connection: sa.Connection, due_from: str | None = None
-        ) -> tuple[list[ClaimedMessage], bool]:
+        def claim(connection: sa.Connection, due_from: str | None = None) -> list[ClaimedMessage]:
+            nonlocal has_locked
             started = time.monotonic()
             locked = self._lock_due(connection, batch_size, confirmed, due_from)
+            has_locked = bool(locked.rows)
             taken = self._take(connection, locked, started, lease_seconds, confirmed)
             # A resumed claim also locks rows behind a dead letter, whose tail must stay parked.
             if len(taken) < len(locked.rows) and due_from is None:
                 self._reschedule_stragglers(connection, locked, batch_size)
             if self.dialect.lock_due_from is not None:
                 self._note_position(locked, taken, batch_size, due_from)
-            return taken, bool(locked.rows)
+            return taken
 
         if (due_from := self._due_from) is not None and time.monotonic() < self._resume_until:
-            taken, _ = self.transactions.write(lambda connection: claim(connection, due_from))
+            taken = self._run(functools.partial(claim, due_from=due_from), lease_seconds)
             if taken:
                 return taken
         for _ in range(_MAX_ROUNDS):
-            taken, has_locked = self.transactions.write(claim)
+            taken = self._run(claim, lease_seconds)
             if taken or not has_locked:
                 return taken
         return []
@@ -114,7 +128,38 @@ class Claimer:
             rows = _lock(connection, self.dialect.statements.lock_ids, {"batch": batch})
             return self._take(connection, Locked(rows), started, lease_seconds, NO_TOKEN)
 
-        return self.transactions.write(claim) if ids else []
+        return self._run(claim, lease_seconds) if ids else []
+
+    def _run(
+        self, claim: Callable[[sa.Connection], list[ClaimedMessage]], lease_seconds: float
+    ) -> list[ClaimedMessage]:
+        """Commit a claim, and count an attempt for each expired lease that it took over."""
+        statements = self.dialect.statements
+        fences: list[tuple[int, str]] = []
+
+        def noted_claim(connection: sa.Connection) -> list[ClaimedMessage]:
+            taken = claim(connection)
+            fences[:] = [(one.id, one.claim_token) for one in taken]
+            return taken
+
+        try:
+            with self.outages.watching():
+                if in_doubt := self._in_doubt.copy():
+                    self._update(statements.release, sorted(in_doubt))
+                    self._in_doubt.difference_update(in_doubt)
+                taken = self.transactions.write(noted_claim)
+                is_excused = self.outages.occurred_within(_LEASES_AFTER_OUTAGE * lease_seconds)
+                if not taken or not taken[0].taken_over or is_excused:
+                    return taken
+                self._update(statements.count_attempt, fences)
+        except BaseException:
+            self._in_doubt.update(fences)
+            raise
+        return [attrs.evolve(one, attempts=one.attempts + 1) for one in taken]
+
+    def _update(self, statement: Sql, fences: Sequence[tuple[int, str]]) -> None:
+        batch = as_json([{"id": row_id, "claim_token": token} for row_id, token in fences])
+        self.transactions.write(lambda it: statement.execute(it, {"batch": batch}).rowcount)
 
     def _lock_due(
         self, connection: sa.Connection, batch_size: int, confirmed: str, due_from: str | None

@@ -31,6 +31,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     is_in_memory,
 )
 from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
+from pragmatic_ddd_sqlalchemy.connections.outages import outages_of
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
@@ -159,7 +160,7 @@ class SqlAlchemyOutboxStore:
         self._store_transactions = StoreTransactions(
             self.engine, self._dialect, self.table, StorePool(self.engine, self.separate_pool)
         )
-        self._claimer = Claimer(self._dialect, self._store_transactions)
+        self._claimer = Claimer(self._dialect, self._store_transactions, outages_of(self.engine))
         self._maintenance = Maintenance(
             self._dialect.statements, self._store_transactions, self.horizon, self.archive
         )
@@ -246,7 +247,8 @@ class SqlAlchemyOutboxStore:
         again only after ``backlog`` has seen one, or after ``close``.
         """
         if not self._is_released:
-            self.cdc.check_released()
+            with self._claimer.outages.watching():
+                self.cdc.check_released()
             self._is_released = True
 
     def claim_pending(
@@ -302,9 +304,10 @@ class SqlAlchemyOutboxStore:
         if not failed:
             return 0
         failures = [failure_of(one) for one in failed]
-        return self._store_transactions.write(
-            lambda connection: dead_letter(connection, self._dialect, failures)
-        )
+        with self._claimer.outages.watching():
+            return self._store_transactions.write(
+                lambda connection: dead_letter(connection, self._dialect, failures)
+            )
 
     def tidy(self) -> int:
         return self._maintenance.reschedule()
@@ -407,9 +410,10 @@ class SqlAlchemyOutboxStore:
         if not batch:
             return 0
         parts = [{"batch": part, **(parameters or {})} for part in batches(batch)]
-        return self._store_transactions.write(
-            lambda connection: sum(statement.execute(connection, part).rowcount for part in parts)
-        )
+        with self._claimer.outages.watching():
+            return self._store_transactions.write(
+                lambda it: sum(statement.execute(it, part).rowcount for part in parts)
+            )
 
     def _entries(self, statement: Sql, parameters: Mapping[str, object]) -> list[OutboxEntry]:
         return self._store_transactions.read(
