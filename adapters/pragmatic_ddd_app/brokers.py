@@ -2,16 +2,18 @@
 
 import importlib
 import importlib.metadata
-from collections.abc import Sequence
-from typing import Any
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.application.arguments import check_type, may_hold_credentials
 from pragmatic_ddd.application.configuration import (
     LayeredConfigurationSource,
     MappingConfigurationSource,
 )
+from pragmatic_ddd.application.configuration.urls import describe_missing_scheme
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.outbox.encoding import LARGEST_PAYLOAD_BYTES
 from pragmatic_ddd.domain import DomainEvent
@@ -23,6 +25,8 @@ from pragmatic_ddd.ports import (
     IEventSerializer,
     ITopicResolver,
 )
+
+T = TypeVar("T")
 
 
 @attrs.frozen
@@ -75,6 +79,17 @@ _ADAPTERS = {
         "RocketMqGrpcConfig",
         "RocketMqGrpcEventManager",
         "endpoints",
+    ),
+}
+# The schemes of other tools. The adapter either accepts them or explains why it cannot.
+_OTHER_SCHEMES = {
+    re.compile(r"pyamqps?"): _RABBITMQ,
+    re.compile(r"valkeys?|unix|sentinel|(rediss?|valkeys?)[+-](socket|sentinel|cluster)"): _REDIS,
+}
+_HINTS = {
+    re.compile(r"grpcs?|rocketmq.?grpcs?"): "for RocketMQ's gRPC proxy, write rocketmq+grpc://",
+    re.compile(r"(kafka[+-])?(sasl[_+-])?(ssl|plaintext)|kafkas"): (
+        "for Kafka, write kafka:// and set kafka.security-protocol"
     ),
 }
 
@@ -157,23 +172,31 @@ def _parsed(url: object) -> tuple[_Adapter, str]:
         )
     url = url.strip()
     scheme, separator, address = url.partition("://")
-    adapter = _ADAPTERS.get(scheme.lower()) if separator else None
+    scheme = scheme.lower() if separator and re.fullmatch(r"[\w+-]+", scheme) else ""
+    adapter = _ADAPTERS.get(scheme) or _matching(_OTHER_SCHEMES, scheme)
     if adapter is None:
-        is_safe_to_show = separator and scheme.replace("+", "").isalnum()
-        found = f"{scheme}://" if is_safe_to_show else "no scheme"
+        found = f"{scheme}://" if scheme else describe_missing_scheme(url)
+        hint = _matching(_HINTS, scheme) or "to run subscribers in this process, pass None"
         raise _error(
-            f"broker must start with one of {'://, '.join(_ADAPTERS)}://, got {found}; to run "
-            "subscribers in this process, pass None"
+            f"broker must start with one of {'://, '.join(_ADAPTERS)}://, got {found}; {hint}"
         )
     if adapter.address_key == "url":
         return adapter, url
-    address = address.removesuffix("/")
-    if not address or any(mark in address for mark in "@/?#"):
+    servers = [
+        re.sub(rf"(?i)^{re.escape(scheme)}://", "", server.strip()).removesuffix("/")
+        for server in re.split("[,;]", address)
+    ]
+    address = ("," if scheme == "kafka" else ";").join(filter(None, servers))
+    if not address or may_hold_credentials(address) or any(mark in address for mark in "/?#"):
         raise _error(
             f"broker: {scheme}:// must be followed by host:port only; pass credentials and "
             f"options as {adapter.prefix}.* settings"
         )
     return adapter, address
+
+
+def _matching(table: Mapping[re.Pattern[str], T], scheme: str) -> T | None:
+    return next((value for pattern, value in table.items() if pattern.fullmatch(scheme)), None)
 
 
 def _error(problem: str) -> ConfigurationError:

@@ -10,11 +10,14 @@ import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.arguments import (
+    RedactedValueError,
     between,
     check_non_blank,
     check_port,
     check_type,
+    may_hold_credentials,
     of_type,
+    one_of,
     optional_secret,
     redacted_address,
     safe_repr,
@@ -30,6 +33,13 @@ PROTOCOLS: Final = ("plaintext", "ssl", "sasl_plaintext", "sasl_ssl")
 
 _MECHANISMS_WITH_USERS: Final = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 MECHANISMS: Final = (*_MECHANISMS_WITH_USERS, "GSSAPI", "OAUTHBEARER")
+
+_OFFSET_RESETS: Final = ("earliest", "latest")
+_CHOICES: Final = {
+    "kafka.security-protocol": PROTOCOLS,
+    "kafka.sasl-mechanism": MECHANISMS,
+    "kafka.auto-offset-reset": _OFFSET_RESETS,
+}
 
 # A comma before whitespace or before a property name; all names but these few contain a dot.
 _SEPARATOR: Final = re.compile(
@@ -147,13 +157,13 @@ class KafkaSecurity:
         has_user = (self.sasl_username is not None, self.sasl_password is not None)
         is_sasl = self.security_protocol.startswith("sasl_")
         if is_sasl is not (self.sasl_mechanism is not None):
-            raise ValueError(
+            raise RedactedValueError(
                 "sasl_mechanism must be set if and only if security_protocol is sasl_*"
             )
         if all(has_user) is not any(has_user):
-            raise ValueError("sasl_username and sasl_password must be set together")
+            raise RedactedValueError("sasl_username and sasl_password must be set together")
         if any(has_user) is not (self.sasl_mechanism in _MECHANISMS_WITH_USERS):
-            raise ValueError(
+            raise RedactedValueError(
                 f"sasl_username and sasl_password must be set if and only if sasl_mechanism is one "
                 f"of {', '.join(_MECHANISMS_WITH_USERS)}; got {self.sasl_mechanism}"
             )
@@ -163,9 +173,9 @@ class KafkaSecurity:
         is_encrypted = self.security_protocol.endswith("ssl")
         own = (self.ssl_certificate_file, self.ssl_key_file)
         if any((self.ssl_ca_file, *own, self.ssl_key_password)) and not is_encrypted:
-            raise ValueError("the ssl_* settings need security_protocol ssl or sasl_ssl")
+            raise RedactedValueError("the ssl_* settings need security_protocol ssl or sasl_ssl")
         if any(own) is not all(own):
-            raise ValueError("ssl_certificate_file and ssl_key_file must be set together")
+            raise RedactedValueError("ssl_certificate_file and ssl_key_file must be set together")
 
     def security_properties(self) -> dict[str, str]:
         """Return the security settings as librdkafka properties."""
@@ -196,9 +206,9 @@ def extra_settings(lines: Iterable[str]) -> dict[str, str]:
         name, separator, value = line.partition("=")
         name = name.strip()
         if not separator or not name:
-            raise ValueError(f"client_settings[{position}]: expected name=value")
+            raise RedactedValueError(f"client_settings[{position}]: expected name=value")
         if name in _OWN or name in settings:
-            raise ValueError(
+            raise RedactedValueError(
                 f"client_settings[{position}]: {name} is repeated, or is managed by this adapter"
             )
         settings[name] = value.strip()
@@ -213,7 +223,11 @@ def warn_of_unused(lines: Iterable[str]) -> None:
 
 @attrs.frozen(eq=False)
 class ClientSettingsSource:
-    """Wraps a source so that ``kafka.client-settings`` is not split at commas inside a value."""
+    """Wraps a source so that values are read as other Kafka clients read them.
+
+    Names such as ``SASL_SSL`` are case-insensitive, and ``kafka.client-settings`` is not split at
+    commas inside a value.
+    """
 
     source: IConfigurationSource
 
@@ -221,6 +235,9 @@ class ClientSettingsSource:
         value = self.source.get(key)
         if key == "kafka.client-settings" and isinstance(value, str) and value.strip():
             return [line.strip() for line in _SEPARATOR.split(value)]
+        if key in _CHOICES and isinstance(value, str):
+            spellings = {choice.lower(): choice for choice in _CHOICES[key]}
+            return spellings.get(value.strip().lower(), value)
         return value
 
     def __getattr__(self, name: str) -> object:
@@ -229,12 +246,17 @@ class ClientSettingsSource:
 
 def _servers(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
     check_type(attribute.name, value, str)
+    if may_hold_credentials(value):  # as a whole, because a password may contain commas
+        raise RedactedValueError(
+            f"{attribute.name} = {redacted_address(value)}: expected host:port without "
+            f"credentials; set kafka.sasl-username and kafka.sasl-password"
+        )
     for server in value.split(","):
         if not _SERVERS.fullmatch(server.strip()):
-            rejected = value if "@" in value else server  # a password may have commas
+            hint = "; for TLS or SASL, set kafka.security-protocol" if "://" in server else ""
             raise ValueError(
-                f"{attribute.name} = {redacted_address(rejected)}: expected host:port without a "
-                f"scheme; separate several with commas"
+                f"{attribute.name} = {safe_repr(server)}: expected host:port without a scheme; "
+                f"separate several with commas{hint}"
             )
 
 
@@ -259,14 +281,6 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
         raise ValueError(
             f"{attribute.name} = {safe_repr(value)} must be valid in a topic name: {error}"
         ) from error
-
-
-def _profile(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
-    check_type(attribute.name, value, str)
-    if value not in DURABILITIES:
-        raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: must be one of {', '.join(DURABILITIES)}"
-        )
 
 
 def _extra(_: object, attribute: "attrs.Attribute[Any]", value: tuple[str, ...]) -> None:
@@ -316,7 +330,7 @@ class KafkaConfig(KafkaSecurity):
 
     bootstrap_servers: str = attrs.field(validator=_servers)
     client_id: str = attrs.field(default="pragmatic-ddd", validator=_name)
-    durability: str = attrs.field(default=ALL.name, validator=_profile)
+    durability: str = attrs.field(default=ALL.name, validator=one_of(DURABILITIES))
     send_timeout: dt.timedelta = attrs.field(
         default=3 * _SECOND, validator=between(_MIN_SEND, _MAX_DURATION)
     )
@@ -325,7 +339,7 @@ class KafkaConfig(KafkaSecurity):
     consumer_group: str | None = attrs.field(default=None, validator=_group)
     group_instance_id: str | None = attrs.field(default=None, validator=_name)
     auto_offset_reset: str = attrs.field(
-        default="earliest", validator=validators.in_(("earliest", "latest"))
+        default="earliest", validator=validators.in_(_OFFSET_RESETS)
     )
     consumer_threads: int = attrs.field(default=1, validator=between(1, 256))
     max_attempts: int = attrs.field(default=16, validator=between(1, 1000))

@@ -14,7 +14,14 @@ from typing import Any, Final, Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import between, check_type, of_type, one_of, safe_repr
+from pragmatic_ddd.application.arguments import (
+    RedactedValueError,
+    between,
+    check_type,
+    of_type,
+    one_of,
+    safe_repr,
+)
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.events import Durability
@@ -78,8 +85,8 @@ def _url(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
         raise TypeError(f"{attribute.name} must be a str, got {type(value).__name__}")
     try:
         parse_addresses(value)
-    except ValueError as error:
-        raise ValueError(f"'{attribute.name}': {error}") from error
+    except RedactedValueError as error:
+        raise RedactedValueError(f"'{attribute.name}': {error}") from error
 
 
 @attrs.frozen(kw_only=True)

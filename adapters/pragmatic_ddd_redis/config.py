@@ -3,12 +3,12 @@
 import datetime as dt
 import re
 from typing import Any, Final, Self
-from urllib.parse import SplitResult, unquote, urlsplit
 
 import attrs
 from attrs import validators
 
 from pragmatic_ddd.application.arguments import (
+    RedactedValueError,
     between,
     check_type,
     of_type,
@@ -19,6 +19,7 @@ from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.durability import APPEND_ONLY, PROFILES, Confirmation
+from pragmatic_ddd_redis.server_address import TLS, ServerAddress
 
 OLDEST: Final = "oldest"
 NEWEST: Final = "newest"
@@ -29,36 +30,18 @@ _MAX_DURATION = dt.timedelta(minutes=10)
 _MIN_LEASE = dt.timedelta(seconds=1)
 _MIN_TIMEOUT = dt.timedelta(milliseconds=10)
 _GROUP = re.compile(r"[a-zA-Z0-9._-]{1,200}")
-_TLS = "rediss"
-_UNIX = "unix"
-_PORT = 6379
-_SCHEMES = ("redis", _TLS, _UNIX)
-_DATABASE = re.compile(r"/?|/\d{1,5}")
-_URL_RULE = (
-    "expected redis://host:port/database, rediss://… for TLS, or unix:///path/to/socket, without "
-    "a query string"
-)
 # The deadline does not interrupt a write or a read that is in progress, or a TLS handshake.
 _TIMEOUTS_PER_CALL = 3
 _TIMEOUTS_PER_TLS_CALL = 5
 
 
 def _url(_: object, attribute: "attrs.Attribute[str]", value: object) -> None:
-    if not isinstance(value, str) or not _is_url(value):
-        raise ValueError(f"'{attribute.name}': {_URL_RULE}")  # the value may contain a password
-
-
-def _is_url(text: str) -> bool:
+    if not isinstance(value, str):
+        raise RedactedValueError(f"'{attribute.name}': expected a str, got {type(value).__name__}")
     try:
-        parts = urlsplit(text)
-        port = parts.port
-    except ValueError:
-        return False
-    if parts.scheme not in _SCHEMES or parts.query or parts.fragment:
-        return False
-    if parts.scheme == _UNIX:
-        return parts.path not in {"", "/"}
-    return bool(parts.hostname) and port != 0 and _DATABASE.fullmatch(parts.path) is not None
+        ServerAddress.parse(value)
+    except RedactedValueError as error:
+        raise RedactedValueError(f"'{attribute.name}': {error}") from error
 
 
 def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
@@ -156,17 +139,19 @@ class RedisConfig:
     check_at_start: bool = attrs.field(default=False, validator=of_type(bool))
 
     def __attrs_post_init__(self) -> None:
-        if self.password and self._parts.password:
-            raise ValueError("password: set it either in the URL or as a setting, not both")
-        if self.username and self._parts.username:
-            raise ValueError("username: set it either in the URL or as a setting, not both")
+        url = self._server.url
+        for name in ("password", "username"):
+            if len({getattr(self, name), getattr(url, name)} - {None, ""}) > 1:
+                raise RedactedValueError(
+                    f"{name}: the URL and the setting differ; set it in one place, not both"
+                )
         tls = (self.tls_ca_file, self.tls_certificate_file, self.tls_key_file)
-        if self.scheme != _TLS and any(tls):
-            raise ValueError(
+        if self.scheme != TLS and any(tls):
+            raise RedactedValueError(
                 "tls_ca_file, tls_certificate_file and tls_key_file need a rediss:// URL"
             )
         if (self.tls_certificate_file is None) is not (self.tls_key_file is None):
-            raise ValueError("tls_certificate_file and tls_key_file must be set together")
+            raise RedactedValueError("tls_certificate_file and tls_key_file must be set together")
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:
@@ -180,20 +165,17 @@ class RedisConfig:
     @property
     def scheme(self) -> str:
         """Scheme of the URL: ``redis``, ``rediss`` or ``unix``."""
-        return self._parts.scheme
+        return self._server.scheme
 
     @property
     def address(self) -> str:
         """The server's address without credentials, for logs and errors."""
-        parts = self._parts
-        if parts.scheme == _UNIX:
-            return parts.path
-        return f"{parts.hostname}:{parts.port or _PORT}{parts.path.rstrip('/')}"
+        return str(self._server)
 
     @property
     def longest_call(self) -> dt.timedelta:
         """The maximum duration of one call to the server."""
-        timeouts = _TIMEOUTS_PER_TLS_CALL if self.scheme == _TLS else _TIMEOUTS_PER_CALL
+        timeouts = _TIMEOUTS_PER_TLS_CALL if self.scheme == TLS else _TIMEOUTS_PER_CALL
         return self.send_timeout * timeouts
 
     @property
@@ -211,19 +193,13 @@ class RedisConfig:
 
     def connection_options(self) -> dict[str, object]:
         """Return the connection arguments for redis-py, including the password."""
-        parts = self._parts
+        server = self._server
         options: dict[str, object] = {
-            "username": self.username or _decoded(parts.username),
-            "password": self.password or _decoded(parts.password),
+            "username": self.username or server.url.username or None,
+            "password": self.password or server.url.password or None,
+            **server.connection_options(),
         }
-        if parts.scheme == _UNIX:
-            return options | {"path": unquote(parts.path)}
-        options |= {
-            "host": parts.hostname,
-            "port": parts.port or _PORT,
-            "db": int(parts.path.strip("/") or 0),
-        }
-        if parts.scheme == _TLS:
+        if server.scheme == TLS:
             options |= {
                 "ssl_cert_reqs": "required",
                 "ssl_check_hostname": True,  # not the default before redis-py 6
@@ -234,9 +210,5 @@ class RedisConfig:
         return options
 
     @property
-    def _parts(self) -> SplitResult:
-        return urlsplit(self.url)
-
-
-def _decoded(part: str | None) -> str | None:
-    return unquote(part) if part else None
+    def _server(self) -> ServerAddress:
+        return ServerAddress.parse(self.url)

@@ -13,6 +13,7 @@ from redis.retry import Retry
 from pragmatic_ddd.application.arguments import check_type, non_blank, of_type
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_redis.errors import describe, is_from_replica
+from pragmatic_ddd_redis.server_address import url_for_redis_py
 
 _MILLISECOND = dt.timedelta(milliseconds=1)
 _A_DAY = dt.timedelta(days=1)
@@ -60,7 +61,8 @@ class RedisInboxCache:
         """Create a cache with its own client.
 
         Args:
-            url: A URL such as ``redis://host:6379/0``. It may include credentials.
+            url: A URL such as ``redis://host:6379/0``. It may include credentials, and the
+                options of ``Redis.from_url``.
             namespace: The key prefix.
             keep: The time to live of a key.
             timeout: The timeout for connecting and for each reply.
@@ -69,10 +71,12 @@ class RedisInboxCache:
             TypeError: An argument has the wrong type.
             ValueError: The URL or another argument is invalid.
         """
+        if not isinstance(url, str):  # check_type would show bytes, which may hold a password
+            raise TypeError(f"url must be a str, got {type(url).__name__}")
         check_type("timeout", timeout, dt.timedelta)
         seconds = timeout.total_seconds()
         client = redis.Redis.from_url(
-            url,
+            url_for_redis_py(url),
             socket_timeout=seconds,
             socket_connect_timeout=seconds,
             retry=Retry(NoBackoff(), 0),

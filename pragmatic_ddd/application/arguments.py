@@ -7,6 +7,7 @@ give the name, the received value and the expectation: ``limit = 0: must be at l
 import abc
 import datetime as dt
 import functools
+import re
 import reprlib
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
@@ -19,6 +20,11 @@ from pragmatic_ddd.domain.callables import check_synchronous, is_async
 Validator = Callable[[Any, "attrs.Attribute[Any]", Any], None]
 
 _SCALAR_TYPES = (str, bytes, int, float, dt.timedelta, type(None))
+_SECRET_OPTION = re.compile(r"(?:pass|pwd|secret|token|key)\w*\s*=", re.IGNORECASE)
+
+
+class RedactedValueError(ValueError):
+    """An invalid value. The message reveals no secret, so ``bind`` shows it for any setting."""
 
 
 def safe_repr(value: object) -> str:
@@ -34,8 +40,15 @@ def safe_repr(value: object) -> str:
     return f"<{type(value).__qualname__} object>"
 
 
+def may_hold_credentials(text: str) -> bool:
+    """Return whether a text has the shape of ``user:password@host`` or ``host?password=…``."""
+    return "@" in text or _SECRET_OPTION.search(text) is not None
+
+
 def redacted_address(value: str) -> str:
-    """Format an address for an error message, hiding any credentials before the last ``@``."""
+    """Format an address for an error message, hiding anything that may be a credential."""
+    if _SECRET_OPTION.search(value):
+        return "'…'"
     _, at, host = value.rpartition("@")
     return safe_repr(f"…@{host}" if at else value)
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar, cast, get_type_hints
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_port
+from pragmatic_ddd.application.arguments import RedactedValueError, check_port, may_hold_credentials
 from pragmatic_ddd.application.configuration.setting_types import (
     Parser,
     parser_for,
@@ -52,6 +52,8 @@ def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: st
     If the source has a ``keys`` method, an unknown key directly under the prefix is an error.
     Other likely misspellings, including environment variables, are logged as warnings.
 
+    An empty value leaves a field that defaults to ``None`` unset, unless it is a valid value.
+
     Args:
         config_type: A frozen attrs class. ``poll_interval`` is read from ``prefix.poll-interval``.
         source: The source of the settings.
@@ -60,7 +62,8 @@ def bind(config_type: type[ConfigT], source: IConfigurationSource, *, prefix: st
     Raises:
         ConfigurationError: Settings are invalid. The error lists all of them, each with its value,
             its origin and the violated rule. For a field with ``repr=False``, it omits the value
-            and the validator's message, which might contain the value.
+            and the validator's message, which might contain the value. It does the same for a
+            value that seems to contain credentials.
         TypeError: A field has an unsupported type, two fields map to the same environment
             variable, or the source has no ``get`` method.
     """
@@ -91,7 +94,7 @@ class _Binder:
         before = len(self.problems)
         values: dict[str, object] = {}
         for key, (field, field_type) in fields.items():
-            value = self._value(key, field, field_type, _default(field, default))
+            value = self._value(key, field, field_type, _default(field, default), owner=kind)
             if value is not _UNSET:
                 values[_init_name(field)] = value
         if len(self.problems) > before:
@@ -105,7 +108,7 @@ class _Binder:
             return None
 
     def _value(
-        self, key: str, field: "attrs.Attribute[Any]", kind: object, default: object
+        self, key: str, field: "attrs.Attribute[Any]", kind: object, default: object, *, owner: type
     ) -> object:
         nested = _config_type(kind)
         if nested is not None:
@@ -118,18 +121,34 @@ class _Binder:
             if default is attrs.NOTHING:
                 self.problems.append(f"{key} must be set")
             return _UNSET
-        is_secret = field.repr is not True
-        shown = "" if is_secret else f" = {setting!r}"
+        if isinstance(setting, str) and _is_built_in(owner):
+            setting = setting.rstrip("\r\n")  # as left by echo, or by a file that holds a secret
+            if default is None and not setting:
+                return _UNSET
+        return self._parsed(key, field, parse, setting, default)
+
+    def _parsed(
+        self,
+        key: str,
+        field: "attrs.Attribute[Any]",
+        parse: Parser,
+        setting: object,
+        default: object,
+    ) -> object:
+        is_secret, value = _is_secret(field, setting), _UNSET
         try:
             value = parse(setting)
-        except ValueError as error:
-            reason = _reason_without_value(error) if is_secret else _reason(error)
-            self.problems.append(f"{key}{shown}{self._origin(key)}: {reason}")
-            return _UNSET
-        try:
             _validate(field, value)
         except ValueError as error:
-            detail = " is invalid (value hidden)" if is_secret else f": {_reason(error)}"
+            if setting == "" and default is None:
+                return _UNSET
+            shown = "" if is_secret else f" = {setting!r}"
+            detail = f": {_reason(error)}"
+            if is_secret:
+                detail = _secret_detail(field, error, is_parsed=value is not _UNSET)
+            if setting == "":
+                remedy = "" if default is attrs.NOTHING else "; remove it to use the default"
+                detail += f" (the value is empty{remedy})"
             self.problems.append(f"{key}{shown}{self._origin(key)}{detail}")
             return _UNSET
         if isinstance(value, dt.timedelta) and _MINUTES_OR_MONTHS.fullmatch(str(setting)):
@@ -229,10 +248,35 @@ def _validate(field: "attrs.Attribute[Any]", value: object) -> None:
             field.validator(None, field, value)
 
 
+def _is_built_in(kind: type) -> bool:
+    """Return whether a config class is the library's. An application's strings stay unchanged."""
+    return kind.__module__.startswith(("pragmatic_ddd.", "pragmatic_ddd_"))
+
+
+def _is_secret(field: "attrs.Attribute[Any]", setting: object) -> bool:
+    text = str(setting)
+    # An @ alone, as in an e-mail address, does not follow a password.
+    return field.repr is not True or may_hold_credentials(
+        text if ":" in text else text.replace("@", "")
+    )
+
+
+def _secret_detail(field: "attrs.Attribute[Any]", error: ValueError, *, is_parsed: bool) -> str:
+    """Explain why a secret is invalid. An ordinary validator's message may contain it."""
+    if not is_parsed:
+        return f": {_reason_without_value(error)}"
+    if isinstance(error, RedactedValueError):
+        return f": {_reason(error)}"
+    why = ", because it seems to contain credentials" if field.repr is True else ""
+    return f" is invalid (value hidden{why})"
+
+
 def _redacted_reason(
     error: Exception, fields: Mapping[str, "_Field"], values: Mapping[str, object]
 ) -> str:
     reason = _reason(error)
+    if isinstance(error, RedactedValueError):
+        return f": {reason}"
     secrets = (
         str(values.get(_init_name(field), ""))
         for field, _ in fields.values()

@@ -18,7 +18,10 @@ from typing import Union, get_args, get_origin
 
 Parser = Callable[[object], object]
 
-_BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+_BOOLEANS = {
+    **dict.fromkeys(("true", "yes", "on", "1"), True),
+    **dict.fromkeys(("false", "no", "off", "0"), False),
+}
 _COLLECTIONS: Mapping[object, Callable[[list[object]], object]] = {
     tuple: tuple,
     list: list,
@@ -108,6 +111,13 @@ def _string(value: object) -> str:
             raise ValueError("expected a quoted string")
 
 
+def _boolean(value: object) -> bool:
+    text = str(value).strip().lower() if isinstance(value, str | int) else ""
+    if text not in _BOOLEANS:
+        raise ValueError("expected true or false")
+    return _BOOLEANS[text]
+
+
 def _timedelta(value: object) -> dt.timedelta:
     return value if isinstance(value, dt.timedelta) else duration(str(value))
 
@@ -192,7 +202,7 @@ _PARSERS: Mapping[object, Parser] = {
     int: _typed(int, "expected an integer", int),
     float: _float,
     Decimal: _decimal,
-    bool: _typed(bool, "expected true or false", lambda text: _BOOLEANS[text.lower()]),
+    bool: _boolean,
     dt.timedelta: _timedelta,
     dt.datetime: _datetime,
     dt.date: _typed(dt.date, "expected a date such as 2026-01-31", dt.date.fromisoformat),

@@ -121,11 +121,13 @@ class TomlConfigurationSource:
         except UnicodeDecodeError as error:
             line = error.object.count(b"\n", 0, error.start) + 1
             problem = f"is not valid {error.encoding.upper()} in line {line}"
-            raise ConfigurationError([f"{self.path} {problem}; save the file as UTF-8"]) from None
         except ValueError as error:
             hint = "; the file contains a no-break space (U+00A0)" if "\xa0" in text else ""
             raise ConfigurationError([f"{self.path} is not valid TOML: {error}{hint}"]) from error
-        return MappingConfigurationSource(tables, name=str(self.path))
+        else:
+            return MappingConfigurationSource(tables, name=str(self.path))
+        # Not chained to the UnicodeDecodeError, which holds the whole file.
+        raise ConfigurationError([f"{self.path} {problem}; save the file as UTF-8"])
 
     def get(self, key: str) -> object:
         """Return the value for a key in its TOML type, or ``None`` if it is not set."""

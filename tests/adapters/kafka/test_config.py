@@ -119,7 +119,7 @@ def test_a_setting_of_another_type_is_named(name: str) -> None:
         ({"sends_side_by_side": "0"}, "sends_side_by_side"),
         ({"consumer_group": "shop events"}, "valid in a topic name"),
         ({"consumer_group": "x" * 238}, "valid in a topic name"),
-        ({"consumer_group": ""}, "consumer_group"),
+        ({"consumer_group": " "}, "consumer_group"),
         ({"group_instance_id": "a\nb"}, "1 to 249 printable"),
         ({"auto_offset_reset": "none"}, "auto_offset_reset"),
         ({"consumer_threads": "0"}, "consumer_threads"),

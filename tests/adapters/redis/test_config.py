@@ -126,7 +126,7 @@ def test_other_urls_are_refused_without_being_shown(url: str) -> None:
         ({"delay": dt.timedelta(seconds=-1)}, "delay"),
         ({"tls_ca_file": "ca.pem"}, "rediss"),
         ({"url": "redis://:one@localhost", "password": "two"}, "not both"),
-        ({"url": "redis://shop@localhost", "username": "shop"}, "not both"),
+        ({"url": "redis://shop@localhost", "username": "ops"}, "not both"),
         ({"url": "rediss://localhost", "tls_key_file": "own.key"}, "must be set together"),
     ],
 )
@@ -138,7 +138,7 @@ def test_a_wrong_setting_is_refused_by_name(changes: dict[str, Any], rule: str) 
 @pytest.mark.parametrize(
     "settings",
     [
-        {"url": "redis://:s3cret@localhost", "password": "s3cret"},
+        {"url": "redis://:s3cret@localhost", "password": "s3cret2"},
         {"url": "http://:s3cret@localhost"},
         {"url": "redis://shop:s3cret@localhost", "username": "s3cret"},
     ],

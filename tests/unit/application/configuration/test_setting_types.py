@@ -142,7 +142,7 @@ def test_a_value_is_read_from_text_or_as_the_type_it_has(
         ("share", [0.5], "expected a number"),
         ("count", 5.0, "expected an integer"),
         ("count", True, "expected an integer"),
-        ("compact", 1, "expected true or false"),
+        ("compact", 2, "expected true or false"),
         ("text", 5, "expected a quoted string"),
     ],
 )
