@@ -1,6 +1,7 @@
 """Resolves the topic of an event from settings."""
 
 import difflib
+import logging
 from collections.abc import Callable, Iterable
 
 import attrs
@@ -13,10 +14,13 @@ from pragmatic_ddd.application.configuration.sources import (
     variable_of,
     variables_of,
 )
+from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
+
+_logger = logging.getLogger(__name__)
 
 _PREFIX = "event.topic"
 _DEFAULT = f"{_PREFIX}.default"
@@ -67,12 +71,19 @@ class ConfigurableTopicResolver:
     def check(self, event_types: Iterable[type[DomainEvent]]) -> None:
         """Validate the topics of these events at startup, instead of at their first send.
 
+        Misspelt topic keys, and those that only the Java framework reads, are logged as warnings.
+
         Raises:
             ConfigurationError: Lists every topic that is unset or invalid.
         """
         problems: list[str] = []
         event_types = list(event_types)
-        self._warn_of_near_misses([f"{_PREFIX}.{each.event_type}" for each in event_types])
+        java_keys = list(java_topic_keys(self.source, event_types))
+        for each in java_keys:
+            if not each.is_replaced:
+                _logger.warning("%s: %s", each.problem, each.fix)
+        valid = [f"{_PREFIX}.{each.event_type}" for each in event_types]
+        self._warn_of_near_misses([*valid, *(each.key for each in java_keys)])
         for event_type in event_types:
             try:
                 self.resolve(event_type.event_type)

@@ -1,6 +1,9 @@
 import pytest
 
-from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.application.configuration import (
+    EnvironmentConfigurationSource,
+    MappingConfigurationSource,
+)
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
@@ -94,3 +97,52 @@ def test_a_misspelt_default_topic_is_reported(caplog):
 
     [message] = caplog.messages
     assert "event.topic.defualt is ignored; the nearest valid key is event.topic.default" in message
+
+
+def checked(settings):
+    source = MappingConfigurationSource({"event.topic.default": "all", **settings})
+    ConfigurableTopicResolver(source).check([OrderPaid])
+
+
+@pytest.mark.parametrize(
+    ("key", "replacement"),
+    [
+        ("event.topic.event.OrderPaid", "event.topic.shop.order.paid"),
+        ("event.topic.event.shop.order.paid", "event.topic.shop.order.paid"),
+        ("event.topic.event.OrderPaidEvent", "event.topic.<event name>"),
+        ("event.topic.subscriber.OrderPaid#sms", "event.topic.subscriber.sms"),
+        ("event.topic.subscriber.shop.order.paid#sms", "event.topic.subscriber.sms"),
+    ],
+)
+def test_a_java_topic_key_is_reported_once_with_its_replacement(key, replacement, caplog):
+    checked({key: "payments"})
+
+    [message] = caplog.messages
+    assert f"setting {key} is ignored" in message
+    assert message.endswith(f"set {replacement}")
+
+
+def test_a_java_topic_key_in_the_environment_is_reported(monkeypatch, caplog):
+    monkeypatch.setenv("SHOP_EVENT_TOPIC_DEFAULT", "all")
+    monkeypatch.setenv("SHOP_EVENT_TOPIC_EVENT_ORDERPAID", "payments")
+
+    ConfigurableTopicResolver(EnvironmentConfigurationSource("SHOP_")).check([OrderPaid])
+
+    [message] = caplog.messages
+    assert "SHOP_EVENT_TOPIC_EVENT_ORDERPAID is ignored" in message
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"event.topic.event.OrderPaid": "paid", "event.topic.shop.order.paid": "paid"},
+        {"event.topic.event.OrderPaidEvent": "paid", "event.topic.shop.order.paid": "paid"},
+        {"event.topic.subscriber.OrderPaid#sms": "sms", "event.topic.subscriber.sms": "sms"},
+        {"event.topic.event.cancelled": "an-event-of-another-service"},
+        {"event.topic.subscriber.worker#2": "a-subscriber-with-an-unusual-name"},
+    ],
+)
+def test_a_key_that_is_valid_or_has_its_replacement_is_not_reported(settings, caplog):
+    checked(settings)
+
+    assert caplog.messages == []
