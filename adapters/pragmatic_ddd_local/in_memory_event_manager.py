@@ -10,6 +10,7 @@ import attrs
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, Lifecycle, SubscriberRegistry
+from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
@@ -64,6 +65,14 @@ class InMemoryEventManager:
     def side_by_side(self) -> int:
         return 1
 
+    @property
+    def delay_limitation(self) -> DelayLimitation:
+        """Why ``DELAYED`` subscribers run immediately."""
+        return DelayLimitation(
+            f"runs immediately, because {type(self).__name__} has no delay",
+            "use a broker with a delay setting",
+        )
+
     def publish(
         self, event: DomainEvent, *, subscriber: str | None = None, only_this: bool = False
     ) -> Receipt:
@@ -116,7 +125,8 @@ class InMemoryEventManager:
     def start(self) -> None:
         self._registry.refuse_unreadable(self.serializer)
         self._registry.close()
-        self._lifecycle.start()
+        if self._lifecycle.start():
+            self.delay_limitation.warn(self.subscribers())
 
     def shutdown(self) -> None:
         self._lifecycle.shut_down()

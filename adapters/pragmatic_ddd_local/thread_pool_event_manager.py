@@ -20,6 +20,7 @@ from pragmatic_ddd.application.events import (
     SubscriberOutcome,
     SubscriberRegistry,
 )
+from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.process import call_at_exit
 from pragmatic_ddd.domain import DomainEvent
@@ -111,8 +112,22 @@ class _PooledCalls:
         return len(ready)
 
     def postpone(self, course: Course, subscriber: Subscriber, event: DomainEvent) -> None:
-        """Schedule a subscriber to run after the configured delay."""
-        self.scheduler.postpone(self._job(course, subscriber, event, repeats=0), self.config.delay)
+        """Schedule a subscriber to run after the configured delay, or at shutdown."""
+        job = self._job(course, subscriber, event, repeats=0)
+        due = self.scheduler.monotonic() + self.config.delay.total_seconds()
+
+        def run() -> None:
+            if (seconds_left := due - self.scheduler.monotonic()) > 0:
+                _logger.warning(
+                    "event %s (%s): the shutdown runs subscriber %s %.1f s before its delay ends",
+                    event.event_id,
+                    event.event_type,
+                    subscriber.code,
+                    seconds_left,
+                )
+            job.run()
+
+        self.scheduler.postpone(Job(job.description, run), self.config.delay)
 
     def _job(
         self, course: Course, subscriber: Subscriber, event: DomainEvent, *, repeats: int
@@ -171,7 +186,7 @@ class ThreadPoolEventManager:
     ``publish`` runs all subscribers on the pool and retries failures. ``publish_stored`` calls the
     immediate root subscribers once in the calling thread, leaving their retries to the outbox, and
     then runs dependent and delayed subscribers on the pool. Queued and delayed calls are held in
-    memory and are lost if the process crashes.
+    memory and are lost if the process crashes. ``shutdown`` runs delayed calls early.
 
     Immediate root subscribers receive the stored messages of an aggregate in order, because the
     outbox never publishes them concurrently. Publishing from a child forked after ``start`` raises
@@ -215,6 +230,17 @@ class ThreadPoolEventManager:
     @property
     def side_by_side(self) -> int:
         return self.config.workers
+
+    @property
+    def delay_limitation(self) -> DelayLimitation:
+        """Why ``DELAYED`` subscribers may run early."""
+        if not self.config.delay:
+            return DelayLimitation.unset("event.local.delay")
+        return DelayLimitation(
+            f"waits in memory for event.local.delay ({self.config.delay.total_seconds():g} s), so "
+            "it runs early at shutdown and is lost in a crash",
+            "if it must not run early, use a broker with a delay setting",
+        )
 
     def publish(
         self, event: DomainEvent, *, subscriber: str | None = None, only_this: bool = False
@@ -282,6 +308,7 @@ class ThreadPoolEventManager:
     def start(self) -> None:
         self._registry.close()
         if self._lifecycle.start():
+            self.delay_limitation.warn(self.subscribers())
             self._pool.start()
             self._scheduler.start()
             call_at_exit(self.shutdown)  # drains the pool at exit; holds only a weak reference

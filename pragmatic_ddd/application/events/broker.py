@@ -23,6 +23,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import implements
 from pragmatic_ddd.application.events.consumption import Delay, EventConsumption
+from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.dispatch import Dispatcher
 from pragmatic_ddd.application.events.lifecycle import Lifecycle
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
@@ -53,6 +54,10 @@ EventT = TypeVar("EventT", bound=DomainEvent)
 _logger = logging.getLogger(__name__)
 
 _NO_TOPIC = "(none)"
+_NO_DELAYED_DELIVERY = DelayLimitation(
+    "runs immediately, because the event manager has no delay",
+    "configure a delay, or use an event manager that supports one",
+)
 FORKED = (
     "it was started before this process was forked: start it in the worker, never before the fork"
 )
@@ -207,14 +212,17 @@ class BrokerEventManager(BrokerPublisher):
 
     Attributes:
         config_prefix: The prefix of the adapter's settings, such as ``kafka``. Used in errors.
+        delay_setting: The field of ``config`` that enables delayed delivery unless it is zero.
     """
 
     config_prefix: ClassVar[str]
+    delay_setting: ClassVar[str] = "delay"
 
     _registry: SubscriberRegistry = attrs.field(factory=SubscriberRegistry, init=False)
     _lifecycle: Lifecycle = attrs.field(init=False)
     _names: dict[str, str] = attrs.field(factory=dict, init=False)
     _was_shut_down: bool = attrs.field(default=False, init=False)
+    _has_reported_delays: bool = attrs.field(default=False, init=False)
     # Reentrant: a signal handler may shut it down while the main thread is starting it.
     _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
 
@@ -249,6 +257,14 @@ class BrokerEventManager(BrokerPublisher):
 
         May be called repeatedly, and without a connection. Exceptions are logged.
         """
+
+    @property
+    def delay_limitation(self) -> DelayLimitation | None:
+        """Why ``DELAYED`` subscribers run immediately; ``None`` if a delay is set or unknown."""
+        delay = getattr(getattr(self, "config", None), self.delay_setting, None)
+        if delay is None or delay:
+            return None
+        return DelayLimitation.unset(f"{self.config_prefix}.{self.delay_setting.replace('_', '-')}")
 
     def register_subscriber(
         self,
@@ -329,6 +345,9 @@ class BrokerEventManager(BrokerPublisher):
 
     def _consumption(self, group: str, *, delay: Delay | None = None) -> EventConsumption:
         """Return an ``EventConsumption`` for the registered subscribers."""
+        if delay is None and not self._has_reported_delays:
+            self._has_reported_delays = True
+            (self.delay_limitation or _NO_DELAYED_DELIVERY).warn(self._registry.subscribers())
         return EventConsumption(
             group=group,
             names=self._names,

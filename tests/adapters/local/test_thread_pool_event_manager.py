@@ -286,7 +286,10 @@ manager.publish(a_payment(7))
         check=True,
     )
 
-    assert (ended.stdout, ended.stderr) == ("7\n", "")
+    assert ended.stdout == "7\n"
+    at_start, at_shutdown = ended.stderr.splitlines()
+    assert "runs early at shutdown" in at_start
+    assert "before its delay ends" in at_shutdown
 
 
 def test_it_is_not_kept_alive_for_the_end_of_the_interpreter() -> None:

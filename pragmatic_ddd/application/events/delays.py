@@ -1,0 +1,43 @@
+"""Reports ``DELAYED`` subscribers that an event manager may call before their delay has passed."""
+
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+
+import attrs
+
+from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
+
+_logger = logging.getLogger(__name__)
+
+
+@attrs.frozen
+class DelayLimitation:
+    """Why an event manager does not guarantee a delay. It exposes this as ``delay_limitation``.
+
+    Attributes:
+        effect: What happens to a subscriber, as in ``runs immediately, because ...``.
+        fix: How to get a reliable delay.
+    """
+
+    effect: str
+    fix: str
+
+    @classmethod
+    def unset(cls, key: str) -> "DelayLimitation":
+        """Return the limitation of an event manager whose delay setting is zero."""
+        return cls(f"runs immediately, because {key} is not set or is 0", f"set {key}")
+
+    def problems(self, codes: Iterable[str]) -> list[str]:
+        """Describe the effect on each of these delayed subscribers."""
+        return [f"DELAYED subscriber {code!r} {self.effect}" for code in dict.fromkeys(codes)]
+
+    def warn(self, subscribers: Mapping[str, Sequence[Subscriber]]) -> None:
+        """Log a warning for each delayed subscriber among those of all event types."""
+        codes = [
+            one.code
+            for of_event in subscribers.values()
+            for one in of_event
+            if one.delivery is Delivery.DELAYED
+        ]
+        for problem in self.problems(codes):
+            _logger.warning("%s: %s", problem, self.fix)
