@@ -7,6 +7,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError
 
+from pragmatic_ddd.application.inbox.namespaces import PREFIX, check_namespace, stored_name
 from pragmatic_ddd_sqlalchemy.dialects.mysql import FRAGMENTS
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, is_duplicate
 from pragmatic_ddd_sqlalchemy.rows import batches
@@ -19,8 +20,9 @@ _OR_NOTHING = "ON CONFLICT (subscriber, message_id) DO NOTHING"
 # On MySQL and MariaDB, rows are found without locks and then deleted by key. A range DELETE would
 # wait for a running handler's row, and meanwhile block the inserts of other handlers.
 _OLDEST = """
-SELECT subscriber, message_id FROM {table}
-WHERE handled_at <= {now} - INTERVAL :older_than SECOND ORDER BY handled_at LIMIT :limit
+SELECT subscriber, message_id FROM {table} AS h
+WHERE {scope} AND handled_at <= {now} - INTERVAL :older_than SECOND
+ORDER BY handled_at LIMIT :limit
 """
 
 _PURGE = {
@@ -28,7 +30,7 @@ _PURGE = {
     "postgresql": """
 WITH old AS (
     SELECT h.subscriber, h.message_id FROM {table} AS h
-    WHERE h.handled_at
+    WHERE {scope} AND h.handled_at
         <= (SELECT clock_timestamp() - make_interval(secs => CAST(:older_than AS float)))
     ORDER BY h.handled_at LIMIT :limit FOR UPDATE SKIP LOCKED
 )
@@ -45,7 +47,7 @@ WHERE h.handled_at <= {now} - INTERVAL :older_than SECOND
     "sqlite": """
 DELETE FROM {table} WHERE rowid IN (
     SELECT h.rowid FROM {table} AS h
-    WHERE h.handled_at
+    WHERE {scope} AND h.handled_at
         <= strftime('%Y-%m-%d %H:%M:%f', 'now', printf('%+.6f seconds', -:older_than)) || '000'
     ORDER BY h.handled_at LIMIT :limit
 )
@@ -55,9 +57,17 @@ DELETE FROM {table} WHERE rowid IN (
 
 @attrs.frozen(eq=False)
 class InboxSql:
-    """The statements for one ``inbox_table``, on any supported database."""
+    """The statements for one ``inbox_table``, on any supported database.
+
+    Attributes:
+        table: The table.
+        namespace: The namespace whose rows are purged; ``None`` for the rows outside all of them.
+    """
 
     table: sa.Table
+    namespace: str | None = attrs.field(
+        default=None, validator=attrs.validators.optional(lambda _, __, it: check_namespace(it))
+    )
     _insert: TableSql = attrs.field(init=False)
     _oldest: TableSql = attrs.field(init=False)
     _purge: TableSql = attrs.field(init=False)
@@ -70,11 +80,27 @@ class InboxSql:
 
     @_oldest.default
     def _make_oldest(self) -> TableSql:
-        return TableSql(self.table, {"mysql": _OLDEST})
+        return TableSql(self.table, {"mysql": _OLDEST}, {"scope": self._scope})
 
     @_purge.default
     def _make_purge(self) -> TableSql:
-        return TableSql(self.table, _PURGE, {"key": FRAGMENTS["key"]})
+        return TableSql(self.table, _PURGE, {"key": FRAGMENTS["key"], "scope": self._scope})
+
+    @property
+    def _prefix(self) -> str:
+        return PREFIX if self.namespace is None else stored_name(self.namespace, "")
+
+    @property
+    def _scope(self) -> str:
+        # Not LIKE, which ignores case on SQLite, and not a range, which depends on the collation.
+        start = f"substr(h.subscriber, 1, {len(self._prefix)})"
+        return f"{start} {'<>' if self.namespace is None else '='} :prefix"
+
+    @property
+    def is_in_scope(self) -> sa.ColumnElement[bool]:
+        """The condition for the rows that ``purge`` deletes once they are old."""
+        start = sa.func.substr(self.table.c.subscriber, 1, len(self._prefix))
+        return start != self._prefix if self.namespace is None else start == self._prefix
 
     def insert(self, connection: sa.Connection, key: Mapping[str, Any]) -> bool:
         """Insert a row. Return ``False`` if it already exists.
@@ -90,8 +116,8 @@ class InboxSql:
             raise
 
     def purge(self, connection: sa.Connection, older_than_seconds: float, limit: int) -> int:
-        """Delete the oldest rows; return how many."""
-        parameters = {"older_than": older_than_seconds, "limit": limit}
+        """Delete the oldest rows of the namespace; return how many."""
+        parameters = {"older_than": older_than_seconds, "limit": limit, "prefix": self._prefix}
         purge = self._purge.on(connection)
         if not self._oldest.is_for(connection):
             return purge.execute(connection, parameters).rowcount

@@ -70,7 +70,9 @@ class SqlAlchemyInbox(Generic[WorkT]):
         )
         return Handling.HANDLED if skip_reason is None else skip_reason
 
-    def purge(self, *, older_than: dt.timedelta, batch_size: int = 1000) -> int:
+    def purge(
+        self, *, older_than: dt.timedelta, batch_size: int = 1000, namespace: str | None = None
+    ) -> int:
         """Delete old inbox rows in one transaction, and return how many were deleted.
 
         An event that is redelivered after its row was deleted is handled again. Repeat the call
@@ -81,19 +83,21 @@ class SqlAlchemyInbox(Generic[WorkT]):
             older_than: The minimum age. It must exceed the time in which an event can be
                 redelivered, which depends on the retention of the outbox and the broker.
             batch_size: The maximum number of rows to delete.
+            namespace: The ``inbox.namespace`` whose rows to delete. By default, only rows
+                without a namespace are deleted.
 
         Raises:
             OutboxStoreError: The database failed. Nothing was deleted.
             TypeError: An argument has the wrong type.
-            ValueError: ``batch_size`` is below 1.
+            ValueError: ``batch_size`` is below 1, or the namespace is invalid.
         """
         check_type("older_than", older_than, dt.timedelta)
         check_count("batch_size", batch_size)
-        deleted = 0
+        sql, deleted = InboxSql(self.table, namespace), 0
 
         def delete(connection: sa.Connection) -> None:
             nonlocal deleted
-            deleted = self._sql.purge(connection, older_than.total_seconds(), batch_size)
+            deleted = sql.purge(connection, older_than.total_seconds(), batch_size)
 
         self._transactions.run(delete, _do_nothing)
         return deleted

@@ -1,0 +1,25 @@
+"""Inbox namespaces, which separate the subscribers of services that share a database.
+
+A namespace is part of the stored subscriber name, so it works with every inbox and cache, and
+needs no column.
+"""
+
+import re
+from typing import Final
+
+PREFIX: Final = "namespace:"
+
+_NAMESPACE = re.compile(r"[A-Za-z0-9._-]{1,64}")
+
+
+def check_namespace(namespace: object) -> None:
+    """Raise ``ValueError`` unless this is a valid namespace."""
+    if not isinstance(namespace, str) or not _NAMESPACE.fullmatch(namespace):
+        raise ValueError(
+            f"namespace must be 1 to 64 ASCII letters, digits, '.', '_' or '-', got {namespace!r}"
+        )
+
+
+def stored_name(namespace: str | None, subscriber: str) -> str:
+    """Return the name under which an inbox records a subscriber's events."""
+    return subscriber if namespace is None else f"{PREFIX}{namespace}:{subscriber}"
