@@ -11,9 +11,7 @@ import attrs
 import pytest
 import sqlalchemy as sa
 
-from pragmatic_ddd_sqlalchemy.connections.engine import create_sqlite_engine
-from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.tables import outbox_table
+from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine, outbox_table
 from tests import servers
 
 READ_COMMITTED = "READ COMMITTED"

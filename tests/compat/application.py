@@ -1,4 +1,4 @@
-"""An application that uses every table. The released code and the current code both run it."""
+"""A program that is wired by hand. Every release and the current code run it."""
 
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -31,10 +31,16 @@ SEGMENTS = adapter.id_segment_table(METADATA)
 orm.registry().map_imperatively(Account, ACCOUNTS, version_id_col=ACCOUNTS.c.version)
 
 
+def bill(session, account_id, version):
+    account = session.get(Account, account_id) or Account(id=account_id)
+    account.collect_event(billed(account_id, version))
+    session.add(account)
+
+
 class Application:
-    def __init__(self, url):
+    def __init__(self, url, **store_options: object):
         self.engine = adapter.make_sqlite_safe(sa.create_engine(url, poolclass=sa.NullPool))
-        self.store = adapter.SqlAlchemyOutboxStore(self.engine, OUTBOX)
+        self.store = adapter.SqlAlchemyOutboxStore(self.engine, OUTBOX, **store_options)
         self.allocator = adapter.SqlAlchemySegmentAllocator(self.engine, SEGMENTS)
         self.sessions = orm.sessionmaker(self.engine)
         adapter.SqlAlchemyOutbox(
@@ -47,17 +53,9 @@ class Application:
         self._subscribe("by-watermark", adapter.SqlAlchemyWatermarkInbox(self.sessions, WATERMARKS))
         self.events.start()
 
-    def create_tables(self, statements):
-        with self.engine.begin() as connection:
-            for statement in statements:
-                connection.exec_driver_sql(statement)
-            ACCOUNTS.create(connection)
-
     def bill(self, account_id, version):
         with self.sessions.begin() as session:
-            account = session.get(Account, account_id) or Account(id=account_id)
-            account.collect_event(billed(account_id, version))
-            session.add(account)
+            bill(session, account_id, version)
 
     def relay(self, **settings: object):
         config = OutboxRelayConfig(**settings)

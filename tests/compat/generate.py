@@ -5,41 +5,44 @@ docs/reference/compatibility.md has the commands. The tests never run this modul
 
 import datetime as dt
 import json
-import re
 import sys
-import tempfile
 from pathlib import Path
-
-import sqlalchemy as sa
 
 import pragmatic_ddd
 import pragmatic_ddd_sqlalchemy as adapter
-from tests.compat import public_api
-from tests.compat.application import METADATA, OUTBOX, Application
+from tests.compat import interfaces, public_api
+from tests.compat.application import ACCOUNTS, METADATA, Application
 from tests.compat.brokers import BROKERS, publish, wait_until
-from tests.compat.sample import RELEASED, wire_messages
-from tests.databases import own_database
+from tests.compat.database import dump, restored
+from tests.compat.sample import RELEASED, RELEASES, wire_messages
 
-_DDL = (
-    adapter.ddl,
-    adapter.inbox_ddl,
-    adapter.watermark_ddl,
-    adapter.event_places_ddl,
-    adapter.id_segment_ddl,
-)
+_DDL = ("ddl", "inbox_ddl", "watermark_ddl", "event_places_ddl", "id_segment_ddl")
 
 
-def main(names):
+def main(release, *names: str):
     tree = Path(pragmatic_ddd.__file__).resolve().parent.parent
     if (tree / "tests").exists():
         sys.exit(f"expected an exported release first on PYTHONPATH, got the checkout {tree}")
+    if release not in RELEASES:
+        sys.exit(f"expected one of the releases {', '.join(RELEASES)}, got {release}")
+    folder = RELEASED / release
+    folder.mkdir(exist_ok=True)
     for name in names:
         if name == "api":
-            (RELEASED / "public_api.txt").write_text(public_api.snapshot(tree))
+            (folder / "public_api.txt").write_text(_public_api(release, tree))
+            found = interfaces.interfaces(interfaces.packages_of(tree))
+            (folder / "interfaces.txt").write_text(interfaces.as_text(found))
             continue
-        snapshot = _messages(name) if name in BROKERS else _tables(name)
+        snapshot = _messages(name) if name in BROKERS else _tables(release, name)
         text = json.dumps(snapshot, indent=1, ensure_ascii=False)
-        (RELEASED / f"{name}.json").write_text(f"{text}\n", encoding="utf-8")
+        (folder / f"{name}.json").write_text(f"{text}\n", encoding="utf-8")
+
+
+def _public_api(release, tree):
+    """Return the blocks that the snapshot of no earlier release has."""
+    files = [RELEASED / each / "public_api.txt" for each in RELEASES[: RELEASES.index(release)]]
+    known = {block for file in files for block in public_api.read_blocks(file)}
+    return "\n\n".join(each for each in public_api.snapshot(tree) if each not in known) + "\n"
 
 
 def _messages(name):
@@ -55,18 +58,24 @@ def _messages(name):
         }
 
 
-def _tables(name):
-    with tempfile.TemporaryDirectory() as folder, own_database(name, Path(folder)) as url:
-        application = Application(url)
-        statements = [each for ddl in _DDL for each in ddl(application.engine.dialect.name)]
-        application.create_tables(statements)
-        _write_every_state(application)
-        with application.engine.connect() as connection:
-            rows = {table.name: _rows(connection, table) for table in METADATA.sorted_tables}
-    return {"ddl": [each.expandtabs(2).splitlines() for each in statements], "rows": rows}
+def _tables(release, name):
+    functions, writers = _DDL, {"rows": _rows_in_every_state}
+    if release != "0.1.0":
+        functions += ("outbox_archive_ddl",)
+        writers["service_rows"] = _service_rows
+        if name != "sqlite":
+            writers["cdc_rows"] = _cdc_rows
+    dialect = "mysql" if name == "mariadb" else name
+    statements = [each for function in functions for each in getattr(adapter, function)(dialect)]
+    snapshot = {"ddl": [each.expandtabs(2).splitlines() for each in statements]}
+    for key, write in writers.items():
+        with restored(name, snapshot["ddl"], {}) as url:
+            snapshot[key] = write(url)
+    return snapshot
 
 
-def _write_every_state(application):
+def _rows_in_every_state(url):
+    application = Application(url)
     application.bill("sent", 1)
     application.relay()
 
@@ -88,20 +97,47 @@ def _write_every_state(application):
 
     application.allocator.create("invoice")
     application.next_id()
+    return dump(application.engine, METADATA.sorted_tables)
 
 
-def _rows(connection, table):
-    """Return the rows as the driver reads them. The outbox assigns its ids again on insert."""
-    columns = ", ".join(column.name for column in table.c if column is not OUTBOX.c.id)
-    order = ", ".join(column.name for column in table.primary_key)
-    rows = connection.execute(sa.text(f"SELECT {columns} FROM {table.name} ORDER BY {order}"))
-    return [{name: _in_the_past(name, row[name]) for name in row} for row in rows.mappings()]
+def _service_rows(url):
+    """Write an archived event, a handled event that is due again, and a pending event."""
+    from tests.compat.service import Service, purge
+
+    with Service(url) as service:
+        service.bill("a", 1)
+        service.run_until_handled("a-1")
+        purge(service.app.store, 1)
+        service.bill("a", 2)
+        service.run_until_handled("a-2")
+        _resend_the_sent_row(service.app.store)
+        service.bill("a", 3)
+        return dump(service.app.engine, [ACCOUNTS, *service.metadata.sorted_tables])
 
 
-def _in_the_past(column, value):
-    """Move timestamps to 2020, so that leases and backoffs have expired by any clock."""
-    return re.sub(r"^\d{4}", "2020", str(value)) if value and column.endswith("_at") else value
+def _cdc_rows(url):
+    """Write a resent row, a confirmed row, a row of switching mode and two unconfirmed rows."""
+    application = Application(url, mode="cdc")
+    cdc = application.store.cdc
+    application.bill("resent", 1)
+    cdc.confirm(cdc.waiting_ids())
+    application.bill("confirmed", 1)
+    unconfirmed = cdc.waiting_ids()
+    _resend_the_sent_row(application.store)
+    cdc.confirm(unconfirmed)
+    Application(url, mode="switching").bill("a", 1)
+    application.bill("a", 2)
+    application.bill("a", 3)
+    return dump(application.engine, METADATA.sorted_tables)
+
+
+def _resend_the_sent_row(store):
+    from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+
+    operations = OutboxOperations(store)
+    now = operations.database_time()
+    assert operations.resend(since=now - dt.timedelta(hours=1), until=now) == 1
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    main(*sys.argv[1:])

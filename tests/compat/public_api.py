@@ -19,7 +19,7 @@ _CALL = "<call>"
 
 
 def snapshot(root):
-    """Return the snapshot of the tree at ``root``, which must be the one that is imported."""
+    """Return the blocks of the tree at ``root``, which must be the one that is imported."""
     paths = defaultdict(set)
     for module, name in _candidates(root):
         value = getattr(importlib.import_module(module), name, None)
@@ -28,11 +28,14 @@ def snapshot(root):
         for home in (module, getattr(value, "__module__", module)):
             if home.startswith("pragmatic_ddd") and hasattr(importlib.import_module(home), name):
                 paths[name, id(value)].add(f"{home}:{name}")
-    blocks = (
+    return [
         "\n    ".join([" ".join(group), *members(pkgutil.resolve_name(group[0]))])
         for group in sorted(map(sorted, paths.values()))
-    )
-    return "\n\n".join(blocks) + "\n"
+    ]
+
+
+def read_blocks(file):
+    return file.read_text().strip().split("\n\n")
 
 
 def members(value):

@@ -1,4 +1,4 @@
-"""The events in the snapshots. Uses the released API only, because the generator imports it."""
+"""The events in the snapshots. Uses only the API of 0.1.0, because the generator imports it."""
 
 import datetime as dt
 import enum
@@ -14,6 +14,7 @@ from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 
 RELEASED = Path(__file__).parent / "released"
+RELEASES = ("0.1.0", "0.2.0")
 HEADERS = {
     "correlation-id": "checkout-7",
     "causation-id": "command-3",
@@ -79,5 +80,5 @@ def wire_messages():
     ]
 
 
-def released(name):
-    return json.loads((RELEASED / f"{name}.json").read_text(encoding="utf-8"))
+def released(release, name):
+    return json.loads((RELEASED / release / f"{name}.json").read_text(encoding="utf-8"))

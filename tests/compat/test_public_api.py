@@ -5,12 +5,13 @@ import pkgutil
 
 import pytest
 
-from tests.compat.public_api import incompatibilities, members
-from tests.compat.sample import RELEASED
+from tests.compat.public_api import incompatibilities, members, read_blocks
+from tests.compat.sample import RELEASED, RELEASES
 
 
-def test_released_names_and_signatures_still_work():
-    blocks = (RELEASED / "public_api.txt").read_text().strip().split("\n\n")
+@pytest.mark.parametrize("release", RELEASES)
+def test_released_names_and_signatures_still_work(release):
+    blocks = read_blocks(RELEASED / release / "public_api.txt")
     problems = []
     for block in blocks:
         paths, *lines = block.split("\n    ")
@@ -22,7 +23,7 @@ def test_released_names_and_signatures_still_work():
             else:
                 problems += [f"{path}: {each}" for each in incompatibilities(lines, value)]
 
-    assert len(blocks) > 300
+    assert len(blocks) > 100
     assert problems == []
 
 

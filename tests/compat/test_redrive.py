@@ -44,7 +44,7 @@ def test_what_rabbitmq_dead_letters_is_a_redrive_unless_it_was_delayed(suffix, i
         broker.channel.queue_declare(queue, exclusive=True, arguments=arguments)
         broker.channel.queue_bind(queue, broker.topic, "expiring")
 
-        broker.send({**released("rabbitmq")["events"][1], "key": "expiring"})
+        broker.send({**released("0.1.0", "rabbitmq")["events"][1], "key": "expiring"})
         wait_until(lambda: handled)
 
     assert arrival_of(handled[0], "billing").redriven is is_redriven

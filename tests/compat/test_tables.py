@@ -3,27 +3,25 @@
 import datetime as dt
 
 import pytest
-import sqlalchemy as sa
 
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd_sqlalchemy import validate_schema
 from tests.compat.application import OUTBOX, Application
-from tests.compat.sample import HEADERS, billed, released
-from tests.databases import EVERY_DATABASE, own_database
+from tests.compat.database import restored
+from tests.compat.sample import HEADERS, RELEASES, billed, released
+from tests.databases import EVERY_DATABASE
+
+
+@pytest.fixture(params=RELEASES)
+def release(request):
+    return request.param
 
 
 @pytest.fixture(params=EVERY_DATABASE)
-def application(request, tmp_path):
-    snapshot = released(request.param)
-    with own_database(request.param, tmp_path) as url:
-        application = Application(url)
-        application.create_tables("\n".join(lines) for lines in snapshot["ddl"])
-        with application.engine.begin() as connection:
-            for table, rows in snapshot["rows"].items():
-                columns, values = ", ".join(rows[0]), ", ".join(f":{name}" for name in rows[0])
-                insert = sa.text(f"INSERT INTO {table} ({columns}) VALUES ({values})")
-                connection.execute(insert, rows)
-        yield application
+def application(request, release):
+    snapshot = released(release, request.param)
+    with restored(request.param, snapshot["ddl"], snapshot["rows"]) as url:
+        yield Application(url)
 
 
 def test_released_rows_are_delivered_once_and_in_order(application):

@@ -1,0 +1,61 @@
+"""A service that is built on ``Application``. Releases from 0.2.0 and the current code run it."""
+
+import datetime as dt
+from contextlib import ExitStack
+
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd_app import Application
+from tests import servers
+from tests.compat.application import Account, bill
+from tests.compat.brokers import Redis, wait_until
+from tests.compat.sample import Billed
+
+
+class Service(ExitStack):
+    """Consumes its own events through Redis, as a group, with both inboxes and an archive."""
+
+    def __init__(self, url):
+        super().__init__()
+        self.metadata = sa.MetaData()
+        self.handled = {"by-id": [], "by-watermark": []}
+        self.app = Application(
+            sa.create_engine(url, poolclass=sa.NullPool),
+            metadata=self.metadata,
+            events=[Billed],
+            broker=servers.redis_url(),
+            topic=self.enter_context(Redis()).topic,
+            group="compat-billing",
+            archive=True,
+            detect_gaps=[Account],
+            settings={"outbox.retention": "36500d"},
+        )
+        self.callback(self.app.store.close)
+        self._subscribe("by-id", inbox=True)
+        self._subscribe("by-watermark", inbox="watermark")
+
+    def bill(self, account_id, version):
+        with self.app.session() as session, session.begin():
+            bill(session, account_id, version)
+
+    def run_until_handled(self, *event_ids: str):
+        with self.app:
+            wait_until(lambda: all(set(event_ids) <= set(ids) for ids in self.handled.values()))
+
+    def _subscribe(self, name, inbox):
+        @self.app.subscriber(name, inbox=inbox)
+        def handle(event: Billed, _: orm.Session):
+            self.handled[name].append(event.event_id)
+
+
+def purge(store, count):
+    """Purge until ``count`` rows are gone: the latest row may be younger than a millisecond."""
+    purged = []
+
+    def is_done():
+        purged.append(store.purge(older_than=dt.timedelta(milliseconds=1)))
+        return sum(purged) >= count
+
+    wait_until(is_done)
+    assert sum(purged) == count
