@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 import pragmatic_ddd_sqlalchemy
 from pragmatic_ddd.application.arguments import check_non_blank
 from pragmatic_ddd.application.configuration.setting_types import duration
+from pragmatic_ddd.application.configuration.urls import without_credentials
 from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_app import Application
@@ -94,6 +95,8 @@ def execute(arguments: Sequence[str]) -> int:
         return FAILURE
     except Exception as error:  # noqa: BLE001  # the process's outermost frame
         message, code = _explained(error)
+        if code == USAGE_ERROR:  # it may repeat a URL that was given in the wrong place
+            message = without_credentials(message, arguments)
         print_remark(f"error: {message}")
     return code if isinstance(code, int) else SUCCESS
 

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pkgutil
+import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +17,11 @@ from sqlalchemy.exc import ArgumentError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.configuration.urls import (
+    describe_missing_scheme,
+    without_credentials,
+    without_text_options,
+)
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError
 from pragmatic_ddd_relay.application import describe_error
@@ -43,6 +49,15 @@ _DRIVERS = {
     "mysql": "mysql+pymysql",
     "mariadb": "mariadb+pymysql",
     "sqlite": "sqlite",
+}
+# A pooler in transaction mode shares server sessions, where named prepared statements would clash.
+_NO_PREPARED_STATEMENTS: dict[str, dict[str, object]] = {
+    "psycopg": {"prepare_threshold": None},
+    "asyncpg": {
+        "statement_cache_size": 0,
+        "prepared_statement_cache_size": 0,
+        "prepared_statement_name_func": lambda: "",
+    },
 }
 _EXTRAS = {"psycopg": "'pragmatic-ddd[postgresql]'", "pymysql": "'pragmatic-ddd[mysql]'"}
 _EXAMPLE = "such as postgresql://user@host/shop or sqlite:///shop.db"
@@ -128,7 +143,7 @@ def load_application(text: str) -> Application[Any]:
     is_file = module.endswith(".py") and Path(module).is_file()
     if is_file or not all(part.isidentifier() for part in [*module.split("."), *name.split(".")]):
         problem = f"--app: expected MODULE:NAME, such as shop.app:app for shop/app.py, got {text!r}"
-        raise CommandError(problem, USAGE_ERROR)
+        raise CommandError(without_credentials(problem, [text]), USAGE_ERROR)
     if (directory := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, directory)
     try:
@@ -173,10 +188,12 @@ def _location(error: BaseException) -> str:
 def _engine(text: str) -> sa.Engine:
     url = _url(text)
     try:
-        if url.get_dialect().is_async:
-            engine = create_async_engine(url).sync_engine
+        dialect = url.get_dialect()
+        connect_args = _NO_PREPARED_STATEMENTS.get(dialect.driver, {})
+        if dialect.is_async:
+            engine = create_async_engine(url, connect_args=connect_args).sync_engine
         else:
-            engine = sa.create_engine(url)
+            engine = sa.create_engine(url, connect_args=connect_args)
     except ImportError as error:
         package = _EXTRAS.get(error.name or "", error.name)
         raise _UrlError(f"the driver is missing ({error}): pip install {package}") from error
@@ -187,16 +204,29 @@ def _engine(text: str) -> sa.Engine:
     return make_sqlite_safe(engine)
 
 
+def _is_misread(url: sa.URL, text: str) -> bool:
+    """Return whether SQLAlchemy, which ends a password at its first @, took the rest for a host."""
+    address = without_text_options(text.partition("://")[2])
+    if url.username is not None and "@" not in address:  # host:5432/shop?password=a@b
+        return True
+    surplus = address.partition(":")[2].count("@") - (url.password is not None)
+    return surplus > 0 or "@" in f"{url.host}{url.database}"
+
+
 def _url(text: str) -> sa.URL:
     # No message repeats the URL: its password cannot be found if it is malformed.
-    try:
-        url = sa.make_url(text)
-    except (ArgumentError, ValueError):
-        raise _UrlError(f"expected a SQLAlchemy URL, {_EXAMPLE}") from None
+    url = None
+    with contextlib.suppress(ArgumentError, ValueError):  # not chained: it may quote the password
+        url = sa.make_url(text.strip())
+    if url is None:
+        cause = describe_missing_scheme(text)
+        if re.match(r"\s*[\w+]+://", text):
+            cause = "an invalid port (in a password, write @ as %40)"
+        raise _UrlError(f"expected a SQLAlchemy URL, {_EXAMPLE}, got {cause}")
     backend = url.get_backend_name()
     if backend not in _DRIVERS:
         raise _UrlError(f"unsupported database {backend!r}: expected a URL {_EXAMPLE}")
-    if backend != "sqlite" and "@" in f"{url.host}{url.database}":
+    if backend != "sqlite" and _is_misread(url, text):
         raise _UrlError("the URL has an @ after the credentials: in a password, write it as %40")
     url = url.set(drivername=_DRIVERS.get(url.drivername, url.drivername))
     if "psycopg" in url.drivername and "connect_timeout" not in url.query:

@@ -7,6 +7,7 @@ from operator import attrgetter
 import attrs
 
 from pragmatic_ddd.application.arguments import of_type, safe_repr
+from pragmatic_ddd.application.configuration.urls import without_credentials
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.domain.callables import takes_arguments
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
@@ -124,4 +125,4 @@ def _call(text: str, factory: Callable[[], object]) -> object:
 
 
 def _app_error(text: str, reason: str) -> ConfigurationError:
-    return ConfigurationError([f"--app {text}: {reason}"])
+    return ConfigurationError([without_credentials(f"--app {text}: {reason}", [text])])

@@ -13,6 +13,7 @@ Exit codes::
 """
 
 import argparse
+import contextlib
 import io
 import logging
 import os
@@ -22,6 +23,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from types import TracebackType
 
+from pragmatic_ddd.application.configuration.urls import without_credentials
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IOutboxOperations
 from pragmatic_ddd_relay import commands
@@ -70,7 +72,7 @@ def main(arguments: Sequence[str]) -> int:
     Raises:
         SystemExit: The arguments are invalid, or help was requested.
     """
-    options = _parser().parse_args(arguments)
+    options = _parsed(arguments)
     _set_up_logging(options.log_level)
     try:
         application = load_application(options.app)
@@ -99,6 +101,16 @@ def _run_command(command: _Command, outbox: IOutboxOperations, options: argparse
     except BrokenPipeError:  # e.g. `| head`; keep the flush at exit from failing too
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return SUCCESS if output.is_complete else FAILURE
+
+
+def _parsed(arguments: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments, hiding any URL with a password that a usage error repeats."""
+    errors = io.StringIO()
+    try:
+        with contextlib.redirect_stderr(errors):
+            return _parser().parse_args(arguments)
+    finally:
+        sys.stderr.write(without_credentials(errors.getvalue(), arguments))
 
 
 def _parser() -> argparse.ArgumentParser:

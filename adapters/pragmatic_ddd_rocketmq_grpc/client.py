@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 
 import attrs
 
-from pragmatic_ddd.application.arguments import redacted_address
+from pragmatic_ddd.application.arguments import may_hold_credentials, redacted_address
 from pragmatic_ddd_rocketmq_grpc.errors import GrpcClientError, RocketMqGrpcStartError
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 
@@ -214,7 +214,7 @@ class Endpoints:
     @classmethod
     def parse(cls, text: str) -> "Endpoints":
         """Parse ``host:port`` pairs separated by semicolons, or raise ``ValueError``."""
-        if "@" in text:  # it may follow a password that contains semicolons
+        if may_hold_credentials(text):  # as a whole, because a password may contain semicolons
             raise ValueError(f"{redacted_address(text)} is not host:port")
         addresses = tuple(_address(part.strip()) for part in text.split(";") if part.strip())
         if not addresses:

@@ -1,0 +1,66 @@
+"""The command lines never repeat a password. Nothing here opens a connection."""
+
+import pytest
+
+from pragmatic_ddd_cli import main
+from pragmatic_ddd_cli.targets import opened
+from pragmatic_ddd_cli.terminal import CommandError
+from pragmatic_ddd_relay import command_line
+from tests.passwords import assert_hidden, passwords
+
+# The oldest supported typer imports names that click has deprecated.
+pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
+
+
+def url_of(text):
+    with opened(None, text, None) as target:
+        return target.operations.store.engine.url
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "postgresql://ops:{}@127.0.0.1:1/shop",
+        "postgresql://ops@eu:{}@127.0.0.1/shop?sslmode=require",
+        "mysql://ops:{}@127.0.0.1",
+    ],
+)
+def test_a_database_password_is_read_exactly_or_rejected_without_showing_it(template):
+    for password in passwords(60):
+        try:
+            url = url_of(template.replace("{}", password))
+        except CommandError as error:
+            shown = error
+            assert "%40" in str(shown)
+        else:
+            shown = url
+            assert url.host == "127.0.0.1"
+            assert url.password == password or "%" in password
+        assert_hidden(password, shown)
+
+
+def test_an_at_sign_in_an_option_is_not_taken_for_the_end_of_a_password():
+    url = url_of("postgresql://ops:secret@127.0.0.1:1/shop?application_name=a@b\n")
+
+    assert (url.host, url.query["application_name"]) == ("127.0.0.1", "a@b")
+    with pytest.raises(CommandError, match="%40"):
+        url_of("postgresql://127.0.0.1:1/shop?password=a@127.0.0.1")
+
+
+@pytest.mark.parametrize("words", ["{}", "status {}", "status --app {}", "status --app={}"])
+def test_a_url_in_the_wrong_place_is_not_repeated(words, capsys):
+    for password in passwords(5):
+        url = f"postgresql://ops:{password}@127.0.0.1:1/shop"
+
+        assert main([word.replace("{}", url) for word in words.split()]) == 2
+        assert_hidden(password, capsys.readouterr().err)
+
+
+@pytest.mark.parametrize("words", ["{}", "run --app shop:app --database={}"])
+def test_the_relay_does_not_repeat_a_url(words, capsys):
+    for password in passwords(5):
+        url = f"postgresql://ops:{password}@127.0.0.1:1/shop"
+
+        with pytest.raises(SystemExit):
+            command_line.main([word.replace("{}", url) for word in words.split()])
+        assert_hidden(password, capsys.readouterr().err)
