@@ -25,6 +25,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.application.outbox.config import mode_of
+from pragmatic_ddd.application.signals import STOP_SIGNALS, ChildSignalReset
 from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd.ports import ILifecycle, OutboxMode
 from pragmatic_ddd_relay.application import RelayApplication, describe_error
@@ -78,18 +79,19 @@ class RelayService:
         worker = threading.Thread(
             target=self._work, args=(relay,), name="outbox-relay-service", daemon=True
         )
-        self._install_signal_handlers()
-        worker.start()
-        self._wait(lambda: self._signal is not None)
-        if self._signal is not None and self._exit_code is None:
-            self._wait_for_shutdown(self._signal)
+        with ChildSignalReset():
+            self._install_signal_handlers()
+            worker.start()
+            self._wait(lambda: self._signal is not None)
+            if self._signal is not None and self._exit_code is None:
+                self._wait_for_shutdown(self._signal)
         return FAILURE if self._exit_code is None else self._exit_code
 
     def _install_signal_handlers(self) -> None:
         _, writer = self._pipe
         os.set_blocking(writer, False)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
