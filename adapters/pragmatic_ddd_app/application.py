@@ -81,6 +81,7 @@ from pragmatic_ddd_app.checks import ApplicationChecks
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.encoding import ApplicationEncoding
 from pragmatic_ddd_app.health import HealthResponse, health_of, health_server, respond
+from pragmatic_ddd_app.inbox_groups import InboxGroupMonitor, inbox_uses
 from pragmatic_ddd_app.retention import InboxConfig, InboxPurge, archive_for
 from pragmatic_ddd_app.runtime import ALL_ROLES, CommitNotifier, Runtime, checked_roles
 from pragmatic_ddd_app.subscribers import (
@@ -283,15 +284,17 @@ class Application(Generic[EngineT]):
             self.outbox.attach(target)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._own_loop = LoopThread("subscribers-loop")
+        inbox = InboxConfig.bind(self._settings)
         self._context = HandlerContext(
             sessions=sessions,
             async_engine=async_engine,
             loop=lambda: self._loop or self._own_loop.loop,
             inbox_table=inbox_table(metadata),
             watermark_table=watermark_table(metadata),
+            namespace=inbox.namespace,
         )
         self._subscriptions: list[Subscription] = []
-        self._inbox_retention = InboxConfig.bind(self._settings).retention
+        self._inbox_retention = inbox.retention
         self._inbox_purge: InboxPurge | None = None
         self._subscribed_manager: IEventManager | None = None
         self._open_starts = 0
@@ -388,6 +391,11 @@ class Application(Generic[EngineT]):
         return list(dict.fromkeys([self.store.table, *(one for one in defined if DDL in one.info)]))
 
     @property
+    def inbox_namespace(self) -> str | None:
+        """The setting ``inbox.namespace``."""
+        return self._context.namespace
+
+    @property
     def dead_letters(self) -> ConsumerDeadLetters | None:
         """The dead letters of this application's consumer group; ``None`` without broker or group.
 
@@ -406,7 +414,8 @@ class Application(Generic[EngineT]):
             ConfigurationError: The broker is not Kafka, the database is SQLite, or a ``cdc.*``
                 setting is invalid.
         """
-        return connector_for(self.store, self._settings, self._new_event_manager(), self._events)
+        manager = self._new_event_manager()
+        return connector_for(self.store, self._settings, manager, self._events, self._metrics)
 
     @property
     def is_running(self) -> bool:
@@ -452,15 +461,17 @@ class Application(Generic[EngineT]):
             long_transaction=long_transaction,
             writer=sync_engine_of(self.engine),
         )
+        manager = self._new_event_manager()
         return ApplicationChecks(
             database=database,
             metadata=self._context.inbox_table.metadata,
             events=self._events,
             subscriptions=self._subscriptions,
+            inboxes=inbox_uses(self._subscriptions, self._context, manager),
             settings=self._settings,
             encoding=self.outbox.encoding,
             broker=self._broker,
-            manager=self._new_event_manager(),
+            manager=manager,
             dead_letters=self.dead_letters,
             connector=lambda: self.cdc,
             on_progress=on_progress,
@@ -544,12 +555,13 @@ class Application(Generic[EngineT]):
         """Delete old rows of ``inbox=True`` in batches, and return their number.
 
         With an ``AsyncEngine``, await the result. An event that is redelivered after its row was
-        deleted is handled again.
+        deleted is handled again. Rows of other inbox namespaces are kept.
         """
         inbox = SqlAlchemyInbox(self._context.sessions, self._context.inbox_table)
 
         def purge() -> int:
-            return sum(iter(lambda: inbox.purge(older_than=older_than), 0))
+            batch = functools.partial(inbox.purge, namespace=self.inbox_namespace)
+            return sum(iter(lambda: batch(older_than=older_than), 0))
 
         return purge() if self._context.async_engine is None else greenlet_spawn(purge)
 
@@ -658,7 +670,8 @@ class Application(Generic[EngineT]):
         if not self._has_broker:
             roles.add("consume")
             self._subscribe(manager, self._context)
-        checks = Runtime((), container, self.store, lambda: self._validate(roles))
+        groups = self._new_inbox_monitor(roles, manager)
+        checks = Runtime((), container, self.store, lambda: self._validate(roles), None, groups)
         self._notifier.runtime = checks  # subscribers may store events
         lifecycles = [checks, manager]
         optional = self._new_confirmation(roles), self._new_inbox_purge(roles)
@@ -734,6 +747,8 @@ class Application(Generic[EngineT]):
 
     async def _enter_async(self, roles: Roles | None) -> None:
         loop = asyncio.get_running_loop()
+        if not self.is_running:
+            self.store.use_running_loop()
         try:
             await self._off_loop(functools.partial(self._enter, roles, loop))
         except asyncio.CancelledError:
@@ -771,7 +786,9 @@ class Application(Generic[EngineT]):
             self._subscribed_manager = manager
         self.outbox.attach(self.engine)  # another application may have been created since
         confirmation = self._new_confirmation(roles)
-        runtime = Runtime(roles, container, self.store, lambda: self._validate(roles), confirmation)
+        groups = self._new_inbox_monitor(roles, manager)
+        validate = functools.partial(self._validate, roles)
+        runtime = Runtime(roles, container, self.store, validate, confirmation, groups)
         self._runtime = self._notifier.runtime = runtime
         runtime.start()
         call_at_exit(self.shutdown)
@@ -809,12 +826,19 @@ class Application(Generic[EngineT]):
         if "relay" not in roles:
             return None
         check_can_confirm(connector)
-        return ConfirmationLoop(confirm=connector.confirm, metrics=self._metrics)
+        return ConfirmationLoop(
+            confirm=connector.confirm, close=connector.close, metrics=self._metrics
+        )
 
     def _new_inbox_purge(self, roles: frozenset[str] | set[str]) -> InboxPurge | None:
         if self._inbox_retention is None or not self._uses_inbox_table(roles):
             return None
-        return InboxPurge(self._limited_store(), self._context.inbox_table, self._inbox_retention)
+        table, namespace = self._context.inbox_table, self.inbox_namespace
+        return InboxPurge(self._limited_store(), table, self._inbox_retention, namespace)
+
+    def _new_inbox_monitor(self, roles: Collection[str], manager: object) -> InboxGroupMonitor:
+        uses = inbox_uses(self._subscriptions if "consume" in roles else (), self._context, manager)
+        return InboxGroupMonitor(uses, self.store, self._limited_store())
 
     def _validate(self, roles: frozenset[str] | set[str]) -> None:
         if not self._sends and (reason := database_problem(self.store)):

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Mapper
 
 from pragmatic_ddd.application.configuration.sources import keys_of
 from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
 from pragmatic_ddd.application.outbox import EagerPoolConfig, EventEncoding, OutboxRelayConfig
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError, UnknownEventTypeError
@@ -21,7 +22,9 @@ from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_app.brokers import Broker
 from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
+from pragmatic_ddd_app.inbox_groups import InboxUse
 from pragmatic_ddd_app.retention import InboxConfig
+from pragmatic_ddd_app.subscriber_checks import delay_problems, inbox_problems
 from pragmatic_ddd_app.subscribers import Subscription
 from pragmatic_ddd_app.topics import TopicUse
 from pragmatic_ddd_app.unknown_settings import KeyRecorder, unknown_settings
@@ -54,6 +57,7 @@ class ApplicationChecks:
     metadata: sa.MetaData
     events: Sequence[type[DomainEvent]]
     subscriptions: Sequence[Subscription]
+    inboxes: Sequence[InboxUse] = ()
     settings: IConfigurationSource
     encoding: EventEncoding
     broker: Broker | None
@@ -73,6 +77,7 @@ class ApplicationChecks:
             "size-limits": functools.partial(self._size_limits, asks_broker="broker" not in skip),
             "decoding": self._decoding,
             "cdc": functools.partial(self._cdc, asks_broker="broker" not in skip),
+            "subscribers": self._subscribers,
         }
         if not isinstance(skip, str) and "broker" in skip:
             skip = [*skip, "topics"]
@@ -146,7 +151,16 @@ class ApplicationChecks:
         if isinstance(serializer, IEventTypeCatalogue):  # an alias may have its own topic
             keys = map(str, keys_of(self.settings))
             valid.update(key for key in keys if serializer.knows(key.removeprefix("event.topic.")))
-        return unknown_settings(self.settings, valid)
+        for one in java_topic_keys(self.settings, self.events):
+            valid.add(one.key)
+            if not one.is_replaced:
+                yield warning(one.problem, one.fix)
+        yield from unknown_settings(self.settings, valid)
+
+    def _subscribers(self) -> Iterator[Problem]:
+        if self._consumes:
+            yield from delay_problems(self.subscriptions, self.manager, self.settings)
+            yield from inbox_problems(self.inboxes, self.database)
 
     def _cdc(self, *, asks_broker: bool) -> Iterator[Problem]:
         store = self.database.store

@@ -11,6 +11,7 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import check_type, of_type
 from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.inbox.namespaces import check_namespace
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import IConfigurationSource
@@ -42,6 +43,7 @@ class InboxConfig:
     Attributes:
         retention: How long inbox rows are kept. The default is forever, because only the user
             knows how late an event can be redelivered.
+        namespace: Separates this service's inbox rows from those of other services in the database.
     """
 
     retention: dt.timedelta | None = attrs.field(
@@ -53,6 +55,9 @@ class InboxConfig:
                 validators.le(dt.timedelta(days=36_500)),
             ]
         ),
+    )
+    namespace: str | None = attrs.field(
+        default=None, validator=validators.optional(lambda _, __, it: check_namespace(it))
     )
 
     @classmethod
@@ -68,6 +73,7 @@ class InboxPurge:
     store: SqlAlchemyOutboxStore
     table: sa.Table
     retention: dt.timedelta
+    namespace: str | None = None
     _stop: WakeUp = attrs.field(factory=WakeUp, init=False)
     _thread: JoinableThread | None = attrs.field(default=None, init=False)
 
@@ -91,7 +97,10 @@ class InboxPurge:
         started = time.monotonic()
         try:
             deleted = self.store.purge_inbox(
-                self.table, older_than=self.retention, batch_size=_BATCH_SIZE
+                self.table,
+                older_than=self.retention,
+                batch_size=_BATCH_SIZE,
+                namespace=self.namespace,
             )
         except Exception as error:  # the thread's outermost frame
             is_known = isinstance(error, PragmaticError)

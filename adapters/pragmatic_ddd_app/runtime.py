@@ -56,6 +56,7 @@ class Runtime:
         store: The outbox store, whose pool is closed last.
         validate: Checks the database before anything starts.
         confirmation: Confirms what a connector has sent, if this process is to do so.
+        inbox_groups: Entered before the consumers start, and exited after they have stopped.
         process_id: The process that created it. A forked child has none of its threads.
     """
 
@@ -64,6 +65,7 @@ class Runtime:
     store: SqlAlchemyOutboxStore
     validate: Callable[[], None]
     confirmation: ConfirmationLoop | None = None
+    inbox_groups: contextlib.AbstractContextManager[object] = attrs.Factory(contextlib.nullcontext)
     process_id: int = attrs.field(factory=os.getpid, init=False)
     relay: OutboxRelay | None = attrs.field(default=None, init=False)
     eager: EagerOutboxPublisher | None = attrs.field(default=None, init=False)
@@ -79,6 +81,7 @@ class Runtime:
         with contextlib.ExitStack() as stack:
             stack.callback(self.store.close)
             self.validate()
+            stack.enter_context(self.inbox_groups)
             if self.roles:
                 relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
                 manager: IEventManager = self.container.resolve(IEventManager)

@@ -17,7 +17,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from pragmatic_ddd.application.inbox import Wait, once
+from pragmatic_ddd.application.inbox import OnceSubscriber, Wait, once
+from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import is_async, takes_arguments
 from pragmatic_ddd.errors import SubscriptionError
@@ -26,6 +27,7 @@ from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IGapPolicy, I
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, SqlAlchemyUnitOfWork, SqlAlchemyWatermarkInbox
 from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on
+from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH
 
 InboxChoice = bool | Literal["watermark"] | IInbox[Any]
 Condition = Callable[[Any], bool | Awaitable[bool]]
@@ -45,6 +47,7 @@ class HandlerContext:
         loop: Returns the event loop for ``async def`` functions.
         inbox_table: The table for ``inbox=True``.
         watermark_table: The table for ``inbox="watermark"``.
+        namespace: The setting ``inbox.namespace``.
     """
 
     sessions: Callable[[], Session]
@@ -52,6 +55,7 @@ class HandlerContext:
     loop: Callable[[], asyncio.AbstractEventLoop]
     inbox_table: sa.Table
     watermark_table: sa.Table
+    namespace: str | None = None
 
 
 @attrs.frozen(kw_only=True)
@@ -78,7 +82,11 @@ class Subscription:
 
     def register(self, registry: ISubscriberRegistry, context: HandlerContext) -> None:
         """Register the handler for each of its event types."""
-        handler = self._with_inbox(context) if self.inbox else _blocking(self.handler, context)
+        handler = self._with_inbox(context) if self.inbox else self.handler
+        if isinstance(handler, OnceSubscriber):
+            handler = _in_namespace(handler, context.namespace)
+        else:
+            handler = _blocking(handler, context)
         condition = None if self.condition is None else _blocking(self.condition, context)
         for event_type in self.event_types:
             registry.register_subscriber(
@@ -211,6 +219,20 @@ def _signature_problem(handler: Callable[..., object], *, has_inbox: bool) -> st
     if not has_inbox and not takes_arguments(handler, 1):
         return "the handler must take only the event; pass inbox=True to receive a session too"
     return None
+
+
+def _in_namespace(
+    handler: OnceSubscriber[Any, Any], namespace: str | None
+) -> OnceSubscriber[Any, Any]:
+    if namespace is None:
+        return handler
+    name = stored_name(namespace, handler.subscriber)
+    if len(name) > MAX_KEY_LENGTH:
+        raise SubscriptionError(
+            f"subscriber {handler.subscriber!r}: with inbox.namespace, the stored name must have "
+            f"at most {MAX_KEY_LENGTH} characters, got {len(name)}"
+        )
+    return attrs.evolve(handler, subscriber=name)
 
 
 def _blocking(function: Callable[..., Any], context: HandlerContext) -> Callable[..., Any]:

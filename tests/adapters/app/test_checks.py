@@ -697,3 +697,15 @@ def test_valid_and_foreign_settings_are_not_reported(monkeypatch):
 def test_an_invalid_argument_is_named(app, arguments):
     with pytest.raises(ValueError, match=next(iter(arguments))):
         app.run_checks(**arguments)
+
+
+@on_sqlite
+def test_a_java_topic_key_is_reported_with_its_replacement(new_app):
+    java = {"event.topic.event.Paid": "payments"}
+
+    finding = only(run(new_app(settings=java), "settings"), "warning")
+
+    assert "event.topic.event.Paid" in finding
+    assert "set event.topic.app.order.paid" in finding
+    both = java | {"event.topic.app.order.paid": "payments"}
+    assert run(new_app(settings=both), "settings").status == "ok"

@@ -1,0 +1,190 @@
+"""Detects consumer groups that share an inbox name, and moves history into a new namespace."""
+
+import functools
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Self
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.inbox import CachedInbox, OnceSubscriber
+from pragmatic_ddd.application.inbox.namespaces import stored_name
+from pragmatic_ddd.application.threads import JoinableThread, WakeUp
+from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd_app.subscribers import HandlerContext, Subscription
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyInbox,
+    SqlAlchemyOutboxStore,
+    SqlAlchemyWatermarkInbox,
+)
+from pragmatic_ddd_sqlalchemy.inbox.group_records import REFRESH_INTERVAL, GroupRecords, NameUse
+from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions
+from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
+
+_logger = logging.getLogger(__name__)
+
+_SHUTDOWN_SECONDS = 5.0
+
+Transaction = Callable[[Callable[[sa.Connection], None]], object]
+
+
+@attrs.frozen(eq=False)
+class InboxUse:
+    """How this service uses one inbox or watermark table.
+
+    Attributes:
+        records: The table's records of consumer groups.
+        has_group: Whether there is a consumer group. Without one, nothing is recorded.
+        namespace: The setting ``inbox.namespace``.
+        begin: The session factory of a custom inbox; ``None`` for the application's database.
+        event_types: The names of the events that each subscriber handles.
+    """
+
+    records: GroupRecords
+    has_group: bool
+    namespace: str | None
+    begin: Callable[[], Any] | None
+    event_types: dict[str, set[str]] = attrs.field(factory=dict)
+
+    def run(self, work: Callable[[sa.Connection], None], default: Transaction) -> None:
+        """Run ``work`` on the table's database, using ``default`` for the application's."""
+        if self.begin is None:
+            default(work)
+        else:
+            HandlerTransactions(self.begin, self.records.table).run(work, lambda _: None)
+
+    def problems(self, connection: sa.Connection) -> Iterator[Problem]:
+        """Find names that another group uses, and rows that a new namespace leaves behind."""
+        snapshot = self.records.read(connection)
+        has_history = functools.partial(self.records.has_history, connection)
+        for name, plain, stored in self._names():
+            for rival in snapshot.rivals(stored) if self.has_group else ():
+                yield warning(
+                    f"inbox subscriber {name!r} is also used by consumer group {rival!r} on this "
+                    "database, so only one of the groups handles each event",
+                    "set a different inbox.namespace in each service, unless that group was "
+                    f"renamed to {snapshot.group!r}",
+                )
+            is_known = snapshot.last_running(plain) or snapshot.last_running(stored)
+            is_new = self.namespace is not None and not is_known
+            if is_new and has_history(name) and not has_history(stored.name):
+                yield warning(
+                    f"inbox subscriber {name!r} starts without history in inbox.namespace "
+                    f"{self.namespace!r}, because the owner of its existing rows is unknown",
+                    f"if this service wrote them, change their subscriber column to "
+                    f"{stored.name!r}; a new service needs no change",
+                )
+
+    def refresh(self, connection: sa.Connection) -> None:
+        """Record that this group is running."""
+        if self.has_group:
+            self.records.refresh(connection, [stored for _, _, stored in self._names()])
+
+    def copy_history(self, connection: sa.Connection) -> None:
+        """Copy the rows that this group wrote before it had a namespace."""
+        for name, plain, stored in self._names():
+            if self.records.copy_history(connection, plain, stored.name):
+                table = self.records.table.name
+                _logger.info("%s: copied the rows of %r to %r", table, name, stored.name)
+
+    def _names(self) -> Iterator[tuple[str, NameUse, NameUse]]:
+        """Yield each subscriber's name, and its use without and with the namespace."""
+        for name, events in sorted(self.event_types.items()):
+            yield name, NameUse(name, events), NameUse(stored_name(self.namespace, name), events)
+
+
+def inbox_uses(
+    subscriptions: Sequence[Subscription], context: HandlerContext, manager: object
+) -> list[InboxUse]:
+    """Return the tables in which subscribers record events, if there is anything to check."""
+    group = getattr(getattr(manager, "config", None), "consumer_group", None)
+    if group is None and context.namespace is None:
+        return []
+    uses: dict[tuple[sa.Table, int], InboxUse] = {}
+    for one in subscriptions:
+        name, inbox = one.name, one.inbox
+        if isinstance(one.handler, OnceSubscriber):
+            name, inbox = one.handler.subscriber, one.handler.inbox
+        for table, begin in _tables_of(inbox, context):
+            new = InboxUse(GroupRecords(table, group or ""), bool(group), context.namespace, begin)
+            events = uses.setdefault((table, id(begin)), new).event_types.setdefault(name, set())
+            events.update(event.event_type for event in one.event_types)
+    return list(uses.values())
+
+
+def _tables_of(
+    inbox: object, context: HandlerContext
+) -> Iterator[tuple[sa.Table, Callable[[], Any] | None]]:
+    if inbox == "watermark":
+        yield context.watermark_table, None
+    if inbox in (True, "watermark"):
+        yield context.inbox_table, None
+    if isinstance(inbox, CachedInbox):
+        yield from _tables_of(inbox.inbox, context)
+    if isinstance(inbox, SqlAlchemyInbox | SqlAlchemyWatermarkInbox):
+        yield inbox.table, inbox.begin
+    if isinstance(inbox, SqlAlchemyWatermarkInbox):
+        yield from _tables_of(inbox.unplaced, context)
+
+
+@attrs.define(eq=False)
+class InboxGroupMonitor:
+    """Records that this group is running, and logs each problem once, around its consumers.
+
+    Attributes:
+        uses: The tables to record it in.
+        store: Copies history, which can take long.
+        limited_store: The same store, with a timeout on each call.
+    """
+
+    uses: Sequence[InboxUse]
+    store: SqlAlchemyOutboxStore
+    limited_store: SqlAlchemyOutboxStore
+    _logged: set[Problem] = attrs.field(factory=set, init=False)
+    _failing: set[InboxUse] = attrs.field(factory=set, init=False)
+    _stop: WakeUp = attrs.field(factory=WakeUp, init=False)
+    _thread: JoinableThread | None = attrs.field(default=None, init=False)
+
+    def __enter__(self) -> Self:
+        """Copy history into a new namespace. If that fails, the consumers must not start."""
+        for use in self.uses:
+            if use.namespace is not None and use.has_group:
+                use.run(use.copy_history, self.store.update_inbox)
+        self._refresh()
+        if any(use.has_group for use in self.uses):
+            self._thread = JoinableThread("inbox-groups", self._run)
+            self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop.notify()
+        if self._thread is not None:
+            self._thread.join(_SHUTDOWN_SECONDS)
+
+    def _run(self) -> None:
+        while not self._stop.sleep(REFRESH_INTERVAL.total_seconds()):
+            self._refresh()
+        self._refresh()  # all rows that this process has written are older
+
+    def _refresh(self) -> None:
+        for use in self.uses:
+            try:
+                use.run(functools.partial(self._check, use), self.limited_store.update_inbox)
+            except Exception as error:  # a custom session factory may raise anything
+                if use not in self._failing:
+                    _logger.warning(
+                        "cannot check whether another consumer group uses the same inbox names: %s",
+                        error,
+                        exc_info=not isinstance(error, PragmaticError),
+                    )
+                self._failing.add(use)
+            else:
+                self._failing.discard(use)
+
+    def _check(self, use: InboxUse, connection: sa.Connection) -> None:
+        for one in use.problems(connection):
+            if one not in self._logged:
+                self._logged.add(one)
+                _logger.warning("%s: %s", one.problem, one.fix)
+        use.refresh(connection)
