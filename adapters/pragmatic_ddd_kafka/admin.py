@@ -3,6 +3,7 @@
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing from __all__
     AdminClient,
+    ClusterMetadata,
     TopicMetadata,
 )
 
@@ -14,7 +15,15 @@ from pragmatic_ddd_kafka.errors import KafkaStartError
 def connect_admin(
     config: KafkaConfig, oauth_callback: OAuthCallback | None
 ) -> tuple[AdminClient, dict[str, TopicMetadata]]:
-    """Return an admin client and the cluster's topics.
+    """Return an admin client and the cluster's topics; see ``connect_cluster``."""
+    client, cluster = connect_cluster(config, oauth_callback)
+    return client, cluster.topics
+
+
+def connect_cluster(
+    config: KafkaConfig, oauth_callback: OAuthCallback | None
+) -> tuple[AdminClient, ClusterMetadata]:
+    """Return an admin client, and the cluster's live brokers and topics.
 
     Raises:
         ConfigurationError: The OAuth settings are invalid.
@@ -27,7 +36,7 @@ def connect_admin(
         client.poll(0)  # older clients call the OAuth callback only when polled
         try:
             # Asking for one topic could create it.
-            return client, client.list_topics(timeout=config.send_timeout.total_seconds()).topics
+            return client, client.list_topics(timeout=config.send_timeout.total_seconds())
         finally:
             client.poll(0)  # delivers the cause, such as a rejected login
     except KafkaException as error:

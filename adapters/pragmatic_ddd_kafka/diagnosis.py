@@ -7,16 +7,18 @@ from functools import partial
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing from __all__
     AdminClient,
+    ClusterMetadata,
     ConfigResource,
     TopicMetadata,
 )
 
 from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_kafka.admin import cannot_use, connect_admin
+from pragmatic_ddd_kafka.admin import cannot_use, connect_cluster
 from pragmatic_ddd_kafka.client import OAuthCallback
 from pragmatic_ddd_kafka.config import KafkaConfig
 from pragmatic_ddd_kafka.errors import KafkaStartError
+from pragmatic_ddd_kafka.replication import replicas_of, single_replica_problem
 from pragmatic_ddd_kafka.topology import delay_topic
 
 HEADER_BYTES = 48 * 1024
@@ -31,7 +33,7 @@ def diagnose(
 ) -> list[Finding]:
     """Return the problems of the cluster, of these topics and of the group's topics."""
     try:
-        client, found = connect_admin(config, oauth_callback)
+        client, cluster = connect_cluster(config, oauth_callback)
     except (KafkaStartError, ConfigurationError) as error:
         problem = str(error) if isinstance(error, KafkaStartError) else cannot_use(config, error)
         fix = (
@@ -40,8 +42,25 @@ def diagnose(
         )
         return [_error(check="broker", problem=problem, fix=fix)]
     names = list(dict.fromkeys([*topics, *config.topics_of_the_group]))
+    found = {name: cluster.topics[name] for name in names if name in cluster.topics}
     missing = [_missing(config, name) for name in names if name not in found]
-    return [*missing, *_existing(client, config, {n: found[n] for n in names if n in found})]
+    return [*missing, *_existing(client, config, found), *check_replicas(config, cluster, names)]
+
+
+def check_replicas(
+    config: KafkaConfig, cluster: ClusterMetadata, topics: Collection[str]
+) -> Iterator[Finding]:
+    """Warn about each of these topics that has one replica, if there are several brokers."""
+    for name in (name for name in topics if name in cluster.topics):
+        if problem := single_replica_problem(
+            replicas_of(cluster.topics[name]), len(cluster.brokers)
+        ):
+            yield _warning(
+                check="topics",
+                problem=f"topic {name} has {problem}",
+                fix=f"list more replicas for each partition in a file, and run: "
+                f"{_tool('reassign-partitions', config)} --execute --reassignment-json-file <file>",
+            )
 
 
 def _missing(config: KafkaConfig, topic: str) -> Finding:
@@ -82,8 +101,7 @@ def _existing(
                 f"--operation DescribeConfigs --topic {name}",
             )
         else:
-            replicas = min((len(one.replicas) for one in partitions), default=1)
-            yield from _settings(config, name, settings, replicas)
+            yield from _settings(config, name, settings, replicas_of(topics[name]))
 
 
 def _settings(

@@ -7,16 +7,22 @@ import attrs
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing from __all__
     AdminClient,
+    ClusterMetadata,
     NewTopic,
-    TopicMetadata,
 )
 
 from pragmatic_ddd.application.topic_setup import SetupResult, SetupStatus, TopicOptions
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_kafka.admin import connect_admin
+from pragmatic_ddd_kafka.admin import connect_cluster
 from pragmatic_ddd_kafka.client import OAuthCallback
 from pragmatic_ddd_kafka.config import KafkaConfig
 from pragmatic_ddd_kafka.diagnosis import HEADER_BYTES
+from pragmatic_ddd_kafka.replication import (
+    default_replicas,
+    replicas_of,
+    replicas_of_new_topic,
+    single_replica_problem,
+)
 from pragmatic_ddd_kafka.topology import delay_topic
 
 _PARTITIONS = 12
@@ -35,11 +41,11 @@ def create_topics(
     """Create the missing ones among these topics and the group's. Kafka creates groups itself."""
     if options.broker_names:
         raise ConfigurationError(["broker names apply only to RocketMQ: Kafka places partitions"])
-    client, found = connect_admin(config, oauth_callback)
+    client, cluster = connect_cluster(config, oauth_callback)
     return [
-        _compared(name, found[name], options)
-        if name in found
-        else _create(client, name, _settings(config, name, options), options)
+        _compared(cluster, name, options)
+        if name in cluster.topics
+        else _create(client, cluster, name, _settings(config, name, options), options)
         for name in dict.fromkeys([*topics, *config.topics_of_the_group])
     ]
 
@@ -51,32 +57,35 @@ def create_single_partition_topics(
     oauth_callback: OAuthCallback | None,
 ) -> list[SetupResult]:
     """Create the missing ones among these topics, each with one partition and its own settings."""
-    client, found = connect_admin(config, oauth_callback)
+    client, cluster = connect_cluster(config, oauth_callback)
     options = attrs.evolve(options, queues=1)
     return [
-        _compared(name, found[name], options)
-        if name in found
-        else _create(client, name, {**_settings(config, name, options), **settings}, options)
-        for name, settings in topics.items()
+        _compared(cluster, name, options)
+        if name in cluster.topics
+        else _create(client, cluster, name, {**_settings(config, name, options), **own}, options)
+        for name, own in topics.items()
     ]
 
 
-def _compared(name: str, topic: TopicMetadata, options: TopicOptions) -> SetupResult:
-    count = len(topic.partitions)
-    replication = min((len(one.replicas) for one in topic.partitions.values()), default=0)
+def _compared(cluster: ClusterMetadata, name: str, options: TopicOptions) -> SetupResult:
+    topic = cluster.topics[name]
+    count, replication = len(topic.partitions), replicas_of(topic)
     differences = []
     if options.queues not in {None, count}:
         differences.append(f"not changed to {options.queues}, which would reorder events")
     if options.replication not in {None, replication}:
         differences.append(f"replication not changed to {options.replication}")
     status = SetupStatus.DIFFERS if differences else SetupStatus.EXISTS
-    return SetupResult(
-        "topic", name, status, "; ".join([_layout(count, replication), *differences])
-    )
+    detail = [_layout(count, replication), *differences, *_warnings(cluster, replication, status)]
+    return SetupResult("topic", name, status, "; ".join(detail))
 
 
 def _create(
-    client: AdminClient, name: str, settings: dict[str, str], options: TopicOptions
+    client: AdminClient,
+    cluster: ClusterMetadata,
+    name: str,
+    settings: dict[str, str],
+    options: TopicOptions,
 ) -> SetupResult:
     count = options.queues or _PARTITIONS
     topic = NewTopic(name, count, options.replication or _CLUSTER_DEFAULT, config=settings)
@@ -90,12 +99,33 @@ def _create(
     except KafkaException as error:
         cause = error.args[0]
         if cause.code() == KafkaError.TOPIC_ALREADY_EXISTS:
-            return SetupResult("topic", name, SetupStatus.EXISTS, "created by another client")
+            replicas = replicas_of_new_topic(client, name) if len(cluster.brokers) > 1 else None
+            detail = [
+                "created by another client",
+                *_warnings(cluster, replicas, SetupStatus.EXISTS),
+            ]
+            return SetupResult("topic", name, SetupStatus.EXISTS, "; ".join(detail))
         is_denied = cause.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
         hint = " The user needs the ACLs Create and Describe on the topic." if is_denied else ""
         return SetupResult("topic", name, SetupStatus.FAILED, f"{cause.str()}{hint}")
     status = SetupStatus.MISSING if options.dry_run else SetupStatus.CREATED
-    return SetupResult("topic", name, status, _layout(count, options.replication))
+    replication = options.replication
+    if replication is None and len(cluster.brokers) > 1:
+        if options.dry_run:
+            replication = default_replicas(client, min(cluster.brokers))
+        else:
+            replication = replicas_of_new_topic(client, name)
+    detail = [_layout(count, replication), *_warnings(cluster, replication, status)]
+    return SetupResult("topic", name, status, "; ".join(detail))
+
+
+def _warnings(cluster: ClusterMetadata, replicas: int | None, status: SetupStatus) -> list[str]:
+    problem = single_replica_problem(replicas, len(cluster.brokers))
+    if problem is None:
+        return []
+    if status is SetupStatus.MISSING:
+        return [f"warning: {problem}; use --replication {min(len(cluster.brokers), 3)}"]
+    return [f"warning: {problem}; add replicas with kafka-reassign-partitions.sh"]
 
 
 def _settings(config: KafkaConfig, name: str, options: TopicOptions) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""A single Kafka node (KRaft broker and controller), installed from Maven."""
+"""A Kafka node (KRaft broker and controller, or a further broker), installed from Maven."""
 
 import signal
 import struct
@@ -24,10 +24,10 @@ _JAVA = [
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
 ]
 _SETTINGS = """\
-process.roles=broker,controller
-node.id=1
+process.roles={roles}
+node.id={node}
 controller.quorum.voters=1@{controller}
-listeners=PLAINTEXT://{plain},SASL_PLAINTEXT://{sasl},CONTROLLER://{controller}
+listeners=PLAINTEXT://{plain},SASL_PLAINTEXT://{sasl}{controller_listener}
 controller.listener.names=CONTROLLER
 listener.security.protocol.map=\
 PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT,CONTROLLER:PLAINTEXT
@@ -65,10 +65,14 @@ class Kafka:
     stop_signal = signal.SIGTERM
     ports_in_a_row = 3
 
-    def __init__(self, folder: Path | None = None, port: Port | None = None) -> None:
+    def __init__(
+        self, folder: Path | None = None, port: Port | None = None, *, joins: Port | None = None
+    ) -> None:
+        """Configure a cluster's first node, or a second broker for the node on port ``joins``."""
         self.folder = folder or STATE / self.name
         self._port = port or Port.of(self.name, 29092)
-        self._controller = self._port.beside(1)
+        self._is_first = joins is None
+        self._controller = (joins or self._port).beside(1)
         self._sasl = self._port.beside(2)
         self._data = self.folder / "data"
 
@@ -78,7 +82,7 @@ class Kafka:
 
     @property
     def ports(self) -> Sequence[Port]:
-        return [self._port, self._controller, self._sasl]
+        return [self._port, self._port.beside(1), self._sasl]
 
     @property
     def packages(self) -> Mapping[str, str]:
@@ -114,7 +118,11 @@ class Kafka:
         return self.folder / f"{purpose}.properties"
 
     def _write_settings(self, purpose: str, data: Path) -> None:
+        listener = f",CONTROLLER://{self._controller.address}"
         settings = _SETTINGS.format(
+            roles="broker,controller" if self._is_first else "broker",
+            node=1 if self._is_first else 2,
+            controller_listener=listener if self._is_first else "",
             plain=self._port.address,
             controller=self._controller.address,
             sasl=self._sasl.address,
