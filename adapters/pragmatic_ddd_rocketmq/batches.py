@@ -2,6 +2,17 @@
 
 A broker appends a batch to one queue in a single write, or rejects all of it. Each message keeps
 its own id, keys, tag and properties, and the offsets are consecutive.
+
+A 5.x proxy also compares the topic's type with the type that the request's header implies: FIFO
+with a sharding key, DELAY with a delay level, and otherwise NORMAL. A single message's properties
+are in the header. A batch's header has only those that the broker adds to all its messages.
+
+::
+
+    topic type     requests
+    not checked    one batch per queue; a single message is sent as a plain message
+    FIFO           one batch per run, with its sharding key in the header
+    NORMAL         one batch per queue, even for a single message
 """
 
 import os
@@ -20,16 +31,18 @@ from pragmatic_ddd_rocketmq.errors import (
     SendError,
     UnexpectedResponseError,
 )
-from pragmatic_ddd_rocketmq.messages import SHARDING_KEY, OutgoingMessage
+from pragmatic_ddd_rocketmq.messages import OutgoingMessage
 from pragmatic_ddd_rocketmq.producer import SendReceipt
-from pragmatic_ddd_rocketmq_remoting.messages import encode_properties
+from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY, encode_properties
 from pragmatic_ddd_rocketmq_remoting.protocol import Response, ResponseCode, send_fields
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
 
 Results: TypeAlias = list[SendReceipt | SendError]
 
 MAX_BATCH_BYTES = 1024 * 1024  # a broker applies its limit for one body, 4 MiB, to a whole batch
+USABLE_TOPIC_TYPES = ("FIFO", "NORMAL")
 
+_MAX_STORED_PROPERTIES_BYTES = 32 * 1024 - 512  # the id and the broker's properties need the rest
 _ENTRY = struct.Struct(">I12xI")  # size; magic code, checksum and flags; size of the body
 _ENTRY_EXTRA_BYTES = _ENTRY.size + 2 + len(encode_properties({"UNIQ_KEY": "0" * 32}))
 _WAIT = encode_properties({"WAIT": "true"})  # for the flush and the replica, if configured
@@ -51,33 +64,45 @@ class Run:
         entries: Each message's body and encoded properties, without its id.
         size_bytes: Their size in a batch.
         results: Receives the receipts of a prefix, or the first message's error.
+        sharding_key: The messages' sharding key, as an encoded property.
+        is_delayed: Whether it is one message with a delay level, which a batch would ignore.
     """
 
     entries: Sequence[tuple[bytes, bytes]]
     size_bytes: int
     results: Results
+    sharding_key: str
+    is_delayed: bool
 
     @classmethod
     def of(cls, messages: Sequence[OutgoingMessage], results: Results) -> "Run":
         """Encode the first message, and those that follow it as far as they fit one batch."""
         entries: list[tuple[bytes, bytes]] = []
-        size_bytes = 0
+        key = encode_properties({SHARDING_KEY: messages[0].sharding_key})
+        limit = _MAX_STORED_PROPERTIES_BYTES - len(key.encode())  # a FIFO batch stores it twice
+        size_bytes, must_be_single = 0, False
         for message in messages:
             properties = _properties(message)
             added = len(message.body) + len(properties) + _ENTRY_EXTRA_BYTES
-            if entries and size_bytes + added > MAX_BATCH_BYTES:
+            must_be_single |= len(properties) > limit
+            if entries and (must_be_single or size_bytes + added > MAX_BATCH_BYTES):
                 break
             entries.append((message.body, properties))
             size_bytes += added
-        return cls(entries, size_bytes, results)
+        return cls(entries, size_bytes, results, key, is_delayed=bool(messages[0].delay_level))
 
 
 @attrs.define(eq=False)
 class Batch:
-    """The runs of one request, all for the same queue. One message is sent as a plain message."""
+    """The runs of one request, all for the same queue.
+
+    Attributes:
+        topic_type: The type that a proxy has reported for the topic, if any.
+    """
 
     topic: str
     queue: int
+    topic_type: str | None = None
     runs: list[Run] = attrs.field(factory=list)
     size_bytes: int = 0
     _id_prefix: str = attrs.field(default="", init=False)
@@ -87,6 +112,10 @@ class Batch:
         """Whether it has only one message."""
         return len(self.runs) == 1 and len(self.runs[0].entries) == 1
 
+    def accepts(self, run: Run) -> bool:
+        """Return whether another run fits."""
+        return self.topic_type != "FIFO" and self.size_bytes + run.size_bytes <= MAX_BATCH_BYTES
+
     def add(self, run: Run) -> None:
         """Append a run."""
         self.runs.append(run)
@@ -94,22 +123,31 @@ class Batch:
 
     def first_messages(self) -> list["Batch"]:
         """Return a request for the first message of each run."""
-        singles = (Run(run.entries[:1], run.size_bytes, run.results) for run in self.runs)
-        return [Batch(self.topic, self.queue, [run], run.size_bytes) for run in singles]
+        singles = (attrs.evolve(run, entries=run.entries[:1]) for run in self.runs)
+        return [attrs.evolve(self, runs=[run], size_bytes=run.size_bytes) for run in singles]
+
+    def for_topic_type(self, topic_type: str) -> list["Batch"]:
+        """Return the requests that a proxy accepts for a FIFO or NORMAL topic."""
+        typed = attrs.evolve(self, topic_type=topic_type)
+        if topic_type == "NORMAL":
+            return [typed]
+        return [attrs.evolve(typed, runs=[run], size_bytes=run.size_bytes) for run in self.runs]
 
     def request(self, group: str) -> tuple[dict[str, str], bytes]:
         """Give each message a new id, and return the request's fields and body."""
         self._id_prefix = _id_prefix()
         id_property = b"UNIQ_KEY\x01" + self._id_prefix.encode() + b"%04X\x02"
+        is_plain = self.is_single and (self.topic_type != "NORMAL" or self.runs[0].is_delayed)
         parts: list[bytes] = []
         for index, (body, known) in enumerate(one for run in self.runs for one in run.entries):
             properties = known + id_property % index
-            if self.is_single:
+            if is_plain:
                 return send_fields(self.topic, self.queue, properties.decode() + _WAIT, group), body
             size = _ENTRY.size + len(body) + 2 + len(properties)
             parts += (_ENTRY.pack(size, len(body)), body, len(properties).to_bytes(2), properties)
+        shared = _WAIT + (self.runs[0].sharding_key if self.topic_type == "FIFO" else "")
         # Not SEND_BATCH_MESSAGE, for which RocketMQ 4.9 does not check the topic's permissions.
-        fields = send_fields(self.topic, self.queue, _WAIT, group) | {"batch": "true"}
+        fields = send_fields(self.topic, self.queue, shared, group) | {"batch": "true"}
         return fields, b"".join(parts)
 
     def confirm(self, first_offset: int) -> None:
@@ -150,11 +188,24 @@ def _error(response: Response, broker: Broker) -> SendError:
         )
     if response.code in _UNAVAILABLE or _BUSY_IN_4 in response.remark:
         return NotSentError(text)
-    if response.code == ResponseCode.TOPIC_NOT_EXIST:
-        return NoRouteError(f"create the topic: {text}")
+    if response.code == ResponseCode.TOPIC_NOT_EXIST or response.topic_type is not None:
+        return NoRouteError(f"{_topic_advice(response.topic_type)}: {text}")
     if response.code == ResponseCode.MESSAGE_ILLEGAL:
         return RejectedMessageError(text)
     return UnexpectedResponseError(text)
+
+
+def _topic_advice(topic_type: str | None) -> str:
+    if topic_type is None:
+        return "create the topic"
+    if topic_type == "UNSPECIFIED":
+        return "create the topic, or start its broker; a proxy does not create topics"
+    if topic_type in USABLE_TOPIC_TYPES:
+        return f"a proxy accepts no delayed message on a {topic_type} topic; use a name server"
+    return (
+        f"the topic has type {topic_type}, but needs FIFO or NORMAL; use another topic, or run "
+        f"mqadmin updateTopic with its current queue counts and -a +message.type=FIFO"
+    )
 
 
 def _properties(message: OutgoingMessage) -> bytes:

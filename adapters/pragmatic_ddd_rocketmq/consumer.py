@@ -36,6 +36,7 @@ from pragmatic_ddd_rocketmq.process import (
 )
 from pragmatic_ddd_rocketmq.topology import NameServers, background_client
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
+from pragmatic_ddd_rocketmq_remoting.diagnosis import USE_GRPC
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials, RequestCode
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
 
@@ -276,8 +277,9 @@ class NativeConsumer:
 class ConsumerAccess:
     """Checks access at start and then periodically, because brokers and accounts change.
 
-    With a wrong secret or permission, the native consumer starts, receives nothing, and logs only
-    to its own file. Reading the group's offset needs the same access as consuming.
+    With a wrong secret or permission, or behind a proxy, the native consumer starts, receives
+    nothing, and logs only to its own file. Reading the group's offset needs the same access as
+    consuming.
 
     Attributes:
         name_servers: Where routes are fetched.
@@ -348,7 +350,12 @@ class ConsumerAccess:
         fields = {"consumerGroup": self.group, "topic": topic, "queueId": "0"}
         response = client.request(broker, RequestCode.QUERY_CONSUMER_OFFSET, fields)
         if not response.is_denied:
-            return ""
+            if not client.needs_broker_name(broker, topic):
+                return ""
+            return (
+                f"librocketmq cannot consume topic {topic} through the proxy at "
+                f"{broker.host_and_port}; {USE_GRPC}"
+            )
         return (
             f"broker {broker.host_and_port} denied consumer group {self.group} access to topic "
             f"{topic} ({response.remark}); check rocketmq.access-key, rocketmq.secret-key and the "

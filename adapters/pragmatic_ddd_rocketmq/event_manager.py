@@ -105,6 +105,7 @@ class RocketMqEventManager(ConfiguredEventManager):
     """
 
     config_prefix: ClassVar[str] = "rocketmq"
+    delay_setting: ClassVar[str] = "default_delay_level"
 
     config: RocketMqConfig = attrs.field(validator=of_type(RocketMqConfig))
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
@@ -207,6 +208,7 @@ class RocketMqEventManager(ConfiguredEventManager):
             group=group,
             max_body_bytes=MAX_BODY_BYTES,
             uses_proxy=False,
+            may_send_natively=not requires_builtin(self.config),
         ).run()
 
     def create_topics(self, topics: Collection[str], options: TopicOptions) -> list[SetupResult]:

@@ -34,8 +34,8 @@ from pragmatic_ddd.application.events.wire_format import (
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq.errors import RejectedMessageError
+from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY
 
-SHARDING_KEY = "__SHARDINGKEY"
 MAX_BODY_BYTES = 4 * 1024 * 1024 - 64 * 1024  # the broker's 4 MiB count after compression
 MAX_PROPERTIES_BYTES = 31 * 1024  # of the broker's 32 KiB: client and broker add their own
 MAX_TOPIC_LENGTH = 127

@@ -2,6 +2,8 @@
 
 For a queue without a stored offset, the native client looks up the end of the queue in the
 background, some time after it has started. It would skip the events published until then.
+
+A queue that the broker starts at its first message is left alone; see ``start_positions``.
 """
 
 import logging
@@ -16,6 +18,7 @@ from pragmatic_ddd_rocketmq_remoting.protocol import (
     ResponseCode,
 )
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
+from pragmatic_ddd_rocketmq_remoting.start_positions import log_start_positions
 
 _logger = logging.getLogger(__name__)
 
@@ -25,6 +28,7 @@ def store_initial_offsets(
 ) -> None:
     """Store the current end of each queue for which the group has no offset. Never raises."""
     client = background_client(name_servers, credentials)
+    log_start_positions(client, group, topics, uses_grpc=False)
     unreachable: set[str] = set()
     for topic in topics:
         try:

@@ -5,6 +5,7 @@
     runs ──▶ one batch per queue ──▶ one connection and thread per broker ──▶ pipelined requests
 
 A broker may reorder pipelined requests, so all that a call sends of one aggregate is in one batch.
+A proxy reveals a topic's type only by rejecting a request, which is then repeated to match.
 
 A call waits for its slowest broker. Once a broker has stalled a call, it therefore gets only one
 message at a time, as a probe that continues in the background, while another broker is healthy.
@@ -14,6 +15,7 @@ import datetime as dt
 import itertools
 import math
 import os
+import secrets
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -22,7 +24,14 @@ from contextlib import suppress
 import attrs
 
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
-from pragmatic_ddd_rocketmq.batches import MAX_BATCH_BYTES, Batch, Results, Run, offset_or_error
+from pragmatic_ddd_rocketmq.batches import (
+    MAX_BATCH_BYTES,
+    USABLE_TOPIC_TYPES,
+    Batch,
+    Results,
+    Run,
+    offset_or_error,
+)
 from pragmatic_ddd_rocketmq.errors import (
     NoRouteError,
     NotConfirmedError,
@@ -50,6 +59,11 @@ _PROBE_WAIT_SECONDS = 0.2
 _MAY_CONCERN_ONE_MESSAGE = (RejectedMessageError, UnexpectedResponseError)
 
 
+def _request_ids() -> Iterator[int]:
+    """Start at random: before 5.1.4, a proxy forwards all clients' ids on one connection."""
+    return itertools.count(secrets.randbelow(_MAX_ID))
+
+
 @attrs.define(eq=False)
 class _Session:
     """The connections, routes and in-flight calls of one process."""
@@ -58,7 +72,8 @@ class _Session:
     group: str
     pid: int = attrs.field(factory=os.getpid, init=False)
     in_flight: deque[None] = attrs.field(factory=deque, init=False)
-    request_ids: Iterator[int] = attrs.field(factory=itertools.count, init=False)
+    request_ids: Iterator[int] = attrs.field(factory=_request_ids, init=False)
+    topic_types: dict[str, str] = attrs.field(factory=dict, init=False)
     health: ClusterHealth = attrs.field(factory=ClusterHealth, init=False)
     stalled: dict[str, float] = attrs.field(factory=dict, init=False)  # when to probe each broker
     pool: ConnectionPool = attrs.field(init=False)
@@ -138,8 +153,9 @@ class _Exchange:
 
     def add(self, topic: str, queue: int, run: Run) -> None:
         batch = self._last.get((topic, queue))
-        if batch is None or batch.size_bytes + run.size_bytes > MAX_BATCH_BYTES:
-            batch = self._last[topic, queue] = Batch(topic, queue)
+        if batch is None or not batch.accepts(run):
+            batch = Batch(topic, queue, self.session.topic_types.get(topic))
+            self._last[topic, queue] = batch
             self._waiting.append(batch)
         batch.add(run)
 
@@ -249,6 +265,9 @@ class _Exchange:
         if isinstance(outcome, int):
             batch.confirm(outcome)
             self._has_confirmed = True
+        elif (kind := response.topic_type) in USABLE_TOPIC_TYPES and kind != batch.topic_type:
+            self.session.topic_types[batch.topic] = kind
+            self._waiting += batch.for_topic_type(kind)
         elif isinstance(outcome, _MAY_CONCERN_ONE_MESSAGE) and not batch.is_single:
             self._waiting += batch.first_messages()  # the response does not say which one
         else:

@@ -25,7 +25,7 @@ from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 from pragmatic_ddd_rocketmq_remoting import routes
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
-from pragmatic_ddd_rocketmq_remoting.diagnosis import pin_advice
+from pragmatic_ddd_rocketmq_remoting.diagnosis import USE_BUILTIN, hidden_pin, pin_advice
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 from pragmatic_ddd_rocketmq_remoting.routes import Route
 
@@ -130,6 +130,9 @@ def _broker_of(route: Route, sharding_key: str) -> str:
 
 def warn_of_unpinned(topic: str, route: Route, client: Client) -> None:
     """Log that a topic on several brokers is not pinned."""
+    if route.may_hide_pin:
+        _logger.warning("%s; %s", *hidden_pin(topic, "rocketmq"))
+        return
     _logger.warning(
         "topic %s spans several brokers and is not pinned: if a broker stops, aggregates can "
         "move to other queues and their events can be consumed out of order; %s",
@@ -147,7 +150,9 @@ def background_client(name_servers: NameServers, credentials: Credentials | None
 
 @attrs.define(eq=False)
 class Routes:
-    """Caches routes and warns about unpinned topics. Fetches in the background; thread-safe.
+    """Caches the native producer's routes, and reports unpinned topics and proxies.
+
+    It fetches in the background, and is thread-safe.
 
     Attributes:
         name_servers: Where routes are fetched.
@@ -161,6 +166,7 @@ class Routes:
     _routes: dict[str, Route] = attrs.field(factory=dict, init=False)
     _refresh_at: dict[str, float] = attrs.field(factory=dict, init=False)
     _warned: set[str] = attrs.field(factory=set, init=False)
+    _has_probed: bool = attrs.field(default=False, init=False)
 
     def broker_of(self, topic: str, sharding_key: str) -> str:
         """Return the name of the broker that holds a key's queue; empty if it is not known yet."""
@@ -187,3 +193,11 @@ class Routes:
         if len(route.queues) > 1 and not route.is_pinned and topic not in self._warned:
             self._warned.add(topic)
             warn_of_unpinned(topic, route, client)
+        if route.masters and not self._has_probed:
+            self._has_probed = True
+            if client.needs_broker_name(route.masters[0], topic):
+                _logger.error(
+                    "librocketmq cannot publish through the proxy at %s; %s",
+                    route.masters[0].host_and_port,
+                    USE_BUILTIN,
+                )

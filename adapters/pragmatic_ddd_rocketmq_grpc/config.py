@@ -110,7 +110,8 @@ class RocketMqGrpcConfig:
         access_key: The access key, if the proxy requires authentication.
         secret_key: The secret key.
         name_server: The ``host:port`` of each name server, separated by semicolons. Needed only to
-            create topics, read dead letters and diagnose brokers, which gRPC cannot do.
+            create topics, read dead letters, diagnose brokers and log where a new group starts,
+            which gRPC cannot do.
     """
 
     endpoints: str = attrs.field(validator=_endpoints)

@@ -50,10 +50,12 @@ from pragmatic_ddd_rocketmq_grpc.messages import (
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
+from pragmatic_ddd_rocketmq_remoting.start_positions import log_start_positions
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
 
 _logger = logging.getLogger(__name__)
 
+_LOOKUP_TIMEOUT_SECONDS = 3.0
 _WAIT_FOR_SETTINGS = dt.timedelta(seconds=3)
 
 SEND_OK = Durability(
@@ -239,6 +241,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         group = self.config.consumer_group
         if not topics or group is None:
             return None
+        self._log_start_positions(group, topics)
         receiver = Receiver(
             connection=connection,
             group=group,
@@ -256,6 +259,12 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             receiver.close()
             raise
         return consumer
+
+    def _log_start_positions(self, group: str, topics: Sequence[str]) -> None:
+        """The gRPC API cannot read positions, so this needs a name server."""
+        if (client := remoting_client(self.config)) is not None:
+            client = attrs.evolve(client, timeout_seconds=_LOOKUP_TIMEOUT_SECONDS)
+            log_start_positions(client, group, topics, uses_grpc=True)
 
     def _check_access(self, receiver: Receiver) -> None:
         """Raise if the proxy denies access to every topic. The consumer logs other failures."""

@@ -119,6 +119,18 @@ class Client:
             f"{broker} rejected {code.name} ({response.error}){hint if response.is_denied else ''}"
         )
 
+    def needs_broker_name(self, broker: Broker, topic: str) -> bool:
+        """Return whether a proxy is in front of a broker, and rejects requests that do not name it.
+
+        librocketmq never names the broker, so it can neither send nor consume there.
+        """
+        try:
+            fields = {"topic": topic, "queueId": "0"}
+            response = self._send(broker.address, RequestCode.GET_MAX_OFFSET, fields)
+        except (OSError, ValueError):
+            return False
+        return response.code == ResponseCode.VERSION_NOT_SUPPORTED and "bname" in response.remark
+
     def frame(
         self,
         broker: Broker,

@@ -27,7 +27,7 @@ from pragmatic_ddd.application.events.dead_letters import (
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq_remoting.client import Client
-from pragmatic_ddd_rocketmq_remoting.messages import StoredMessage
+from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY, StoredMessage
 from pragmatic_ddd_rocketmq_remoting.queues import Queue, queues_of
 
 MessageT = TypeVar("MessageT")
@@ -157,7 +157,7 @@ def _mark(letters: Sequence[StoredLetter[Queue]]) -> None:
         ids[queue].append(letter.id)
     for queue, resolved in ids.items():
         queue.append(
-            b"null", {RESOLVED: ",".join(resolved), "TAGS": RESOLVED, "__SHARDINGKEY": RESOLVED}
+            b"null", {RESOLVED: ",".join(resolved), "TAGS": RESOLVED, SHARDING_KEY: RESOLVED}
         )
 
 

@@ -10,13 +10,17 @@ from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, Unknow
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, ResponseCode, decode_json
 from pragmatic_ddd_rocketmq_remoting.routes import Broker, NameServers, Route
+from pragmatic_ddd_rocketmq_remoting.start_positions import earlier_events
+
+USE_BUILTIN = "set rocketmq.sender = builtin, or connect to the name servers"
+USE_GRPC = "consume with a rocketmq+grpc:// URL, or connect to the name servers"
 
 _AUTO_CREATE_TOPIC = "TBW102"  # registered by the brokers that have autoCreateTopicEnable
 _MAX_MESSAGE_SIZE = re.compile(rb"^maxMessageSize=(\d{1,18})$", re.MULTILINE)
 _NEEDS_GROUPS = re.compile(rb"^autoCreateSubscriptionGroup=false$", re.MULTILINE)
 
 
-@attrs.frozen(kw_only=True)
+@attrs.define(kw_only=True)
 class ClusterCheck:
     """Checks a cluster against an adapter's needs.
 
@@ -29,6 +33,7 @@ class ClusterCheck:
         max_body_bytes: The largest body that the adapter sends.
         uses_proxy: Whether events pass a proxy, which reports missing topics itself and needs an
             orderly group.
+        may_send_natively: Whether the settings allow publishing with librocketmq.
     """
 
     client: Client
@@ -38,10 +43,12 @@ class ClusterCheck:
     group: str | None
     max_body_bytes: int
     uses_proxy: bool
+    may_send_natively: bool = False
+    _asks_proxy: bool = attrs.field(default=False, init=False)  # in place of a name server
 
     def run(self) -> list[Finding]:
         """Return the findings. Each unreachable server costs one timeout."""
-        working, problems = self._probe_name_servers()
+        working, problems, self._asks_proxy = self._probe_name_servers()
         fix = f"start the name servers and brokers, or correct {self.prefix}.name-server"
         if not working.name_servers.addresses:
             return [_error("broker", "; ".join(problems), fix)]
@@ -49,7 +56,8 @@ class ClusterCheck:
         try:
             topics = (*self.event_topics, *self.other_topics)
             routes = {topic: _route(working, topic) for topic in topics}
-            template = None if self.uses_proxy else _route(working, _AUTO_CREATE_TOPIC)
+            may_create = not self.uses_proxy and not self._asks_proxy
+            template = _route(working, _AUTO_CREATE_TOPIC) if may_create else None
         except RemotingError as error:
             return [_error("broker", str(error), fix)]
         brokers: dict[str, Broker] = {}
@@ -61,23 +69,67 @@ class ClusterCheck:
             try:
                 findings += self._check_broker(broker)
             except RemotingError as error:
-                fix = "start the broker, or set its brokerIP1 to an address that clients can reach"
-                findings.append(_error("broker", str(error), fix))
+                findings.append(_error("broker", str(error), self._unreachable_advice))
+        if not any(one.check == "broker" and one.severity is Severity.ERROR for one in findings):
+            findings += self._check_native_client(routes)
+            findings += self._check_start_positions(working)
         return findings
 
-    def _probe_name_servers(self) -> tuple[Client, list[str]]:
-        """Return a client of the name servers that work, and the errors of the others."""
-        working, problems = [], []
+    @property
+    def _unreachable_advice(self) -> str:
+        if self._asks_proxy:  # in local mode, its routes have its gRPC port
+            return (
+                "run the proxy in cluster mode, with a remotingAccessAddr that clients can reach, "
+                "or connect to the name servers"
+            )
+        return "start the broker, or set its brokerIP1 to an address that clients can reach"
+
+    def _probe_name_servers(self) -> tuple[Client, list[str], bool]:
+        """Return a client of those that work, the others' errors, and whether any is a proxy."""
+        working, problems, has_proxy = [], [], False
         for address in self.client.name_servers.addresses:
+            one = attrs.evolve(self.client, name_servers=NameServers((address,)))
             try:
-                attrs.evolve(self.client, name_servers=NameServers((address,))).broker_addresses()
+                has_proxy |= not one.broker_addresses()
                 working.append(address)
             except RemotingError as error:
                 problems.append(str(error))
-        return attrs.evolve(self.client, name_servers=NameServers(tuple(working))), problems
+        client = attrs.evolve(self.client, name_servers=NameServers(tuple(working)))
+        return client, problems, has_proxy
+
+    def _check_native_client(self, routes: Mapping[str, Route | None]) -> Iterator[Finding]:
+        if self.uses_proxy or not self._asks_proxy:
+            return
+        known = ((one, topic) for topic, route in routes.items() if route for one in route.masters)
+        first = next(known, None)
+        if first is None or not self.client.needs_broker_name(*first):
+            return
+        through = f"through the proxy at {first[0].host_and_port}"
+        if self.group is not None:
+            yield _error("broker", f"librocketmq cannot consume {through}", USE_GRPC)
+        if self.may_send_natively:
+            problem = f"librocketmq is used wherever it is installed, and cannot publish {through}"
+            yield _warning("broker", problem, USE_BUILTIN)
+
+    def _check_start_positions(self, client: Client) -> Iterator[Finding]:
+        """Report only a group without any position, because it may not consume all topics."""
+        if self.group is None:
+            return
+        found = earlier_events(client, self.group, self.event_topics, uses_grpc=self.uses_proxy)
+        if any(one.has_position for one in found):
+            return
+        for one in (one for one in found if one.stored):
+            reset = self._mqadmin("resetOffsetByTime", f"-g {self.group} -t {one.topic} -s now")
+            yield _warning(
+                "topics",
+                f"consumer group {self.group} is new: if it subscribes now, it {one}",
+                f"to skip them all, run `pragmatic-ddd topics create` and then, before the first "
+                f"start: {reset}; to receive them all, use -s 0",
+            )
 
     def _mqadmin(self, command: str, arguments: str) -> str:
-        return f"mqadmin {command} -n '{self.client.name_servers}' {arguments}"
+        name_servers = "<name servers>" if self._asks_proxy else f"'{self.client.name_servers}'"
+        return f"mqadmin {command} -n {name_servers} {arguments}"
 
     def _missing(self, topic: str, template: Route | None) -> Iterator[Finding]:
         if self.uses_proxy:
@@ -109,7 +161,11 @@ class ClusterCheck:
                 yield _error("topics", problem, fix)
             elif not route.queues and not route.down:
                 yield _error("topics", f"topic {topic} is read-only on {broker}", fix)
-        if topic in self.event_topics and len(route.queues) > 1 and not route.is_pinned:
+        if topic not in self.event_topics or len(route.queues) <= 1 or route.is_pinned:
+            return
+        if route.may_hide_pin:
+            yield _warning("topics", *hidden_pin(topic, self.prefix))
+        else:
             problem = (
                 f"topic {topic} spans several brokers and is not pinned: if a broker stops, events "
                 f"can be consumed out of order"
@@ -160,6 +216,18 @@ def pin_advice(topic: str, queues: Mapping[str, int], client: Client | None = No
     return (
         f"set orderMessageEnable=true on every name server, then run: "
         f"mqadmin updateOrderConf -n {name_servers} -m put -t {topic} -v '{pin}'"
+    )
+
+
+def hidden_pin(topic: str, prefix: str) -> tuple[str, str]:
+    """Return the problem and the fix for a topic on several brokers behind a remoting proxy."""
+    problem = (
+        f"topic {topic} spans several brokers, and a proxy's remoting port does not report pins: "
+        f"if a broker stops, events may be consumed out of order"
+    )
+    return (
+        problem,
+        f"keep the topic on one broker, or pin it and list name servers in {prefix}.name-server",
     )
 
 

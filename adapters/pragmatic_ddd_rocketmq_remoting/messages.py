@@ -18,6 +18,7 @@ from typing import Final
 import attrs
 
 MAX_BODY_BYTES: Final = 4 * 1024 * 1024
+SHARDING_KEY: Final = "__SHARDINGKEY"
 
 _HEAD = struct.Struct(">Ii12xQ8xI8x")
 _TOPIC_LENGTH_BYTES = {-626843481: 1, -626843477: 2}  # by version

@@ -28,6 +28,9 @@ NEW_TOPIC_QUEUES: Final = 4
 
 _IS_RESPONSE = 1
 _CHANNEL = b""  # used only by one vendor's cloud service
+_TYPE_CONFLICT = re.compile(
+    r"TopicMessageType validate failed, (?:the expected|topic) type is (\w+)"
+)
 _UNQUOTED_KEY = re.compile(rb'([{,]\s*)(\d+):(?=\s*["\d])')
 
 
@@ -58,6 +61,7 @@ class ResponseCode(enum.IntEnum):
     FLUSH_SLAVE_TIMEOUT = 12
     MESSAGE_ILLEGAL = 13
     SERVICE_NOT_AVAILABLE = 14
+    VERSION_NOT_SUPPORTED = 15
     NO_PERMISSION = 16
     TOPIC_NOT_EXIST = 17
     PULL_NOT_FOUND = 19
@@ -101,6 +105,12 @@ class Response:
     def is_denied(self) -> bool:
         """Whether access was denied. ACL 1.0 reports that as a system error."""
         return self.code == ResponseCode.NO_PERMISSION or "AclException" in self.remark
+
+    @property
+    def topic_type(self) -> str | None:
+        """The topic's type, if a proxy rejected a message of another type without storing it."""
+        found = _TYPE_CONFLICT.match(self.remark)
+        return found[1] if found and self.code == ResponseCode.MESSAGE_ILLEGAL else None
 
     @property
     def error(self) -> str:

@@ -2,12 +2,13 @@
 
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 import attrs
 
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.messages import (
+    SHARDING_KEY,
     StoredMessage,
     decode_messages,
     encode_properties,
@@ -48,6 +49,17 @@ class Queue:
         start = self._offset(RequestCode.GET_MIN_OFFSET)
         return range(max(start, 0), self._offset(RequestCode.GET_MAX_OFFSET))
 
+    def position_of(self, group: str, *, or_default: bool = False) -> int | None:
+        """Return the next offset that a group consumes, or ``None`` if it has no position.
+
+        With ``or_default``, return 0 if the broker would start the group at the first message.
+        RocketMQ 4 always does that.
+        """
+        fields = {"consumerGroup": group, "setZeroIfNotFound": str(or_default).lower()}
+        code, missing = RequestCode.QUERY_CONSUMER_OFFSET, ResponseCode.QUERY_NOT_FOUND
+        response = self.client.call(self.broker, code, self._fields | fields, allowed=[missing])
+        return None if response.code == missing else self._number(response, "offset")
+
     def read(self, offsets: range, tag: str = "*") -> Iterator[StoredMessage]:
         """Yield the messages at these offsets that have not expired since.
 
@@ -67,9 +79,11 @@ class Queue:
 
     def append(self, body: bytes, properties: Mapping[str, str]) -> None:
         """Store a message, and return when readers can see it."""
-        encoded = encode_properties({**properties, "UNIQ_KEY": uuid.uuid4().hex.upper()})
-        fields = send_fields(self.topic, self.number, encoded, "pragmatic-ddd")
-        response = self.client.call(self.broker, RequestCode.SEND_MESSAGE, fields, body)
+        response = self._send(body, properties, allowed=[ResponseCode.MESSAGE_ILLEGAL])
+        if response.topic_type == "NORMAL":  # a proxy allows a sharding key only on FIFO topics
+            response = self._send(body, {**properties, SHARDING_KEY: ""})
+        elif response.code != ResponseCode.SUCCESS:
+            raise RemotingError(f"cannot append to {self} ({response.error})")
         offset = self._number(response, "queueOffset")
         # The broker confirms what is in its log, and adds it to the queue in the background.
         deadline = time.monotonic() + self.client.timeout_seconds
@@ -81,6 +95,15 @@ class Queue:
     @property
     def _fields(self) -> dict[str, str]:
         return {"topic": self.topic, "queueId": str(self.number)}
+
+    def _send(
+        self, body: bytes, properties: Mapping[str, str], *, allowed: Collection[int] = ()
+    ) -> Response:
+        encoded = encode_properties({**properties, "UNIQ_KEY": uuid.uuid4().hex.upper()})
+        fields = send_fields(self.topic, self.number, encoded, "pragmatic-ddd")
+        return self.client.call(
+            self.broker, RequestCode.SEND_MESSAGE, fields, body, allowed=allowed
+        )
 
     def _offset(self, code: RequestCode) -> int:
         return self._number(self.client.call(self.broker, code, self._fields), "offset")

@@ -6,7 +6,7 @@ from typing import Any, Self
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type, redacted_address
+from pragmatic_ddd.application.arguments import check_type, may_hold_credentials, redacted_address
 from pragmatic_ddd_rocketmq_remoting.connection import Address
 from pragmatic_ddd_rocketmq_remoting.protocol import decode_json
 
@@ -27,7 +27,7 @@ class NameServers:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse ``host:port`` pairs separated by semicolons, or raise ``ValueError``."""
-        if "@" in text:  # it may follow a password that contains semicolons
+        if may_hold_credentials(text):  # as a whole, because a password may contain semicolons
             raise ValueError(f"{redacted_address(text)} is not host:port")
         addresses = []
         for part in filter(None, (part.strip() for part in text.split(";"))):
@@ -87,6 +87,11 @@ class Route:
     is_pinned: bool
     masters: Sequence[Broker]
     down: Sequence[str]
+
+    @property
+    def may_hide_pin(self) -> bool:
+        """Whether several brokers share an address, as in a proxy's routes, which omit pins."""
+        return len({broker.address for broker in self.masters}) < len(self.masters)
 
 
 def parse_route(body: bytes) -> Route:

@@ -20,6 +20,14 @@ from tests.services.service import Service
 
 QUEUES_PER_BROKER = 4
 
+# From a minute after its start, a broker with these settings deletes each full megabyte at once.
+SHORT_RETENTION = {
+    "mappedFileSizeCommitLog": str(1024 * 1024),
+    "fileReservedTime": "0",
+    "deleteWhen": ";".join(f"{hour:02}" for hour in range(24)),
+    "cleanResourceInterval": "500",
+}
+
 _ROUTE_LIMIT = dt.timedelta(seconds=60)
 
 
@@ -103,6 +111,7 @@ class Cluster:
     name_server: Port
     _stack: ExitStack
     brokers: dict[str, Service] = field(default_factory=dict)
+    proxy_remoting: str = ""  # the remoting address of the last proxy that was added
 
     def add_broker(self, name: str, settings: Mapping[str, str] | None = None) -> None:
         port = self._stack.enter_context(Port.kept(4)).beside(2)
@@ -113,13 +122,20 @@ class Cluster:
         """Start a proxy in cluster mode and return its gRPC endpoint."""
         port = self._stack.enter_context(Port.kept(RocketMqProxy.ports_in_a_row))
         _start(RocketMqProxy(self.folder / "proxy", port, settings, self.name_server), self._stack)
+        self.proxy_remoting = port.beside(1).address
         return port.address
 
-    def create_topic(self, topic: str, *brokers: str, pinned: bool = False) -> None:
-        """Create a FIFO topic on the given brokers and wait for its route."""
+    def create_topic(
+        self,
+        topic: str,
+        *brokers: str,
+        pinned: bool = False,
+        message_type: MessageType = MessageType.FIFO,
+    ) -> None:
+        """Create a topic on the given brokers and wait for its route."""
         for name in brokers:
             port = self.brokers[name].server.ports[0]
-            update_topic(port, topic, QUEUES_PER_BROKER, MessageType.FIFO)
+            update_topic(port, topic, QUEUES_PER_BROKER, message_type)
         if pinned:
             value = ";".join(f"{name}:{QUEUES_PER_BROKER}" for name in brokers)
             fields = {"namespace": "ORDER_TOPIC_CONFIG", "key": topic, "value": value}

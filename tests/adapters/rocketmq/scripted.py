@@ -16,6 +16,7 @@ class ScriptedServer:
     def __init__(self, respond=lambda *_: STORED, *, listens=True):
         self.respond = respond
         self.requests = []
+        self.request_ids = []
         self.connections = []
         self._server = socket.socket()
         self._server.bind(("127.0.0.1", 0))
@@ -40,6 +41,7 @@ class ScriptedServer:
         for frame in _frames(connection):
             end = 4 + int.from_bytes(frame[:4])
             request = json.loads(frame[4:end])
+            self.request_ids.append(request["opaque"])
             self.requests.append(request["extFields"])
             response = self.respond(request["extFields"], frame[end:])
             if isinstance(response, dict):

@@ -85,6 +85,12 @@ def _event(aggregate="order-1", **changes):
     return a_stored_event(aggregate_id=aggregate, **changes)
 
 
+def _type_conflict(topic_type):
+    """Return a rejection in the words of proxies before 5.1.4; ``test_proxy`` has a current one."""
+    remark = f"TopicMessageType validate failed, topic type is {topic_type}, message type is FIFO"
+    return {"code": 13, "remark": remark}
+
+
 def _refresh(manager):
     """Look the route up now, and wait for the result."""
     routes = manager._producer._session.routes
@@ -105,6 +111,8 @@ def _refresh(manager):
         ({"code": 1, "remark": "AclException"}, EventUnconfirmedError, "rocketmq.access-key"),
         ({"code": 17}, PartitionUnavailableError, "create the topic"),
         ({"code": 13, "remark": "too long"}, EventRejectedError, "code 13: too long"),
+        (_type_conflict("UNSPECIFIED"), PartitionUnavailableError, "create the topic"),
+        (_type_conflict("TRANSACTION"), PartitionUnavailableError, "needs FIFO or NORMAL"),
         ({"code": 999}, EventUnconfirmedError, "code 999"),
         ({"extFields": {}}, EventUnconfirmedError, "no valid queueOffset"),
         ({"opaque": -1}, EventUnconfirmedError, "matches no request"),
@@ -139,13 +147,30 @@ def test_a_rejected_batch_fails_only_the_offending_message(connect, names, broke
     assert [one.get("batch") for one in broker.requests] == ["true", None, None, None]
 
 
+def test_a_topic_type_is_learned_from_one_rejection(connect, names, broker):
+    broker.respond = lambda fields, _: STORED if "batch" in fields else _type_conflict("NORMAL")
+    manager = connect(names)
+
+    for _ in range(2):
+        manager.publish_stored(_event())
+
+    assert [one.get("batch") for one in broker.requests] == [None, "true", "true"]
+
+
+def test_senders_use_different_request_ids_because_old_proxies_mix_them(connect, names, broker):
+    for _ in range(2):
+        connect(names).publish_stored(_event())
+
+    assert len(set(broker.request_ids)) == 2
+
+
 def test_responses_may_arrive_in_any_order(connect, names, broker):
     def respond(*_):
         if len(broker.requests) < 2:
             return None
         responses = [
-            {"opaque": 1, "code": 0, "extFields": {"queueOffset": "7"}},
-            {"opaque": 0, "code": 13},
+            {"opaque": broker.request_ids[1], "code": 0, "extFields": {"queueOffset": "7"}},
+            {"opaque": broker.request_ids[0], "code": 13},
         ]
         return b"".join(framed({"flag": 1, **one}) for one in responses)
 

@@ -1,0 +1,84 @@
+"""Reports which earlier events a new consumer group receives. It changes no position.
+
+Both clients ask to start at the end, but the broker decides for each queue. If the first message
+that the queue ever had is still in its memory, the group starts there. Otherwise librocketmq
+starts after the last message, and a gRPC consumer at the last message.
+"""
+
+import logging
+from collections.abc import Collection
+
+import attrs
+
+from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
+from pragmatic_ddd_rocketmq_remoting.queues import Queue
+
+_logger = logging.getLogger(__name__)
+
+
+@attrs.frozen
+class EarlierEvents:
+    """The events in those queues of a topic for which a group has no position.
+
+    Attributes:
+        topic: The topic.
+        stored: Their number.
+        received: The number that the group would receive at most, if it started now.
+        has_position: Whether the group has a position in any queue of the topic.
+    """
+
+    topic: str
+    stored: int
+    received: int
+    has_position: bool
+
+    def __str__(self) -> str:
+        return (
+            f"receives at most {self.received} of the {self.stored} earlier events of topic "
+            f"{self.topic}"
+        )
+
+
+def earlier_events(
+    client: Client, group: str, topics: Collection[str], *, uses_grpc: bool
+) -> list[EarlierEvents]:
+    """Count the events of each topic; return none if a server fails or denies access."""
+    try:
+        return [_count(client, group, topic, uses_grpc=uses_grpc) for topic in topics]
+    except RemotingError as error:
+        _logger.debug("cannot read the positions of consumer group %s: %s", group, error)
+        return []
+
+
+def log_start_positions(
+    client: Client, group: str, topics: Collection[str], *, uses_grpc: bool
+) -> None:
+    """Log each topic with earlier events that is new to a group; as a warning if it skips any."""
+    for found in earlier_events(client, group, topics, uses_grpc=uses_grpc):
+        if found.stored:
+            level = logging.WARNING if found.received < found.stored else logging.INFO
+            _logger.log(level, "consumer group %s has no position yet, and %s", group, found)
+
+
+def _queues(client: Client, topic: str) -> list[Queue]:
+    try:
+        masters = client.route(topic).masters
+    except UnknownTopicError:
+        return []
+    return [
+        Queue(client, one, topic, number) for one in masters for number in range(one.read_queues)
+    ]
+
+
+def _count(client: Client, group: str, topic: str, *, uses_grpc: bool) -> EarlierEvents:
+    queues = _queues(client, topic)
+    new = [queue for queue in queues if queue.position_of(group) is None]
+    stored = received = 0
+    for queue in new:
+        count = len(queue.offsets())
+        stored += count
+        if queue.position_of(group, or_default=True) is not None:
+            received += count
+        elif uses_grpc:
+            received += min(count, 1)
+    return EarlierEvents(topic, stored, received, has_position=len(new) < len(queues))

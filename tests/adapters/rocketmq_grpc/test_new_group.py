@@ -1,0 +1,71 @@
+"""Which earlier events a new consumer group receives, and how that is reported."""
+
+import datetime as dt
+import logging
+
+import pytest
+
+from tests import servers
+from tests.adapters.rocketmq.earlier_events import expire_stored_events, wait_until_stored
+from tests.adapters.rocketmq_grpc.shop import OrderPaid, a_group, an_event_manager
+from tests.services.process import holds
+from tests.services.rocketmq_cluster import SHORT_RETENTION, disposable_cluster
+
+pytestmark = pytest.mark.service("rocketmq-grpc")
+
+_DEADLINE = dt.timedelta(seconds=90)
+_PATIENT = dt.timedelta(seconds=30)
+
+
+def _publish(topic, totals, **settings):
+    with an_event_manager(topic, send_timeout=_PATIENT, **settings) as events:
+        events.publish_all([OrderPaid(aggregate_id="order-1", total=total) for total in totals])
+
+
+def _totals_until_3(manager):
+    totals = []
+    manager.register_subscriber("note", OrderPaid, lambda event: totals.append(event.total))
+    with manager:
+        assert holds(lambda: 3 in totals, _DEADLINE)
+    return totals
+
+
+def _levels(caplog, text):
+    return [record.levelname for record in caplog.records if text in record.getMessage()]
+
+
+def test_a_new_group_receives_all_events_of_a_recent_topic(topic, caplog):
+    caplog.set_level(logging.INFO, "pragmatic_ddd_rocketmq_remoting")
+    name_server = servers.rocketmq_name_server()
+    _publish(topic, [1, 2, 3])
+    wait_until_stored(name_server, topic, 3)
+    manager = an_event_manager(topic, consumer_group=a_group(), name_server=name_server)
+
+    (finding,) = manager.diagnose([topic])
+
+    assert _totals_until_3(manager) == [1, 2, 3]
+    report = f"receives at most 3 of the 3 earlier events of topic {topic}"
+    assert report in finding.problem
+    assert _levels(caplog, report) == ["INFO"]
+    assert manager.diagnose([topic]) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_new_group_starts_at_the_last_event_of_a_queue_whose_first_has_expired(tmp_path, caplog):
+    with disposable_cluster(tmp_path) as cluster:
+        name_server = cluster.name_server.address
+        cluster.add_broker("broker-a", SHORT_RETENTION)
+        cluster.create_topic("events", "broker-a")
+        cluster.create_group("billing")
+        settings = {"endpoints": cluster.add_proxy(), "name_server": name_server}
+        _publish("events", [1], **settings)
+        wait_until_stored(name_server, "events", 1)
+        expire_stored_events(cluster, "events")
+        _publish("events", [2, 3], **settings)
+        wait_until_stored(name_server, "events", 2)
+
+        totals = _totals_until_3(an_event_manager("events", consumer_group="billing", **settings))
+
+    assert totals == [3]
+    assert _levels(caplog, "receives at most 1 of the 2 earlier events") == ["WARNING"]
