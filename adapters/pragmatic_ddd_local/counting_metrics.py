@@ -66,6 +66,12 @@ class CountingMetrics:
         self.last_backlog = backlog
         self._add("backlog")
 
+    def event_discarded(self, event_type: str) -> None:
+        self._add("event_discarded", event_type=event_type)
+
+    def skipped_by_connector(self, count: int) -> None:
+        self._add("skipped_by_connector", number=count)
+
     def _add(self, name: str, *, number: int = 1, **labels: object) -> None:
         with self._lock:
             self._counts[name, tuple(labels.items())] += number

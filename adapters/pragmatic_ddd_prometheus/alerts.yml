@@ -32,6 +32,14 @@ groups:
           summary: "An event of {{ $labels.job }} has been unconfirmed for {{ $value | humanizeDuration }}"
           runbook_url: docs/how-to/runbook.md#connector-lag
 
+      - alert: OutboxCdcSkipped
+        expr: sum by (job) (increase(pragmatic_ddd_outbox_cdc_skipped_total[15m])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "The connector of {{ $labels.job }} skipped events, which were sent again out of order"
+          runbook_url: docs/how-to/runbook.md#skipped-events
+
       - alert: OutboxSendSuccessLow
         expr: >-
           sum by (job) (rate(pragmatic_ddd_sends_total{result="success"}[5m]))

@@ -71,6 +71,12 @@ class Instruments:
         self.relay_errors = counter(
             "relay_errors", "Failed relay rounds, maintenance steps and store calls."
         )
+        self.discarded = counter(
+            "events_discarded", "Messages that no consumer was bound to.", ["event_type"]
+        )
+        self.cdc_skipped = counter(
+            "outbox_cdc_skipped", "Rows that the connector passed without sending them."
+        )
         self._sends = counter("sends", "Sends to the broker.", ["event_type", "path", "result"])
         self._calls = counter(
             "subscriber_calls", "Calls to subscribers.", ["event_type", "subscriber", "result"]

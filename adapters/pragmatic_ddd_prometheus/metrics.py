@@ -113,6 +113,14 @@ class PrometheusMetrics(IEventMetrics):
         """Record the time of a relay round."""
         self._instruments.last_round.labels(self._outbox).set_to_current_time()
 
+    def event_discarded(self, event_type: str) -> None:
+        """Count a message that no consumer was bound to."""
+        self._instruments.discarded.labels(self._instruments.event_types.value(event_type)).inc()
+
+    def skipped_by_connector(self, count: int) -> None:
+        """Count rows that the connector passed without sending them."""
+        self._instruments.cdc_skipped.inc(count)
+
 
 def _multiprocess_registry() -> CollectorRegistry | None:
     """Return a registry that reads the files of all processes, or ``None`` outside that mode."""

@@ -47,6 +47,16 @@ def report_round(metrics: IEventMetrics) -> None:
     _call_optional(metrics, "relay_round_finished")
 
 
+def report_discarded(metrics: IEventMetrics, event_type: str) -> None:
+    """Call ``event_discarded`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "event_discarded", event_type)
+
+
+def report_skipped(metrics: IEventMetrics, count: int) -> None:
+    """Call ``skipped_by_connector`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "skipped_by_connector", count)
+
+
 def _call_optional(metrics: IEventMetrics, name: str, *arguments: object) -> None:
     if callable(getattr(type(metrics), name, None)):
         try:

@@ -28,6 +28,10 @@ class IEventMetrics(Protocol):
       outbox messages that ``published`` has counted, to measure their retries and latency.
     - ``relay_round_finished()`` is called after each relay round that did not raise, even if
       nothing was due or the broker is unavailable.
+    - ``event_discarded(event_type: str)`` counts a message that the broker could not route to any
+      consumer, and that is configured to be discarded.
+    - ``skipped_by_connector(count: int)`` counts messages that a change data capture connector
+      passed without sending, and that were stored again.
     """
 
     @abstractmethod

@@ -65,6 +65,22 @@ tests:
               summary: An event of shop has been unconfirmed for 6m 0s
               runbook_url: docs/how-to/runbook.md#connector-lag
 
+  - name: a skipped event alerts for 15 minutes
+    interval: 1m
+    input_series:
+      - {series: 'pragmatic_ddd_outbox_cdc_skipped_total{job="shop"}', values: 0x4 3x30}
+      - {series: 'pragmatic_ddd_outbox_cdc_skipped_total{job="good"}', values: 0x35}
+    alert_rule_test:
+      - {alertname: OutboxCdcSkipped, eval_time: 4m}
+      - alertname: OutboxCdcSkipped
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, severity: critical}
+            exp_annotations:
+              summary: The connector of shop skipped events, which were sent again out of order
+              runbook_url: docs/how-to/runbook.md#skipped-events
+      - {alertname: OutboxCdcSkipped, eval_time: 25m}
+
   - name: 98% of sends succeed; 99.5%, a short outage and an idle service do not alert
     interval: 1m
     input_series:

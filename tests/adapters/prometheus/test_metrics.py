@@ -7,7 +7,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
-from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.metrics import NoMetrics, report_discarded, report_skipped
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import Backlog, Delivered, FailedTry, PublishPath
@@ -38,6 +38,14 @@ def samples(text, name, **labels):
 
 def total(metrics, name, **labels):
     return sum(samples(metrics.exposition()[0].decode(), name, **labels))
+
+
+def test_skipped_and_discarded_events_are_counted(metrics):
+    report_skipped(metrics, 3)
+    report_discarded(metrics, "shop.paid")
+
+    assert total(metrics, "outbox_cdc_skipped_total") == 3
+    assert total(metrics, "events_discarded_total", event_type="shop.paid") == 1
 
 
 @pytest.mark.parametrize("driver", EVERY_DATABASE)
