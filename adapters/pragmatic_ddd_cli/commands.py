@@ -48,6 +48,7 @@ from pragmatic_ddd_cli.terminal import (
 )
 from pragmatic_ddd_relay.application import describe_error
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 
@@ -451,7 +452,8 @@ def _purge_inbox(
         return cast("Application[sa.Engine]", app).purge_inbox(older_than=age)
 
     inbox = next(one for one in target.tables if one.info[DDL] == "inbox_ddl")
-    query = sa.select(sa.func.count()).where(inbox.c.handled_at <= cutoff)
+    is_in_scope = InboxSql(inbox, app.inbox_namespace).is_in_scope
+    query = sa.select(sa.func.count()).where(is_in_scope, inbox.c.handled_at <= cutoff)
     change.run(target.transaction(lambda it: it.execute(query).scalar_one()), "inbox rows", delete)
 
 
