@@ -32,6 +32,7 @@ class TcpGate:
     _pairs: set[tuple[socket.socket, socket.socket]] = attrs.field(factory=set, init=False)
     _dropped: set[tuple[socket.socket, socket.socket]] = attrs.field(factory=set, init=False)
     _drop_at: bytes | None = attrs.field(default=None, init=False)
+    _stall_at: bytes | None = attrs.field(default=None, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -91,9 +92,13 @@ class TcpGate:
             if at_request is None:
                 self._dropped |= self._pairs
 
+    def stall_before_response(self, marker: bytes) -> None:
+        """Permanently silence the next connection on which the server sends these bytes."""
+        self._stall_at = marker
+
     @property
     def dropped(self) -> int:
-        """How many connections were silenced by ``drop_open_connections``."""
+        """How many connections were silenced permanently."""
         return len(self._dropped)
 
     def cut(self) -> None:
@@ -160,6 +165,9 @@ class TcpGate:
                         return
                     if source is client and (marker := self._drop_at) and marker in piece:
                         self.drop_open_connections()
+                    if source is server and (marker := self._stall_at) and marker in piece:
+                        piece, self._stall_at = piece.partition(marker)[0], None
+                        self._dropped.add((client, server))
                     allowed = self._allowed(piece) if source is server else piece
                     key.data.sendall(allowed)
                     if len(allowed) < len(piece):

@@ -12,7 +12,7 @@ from pragmatic_ddd.application.outbox import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.config import checked_mode
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd.ports import IConfigurationSource, OutboxMode
+from pragmatic_ddd.ports import IConfigurationSource, IEventMetrics, OutboxMode
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES
 
@@ -54,7 +54,7 @@ def with_mode(settings: IConfigurationSource, mode: OutboxMode) -> IConfiguratio
 
 def is_in_use(store: SqlAlchemyOutboxStore, settings: IConfigurationSource) -> bool:
     """Return whether the ``cdc.*`` settings matter. Other software may use ``CDC_`` variables."""
-    return store.mode is not OutboxMode.RELAY or settings.get("cdc.connect-url") is not None
+    return store.mode is not OutboxMode.RELAY or bool(settings.get("cdc.connect-url"))
 
 
 def largest_record_bytes(manager: object) -> int:
@@ -87,6 +87,7 @@ def connector_for(
     settings: IConfigurationSource,
     manager: Any,  # noqa: ANN401  # importing KafkaEventManager requires its client
     events: Sequence[type[DomainEvent]],
+    metrics: IEventMetrics,
 ) -> "CdcConnector":
     """Return the connector that sends what an event manager would.
 
@@ -106,6 +107,7 @@ def connector_for(
         event_aliases=[alias for one in events for alias in one.event_aliases],
         source=manager.source,
         oauth_callback=manager.oauth_callback,
+        metrics=metrics,
     )
 
 

@@ -9,6 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
 from pragmatic_ddd_cdc.errors import CdcError
+from pragmatic_ddd_cdc.stalls import KEEP_ALIVE
 from pragmatic_ddd_cdc.transaction_log import LogState, TableName, execute, write
 from pragmatic_ddd_cdc.transforms import regex_literal
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
@@ -25,7 +26,8 @@ _REQUIRED = {
     "binlog_row_image": "FULL",
     "log_bin_compress": "OFF",  # MariaDB only
 }
-_NAMES = (*_REQUIRED, "server_id", "sync_binlog", "binlog_expire_logs_seconds")
+_LEGACY_POSITIONS = "binlog_legacy_event_pos"  # MariaDB 11.4 and newer
+_NAMES = (*_REQUIRED, "server_id", "sync_binlog", "binlog_expire_logs_seconds", _LEGACY_POSITIONS)
 # A session keeps the values that it started with, so the writers may use either.
 _SCOPES = ("SESSION", "GLOBAL")
 
@@ -62,6 +64,7 @@ class Binlog:
             # Without SELECT, the server hides the table, and the snapshot would succeed without it.
             # Debezium splits this value at single semicolons.
             "database.initial.statements": probe.replace(";", ";;"),
+            KEEP_ALIVE: "false",
             "include.schema.changes": "false",
             "schema.history.internal.store.only.captured.tables.ddl": "true",
             "schema.history.internal.store.only.captured.databases.ddl": "true",
@@ -115,9 +118,14 @@ class Binlog:
         if (interval := variables["sync_binlog"]) != "1":
             yield warning(
                 f"sync_binlog is {interval}, so a power failure can remove committed events from "
-                "the binary log, and they would be confirmed without being sent",
+                "the binary log, and the connector would skip them",
                 "set sync_binlog to 1; otherwise, after a crash of the server's host, run "
                 "`pragmatic-ddd cdc apply --reset` before a relay role starts",
+            )
+        if variables.get(_LEGACY_POSITIONS, "ON") != "ON":
+            yield warning(
+                f"{_LEGACY_POSITIONS} is OFF, so a restarted task may not find its position",
+                f"set {_LEGACY_POSITIONS} to ON",
             )
         seconds = int(variables.get("binlog_expire_logs_seconds", 0))
         if 0 < seconds < _DAY_SECONDS:

@@ -93,6 +93,8 @@ class CdcConfig:
             MariaDB and MySQL. The default is the application's.
         extract_headers: Whether records get the headers ``ce_time`` and ``ce_traceparent``. This
             library's consumers do not need them, and they cost CPU time in the connector.
+        read_back: Whether a row is confirmed only once its id has been read from Kafka. Otherwise,
+            the connector's offset is trusted, and an event that it skips is lost.
         properties: Additional connector properties, each as ``name=value``. Those that the
             delivery guarantees depend on are rejected.
     """
@@ -121,6 +123,7 @@ class CdcConfig:
     )
     kafka_bootstrap_servers: str | None = attrs.field(default=None, validator=_optional_text)
     extract_headers: bool = attrs.field(default=True, validator=of_type(bool))
+    read_back: bool = attrs.field(default=True, validator=of_type(bool))
     properties: tuple[str, ...] = attrs.field(default=(), validator=_properties, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -128,8 +131,8 @@ class CdcConfig:
         urls = [] if self.connect_url is None else self.connect_url.split(",")
         if not all(_is_url(one.strip()) for one in urls):
             raise ValueError("connect_url must be http(s)://host:port, without credentials")
-        if (self.connect_username is None) is not (self.connect_password is None):
-            raise ValueError("connect_username and connect_password must be set together")
+        if self.connect_username is None and self.connect_password is not None:
+            raise ValueError("connect_password needs connect_username")
         if (self.connect_certificate_file is None) is not (self.connect_key_file is None):
             raise ValueError("connect_certificate_file and connect_key_file must be set together")
         has_tls_files = self.connect_ca_file or self.connect_certificate_file

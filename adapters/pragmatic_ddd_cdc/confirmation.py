@@ -1,8 +1,8 @@
-"""Decides which rows Kafka has acknowledged, from the log's position and the connector's offset.
+"""Decides which rows the connector has passed, from the log's position and its offset.
 
 A row that is visible before the log's position P is read has committed at or before P. Once the
-connector's committed offset is past P, Kafka has acknowledged the row: either the stream contained
-its INSERT, or the snapshot that preceded the stream contained the row.
+connector's committed offset is past P, it will not send the row any more: Kafka has acknowledged
+it, from the stream or from the snapshot that preceded the stream, or the connector has skipped it.
 """
 
 import array
@@ -37,6 +37,11 @@ class Confirmations:
 
     def confirm(self, state: LogState, sent: int | None) -> int:
         """Confirm the remembered rows that committed before ``sent``, and return their number."""
+        ids = self.passed(state, sent)
+        return self.rows.confirm(ids) if ids else 0
+
+    def passed(self, state: LogState, sent: int | None) -> list[int]:
+        """Return and forget the remembered rows that committed before ``sent``."""
         if state.identity != self._identity or any(b.position > state.end for b in self._waiting):
             self.forget()
         if sent is not None and state.consumed is not None:
@@ -46,17 +51,22 @@ class Confirmations:
             if sent is None or self._waiting[0].position >= sent:
                 break
             ids += self._waiting.popleft().ids
-        return self.rows.confirm(ids) if ids else 0
+        return ids
 
-    def remember(self, log: ITransactionLog, state: LogState) -> None:
-        """Read the rows that are not yet remembered, and then the log's position."""
+    def remember(self, log: ITransactionLog, state: LogState) -> int | None:
+        """Read the new rows and then the log's position. Return the first waiting row, if any."""
+        if state.identity != self._identity:
+            self.forget()
         self._identity = state.identity
+        if not (first := self.rows.waiting_ids(after_id=0, limit=1)):
+            self.forget()
+            return None
         if ids := array.array("q", self._new_ids()):
             after = log.state()
             if after.identity == state.identity and not after.problems:
                 self._waiting.append(_Batch(ids, after.end))
-        if self._waiting:
-            log.advance(self._waiting[-1].ids[-1])
+        log.advance(first[0])
+        return first[0]
 
     def forget(self) -> None:
         """Start again, because the remembered positions may no longer be valid."""

@@ -12,13 +12,13 @@ from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE, is_source
+from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
-from pragmatic_ddd.ports import ITopicResolver, OutboxMode
+from pragmatic_ddd.ports import IEventMetrics, ITopicResolver, OutboxMode
 from pragmatic_ddd_cdc.binlog import Binlog
 from pragmatic_ddd_cdc.config import CdcConfig
-from pragmatic_ddd_cdc.confirmation import Confirmations
 from pragmatic_ddd_cdc.errors import CdcError
 from pragmatic_ddd_cdc.postgresql import PostgresLog
 from pragmatic_ddd_cdc.properties import (
@@ -29,6 +29,7 @@ from pragmatic_ddd_cdc.properties import (
     history_topic,
     source_properties,
 )
+from pragmatic_ddd_cdc.read_back import UNVERIFIED
 from pragmatic_ddd_cdc.redaction import masked
 from pragmatic_ddd_cdc.rest_api import (
     FAILED,
@@ -39,8 +40,11 @@ from pragmatic_ddd_cdc.rest_api import (
     ConnectApi,
     TaskState,
 )
-from pragmatic_ddd_cdc.transaction_log import APPLY, ITransactionLog, LogState
-from pragmatic_ddd_cdc.transforms import routed_topic, transform_properties
+from pragmatic_ddd_cdc.rounds import Rounds
+from pragmatic_ddd_cdc.stalls import KEEP_ALIVE, reconnects_itself
+from pragmatic_ddd_cdc.topic_reader import ReadDeniedError, TopicReader
+from pragmatic_ddd_cdc.transaction_log import APPLY, ITransactionLog, LogState, listed
+from pragmatic_ddd_cdc.transforms import routed_topic, routes_of, transform_properties
 from pragmatic_ddd_kafka import KafkaConfig, KafkaStartError, checked_topic
 from pragmatic_ddd_kafka.admin import connect_admin
 from pragmatic_ddd_kafka.client import OAuthCallback
@@ -50,7 +54,7 @@ from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
 
 _logger = logging.getLogger(__name__)
 
-_MAX_LISTED = 5
+_MIN_DEBEZIUM = (3, 7, 1)
 _OFFSET_AHEAD = "the offset of connector {} is ahead of the database's log"
 _ROUTE_ADVICE = (
     "if this release is the newest, run `pragmatic-ddd cdc apply`, then `pragmatic-ddd resend` any "
@@ -94,6 +98,12 @@ class _Reading:
     task: TaskState
     log: LogState
     sent: int | None
+    is_past_snapshot: bool
+
+    @property
+    def has_position(self) -> bool:
+        """Whether it has committed one. In a shared database, an idle one may have read nothing."""
+        return self.sent is not None or (self.log.is_shared and self.is_past_snapshot)
 
     @property
     def is_ahead(self) -> bool:
@@ -120,6 +130,7 @@ class CdcConnector:
             if it has a topic.
         source: The CloudEvents ``source`` of the messages.
         oauth_callback: See ``KafkaEventManager``.
+        metrics: Counts the events that the connector has skipped.
 
     Raises:
         ConfigurationError: The database is not supported, or ``cdc.properties`` sets a property
@@ -134,6 +145,7 @@ class CdcConnector:
     event_aliases: Sequence[str] = ()
     source: str = attrs.field(default=DEFAULT_SOURCE, validator=is_source)
     oauth_callback: OAuthCallback | None = attrs.field(default=None, repr=False)
+    metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
 
     def __attrs_post_init__(self) -> None:
         if (dialect := self.store.engine.dialect.name) not in ("postgresql", "mariadb", "mysql"):
@@ -141,8 +153,9 @@ class CdcConnector:
         check_extra_properties(self.settings)
         self._api = ConnectApi(self.settings, self.name)
         self._misrouted: list[str] = []
-        self._start_confirmations()
-        reset_in_child(self._start_confirmations)
+        self._has_warned = False
+        self._start_rounds()
+        reset_in_child(self._restart_rounds)
 
     @property
     def name(self) -> str:
@@ -167,7 +180,8 @@ class CdcConnector:
         """Create, update, restart or repair the connector, without waiting until it is ready.
 
         A connector that may have missed rows is reset: it loses its offset and slot, and starts
-        with a snapshot of the rows that are not confirmed.
+        with a snapshot of the rows that are not confirmed. Known causes of skipped events, such as
+        an old Debezium, are logged as warnings.
 
         Args:
             reset: Reset it in any case, even if it reads another server or table.
@@ -186,6 +200,7 @@ class CdcConnector:
             self._check_ownership(reading.drift)
         problems = [*self._log.server_problems(), *self._user_problems()]
         _reject([*problems, *self._missing_topics(), *self._oversized_rows()])
+        self._warn_once()
         action = self._action(reading, reset=reset)
         if dry_run or action == "unchanged":
             return action
@@ -215,7 +230,7 @@ class CdcConnector:
         if reading.sent is None or reading.log.is_unread:
             problems += self._user_problems()
         if (drift := reading.drift) is not None and drift.names and not drift.unsafe:
-            problem = f"connector {self.name} differs in {_listed(drift.descriptions)}"
+            problem = f"connector {self.name} differs in {listed(drift.descriptions)}"
             problems.append(Problem(problem, _ROUTE_ADVICE if drift.route_differences else APPLY))
         # A task that keeps failing to connect is RUNNING too.
         is_running = reading.task.state == RUNNING and not reading.log.is_unread
@@ -223,20 +238,24 @@ class CdcConnector:
             name=self.name,
             state=reading.task.state,
             worker=reading.task.worker,
-            is_streaming=is_running and reading.sent is not None,
+            is_streaming=is_running and reading.has_position,
             retained_bytes=reading.log.retained_bytes,
             problems=tuple(map(_finding, problems)),
         )
 
     def confirm(self) -> int:
-        """Mark the rows that Kafka has acknowledged as sent, and return their number.
+        """Mark the rows whose ids have been read back from Kafka as sent, and return their number.
 
-        A call notes the waiting rows, and a later call confirms them, so call it about once a
-        second. It does not wait for the connector. Any number of processes may call it.
+        A row that the connector has skipped is logged, counted and stored again, and a task that
+        has stopped reading the binary log is restarted. Without permission to read the topics, a
+        row is confirmed once the connector's offset has passed it.
+
+        Each of these takes several calls, so call it about once a second, and ``close`` at the
+        end. It does not wait for the connector. Any number of processes may call it.
 
         Raises:
-            CdcError: The connector is not running, or its offset does not prove delivery. Nothing
-                was confirmed. A connector whose offset is ahead of the log may have been stopped.
+            CdcError: The connector is not running or may skip events, or Kafka failed. A connector
+                whose offset is ahead of the log may have been stopped.
         """
         with self._lock:
             try:
@@ -244,12 +263,22 @@ class CdcConnector:
                 self._discard_offset_if_ahead(reading)
                 _reject(list(self._delivery_problems(reading)))
                 self._report_routes(reading.drift)
-                count = self._confirmations.confirm(reading.log, reading.sent)
-                self._confirmations.remember(self._log, reading.log)
+                self._warn_once()
+                return self._rounds.run(
+                    log=self._log,
+                    state=reading.log,
+                    sent=reading.sent,
+                    properties=reading.drift.actual if reading.drift else {},
+                    topics=self._event_topics(reading.drift),
+                )
             except BaseException:
-                self._confirmations.forget()
+                self._rounds.forget()
                 raise
-            return count
+
+    def close(self) -> None:
+        """Close the connections to Kafka that ``confirm`` keeps. A later call opens new ones."""
+        with self._lock:
+            self._rounds.reader.close()
 
     def remove(self, *, dry_run: bool = False) -> bool:
         """Delete the connector, its offsets, slot and publication. Topics stay.
@@ -299,6 +328,7 @@ class CdcConnector:
             problems = [*self._log.warnings(), *self._oversized_rows(), *self._dead_letters()]
             try:
                 status = self.status()
+                problems += [*self._skip_risks(), *self._read_back_problems()]
             except (CdcError, ConfigurationError, KafkaStartError) as error:
                 fix = "check the cdc.* settings, and that Kafka and Kafka Connect are running"
                 problems = [*self._log.server_problems(), Problem(str(error), fix), *problems]
@@ -316,8 +346,16 @@ class CdcConnector:
             return [attrs.evolve(one, severity=Severity.WARNING) for one in findings]
         return findings
 
-    def _start_confirmations(self) -> None:
-        self._lock, self._confirmations = threading.Lock(), Confirmations(self.store.cdc)
+    def _start_rounds(self) -> None:
+        self._lock = threading.Lock()
+        self._rounds = Rounds(self.store, self._api, self._new_reader(), self.metrics)
+
+    def _restart_rounds(self) -> None:
+        self._rounds.reader.abandon()
+        self._start_rounds()
+
+    def _new_reader(self) -> TopicReader:
+        return TopicReader(self.kafka, self.name, self.oauth_callback)
 
     @property
     def _is_postgresql(self) -> bool:
@@ -358,6 +396,7 @@ class CdcConnector:
             default_topic=default_topic,
             heartbeat_topic=heartbeat_topic(self.name),
             extract_headers=self.settings.extract_headers,
+            heartbeat_rows=self._is_postgresql,
         )
         return properties | self.settings.extra_properties | transforms
 
@@ -365,6 +404,11 @@ class CdcConnector:
     def _own_topics(self) -> dict[str, dict[str, str]]:
         history = {} if self._is_postgresql else {history_topic(self.name): _HISTORY_SETTINGS}
         return {heartbeat_topic(self.name): _HEARTBEAT_SETTINGS} | history
+
+    def _event_topics(self, drift: Drift | None) -> set[str]:
+        """Return the topics of the connector's routes, and of those of this release."""
+        actual = routes_of(drift.actual) if drift else {}
+        return {*actual.values(), *routes_of(self._properties).values()}
 
     def _drift(self) -> Drift | None:
         actual = self._api.properties()
@@ -378,7 +422,7 @@ class CdcConnector:
             task = TaskState(UNASSIGNED)  # just created
         is_in_snapshot = offset.get("snapshot", False) not in (False, "false")
         sent = None if is_in_snapshot else self._log.position_of(offset, state)
-        return _Reading(drift, task, state, sent)
+        return _Reading(drift, task, state, sent, bool(offset) and not is_in_snapshot)
 
     def _action(self, reading: _Reading, *, reset: bool) -> str:
         if reading.drift is None:
@@ -407,7 +451,7 @@ class CdcConnector:
 
     def _foreign(self, drift: Drift) -> Problem:
         return Problem(
-            f"connector {self.name} reads another server or table ({_listed(drift.of_source)})",
+            f"connector {self.name} reads another server or table ({listed(drift.of_source)})",
             "set another cdc.name, or correct cdc.database-host and cdc.database-port; if the "
             "outbox has moved, run `pragmatic-ddd cdc apply --reset`",
         )
@@ -424,9 +468,7 @@ class CdcConnector:
         if drift.unsafe and drift.of_source:
             yield self._foreign(drift)
         elif drift.unsafe:
-            problem = (
-                f"connector {self.name} may skip events: it differs in {_listed(drift.unsafe)}"
-            )
+            problem = f"connector {self.name} may skip events: it differs in {listed(drift.unsafe)}"
             yield Problem(problem, APPLY)
         elif reading.is_ahead:
             yield Problem(_OFFSET_AHEAD.format(self.name), APPLY)
@@ -465,9 +507,40 @@ class CdcConnector:
         if misrouted and misrouted != self._misrouted:
             _logger.error(
                 "connector %s sends %s to another topic than this application would: %s",
-                *(self.name, _listed(misrouted), _ROUTE_ADVICE),
+                *(self.name, listed(misrouted), _ROUTE_ADVICE),
             )
         self._misrouted = misrouted
+
+    def _warn_once(self) -> None:
+        if not self._has_warned:
+            for one in self._skip_risks():
+                _logger.warning("%s: %s", one.problem, one.fix)
+            self._has_warned = True
+
+    def _skip_risks(self) -> Iterator[Problem]:
+        version = self._api.plugin_version(self._properties["connector.class"])
+        if version is not None and version < _MIN_DEBEZIUM:
+            found, needed = (".".join(map(str, one)) for one in (version, _MIN_DEBEZIUM))
+            yield warning(
+                f"Debezium {found} can skip events",
+                f"install {needed} or newer on every Connect worker",
+            )
+        if not self._is_postgresql and reconnects_itself(self._properties):
+            yield warning(
+                f"with {KEEP_ALIVE}, Debezium can skip the rest of a transaction as it reconnects",
+                f"remove it from cdc.properties, and {APPLY}",
+            )
+        if not self.settings.read_back:
+            yield warning(f"cdc.read-back is false; {UNVERIFIED}", "set it to true")
+
+    def _read_back_problems(self) -> Iterator[Problem]:
+        if not self.settings.read_back:
+            return
+        try:
+            with contextlib.closing(self._new_reader()) as reader:
+                reader.check_permission(self._event_topics(self._drift()))
+        except ReadDeniedError as error:
+            yield warning(f"cannot read events back from Kafka; {UNVERIFIED}", str(error))
 
     def _user_problems(self) -> Iterator[Problem]:
         return self._log.user_problems(self._properties["database.user"])
@@ -477,7 +550,7 @@ class CdcConnector:
         needed = {*(self._routes[name] for name in self.event_types), *self._own_topics}
         if missing := sorted(needed - found.keys()):
             yield Problem(
-                f"missing topics would hold up all events: {_listed(missing)}",
+                f"missing topics would hold up all events: {listed(missing)}",
                 "run `pragmatic-ddd topics create`",
             )
 
@@ -485,7 +558,7 @@ class CdcConnector:
         if ids := self.store.cdc.oversized_ids():
             yield Problem(
                 f"events above {self.store.largest_record_bytes} bytes would stop the connector: "
-                f"{_listed(ids)}",
+                f"{listed(ids)}",
                 "skip them, or increase kafka.largest-body-bytes and the topics' max.message.bytes",
             )
 
@@ -515,7 +588,3 @@ def _finding(problem: Problem) -> Finding:
 def _reject(problems: Sequence[Problem]) -> None:
     if problems:
         raise CdcError("; ".join(f"{one.problem}: {one.fix}" for one in problems))
-
-
-def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:_MAX_LISTED]) + (" and more" if len(names) > _MAX_LISTED else "")

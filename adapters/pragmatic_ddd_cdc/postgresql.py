@@ -9,6 +9,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_cdc.errors import CdcError
+from pragmatic_ddd_cdc.heartbeat import HAS_OTHER_SLOT, heartbeat_query
 from pragmatic_ddd_cdc.transaction_log import APPLY, LogState, TableName, write
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
@@ -26,7 +27,7 @@ WHERE c.oid = to_regclass(concat(quote_ident(:schema) || '.', quote_ident(:table
 """)
 # The insert position also covers commits with synchronous_commit off. to_jsonb reads columns that
 # older versions lack.
-_STATE = sa.text("""
+_STATE = sa.text(f"""
 SELECT pg_postmaster_start_time() AS started,
     pg_current_wal_insert_lsn() - '0/0' AS inserted,
     current_setting('wal_level') AS wal_level,
@@ -44,13 +45,14 @@ SELECT pg_postmaster_start_time() AS started,
         SELECT min(schemaname || '.' || tablename) FROM pg_publication_tables WHERE pubname = :name
         HAVING NOT bool_or(schemaname = :schema AND tablename = :table)
     ) AS other_table,
+    {HAS_OTHER_SLOT.format(name=":name")} AS is_shared,
     s.slot_name IS NOT NULL AS has_slot,
     s.slot_name IS NOT NULL AND s.database IS DISTINCT FROM current_database() AS is_foreign,
     s.active, to_jsonb(s) ->> 'wal_status' = 'lost' AS is_lost,
     s.confirmed_flush_lsn - '0/0' AS flushed,
     pg_current_wal_insert_lsn() - s.restart_lsn AS retained
 FROM (SELECT) AS one LEFT JOIN pg_replication_slots AS s ON s.slot_name = :name
-""")
+""")  # noqa: S608  # a constant
 # Managed services grant replication through a role, such as rds_replication.
 _GRANTS = sa.text("""
 SELECT quote_ident(u.rolname) AS quoted, quote_ident(n.nspname) AS quoted_schema,
@@ -102,9 +104,7 @@ class PostgresLog:
             "slot.name": self.name,
             "publication.name": self.name,
             "publication.autocreate.mode": "disabled",
-            # PostgreSQL streams no commits of other tables, so the offset and the slot of an idle
-            # outbox would stand still. This commit needs no table and no privilege.
-            "heartbeat.action.query": "SELECT pg_logical_emit_message(true, 'heartbeat', '')",
+            "heartbeat.action.query": heartbeat_query(self.name),
             "message.prefix.exclude.list": ".*",
         }
 
@@ -120,6 +120,7 @@ class PostgresLog:
             is_unread=not row.active,
             problems=tuple(self._server_problems(row)) or tuple(self._object_problems(row)),
             retained_bytes=None if row.retained is None or row.is_foreign else int(row.retained),
+            is_shared=row.is_shared,
         )
 
     def position_of(self, offset: Mapping[str, Any], state: LogState) -> int | None:

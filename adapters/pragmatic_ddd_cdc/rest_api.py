@@ -4,6 +4,7 @@ import base64
 import contextlib
 import http.client
 import json
+import re
 import ssl
 import time
 from collections.abc import Mapping
@@ -79,6 +80,17 @@ class ConnectApi:
         )
         return next(offsets, None) or {}
 
+    def plugin_version(self, plugin_class: str) -> tuple[int, ...] | None:
+        """Return the numbers of a plugin's newest version, or ``None`` if it is not listed."""
+        _, _, plugins = self._request("GET", "/connector-plugins", None)
+        versions = [
+            tuple(map(int, found.groups()))
+            for one in (plugins if isinstance(plugins, list) else ())
+            if one.get("class") == plugin_class
+            and (found := re.match(r"(\d+)\.(\d+)\.(\d+)", one.get("version") or ""))
+        ]
+        return max(versions, default=None)
+
     def create_stopped(self, properties: Mapping[str, str]) -> None:
         """Create the connector without starting it."""
         self._change(
@@ -109,6 +121,10 @@ class ConnectApi:
         """Restart the connector and its task."""
         self._change("POST", f"/{self.name}/restart?includeTasks=true")
 
+    def restart_task(self) -> None:
+        """Restart only the task, from its committed offset."""
+        self._change("POST", f"/{self.name}/tasks/0/restart")
+
     def delete_offsets(self) -> None:
         """Delete the offsets of a stopped connector."""
         self._change("DELETE", f"/{self.name}/offsets")
@@ -118,12 +134,12 @@ class ConnectApi:
         self._change("DELETE", f"/{self.name}")
 
     def _change(self, method: str, path: str, body: object = None) -> None:
-        url, status, result = self._request(method, path, body)
+        url, status, result = self._request(method, f"/connectors{path}", body)
         if status >= HTTPStatus.MULTIPLE_CHOICES:
             raise self._rejection(url, status, result)
 
     def _call(self, method: str, path: str) -> Any:  # noqa: ANN401  # JSON
-        url, status, result = self._request(method, path, None)
+        url, status, result = self._request(method, f"/connectors{path}", None)
         if isinstance(result, dict) and status == HTTPStatus.OK:
             return result
         if status == HTTPStatus.NOT_FOUND and self.name in str(result):  # not a wrong URL
@@ -166,7 +182,7 @@ class ConnectApi:
         settings, parts = self.settings, urlsplit(url)
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
         if settings.connect_username is not None:
-            login = f"{settings.connect_username}:{settings.connect_password}".encode()
+            login = f"{settings.connect_username}:{settings.connect_password or ''}".encode()
             headers["Authorization"] = f"Basic {base64.b64encode(login).decode()}"
         timeout = settings.connect_timeout.total_seconds()
         connection = (
@@ -176,7 +192,7 @@ class ConnectApi:
         )
         with contextlib.closing(connection):
             text = None if body is None else json.dumps(body)
-            connection.request(method, f"{parts.path}/connectors{path}", text, headers)
+            connection.request(method, f"{parts.path}{path}", text, headers)
             response = connection.getresponse()
             try:
                 return response.status, json.loads(response.read())

@@ -2,7 +2,7 @@
 
 import re
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import attrs
@@ -13,6 +13,8 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem
 
 APPLY = "run `pragmatic-ddd cdc apply`"
+
+_MAX_LISTED = 5
 
 
 @attrs.frozen
@@ -47,6 +49,7 @@ class LogState:
         is_unread: Whether the server knows that no connector is reading the log.
         problems: Reasons why the connector may miss rows.
         retained_bytes: The amount of log that the server keeps for the connector, if it tracks it.
+        is_shared: Whether another replication slot decodes the same database.
     """
 
     identity: tuple[object, ...]
@@ -55,6 +58,7 @@ class LogState:
     is_unread: bool = False
     problems: tuple[Problem, ...] = ()
     retained_bytes: int | None = None
+    is_shared: bool = False
 
 
 class ITransactionLog(Protocol):
@@ -116,6 +120,11 @@ class ITransactionLog(Protocol):
     @abstractmethod
     def remove(self) -> None:
         """Drop the slot and the publication, where they exist."""
+
+
+def listed(names: Sequence[str]) -> str:
+    """Join the first few names for a message."""
+    return ", ".join(names[:_MAX_LISTED]) + (" and more" if len(names) > _MAX_LISTED else "")
 
 
 def execute(connection: sa.Connection, statement: str) -> Any:  # noqa: ANN401  # any columns

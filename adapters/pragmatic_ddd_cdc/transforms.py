@@ -50,7 +50,11 @@ _EXTRACTED = {
 _Transform = tuple[str, dict[str, str]]
 
 
-OTHER_TYPES = "other events"  # no event name contains a space
+# No event name contains a space.
+OTHER_TYPES = "other events"
+HEARTBEAT_TYPE = "cdc heartbeat"
+# In a group, so that ``routes_of`` does not take it for the route of an event.
+_HEARTBEAT_ROUTE = f"(?:type:{HEARTBEAT_TYPE})"
 
 
 def transform_properties(
@@ -60,6 +64,7 @@ def transform_properties(
     default_topic: str | None,
     heartbeat_topic: str,
     extract_headers: bool,
+    heartbeat_rows: bool = False,
 ) -> dict[str, str]:
     """Return the properties ``transforms*`` and ``predicates*``.
 
@@ -69,9 +74,14 @@ def transform_properties(
         default_topic: The topic of other types. Without one, such an event stops the task.
         heartbeat_topic: The topic of the records that stay unchanged.
         extract_headers: Whether to add ``ce_time`` and ``ce_traceparent``.
+        heartbeat_rows: Whether to route rows of ``HEARTBEAT_TYPE`` to ``heartbeat_topic``.
     """
     extracted = list(_EXTRACTED) if extract_headers else []
-    chain = dict([*_attributes(source, extracted), *_message(), *_routes(topics, default_topic)])
+    chain = dict([*_attributes(source, extracted), *_message()])
+    if heartbeat_rows:
+        route = {"regex": _HEARTBEAT_ROUTE, "replacement": heartbeat_topic}
+        chain["heartbeat"] = {"type": _REGEX_ROUTER} | route
+    chain.update(_routes(topics, default_topic))
     patterns = {"heartbeat": regex_literal(heartbeat_topic)}
     patterns |= {name: _EXTRACTED[name][1] for name in extracted}
     properties = {"transforms": ",".join(chain)}
@@ -83,6 +93,12 @@ def transform_properties(
         properties[f"predicates.{name}.type"] = f"{_KAFKA}.predicates.TopicNameMatches"
         properties[f"predicates.{name}.pattern"] = pattern
     return properties
+
+
+def routes_heartbeats(properties: Mapping[str, str]) -> bool:
+    """Return whether such properties keep rows of ``HEARTBEAT_TYPE`` off the event topics."""
+    is_listed = "heartbeat" in properties.get("transforms", "").split(",")
+    return is_listed and properties.get("transforms.heartbeat.regex") == _HEARTBEAT_ROUTE
 
 
 def routed_topic(properties: Mapping[str, str], event_type: str) -> str | None:

@@ -40,6 +40,20 @@ UPDATE {outbox} AS o
 SET status = 'PENDING', sent_at = NULL, due_at = LEAST(o.created_at, clock_timestamp())
 WHERE o.id = ANY (ARRAY({ids})) AND CASE WHEN o.sent_at = {mark} THEN true ELSE false END
 """,
+    "confirmable_ids": """
+SELECT o.id FROM {outbox} AS o
+WHERE o.message_id = ANY (ARRAY({texts})) AND CASE WHEN {confirmable} THEN true ELSE false END
+""",
+    "waiting": """
+SELECT {waiting_columns} FROM {outbox} AS o
+WHERE o.id = ANY (ARRAY({ids})) AND CASE WHEN {is_waiting} THEN true ELSE false END
+""",
+    "lock_confirmable": """
+SELECT {claimed_columns} FROM {outbox} AS o
+WHERE o.id = ANY (ARRAY({ids})) AND CASE WHEN {confirmable} THEN true ELSE false END
+ORDER BY o.id
+FOR UPDATE OF o
+""",
     "lock_requeued": """
 SELECT {claimed_columns} FROM {outbox} AS o
 WHERE o.id = ANY (ARRAY({ids})) AND {is_open} AND {requeued}
@@ -47,7 +61,7 @@ ORDER BY o.id
 FOR UPDATE OF o
 """,
     "fail": """
-UPDATE {outbox} AS o SET status = 'FAILED', claim_token = NULL, last_error = :error
+UPDATE {outbox} AS o SET status = 'FAILED', claim_token = NULL, sent_at = NULL, last_error = :error
 WHERE o.id = :id
 """,
 }
@@ -62,11 +76,21 @@ UPDATE {ids} {by_id}
 SET o.due_at = LEAST(o.created_at, UTC_TIMESTAMP(6)), o.sent_at = NULL, o.status = 'PENDING'
 WHERE o.sent_at = {mark}
 """,
+    "confirmable_ids": """
+SELECT o.id FROM {texts} STRAIGHT_JOIN {outbox} AS o FORCE INDEX ({message_id})
+    ON o.message_id = b.value
+WHERE {confirmable}
+""",
+    "waiting": "SELECT {waiting_columns} FROM {ids} {by_id} WHERE {is_waiting}",
+    "lock_confirmable": """
+SELECT {claimed_columns} FROM {ids} {by_id} WHERE {confirmable} FOR UPDATE {of_o}
+""",
     "lock_requeued": """
 SELECT {claimed_columns} FROM {ids} {by_id} WHERE {is_due} AND {requeued} FOR UPDATE {of_o}
 """,
     "fail": """
-UPDATE {outbox} AS o SET o.claim_token = NULL, o.last_error = :error, o.status = 'FAILED'
+UPDATE {outbox} AS o
+SET o.claim_token = NULL, o.sent_at = NULL, o.last_error = :error, o.status = 'FAILED'
 WHERE o.id = :id
 """,
 }
@@ -78,6 +102,8 @@ RECORD_COLUMNS = (
 )
 _FRAGMENTS = {
     "confirmable": "(o.sent_at = {mark} OR ({is_due} AND NOT {requeued}))",
+    "is_waiting": "(o.sent_at = {mark} OR {is_due})",
+    "waiting_columns": "o.id, o.message_id, o.created_at, {now}, {is_due} AND {requeued}",
     "is_due": f"o.{DUE}",
     "requeued": _REQUEUED,
     "receipt": f"'{CDC_RECEIPT}'",
@@ -122,6 +148,10 @@ class CdcSql:
         oversized: Selects up to ``limit`` unsent rows whose ``RECORD_COLUMNS`` exceed ``largest``.
         confirm: Marks rows as sent by id, except requeued ones.
         release: Makes unconfirmed rows PENDING by id.
+        confirmable_ids: Selects, by message id, the rows that ``confirm`` would change.
+        waiting: Selects the rows of ``waiting_ids`` by id, with the time and whether each is
+            requeued.
+        lock_confirmable: Selects the rows that ``confirm`` would change, and waits for their locks.
         lock_requeued: Selects requeued rows by id, and waits for their locks.
         fail: Marks the row ``id`` FAILED with ``error``.
     """
@@ -136,6 +166,9 @@ class CdcSql:
     oversized: Sql
     confirm: Sql
     release: Sql
+    confirmable_ids: Sql
+    waiting: Sql
+    lock_confirmable: Sql
     lock_requeued: Sql
     fail: Sql
 

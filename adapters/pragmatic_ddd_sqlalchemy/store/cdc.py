@@ -7,7 +7,7 @@ relay claims it, counts it as backlog or purges it, not even a relay of an earli
                     └───────release──▶ PENDING
 
 The connector sends every INSERT and ignores updates. A row that was requeued by an UPDATE, such as
-a resend or a replay, is therefore deleted and inserted again.
+a resend or a replay, is therefore deleted and inserted again, as is one that it has skipped.
 """
 
 import datetime as dt
@@ -29,7 +29,15 @@ from pragmatic_ddd_sqlalchemy.dialects.cdc_sql import RECORD_COLUMNS, CdcSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.dialects.sqlite import NEEDS_SERVER
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
-from pragmatic_ddd_sqlalchemy.rows import Row, as_json, message_of, row_of, truncated
+from pragmatic_ddd_sqlalchemy.rows import (
+    Row,
+    as_json,
+    batches,
+    distinct_keys,
+    message_of,
+    row_of,
+    truncated,
+)
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
@@ -61,6 +69,25 @@ class CdcLag:
 
     unconfirmed: int = 0
     age: dt.timedelta = dt.timedelta()
+
+
+@attrs.frozen
+class WaitingRow:
+    """A row that is unconfirmed, PENDING or PROCESSING.
+
+    Attributes:
+        id: Its primary key.
+        message_id: The id of its event.
+        created_at: When it was inserted, on the database's clock.
+        age: The time since then.
+        is_requeued: Whether an UPDATE, which the connector ignores, may have made it due.
+    """
+
+    id: int
+    message_id: str
+    created_at: dt.datetime
+    age: dt.timedelta = attrs.field(eq=False)
+    is_requeued: bool
 
 
 def check_record_size(row: Mapping[str, Any], largest_bytes: int) -> None:
@@ -113,6 +140,25 @@ class CdcRows:
         check_count("limit", limit)
         return self._ids(self._statements.waiting_ids, after_id=after_id, limit=limit)
 
+    def waiting(self, ids: Sequence[int]) -> list[WaitingRow]:
+        """Return those of these rows that ``waiting_ids`` would still list, in ascending order."""
+        found = [
+            WaitingRow(row_id, message_id, _aware(created_at), now - created_at, bool(is_requeued))
+            for batch in batches(list(ids))
+            for row_id, message_id, created_at, now, is_requeued in self.read(
+                self._query(self._statements.waiting, batch=batch)
+            )
+        ]
+        return sorted(found, key=lambda one: one.id)
+
+    def confirmable_ids(self, message_ids: Sequence[str]) -> list[int]:
+        """Return the ids of these messages' rows, if they are waiting and not requeued."""
+        return [
+            row_id
+            for batch in batches(distinct_keys(message_ids))
+            for row_id in self._ids(self._statements.confirmable_ids, batch=batch)
+        ]
+
     def confirm(self, ids: Sequence[int]) -> int:
         """Mark rows as sent, which starts their retention, and return how many were changed.
 
@@ -120,17 +166,21 @@ class CdcRows:
         the connector may not have seen it. It is not counted.
 
         Args:
-            ids: From ``waiting_ids``. The connector must have passed a log position that was
-                read after them.
+            ids: Rows that are known to be on Kafka, or that the connector has passed.
         """
         confirmed = self._update(self._statements.confirm, ids)
         if confirmed < len(ids):
             # Also the older ones that are not among the ids, to keep each aggregate's order.
-            requeued = sorted(self._ids(self._statements.requeued_ids, top=max(ids)))
-            for start in range(0, len(requeued), _ROWS_PER_REINSERT):
-                batch = requeued[start : start + _ROWS_PER_REINSERT]
-                self._limited.write(functools.partial(self._reinsert, batch))
+            requeued = self._ids(self._statements.requeued_ids, top=max(ids))
+            self._reinsert_all(self._statements.lock_requeued, requeued)
         return confirmed
+
+    def store_again(self, ids: Sequence[int]) -> list[str]:
+        """Insert rows that the connector has skipped again, in order, and return their message ids.
+
+        Rows that were confirmed, requeued or stored again meanwhile are left out.
+        """
+        return self._reinsert_all(self._statements.lock_confirmable, ids)
 
     def release(self) -> int:
         """Make all unconfirmed rows PENDING, for a relay, and return their number.
@@ -199,9 +249,16 @@ class CdcRows:
             for at in range(0, len(ordered), _ROWS_PER_UPDATE)
         )
 
-    def _reinsert(self, ids: Sequence[int], connection: sa.Connection) -> None:
-        """Replace the rows that are still requeued. One that cannot be sent is dead-lettered."""
-        rows = self._statements.lock_requeued.execute(connection, {"batch": as_json(ids)}).all()
+    def _reinsert_all(self, lock: Sql, ids: Sequence[int]) -> list[str]:
+        ordered, message_ids = sorted(ids), []
+        for at in range(0, len(ordered), _ROWS_PER_REINSERT):
+            batch = ordered[at : at + _ROWS_PER_REINSERT]
+            message_ids += self._limited.write(functools.partial(self._reinsert, lock, batch))
+        return message_ids
+
+    def _reinsert(self, lock: Sql, ids: Sequence[int], connection: sa.Connection) -> list[str]:
+        """Replace the rows that ``lock`` selects. One that cannot be sent is dead-lettered."""
+        rows = lock.execute(connection, {"batch": as_json(ids)}).all()
         messages: dict[int, OutboxMessage] = {}
         for row_id, _, _, *values in sorted(rows, key=lambda row: row.id):
             try:
@@ -217,3 +274,9 @@ class CdcRows:
             delete = self._transactions.dialect.statements.delete
             delete.execute(connection, {"batch": as_json(list(messages))})
             self._insert(connection, list(messages.values()))
+        return [one.message_id for one in messages.values()]
+
+
+def _aware(moment: dt.datetime) -> dt.datetime:
+    """MariaDB and MySQL return UTC without a time zone."""
+    return moment if moment.tzinfo else moment.replace(tzinfo=dt.UTC)

@@ -38,6 +38,7 @@ class ConfirmationLoop:
         confirm: Runs one round, such as ``CdcConnector.confirm``.
         interval: The time between two rounds.
         metrics: Its ``relay_failed`` counts the failed rounds.
+        close: Called after the last round, such as ``CdcConnector.close``.
 
     Raises:
         TypeError: An argument has the wrong type.
@@ -49,6 +50,9 @@ class ConfirmationLoop:
         validator=[of_type(dt.timedelta), validators.gt(dt.timedelta())],
     )
     metrics: IEventMetrics = attrs.field(factory=NoMetrics, validator=implements(IEventMetrics))
+    close: Callable[[], object] | None = attrs.field(
+        default=None, validator=validators.optional(is_callable())
+    )
     _stop: WakeUp = attrs.field(init=False, repr=False)
     _thread: threading.Thread | None = attrs.field(init=False, repr=False)
     _problem: str | None = attrs.field(init=False, repr=False)
@@ -94,6 +98,8 @@ class ConfirmationLoop:
     def _run(self) -> None:
         while not self._stop.sleep(self._round().total_seconds()):
             pass
+        if self.close is not None:
+            self.close()
 
     def _round(self) -> dt.timedelta:
         """Return the delay until the next round."""

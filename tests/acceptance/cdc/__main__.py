@@ -10,6 +10,7 @@ from tests import servers
 from tests.acceptance.cdc.failover import failover
 from tests.acceptance.cdc.processes import RunError
 from tests.acceptance.cdc.run import running
+from tests.acceptance.cdc.skips import moved_offset, stall, stall_with_keep_alive
 from tests.acceptance.cdc.switch import switch
 from tests.acceptance.cdc.verdict import VIOLATIONS, Figures, broken_rules
 from tests.script import ROOT
@@ -19,12 +20,18 @@ from tests.services.error import ServiceError
 
 _REPORT = ROOT / "build" / "cdc.json"
 _LOGS = ROOT / "build" / "cdc"
+_SKIPS = {
+    "stall": (stall, "mariadb"),
+    "keep_alive": (stall_with_keep_alive, "mariadb"),
+    "moved_offset": (moved_offset, "postgresql"),
+}
 _PARTS = {
     "postgresql": (failover, "postgresql"),
     "mariadb": (failover, "mariadb"),
     "mysql": (failover, "mysql"),
     "switch": (switch, "postgresql"),
     "switch_mariadb": (switch, "mariadb"),
+    **_SKIPS,
 }
 _COLUMNS = ("events", "duplicates", *VIOLATIONS)
 _LAST_LINES = 15
@@ -43,12 +50,12 @@ def main() -> int:
     if not servers.answers("kafka"):
         service("kafka").start()
     _REPORT.unlink(missing_ok=True)
-    events, workers = (300, 1) if arguments.quick else (5000, 2)
     report: dict[str, Figures] = {}
     failed = False
     print(f"{'':14}" + "".join(f"  {column}" for column in _COLUMNS), flush=True)
     for name in arguments.parts or _PARTS:
         scenario, database = _PARTS[name]
+        events, workers = (300, 1) if arguments.quick else (900, 1) if name in _SKIPS else (5000, 2)
         started = time.monotonic()
         try:
             with running(database, _LOGS / name, workers=workers) as run:
@@ -65,6 +72,10 @@ def main() -> int:
         if problems:
             failed = True
             _print_failure(name, problems)
+    if runs := [report[name] for name in _SKIPS if name in report]:
+        totals = {key: sum(one[key] for one in runs) for key in ("skipped", "lost")}
+        report["skipped_by_connector"] = {"runs": len(runs)} | totals
+        print(f"skipped_by_connector: {report['skipped_by_connector']}")
     _REPORT.write_text(json.dumps(report, indent=2) + "\n")
     print(f"written to {_REPORT.relative_to(ROOT)}")
     return 1 if failed else 0

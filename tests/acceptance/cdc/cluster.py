@@ -53,10 +53,18 @@ class Cluster:
     def resume_connector(self) -> None:
         self._request("PUT", "resume")
 
-    def _request(self, method: str, action: str) -> dict:
+    def move_offset(self, position: int) -> None:
+        """Set the offset of a stopped connector for PostgreSQL."""
+        (entry,) = self._request("GET", "offsets")["offsets"]
+        entry["offset"] |= dict.fromkeys(("lsn", "lsn_proc", "lsn_commit"), position)
+        self._request("PATCH", "offsets", {"offsets": [entry]})
+
+    def _request(self, method: str, action: str, body: object = None) -> dict:
         worker = next(one for one in self.workers if one.process)
         url = f"{worker.url}/connectors/{self.shop.name}/{action}"
-        request = urllib.request.Request(url, method=method)
+        data = None if body is None else json.dumps(body).encode()
+        headers = {"Content-Type": "application/json"}
+        request = urllib.request.Request(url, data, headers, method=method)
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with direct.open(request, timeout=_TIMEOUT_SECONDS) as response:
             return json.loads(response.read() or "{}")

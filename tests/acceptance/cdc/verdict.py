@@ -31,7 +31,12 @@ def compare(committed: set[Step], on_topic: Sequence[Step], applied: Sequence[St
 
 def broken_rules(figures: Mapping[str, int], *, events: int) -> list[str]:
     """Describe each violation, and a run with fewer than ``events`` events."""
-    broken = [f"{name} is {figures[name]}, expected 0" for name in VIOLATIONS if figures[name]]
+    allowed = {"overtaken": figures.get("skipped", 0)}  # they are sent after their successors
+    broken = [
+        f"{name} is {figures[name]}, expected {allowed.get(name, 0)}"
+        for name in VIOLATIONS
+        if figures[name] > allowed.get(name, 0)
+    ]
     if figures["events"] < events:
         broken.append(f"events is {figures['events']}, expected at least {events}")
     return broken

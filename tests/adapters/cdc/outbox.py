@@ -76,7 +76,7 @@ class Outbox:
         return CdcConnector(**(values | changes))
 
     def reconnect_quickly(self):
-        """By default, Debezium notices a lost connection to the binary log after a minute."""
+        """By default, a task that has lost the binary log is restarted after 30 seconds."""
         properties = ("connect.keep.alive.interval.ms=2000",)
         self.cdc = self.connector(settings=attrs.evolve(self.cdc.settings, properties=properties))
 
@@ -190,6 +190,7 @@ def an_outbox(url: sa.URL, connect_url, *, table="outbox_message", schema=None) 
     try:
         yield outbox
     finally:
+        outbox.cdc.close()
         if outbox.cdc._api.properties() is not None:
             outbox.cdc._api.delete()
         outbox.cdc._log.remove()

@@ -225,3 +225,9 @@ def test_doctor_needs_no_access_to_the_log_if_cdc_is_not_in_use(engine):
         return statement.replace("pg_current_wal", "no_such"), parameters
 
     assert a_connector(hiding).diagnose() == []
+
+
+def test_the_connect_password_may_be_empty():
+    config = bound({"cdc.connect-username": "api-key", "cdc.connect-password": ""})
+
+    assert config.connect_username == "api-key"

@@ -14,11 +14,13 @@ from confluent_kafka.admin import AdminClient
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.ports import Delivered
-from pragmatic_ddd_cdc import CdcError
+from pragmatic_ddd_cdc import CdcError, heartbeat
 from pragmatic_ddd_kafka import KafkaEventManager
 from pragmatic_ddd_kafka.messages import received
+from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import outbox_table
+from tests import servers
 from tests.adapters.cdc.outbox import (
     PAID,
     PARTITIONS,
@@ -27,7 +29,7 @@ from tests.adapters.cdc.outbox import (
     an_outbox,
     database_server,
 )
-from tests.adapters.kafka.shop import Topics, a_config, wait_until
+from tests.adapters.kafka.shop import Topics, a_config, as_user, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.service("kafka"), pytest.mark.timeout(600)]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"])
@@ -252,6 +254,31 @@ def test_an_idle_outbox_releases_the_wal_of_other_tables(outbox):
 
 
 @on_postgresql
+def test_the_heartbeat_does_not_reach_another_slot_and_still_releases_the_wal(outbox, monkeypatch):
+    monkeypatch.setattr(heartbeat, "_IDLE_SECONDS", 0.5)
+    other = f"{outbox.name}_other"
+    outbox.sql(f"SELECT pg_create_logical_replication_slot('{other}', 'test_decoding')")
+    try:
+        outbox.start()
+        ((end,),) = outbox.sql(
+            "CREATE TABLE other AS SELECT generate_series(1, 1000)", "SELECT pg_current_wal_lsn()"
+        )
+        query = f"SELECT confirmed_flush_lsn > '{end}' FROM pg_replication_slots WHERE active"
+        wait_until(lambda: outbox.cdc.confirm() == 0 and outbox.sql(query) == [(True,)])
+        outbox.cdc = outbox.connector(settings=attrs.evolve(outbox.cdc.settings, read_back=False))
+        outbox.add("1")
+        outbox.confirm_all()
+
+        changes = outbox.sql(f"SELECT data FROM pg_logical_slot_get_changes('{other}', NULL, NULL)")
+    finally:
+        outbox.sql(f"SELECT pg_drop_replication_slot('{other}')")
+
+    assert not [one for (one,) in changes if one.startswith("message:")]
+    assert outbox.sent_ids() == ["1"]
+    assert outbox.sql("SELECT message_id FROM outbox_message") == [("1",)]
+
+
+@on_postgresql
 @pytest.mark.parametrize("loss", ["dropped", "recreated", "deleted with its connector"])
 def test_rows_are_sent_after_the_loss_of_the_slot(outbox, loss):
     outbox.start()
@@ -337,6 +364,57 @@ def test_apply_does_not_trust_the_offset_of_a_stopped_connector(outbox):
     outbox.confirm_all()
 
     assert (action, outbox.sent_ids()) == ("reset", ["1", "2", "3"])
+
+
+@on_postgresql
+def test_rows_that_a_publication_left_out_for_a_while_are_sent_again(outbox):
+    metrics = CountingMetrics()
+    outbox.cdc = outbox.connector(metrics=metrics)
+    outbox.start()
+    outbox.sql(f"ALTER PUBLICATION {outbox.cdc.name} DROP TABLE outbox_message")
+    outbox.add("1", "2")
+    outbox.sql(f"ALTER PUBLICATION {outbox.cdc.name} ADD TABLE outbox_message")
+    outbox.add("3")
+
+    outbox.confirm_all()
+
+    assert (outbox.sent_ids(), metrics.count("skipped_by_connector")) == (["3", "1", "2"], 2)
+
+
+@on_postgresql
+def test_without_read_permission_the_offset_confirms_and_doctor_warns(outbox, caplog):
+    outbox.start()
+    assert not any("offset alone" in one.problem for one in outbox.cdc.diagnose())
+    user = as_user("restricted", "restricted", at=servers.kafka_sasl_bootstrap())
+    outbox.cdc = outbox.connector(kafka=a_config(**user))
+    outbox.add("1")
+
+    outbox.confirm_all()
+
+    assert outbox.sent_ids() == ["1"]
+    assert caplog.text.count("offset alone") == 1
+    (finding,) = [one for one in outbox.cdc.diagnose() if "offset alone" in one.problem]
+    assert finding.severity == "warning"
+    assert finding.fix.endswith(f"Read on {outbox.name}, {outbox.name}.out")
+
+
+def test_apply_and_doctor_warn_about_the_known_causes_of_skips(
+    outbox, database, caplog, monkeypatch
+):
+    outbox.start()
+    assert "Debezium" not in repr(outbox.cdc.diagnose())
+    assert not caplog.records
+    monkeypatch.setattr("pragmatic_ddd_cdc.connector._MIN_DEBEZIUM", (3, 10, 0))
+    changes = {"properties": ("connect.keep.alive=true",), "read_back": False}
+    outbox.cdc = outbox.connector(settings=attrs.evolve(outbox.cdc.settings, **changes))
+
+    outbox.cdc.apply(dry_run=True)
+    outbox.cdc.apply(dry_run=True)
+
+    for text in (caplog.text, repr(outbox.cdc.diagnose())):
+        assert text.count("Debezium 3.7.1 can skip events") == 1
+        assert text.count("cdc.read-back is false") == 1
+        assert text.count("the rest of a transaction") == (database != "postgresql")
 
 
 @on_postgresql

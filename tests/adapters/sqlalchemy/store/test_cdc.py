@@ -288,9 +288,12 @@ def test_confirmed_rows_are_not_read_even_with_statistics_from_an_outage(outbox)
 
     with costs_of(outbox.engine, outbox.table, meter, statements=sql) as costs:
         store.cdc.lag()
+        store.cdc.confirmable_ids(["absent"])
+        store.cdc.store_again([one.id for one in store.cdc.waiting(store.cdc.waiting_ids())])
         store.cdc.release()
         store.cdc.check_released()
         store.cdc.confirm([0, *store.cdc.waiting_ids()])
 
     assert {"lag", "waiting_ids", "confirm", "release", "requeued_ids"} <= costs.most.keys()
+    assert {"confirmable_ids", "waiting", "lock_confirmable"} <= costs.most.keys()
     assert max(costs.most.values()) < 100, costs.most

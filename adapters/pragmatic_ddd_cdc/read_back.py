@@ -1,0 +1,171 @@
+"""Confirms the rows whose ids are on Kafka, and stores again those that the connector skipped.
+
+Each round reads the routed topics to their end. A row that is still waiting although the
+connector's offset has passed it is a *suspect*: its record may only have been read too early, or
+lie before the point where reading began. So the topics are read again from well before the row was
+created, and only a suspect that is still waiting after that counts as skipped.
+"""
+
+import contextlib
+import datetime as dt
+import logging
+import math
+import time
+from collections.abc import Callable, Collection, Sequence
+
+import attrs
+
+from pragmatic_ddd.application.metrics import report_skipped
+from pragmatic_ddd.ports import IEventMetrics
+from pragmatic_ddd_cdc.topic_reader import Offsets, ReadDeniedError, TopicReader
+from pragmatic_ddd_cdc.transaction_log import listed
+from pragmatic_ddd_sqlalchemy.store.cdc import CdcRows, WaitingRow
+
+_logger = logging.getLogger(__name__)
+
+UNVERIFIED = (
+    "events are confirmed by the connector's offset alone, so one that it skips would be lost"
+)
+
+# Records are dated by Connect's or Kafka's clock, and rows by the database's.
+_USUAL_SKEW = dt.timedelta(seconds=5)
+_MAX_SKEW = dt.timedelta(minutes=10)
+# No topic that consumers rely on deletes its records sooner.
+_MIN_RETENTION = dt.timedelta(hours=1)
+_READ_SECONDS = 5.0
+_RETRY_SECONDS = 60.0
+_LOG_EVERY_SECONDS = 60.0
+_SAMPLE_SIZE = 100
+
+
+@attrs.define(eq=False)
+class ReadBack:
+    """Keeps its position in each partition between rounds. Not thread-safe."""
+
+    rows: CdcRows
+    reader: TopicReader
+    metrics: IEventMetrics
+    _positions: Offsets = attrs.field(factory=dict, init=False)
+    _permitted: frozenset[str] = attrs.field(factory=frozenset, init=False)
+    _denied_at: float | None = attrs.field(default=None, init=False)
+    _suspects: Sequence[WaitingRow] = attrs.field(default=(), init=False)
+    _expired: set[int] = attrs.field(factory=set, init=False)
+    _resent: Sequence[str] = attrs.field(default=(), init=False)
+    _logged_at: float = attrs.field(default=-math.inf, init=False)
+
+    def confirm(self, topics: Collection[str], passed: Callable[[], Sequence[int]]) -> int | None:
+        """Run one round, and return the number of confirmed rows, or ``None`` without permission.
+
+        Args:
+            topics: Every topic to which the connector may have sent a row.
+            passed: Returns rows that are behind an offset that was read before this call. It is
+                called only if the topics have been read to their end.
+
+        Raises:
+            CdcError: Kafka failed.
+        """
+        if self._denied_at is not None and time.monotonic() < self._denied_at + _RETRY_SECONDS:
+            return None
+        try:
+            if self._permitted != frozenset(topics):
+                self.reader.check_permission(topics)
+                self._permitted = frozenset(topics)
+            count = self._round(topics, passed)
+        except ReadDeniedError as error:
+            if self._denied_at is None:
+                _logger.warning("cannot read events back from Kafka; %s: %s", UNVERIFIED, error)
+            self._denied_at, self._permitted, self._positions = time.monotonic(), frozenset(), {}
+            self.forget()
+            return None
+        if self._denied_at is not None:
+            _logger.info("events are now read back from Kafka before they are confirmed")
+        self._denied_at = None
+        return count
+
+    def forget(self) -> None:
+        """Drop the suspects, because the offset that passed them may no longer be valid."""
+        self._suspects = ()
+
+    def _round(self, topics: Collection[str], passed: Callable[[], Sequence[int]]) -> int:
+        ends = self.reader.ends(topics)
+        oldest = self.rows.waiting(self.rows.waiting_ids(limit=1))
+        if not oldest:  # read after the ends, so no record before them is needed
+            self._positions, self._suspects, self._expired = ends, (), set()
+            return 0
+        # A position after the end belongs to a topic that was deleted and created again.
+        known = {one: at for one, at in self._positions.items() if at <= ends.get(one, -1)}
+        new = {one: end for one, end in ends.items() if one not in known}
+        self._positions = known | self.reader.offsets_at(oldest[0].created_at - _USUAL_SKEW, new)
+        count, is_complete = self._read_to(ends)
+        if is_complete and self._suspects:
+            self._resend_suspects(ends)
+        elif is_complete:
+            self._suspect(self.rows.waiting(passed()), ends)
+        return count
+
+    def _read_to(self, ends: Offsets) -> tuple[int, bool]:
+        """Return the number of confirmed rows, and whether every end was reached."""
+        behind = {one: at for one, at in self._positions.items() if at < ends[one]}
+        if not behind:
+            return 0, True
+        count, is_complete = 0, False
+        with contextlib.closing(self.reader.read(behind, ends, _READ_SECONDS)) as batches:
+            for batch in batches:
+                count += self.rows.confirm(self.rows.confirmable_ids(batch.message_ids))
+                self._positions |= batch.positions
+                is_complete = batch.is_last
+        return count, is_complete
+
+    def _suspect(self, passed: Sequence[WaitingRow], ends: Offsets) -> None:
+        # The connector ignores updates, so it has not skipped these. This inserts them again.
+        self.rows.confirm([one.id for one in passed if one.is_requeued])
+        self._report_expired([one for one in passed if one.id in self._expired])
+        suspects = [one for one in passed if not one.is_requeued and one.id not in self._expired]
+        if not suspects:
+            return
+        # If no copy ever arrives, as with Connect on another cluster, resending would never end.
+        if self._resent and len(self.rows.confirmable_ids(self._resent)) == len(self._resent):
+            self._report_doubt(
+                [one for one in suspects if one.message_id in self._resent],
+                "they were stored again, and the connector has skipped them again",
+                "check that Connect writes to this Kafka cluster, and ",
+            )
+            return
+        since = min(one.created_at for one in suspects) - _MAX_SKEW
+        for partition, offset in self.reader.offsets_at(since, ends).items():
+            self._positions[partition] = min(self._positions[partition], offset)
+        self._suspects = suspects
+
+    def _resend_suspects(self, ends: Offsets) -> None:
+        suspects, self._suspects = set(self._suspects), ()
+        missing = [one for one in self.rows.waiting([it.id for it in suspects]) if one in suspects]
+        old = [one for one in missing if one.age > _MIN_RETENTION]
+        if old and self._has_deleted_since(min(one.created_at for one in old), ends):
+            self._expired.update(one.id for one in old)
+            self._report_expired(old)
+        resent = self.rows.store_again([one.id for one in missing if one.id not in self._expired])
+        if resent:
+            self._resent = resent[:_SAMPLE_SIZE]
+            _logger.error(
+                "connector %s has skipped %d events, which will be sent again, after their "
+                "successors: %s; run `pragmatic-ddd doctor` to look for the cause",
+                *(self.reader.name, len(resent), listed(resent)),
+            )
+            report_skipped(self.metrics, len(resent))
+
+    def _has_deleted_since(self, moment: dt.datetime, ends: Offsets) -> bool:
+        """Return whether a partition has deleted records, and retains none from before then."""
+        starts, offsets = self.reader.starts(ends), self.reader.offsets_at(moment, ends)
+        return any(0 < starts[one] >= offsets[one] for one in ends)
+
+    def _report_expired(self, rows: Sequence[WaitingRow]) -> None:
+        self._report_doubt(rows, "Kafka may have deleted them before they were read back", "")
+
+    def _report_doubt(self, rows: Sequence[WaitingRow], reason: str, advice: str) -> None:
+        if rows and time.monotonic() - self._logged_at >= _LOG_EVERY_SECONDS:
+            self._logged_at = time.monotonic()
+            _logger.error(
+                "events are not on Kafka and stay unconfirmed (%s), because %s: %srun "
+                "`pragmatic-ddd cdc apply --reset` to send them again",
+                *(listed([one.message_id for one in rows]), reason, advice),
+            )

@@ -1,0 +1,191 @@
+"""Reads the ids of the events on Kafka topics, without joining a group or committing an offset."""
+
+import contextlib
+import ctypes
+import datetime as dt
+import time
+from collections.abc import Collection, Generator, Iterator, Mapping
+from typing import Final
+
+import attrs
+from confluent_kafka import (
+    Consumer,
+    IsolationLevel,
+    KafkaError,
+    KafkaException,
+    Message,
+    TopicCollection,
+    TopicPartition,
+)
+from confluent_kafka.admin import (  # type: ignore[attr-defined]  # missing from __all__
+    AdminClient,
+    OffsetSpec,
+)
+
+from pragmatic_ddd.application.process import reject_gevent
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd_cdc.errors import CdcError
+from pragmatic_ddd_kafka import KafkaConfig
+from pragmatic_ddd_kafka.client import (
+    LastError,
+    OAuthCallback,
+    admin_properties,
+    oauth_properties,
+    reader_properties,
+)
+
+Partition = tuple[str, int]
+Offsets = dict[Partition, int]
+
+_END_OF_PARTITION: Final = KafkaError._PARTITION_EOF  # noqa: SLF001  # a public constant
+_TIMEOUT_SECONDS = 8.0
+_POLL_SECONDS = 0.05
+_BATCH_SIZE = 5000
+
+
+class ReadDeniedError(CdcError):
+    """This process may not read a topic. The message is the reason and its remedy."""
+
+
+@attrs.frozen
+class Batch:
+    """The ids of some records, the offsets after them, and whether the requested range is read."""
+
+    message_ids: list[str]
+    positions: Offsets
+    is_last: bool
+
+
+@attrs.define(eq=False)
+class TopicReader:
+    """Connects on first use, and again after ``close``. Not thread-safe.
+
+    Methods raise ``ReadDeniedError`` without permission, and ``CdcError`` if Kafka fails.
+    """
+
+    config: KafkaConfig
+    name: str
+    oauth_callback: OAuthCallback | None
+    _clients: tuple[AdminClient, Consumer] | None = attrs.field(default=None, init=False)
+    _last_error: LastError = attrs.field(factory=LastError, init=False)
+
+    def ends(self, topics: Collection[str]) -> Offsets:
+        """Return the offset after the last acknowledged record of each existing partition."""
+        partitions: list[Partition] = []
+        with self._connected(topics) as (admin, _):
+            request = TopicCollection(sorted(topics))
+            described = admin.describe_topics(request, request_timeout=_TIMEOUT_SECONDS)
+            for topic, future in described.items():
+                try:
+                    partitions += [(topic, one.id) for one in future.result().partitions]
+                except KafkaException as error:
+                    if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+                        raise
+        return self._offsets(partitions, OffsetSpec.latest())
+
+    def starts(self, ends: Offsets) -> Offsets:
+        """Return the first offset that each partition still retains."""
+        return self._offsets(ends, OffsetSpec.earliest())
+
+    def offsets_at(self, moment: dt.datetime, ends: Offsets) -> Offsets:
+        """Return each partition's first offset whose record is not older, or else its end."""
+        found = self._offsets(ends, OffsetSpec.for_timestamp(int(moment.timestamp() * 1000)))
+        return {one: end if found[one] < 0 else min(found[one], end) for one, end in ends.items()}
+
+    def read(self, starts: Offsets, ends: Offsets, seconds: float) -> Generator[Batch, None, None]:
+        """Yield the committed records from ``starts`` to at least ``ends``, for a limited time."""
+        unread, deadline = set(starts), time.monotonic() + seconds
+        with self._connected({topic for topic, _ in starts}) as (_, consumer):
+            consumer.assign([TopicPartition(*one, offset) for one, offset in starts.items()])
+            try:
+                while unread and time.monotonic() < deadline:
+                    message_ids, positions = _unpack(consumer.consume(_BATCH_SIZE, _POLL_SECONDS))
+                    unread -= {one for one, offset in positions.items() if offset >= ends[one]}
+                    yield Batch(message_ids, positions, is_last=not unread)
+            finally:
+                consumer.unassign()
+
+    def check_permission(self, topics: Collection[str]) -> None:
+        """Fetch from the end of each topic, which Kafka rejects without permission."""
+        ends = {one: end for one, end in self.ends(topics).items() if one[1] == 0}
+        for _ in self.read(ends, ends, _TIMEOUT_SECONDS):
+            pass
+
+    def close(self) -> None:
+        """Close the connections. Idempotent."""
+        clients, self._clients = self._clients, None
+        if clients is not None:
+            clients[1].close()
+
+    def abandon(self) -> None:
+        """Leak the clients in a forked child: destroying them would join the parent's threads."""
+        clients, self._clients = self._clients, None
+        if clients is not None:
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(clients))
+
+    def _offsets(self, partitions: Collection[Partition], which: OffsetSpec) -> Offsets:
+        if not partitions:
+            return {}
+        with self._connected({topic for topic, _ in partitions}) as (admin, _):
+            futures = admin.list_offsets(
+                {TopicPartition(*one): which for one in partitions},
+                # Otherwise, another producer's open transaction would hide the records after it.
+                isolation_level=IsolationLevel.READ_UNCOMMITTED,
+                request_timeout=_TIMEOUT_SECONDS,
+            )
+            return {(one.topic, one.partition): it.result().offset for one, it in futures.items()}
+
+    @contextlib.contextmanager
+    def _connected(self, topics: Collection[str]) -> Iterator[tuple[AdminClient, Consumer]]:
+        try:
+            admin, consumer = self._clients = self._clients or self._connect()
+            # These run the OAuth callback, and deliver log lines and errors.
+            consumer.poll(0)
+            admin.poll(0)
+            try:
+                yield admin, consumer
+            finally:
+                admin.poll(0)
+        except KafkaException as error:
+            names, cause = ", ".join(sorted(topics)), self._last_error.explain(error)
+            self.close()
+            if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
+                raise ReadDeniedError(f"grant the application's user Read on {names}") from error
+            servers = self.config.bootstrap_servers
+            raise CdcError(f"cannot read {names} from Kafka at {servers}: {cause}") from error
+
+    def _connect(self) -> tuple[AdminClient, Consumer]:
+        try:
+            reject_gevent(type(self).__name__)
+        except ConfigurationError as error:
+            raise ReadDeniedError("run the relay role in a process without gevent") from error
+        self._last_error = LastError()
+        common = oauth_properties(self.config, self.oauth_callback)
+        common |= {"error_cb": self._last_error.note}
+        reading = reader_properties(self.config, f"cdc-read-back.{self.name}")
+        reading |= {"isolation.level": "read_committed", "fetch.queue.backoff.ms": 20}
+        return AdminClient(admin_properties(self.config) | common), Consumer(reading | common)
+
+
+def _unpack(records: list[Message]) -> tuple[list[str], Offsets]:
+    """Return the ids, and the offset from which to continue in each partition."""
+    message_ids, positions = [], {}
+    for record in records:
+        error, offset = record.error(), record.offset() or 0
+        partition = record.topic() or "", record.partition() or 0
+        if error is None:
+            positions[partition] = offset + 1
+            if isinstance(value := _headers(record).get("ce_id"), bytes):
+                message_ids.append(value.decode(errors="replace"))
+        elif error.code() == _END_OF_PARTITION:
+            positions[partition] = offset  # past the markers of transactions
+        elif error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # the group is not used
+            raise KafkaException(error)
+    return message_ids, positions
+
+
+def _headers(record: Message) -> Mapping[str, object]:
+    try:
+        return dict(record.headers() or ())
+    except (UnicodeDecodeError, SystemError):  # another producer's header name is not UTF-8
+        return {}
