@@ -12,9 +12,9 @@ Four cases are detected:
   on databases with an outbox and as late as possible, because the application may drain the events
   itself. See ADR 0022.
 
-Commits are intercepted in the dialect, just before the driver. A ``commit`` listener on the engine
-would make SQLAlchemy dispatch all other engine events too, which costs about 8% of every
-transaction in the process.
+Commits are intercepted in the dialect, just before the driver, and so is the PREPARE of a two-phase
+transaction. A ``commit`` listener on the engine would make SQLAlchemy dispatch all other engine
+events too, which costs about 8% of every transaction in the process.
 """
 
 import contextlib
@@ -149,7 +149,7 @@ class _GuardedCommit:
 
     def __call__(self, connection: PoolProxiedConnection) -> None:
         try:
-            self._prepare(connection)
+            _check_commit(connection)
         except Exception:
             # SQLAlchemy assumes that a failed commit has ended the transaction.
             with contextlib.suppress(Exception):  # the connection may be lost
@@ -157,19 +157,50 @@ class _GuardedCommit:
             raise
         self.do_commit(connection)
 
-    def _prepare(self, connection: PoolProxiedConnection) -> None:
-        _run_checks(connection)
-        known = connection.info.get(_PARTICIPANTS_KEY, ())
-        participants = [one for one in known if not one.is_over]
-        for participant in participants:
-            if participant.has_unstored_events:
-                raise UnitOfWorkError(
-                    "the connection's transaction was rolled back because it contains changes of "
-                    "a session whose events are not stored: commit the session, or roll it back, "
-                    "before committing the connection"
-                )
-        for participant in known:  # includes ended sessions, whose writes may be lost too
-            participant.check_committable()
+
+@attrs.frozen
+class _GuardedTwoPhase:
+    """Wraps a dialect's ``do_prepare_twophase`` and ``do_commit_twophase`` with the checks."""
+
+    dialect: sa.Dialect
+    do_prepare: Callable[[sa.Connection, object], None]
+    do_commit: Callable[[sa.Connection, object, bool, bool], None]
+
+    def prepare(self, connection: sa.Connection, xid: object) -> None:
+        _check_commit(connection.connection)  # the transaction stays open if this fails
+        self.do_prepare(connection, xid)
+
+    def commit(
+        self,
+        connection: sa.Connection,
+        xid: object,
+        is_prepared: bool = True,  # noqa: FBT001, FBT002  # the signature is SQLAlchemy's
+        recover: bool = False,  # noqa: FBT001, FBT002  # as above
+    ) -> None:
+        if not (is_prepared or recover):
+            try:
+                _check_commit(connection.connection)
+            except Exception:
+                # SQLAlchemy assumes that a failed commit has ended the transaction.
+                with contextlib.suppress(Exception):  # the connection may be lost
+                    self.dialect.do_rollback_twophase(connection, xid, is_prepared=False)
+                raise
+        self.do_commit(connection, xid, is_prepared, recover)
+
+
+def _check_commit(connection: PoolProxiedConnection) -> None:
+    _run_checks(connection)
+    known = connection.info.get(_PARTICIPANTS_KEY, ())
+    participants = [one for one in known if not one.is_over]
+    for participant in participants:
+        if participant.has_unstored_events:
+            raise UnitOfWorkError(
+                "the connection's transaction was not committed because it contains changes of "
+                "a session whose events are not stored: commit the session, or roll it back, "
+                "before committing the connection"
+            )
+    for participant in known:  # includes ended sessions, whose writes may be lost too
+        participant.check_committable()
 
 
 def _is_commit_statement(statement: str, dialect: sa.Dialect) -> bool:
@@ -199,6 +230,11 @@ def _guard(dialect: sa.Dialect) -> None:
         sa.event.listen(dialect, "do_execute", _check_statement)
         guarded = _GuardedCommit(dialect, dialect.do_commit)
         dialect.do_commit = guarded  # type: ignore[method-assign,assignment]
+        two_phase = _GuardedTwoPhase(
+            dialect, dialect.do_prepare_twophase, dialect.do_commit_twophase
+        )
+        dialect.do_prepare_twophase = two_phase.prepare  # type: ignore[method-assign]
+        dialect.do_commit_twophase = two_phase.commit  # type: ignore[method-assign]
 
 
 def _check_statement(
@@ -285,7 +321,6 @@ class _UnattachedTransaction:
                 continue
             self.watched.append(ref(share))
             self.is_autocommit |= is_autocommit(connection)
-            self.is_report_due |= isinstance(root, sa.TwoPhaseTransaction)  # skips the check
             _check_before_commit(root, functools.partial(self._check, strict=strict))
 
     def _check(self, *, strict: bool) -> None:

@@ -308,6 +308,19 @@ def test_an_abandoned_session_releases_its_connection(shop):
 
 
 @pytest.mark.service("mariadb")
+def test_a_strict_outbox_rejects_a_two_phase_commit(caplog):
+    with (
+        shop_on("mariadb") as shop,
+        reported(shop, caplog, strict=True),
+        shop.engine.connect() as connection,
+        connection.begin_twophase(),
+        Session(connection) as session,
+    ):
+        insert(session)
+        session.commit()
+
+
+@pytest.mark.service("mariadb")
 def test_a_two_phase_session_is_reported(caplog):
     with (
         shop_on("mariadb") as shop,

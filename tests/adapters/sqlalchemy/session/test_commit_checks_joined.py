@@ -165,3 +165,39 @@ def test_a_session_without_events_may_be_committed_by_its_connection(any_shop: S
         session.flush()
 
     assert any_shop.orders() == {"o1": (False, 1)}
+
+
+@pytest.mark.parametrize("step", ["prepare", "commit"])
+@pytest.mark.parametrize(
+    "any_shop",
+    [pytest.param(name, marks=pytest.mark.service(name)) for name in ("postgresql", "mariadb")],
+    indirect=True,
+)
+def test_a_two_phase_transaction_cannot_end_without_the_events_of_its_session(
+    any_shop: Shop, step: str
+) -> None:
+    with any_shop.engine.connect() as connection:
+        transaction = connection.begin_twophase()
+        with any_shop.sessions(bind=connection) as session:
+            session.add(Order.place("o1"))
+            session.flush()
+            try:
+                with pytest.raises(UnitOfWorkError, match="commit the session"):
+                    getattr(transaction, step)()
+            finally:
+                connection.rollback()
+
+    assert any_shop.orders() == {}
+
+
+@pytest.mark.service("mariadb")
+@pytest.mark.parametrize("any_shop", ["mariadb"], indirect=True)
+def test_a_two_phase_transaction_stores_the_events_of_a_committed_session(any_shop: Shop) -> None:
+    with any_shop.engine.connect() as connection:
+        transaction = connection.begin_twophase()
+        with any_shop.sessions(bind=connection) as session, session.begin():
+            session.add(Order.place("o1"))
+        transaction.prepare()
+        transaction.commit()
+
+    assert any_shop.rows() == ["order.placed"]
