@@ -7,6 +7,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.clock import SystemClock
+from pragmatic_ddd.domain.entity import lookup_key
 from pragmatic_ddd.ports import IClock
 
 
@@ -37,7 +38,7 @@ class InMemoryReconcileDedup:
             raise ValueError(f"window = {self.window!r}: must be positive")
 
     def begin(self, read_model: str, aggregate_id: object) -> bool:
-        now, key = self.clock.now(), (read_model, aggregate_id)
+        now, key = self.clock.now(), (read_model, lookup_key(aggregate_id))
         with self._lock:
             self._drop_old(now)
             if key in self._begun:
@@ -47,7 +48,7 @@ class InMemoryReconcileDedup:
 
     def forget(self, read_model: str, aggregate_id: object) -> None:
         with self._lock:
-            self._begun.pop((read_model, aggregate_id), None)
+            self._begun.pop((read_model, lookup_key(aggregate_id)), None)
 
     def _drop_old(self, now: dt.datetime) -> None:
         """Drop expired entries, relying on insertion order to find the oldest first."""

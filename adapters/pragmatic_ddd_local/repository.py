@@ -8,7 +8,7 @@ import attrs
 from pragmatic_ddd.application.arguments import check_class, check_type, of_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import WORK_UNIT_STATE
-from pragmatic_ddd.domain.entity import id_of
+from pragmatic_ddd.domain.entity import id_of, lookup_key
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_local.transactions import InMemoryTransaction, InMemoryTransactionOperations
 
@@ -78,6 +78,7 @@ class InMemoryRepository(Generic[AggregateT]):
             self._writes().save(aggregate)
 
     def _remove(self, aggregate: AggregateT) -> None:
+        aggregate.trigger_data_sync_hook()
         with self.transactions.lock:
             self._check_version(aggregate)
             self._writes().remove(aggregate)
@@ -99,7 +100,7 @@ class InMemoryRepository(Generic[AggregateT]):
             raise TypeError(f"aggregate: {name} is mapped without a version: add Versioned to it")
 
     def _check_version(self, aggregate: AggregateT) -> None:
-        key, name = id_of(aggregate), self._describe(aggregate)
+        key, name = lookup_key(id_of(aggregate)), self._describe(aggregate)
         for other in self.transactions.others():
             if key in self._staged_in(other):
                 raise ConcurrencyError(f"another transaction is changing {name}")
@@ -111,9 +112,9 @@ class InMemoryRepository(Generic[AggregateT]):
                 f"{name} is stored at version {version}, not {expected}: reload and retry"
             )
 
-    def _seen(self, key: object) -> AggregateT | None:
+    def _seen(self, aggregate_id: object) -> AggregateT | None:
         """Return the aggregate as written by the current transaction, or else as committed."""
-        staged = self._staged_in(self.transactions.current)
+        key, staged = lookup_key(aggregate_id), self._staged_in(self.transactions.current)
         return staged[key] if key in staged else self._stored.get(key)
 
     def _staged_in(
@@ -137,10 +138,10 @@ class _StagedAggregates(Generic[AggregateT]):
     def save(self, aggregate: AggregateT) -> None:
         self._versions.append((aggregate, aggregate.version))
         aggregate.version = aggregate.new_version
-        self.writes[id_of(aggregate)] = _copy(aggregate)
+        self.writes[lookup_key(id_of(aggregate))] = _copy(aggregate)
 
     def remove(self, aggregate: AggregateT) -> None:
-        self.writes[id_of(aggregate)] = None
+        self.writes[lookup_key(id_of(aggregate))] = None
 
     def apply(self) -> None:
         for key, aggregate in self.writes.items():

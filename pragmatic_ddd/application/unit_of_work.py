@@ -27,7 +27,7 @@ from pragmatic_ddd.domain.aggregate import (
     forget_operations,
     pull_broken_rules,
 )
-from pragmatic_ddd.domain.entity import id_of, is_identified_by
+from pragmatic_ddd.domain.entity import id_of, is_identified_by, lookup_key
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.errors import (
@@ -71,11 +71,12 @@ class ChangeSet:
         """Load an aggregate by id. Repeated calls return the same instance."""
         self.check_open()
         check_class("aggregate_type", aggregate_type, AggregateRoot)
+        wanted = lookup_key(aggregate_id)
         for added in self._to_save:
-            if isinstance(added, aggregate_type) and id_of(added) == aggregate_id:
+            if isinstance(added, aggregate_type) and lookup_key(id_of(added)) == wanted:
                 return added
         repository = self._repository(aggregate_type)
-        key = (id(repository), aggregate_id)  # a base class and a subclass share one instance
+        key = (id(repository), wanted)  # a base class and a subclass share one instance
         found = self._loaded.get(key)
         if found is None:
             found = repository.find_by_id(aggregate_id)

@@ -8,6 +8,7 @@ import datetime as dt
 import decimal
 import enum
 import hashlib
+import uuid
 from typing import Any, cast
 from urllib.parse import quote
 
@@ -140,6 +141,13 @@ def id_of(entity: object) -> object:
     if any(value is None for value in key):
         return None
     return key if len(key) > 1 else key[0]
+
+
+def lookup_key(aggregate_id: object) -> object:
+    """Return a dict key that is the same for an integer or UUID id and for its text in an event."""
+    if isinstance(aggregate_id, tuple):
+        return tuple(map(lookup_key, aggregate_id))
+    return str(aggregate_id) if isinstance(aggregate_id, int | uuid.UUID) else aggregate_id
 
 
 def _composite_key_of(entity: object) -> tuple[object, ...]:

@@ -15,8 +15,9 @@ AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 class IRepository(Protocol[AggregateT]):
     """Finds, saves and removes aggregates of one type, inside the caller's transaction.
 
-    Just before an aggregate is written, its ``trigger_data_sync_hook`` is called. After a
-    ``ConcurrencyError`` the transaction can only be rolled back. Implementations must pass
+    Just before an aggregate is written or removed, its ``trigger_data_sync_hook`` is called once.
+    Look-ups should also accept the text of an integer or UUID id, as in ``event.aggregate_id``.
+    After a ``ConcurrencyError`` the transaction can only be rolled back. Implementations must pass
     ``RepositoryContract``.
     """
 
