@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.queries.projections import (
 from pragmatic_ddd_sqlalchemy.repository import Repository
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
 from pragmatic_ddd_sqlalchemy.segment_allocator import SqlAlchemySegmentAllocator
+from pragmatic_ddd_sqlalchemy.session.stored_state import stored_state
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.tables import (
     ddl,
@@ -88,6 +89,7 @@ __all__ = [
     "outbox_table",
     "read_only",
     "refuse_unsafe",
+    "stored_state",
     "validate_schema",
     "watermark_ddl",
     "watermark_table",

@@ -26,6 +26,9 @@ from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
+from pragmatic_ddd_sqlalchemy.keys import identity_of, key_values
+from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle
+from pragmatic_ddd_sqlalchemy.session.data_sync import sync_before_write
 from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
@@ -43,7 +46,7 @@ class Repository(Generic[AggregateT]):
 
     Attributes:
         aggregate_type: The aggregate class, mapped with ``version`` as its ``version_id_col``. If
-            its primary key has several columns, ids are tuples.
+            its primary key has several columns, ids are tuples. Integers and UUIDs may be text.
         session: The session, also available for custom queries.
 
     Raises:
@@ -82,14 +85,15 @@ class Repository(Generic[AggregateT]):
         self._write(aggregate)
 
     def find_by_id(self, aggregate_id: object) -> AggregateT | None:
-        key_values(self._mapper, aggregate_id)
+        key = identity_of(self._mapper, aggregate_id)
         with _errors_translated():
-            return self.session.get(self.aggregate_type, aggregate_id)
+            return None if key is None else self.session.get(self.aggregate_type, key)
 
     def remove(self, aggregate: AggregateT) -> None:
         self._check_loaded(aggregate)
         with _errors_translated():
             self._attach(aggregate)
+            sync_before_write(self.session, aggregate)
             delete(self.session, aggregate)
             self.session.flush()
 
@@ -97,7 +101,10 @@ class Repository(Generic[AggregateT]):
         return self.current_version(aggregate_id) is not None
 
     def current_version(self, aggregate_id: object) -> int | None:
-        ids = zip(self._mapper.primary_key, key_values(self._mapper, aggregate_id), strict=True)
+        key = key_values(self._mapper, aggregate_id)
+        if key is None:
+            return None
+        ids = zip(self._mapper.primary_key, key, strict=True)
         conditions = (self._attribute(column) == one for column, one in ids)
         version = self._attribute(self._mapper.version_id_col)
         with _errors_translated():
@@ -107,7 +114,8 @@ class Repository(Generic[AggregateT]):
 
     def _write(self, aggregate: AggregateT) -> None:
         with _errors_translated():
-            aggregate.trigger_data_sync_hook()
+            adopt_idle(self.session)
+            sync_before_write(self.session, aggregate)
             is_new = _is_new(aggregate)
             self._attach(aggregate)
             if not is_new:
@@ -133,17 +141,6 @@ class Repository(Generic[AggregateT]):
 
     def _attribute(self, column: Any) -> Any:  # noqa: ANN401  # as in SQLAlchemy
         return getattr(self.aggregate_type, self._mapper.get_property_by_column(column).key)
-
-
-def key_values(mapper: Mapper[Any], aggregate_id: object) -> tuple[object, ...]:
-    """Return the value of each primary key column, or raise ``ValueError``."""
-    values = aggregate_id if isinstance(aggregate_id, tuple) else (aggregate_id,)
-    if len(values) != len(mapper.primary_key):
-        columns = ", ".join(column.name for column in mapper.primary_key)
-        raise ValueError(
-            f"aggregate_id must have one value for each of {columns}, got {aggregate_id!r}"
-        )
-    return values
 
 
 def delete(session: Session, aggregate: AggregateRoot) -> None:

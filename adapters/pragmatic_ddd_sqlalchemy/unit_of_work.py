@@ -11,15 +11,14 @@ SQLAlchemy or its errors::
 """
 
 import copy
-import uuid
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, cast
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError
-from sqlalchemy.orm import Mapper, Session, attributes, class_mapper, sessionmaker
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.orm import Mapper, Session, attributes, make_transient, sessionmaker
 
 from pragmatic_ddd.application.arguments import check_class, check_type, safe_repr
 from pragmatic_ddd.application.registered_work import RegisteredWork, Registration
@@ -34,8 +33,11 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translated,
     unknown_outcome,
 )
-from pragmatic_ddd_sqlalchemy.repository import Repository, delete, key_values
+from pragmatic_ddd_sqlalchemy.keys import identity_of
+from pragmatic_ddd_sqlalchemy.repository import Repository, delete
 from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle
+from pragmatic_ddd_sqlalchemy.session.data_sync import sync_registered
+from pragmatic_ddd_sqlalchemy.session.stored_state import stored_state
 from pragmatic_ddd_sqlalchemy.session.tracking import NOT_ATTACHED, OutboxSession, SessionWork
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
@@ -55,6 +57,8 @@ _NOT_SYNC = (
 class SqlAlchemyUnitOfWork:
     """One transaction on one session. Leaving the ``with`` block closes the session.
 
+    The commit advances the version of every changed aggregate, even if only a child has changed.
+
     Attributes:
         session: The session, for custom queries and repositories. Do not commit it directly.
 
@@ -66,6 +70,7 @@ class SqlAlchemyUnitOfWork:
     session: Session
     _registered: RegisteredWork = attrs.field(factory=RegisteredWork, init=False)
     _to_remove: list[AggregateRoot] = attrs.field(factory=list, init=False)
+    _compared: list[AggregateRoot] = attrs.field(factory=list, init=False)
     _work: SessionWork = attrs.field(init=False, repr=False)
     _is_committing: bool = attrs.field(default=False, init=False)
     _has_ended: bool = attrs.field(default=False, init=False)
@@ -78,16 +83,16 @@ class SqlAlchemyUnitOfWork:
         if not isinstance(self.session, OutboxSession):
             raise UnitOfWorkError(NOT_ATTACHED)
         self._work = self.session.outbox_work
+        self._work.lock_roots(self.session)
 
     def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
         self._check_open()
         check_class("aggregate_type", aggregate_type, AggregateRoot)
+        key = _key(aggregate_type, aggregate_id)
         try:
-            found = self.session.get(aggregate_type, _key(aggregate_type, aggregate_id))
-        except Exception as error:
+            found = self.session.get(aggregate_type, key)
+        except Exception:
             _check_mapped("aggregate_type", aggregate_type)
-            if type(error) is InvalidRequestError and not isinstance(aggregate_id, dict | list):
-                key_values(class_mapper(aggregate_type), aggregate_id)
             with translated(), conflicts_translated():
                 raise
         if found is None:
@@ -127,6 +132,8 @@ class SqlAlchemyUnitOfWork:
         if isinstance(repository, Repository) and repository.session is not self.session:
             raise UnitOfWorkError(_OTHER_SESSION)
         self._registered.register(registration)
+        if getattr(rule, "old_of", None) is stored_state:
+            self._compared.append(aggregate)
 
     def try_commit(self) -> DryRunResult:
         """Run the registered logic and rules, then roll back.
@@ -139,7 +146,8 @@ class SqlAlchemyUnitOfWork:
         # A shared memo copies each new aggregate once and maps loaded aggregates to themselves.
         copies: dict[int, Any] = {id(one): one for one in self._loaded_aggregates()}
         try:
-            return self._registered.try_run(lambda one: copy.deepcopy(one, copies))
+            self._read_stored_states()
+            return self._registered.try_run(lambda one: self._copy(one, copies))
         except SQLAlchemyError:
             with translated(), conflicts_translated():
                 raise
@@ -165,12 +173,12 @@ class SqlAlchemyUnitOfWork:
             # Free the transaction's objects later. Freeing is slower than announcing the events,
             # and the sender thread cannot run while this thread holds the GIL.
             self._free_on_exit = work.run_deferred()
-        self._has_ended = True
+        self._end()
 
     def rollback(self) -> None:
         if self._has_ended:
             return
-        self._has_ended = True
+        self._end()
         try:
             self.session.rollback()
         except SQLAlchemyError:
@@ -200,7 +208,23 @@ class SqlAlchemyUnitOfWork:
             return isinstance(error, ConnectionError) and can_await()
         return stack.is_committed or is_commit_outcome_unknown(error)
 
+    def _end(self) -> None:
+        self._has_ended = True
+        self._work.stop_locking_roots()
+
+    def _read_stored_states(self) -> None:
+        """Read them before the logic can flush, which would make a second connection necessary."""
+        for aggregate in self._compared:
+            stored_state(aggregate)
+
+    def _copy(self, aggregate: AggregateRoot, copies: dict[int, Any]) -> AggregateRoot:
+        copied = copy.deepcopy(aggregate, copies)
+        if copied is not aggregate and any(one is aggregate for one in self._compared):
+            make_transient(copied)  # it has no stored state, even if its INSERT was flushed
+        return copied
+
     def _save_registered(self) -> None:
+        self._read_stored_states()
         self._registered.run()
         self._check_open()  # logic might have rolled back
         for aggregate in self._to_remove:
@@ -211,7 +235,7 @@ class SqlAlchemyUnitOfWork:
             if repository is not None:
                 repository.save(aggregate)
             else:
-                aggregate.trigger_data_sync_hook()
+                sync_registered(cast("OutboxSession", self.session), aggregate)
                 self.session.add(aggregate)
 
     def _loaded_aggregates(self) -> Iterator[AggregateRoot]:
@@ -279,17 +303,12 @@ class SqlAlchemyUnitsOfWork:
 def _key(aggregate_type: type[AggregateRoot], aggregate_id: object) -> object:
     """Convert an event's ``aggregate_id``, which is text, for an integer or UUID primary key."""
     mapper: Mapper[Any] | None = getattr(aggregate_type, "__mapper__", None)
-    if mapper is None or not isinstance(aggregate_id, str) or len(mapper.primary_key) > 1:
+    if mapper is None:
         return aggregate_id
-    column_type = mapper.primary_key[0].type
-    try:
-        if isinstance(column_type, sa.Integer):
-            return int(aggregate_id)
-        if isinstance(column_type, sa.Uuid) and column_type.as_uuid:
-            return uuid.UUID(aggregate_id)
-    except ValueError:
-        raise AggregateNotFoundError(aggregate_type.aggregate_name, aggregate_id) from None
-    return aggregate_id
+    key = identity_of(mapper, aggregate_id)
+    if key is None:
+        raise AggregateNotFoundError(aggregate_type.aggregate_name, aggregate_id)
+    return key
 
 
 def _check_mapped(name: str, aggregate_type: type) -> None:

@@ -31,9 +31,11 @@ from pragmatic_ddd.errors import ForeignEventError
 # Keys in an aggregate's __dict__. Encoders such as FastAPI's skip those that start with "_sa".
 _PENDING = "_sa_pragmatic_ddd"
 _OBSERVER = "_sa_pragmatic_ddd_observer"  # separate, so loading an aggregate allocates nothing
+_CLAIM = "_sa_pragmatic_ddd_claim"
+_CLAIMED_EVENTS = "_sa_pragmatic_ddd_claimed"
 # The keys in an aggregate that an earlier release has pickled.
 _PICKLED = ("_triggered_events", "_triggered_operations", "_broken_rules", "_collection_observer")
-WORK_UNIT_STATE = frozenset({_PENDING, _OBSERVER, *_PICKLED})
+WORK_UNIT_STATE = frozenset({_PENDING, _OBSERVER, _CLAIM, _CLAIMED_EVENTS, *_PICKLED})
 
 EventFactory = Callable[[], DomainEvent]
 EventsMark = tuple[DomainEvent | EventFactory, ...]
@@ -177,7 +179,7 @@ class AggregateRoot(Entity):
         super().__init_subclass__(init=init)
 
     def __getstate__(self) -> Any:  # noqa: ANN401  # a dict, or a pair if a subclass has slots
-        """Give a copy its own pending events, operations and broken rules."""
+        """Give a copy its own pending state, without the events that a session has flushed."""
         state: Any = super().__getstate__() or {}
         match state:
             case dict():
@@ -313,11 +315,11 @@ class AggregateRoot(Entity):
         self.triggered_events.add_later(build)
 
     def trigger_data_sync_hook(self) -> None:
-        """Update derived fields just before the aggregate is written.
+        """Update derived fields or raise an event, just before the aggregate is written or removed.
 
         The default does nothing. Override it to maintain totals, counters and denormalized values.
-        Repositories and SQLAlchemy sessions with the outbox attached call it, possibly more often
-        than the aggregate is written and after ``version`` has been incremented.
+        Repositories and SQLAlchemy sessions with the outbox attached call it once for each write,
+        possibly after ``version`` has been incremented.
         """
 
     def clear_work_unit_state(self) -> None:
@@ -414,10 +416,19 @@ def _for_copy(fields: dict[str, Any]) -> dict[str, Any]:
     pending = _find_pending(fields)
     fields.pop(_OBSERVER, None)
     fields.pop(_PENDING, None)
-    if pending is not None and (pending.events or pending.operations or pending.broken_rules):
-        fields[_PENDING] = _Pending(
-            copy.copy(pending.events), copy.copy(pending.operations), pending.broken_rules
-        )
+    fields.pop(_CLAIMED_EVENTS, None)
+    claim = fields.pop(_CLAIM, None)
+    if pending is None:
+        return fields
+    own = _Pending(copy.copy(pending.events), copy.copy(pending.operations), pending.broken_rules)
+    if count := 0 if claim is None else claim():
+        claimed = own.events.mark()[:count]
+        fields[_CLAIMED_EVENTS] = tuple(one for one in claimed if isinstance(one, DomainEvent))
+        own.events.drop_first(count)
+        if not own.events:
+            own.operations = None
+    if own.events or own.operations or own.broken_rules:
+        fields[_PENDING] = own
     return fields
 
 
@@ -459,6 +470,17 @@ def observe_collection(aggregate: AggregateRoot, observer: CollectionObserver | 
 def observe_by_default(observer: CollectionObserver) -> None:
     """Use ``observer`` for aggregates in an ORM session that ``observe_collection`` omitted."""
     _Pending.default_observer = observer
+
+
+def claim_events(aggregate: AggregateRoot, count: Callable[[], int]) -> None:
+    """Keep the first ``count()`` pending events out of copies: a transaction stores them."""
+    aggregate.__dict__[_CLAIM] = count
+
+
+def claimed_events(copied: AggregateRoot) -> tuple[DomainEvent, ...]:
+    """Return the events that a copy has left to the transaction of its original."""
+    events: tuple[DomainEvent, ...] = copied.__dict__.get(_CLAIMED_EVENTS, ())
+    return events
 
 
 def pull_broken_rules(aggregate: AggregateRoot) -> tuple[BrokenRule, ...]:

@@ -172,7 +172,8 @@ class EntityRule(Generic[ModelT]):
         active: Called for each rule to decide whether to check it. By default all are checked.
         old_of: Returns the stored state of a model, or ``None`` for a new model. Called at most
             once per check, and only for a change rule. It must not return the instance being
-            checked, as a lookup by id in the same ORM session would.
+            checked, as a lookup by id in the same ORM session would. With SQLAlchemy, pass
+            ``pragmatic_ddd_sqlalchemy.stored_state``.
 
     Raises:
         TypeError: An argument has the wrong type.

@@ -17,6 +17,7 @@ from pragmatic_ddd.application.arguments import check_count, check_type, of_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.connections.engine import READ_ONLY
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
+from pragmatic_ddd_sqlalchemy.keys import key_value
 from pragmatic_ddd_sqlalchemy.repository import Repository
 
 ViewT = TypeVar("ViewT", bound=attrs.AttrsInstance)
@@ -78,7 +79,7 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
         check_type("view", view, self.view_type)
         check_count("version", version)
         values = attrs.asdict(view, recurse=False) | {self.version_column: version}
-        aggregate_id = values[self._key.key]
+        aggregate_id = values[self._key.key] = key_value(self._key, values[self._key.key])
         with translated(), conflicts_translated():
             if self._version_of(aggregate_id) is None and self._insert(values):
                 return True
@@ -86,7 +87,7 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
 
     def remove(self, aggregate_id: object) -> bool:
         with translated(), conflicts_translated():
-            return self._changes(sa.delete(self.table).where(self._key == aggregate_id))
+            return self._changes(sa.delete(self.table).where(self._has_key(aggregate_id)))
 
     def version_of(self, aggregate_id: object) -> int | None:
         with translated(), conflicts_translated():
@@ -101,8 +102,14 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
     def _version(self) -> sa.Column[Any]:
         return self.table.c[self.version_column]
 
+    def _has_key(self, aggregate_id: object) -> sa.ColumnElement[bool]:
+        try:
+            return self._key == key_value(self._key, aggregate_id)
+        except ValueError:
+            return sa.false()
+
     def _version_of(self, aggregate_id: object, *, now: bool = False) -> int | None:
-        statement = sa.select(self._version).where(self._key == aggregate_id)
+        statement = sa.select(self._version).where(self._has_key(aggregate_id))
         found: int | None = self.session.scalar(statement.with_for_update() if now else statement)
         return found
 

@@ -4,7 +4,7 @@ Each step of a session triggers one action::
 
     load, add                     observe the aggregate
     it collects an event          pin it to the transaction
-    before_flush                  call data-sync hooks, force versioned writes
+    before_flush                  find changed children, call data-sync hooks, force writes
     before_commit                 flush, then insert the outbox rows
     after_commit                  remove stored events from the aggregates (no SQL allowed)
     after_transaction_end         notify the eager publisher, or discard rolled-back events
@@ -25,7 +25,14 @@ from sqlalchemy.orm.attributes import instance_state
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.errors import InsertDisconnectedError
+from pragmatic_ddd_sqlalchemy.session.children import ChangedRoots
 from pragmatic_ddd_sqlalchemy.session.commit_checks import track_connection, track_end
+from pragmatic_ddd_sqlalchemy.session.data_sync import drop_hook_events, sync_before_flush
+from pragmatic_ddd_sqlalchemy.session.root_locks import (
+    keep_loaded_versions,
+    note_changed_roots,
+    touch_changed_roots,
+)
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 from pragmatic_ddd_sqlalchemy.session.versioning import restore_version, track_writes
@@ -50,7 +57,7 @@ def listen(sessions: type[Session], *, only: type[OutboxSession] | None = None) 
         "after_transaction_create": _begin,
         "after_begin": _use_connection,
         "before_flush": _before_flush,
-        "after_flush": _update_status,
+        "after_flush": _after_flush,
         "before_commit": _write,
         "after_commit": _note_commit,
         "after_transaction_end": _end,
@@ -74,10 +81,19 @@ def _call_for(kind: type, listener: Callable[..., None], session: Session, *args
 
 
 def _before_flush(session: OutboxSession, _context: object, _instances: object) -> None:
-    session.outbox_work.trigger_hooks(session)
-    stack = session.outbox_work.stack
-    if stack is not None:
-        session.outbox_work.attachment.writer.before_flush(session, stack)
+    work = session.outbox_work
+    stack = work.stack
+    if work.has_hooks or work.held is not None:
+        found = ChangedRoots(session)
+        found.add_unflushed()
+        if stack is not None and work.held is not None:
+            note_changed_roots(stack, found)
+            if stack.is_touched:  # this flush belongs to the commit
+                touch_changed_roots(session, stack)
+        if work.has_hooks:
+            sync_before_flush(session, found)
+    if work.stack is not None:  # a hook may have begun the transaction
+        work.attachment.writer.before_flush(session, work.stack)
 
 
 def _write(session: OutboxSession) -> None:
@@ -117,6 +133,8 @@ def _end(session: OutboxSession, transaction: SessionTransaction) -> None:
     work = session.outbox_work
     stack = work.end(transaction)
     if stack is None:
+        if work.stack is not None and transaction.nested:
+            keep_loaded_versions(work.stack)
         if work.stack is not None and work.stack.resume_commit():
             _store_events(session, work.stack)
         return
@@ -137,10 +155,12 @@ def _use_connection(session: OutboxSession, _: SessionTransaction, connection: C
         track_connection(stack, connection)
 
 
-def _update_status(session: OutboxSession, _context: object) -> None:
+def _after_flush(session: OutboxSession, _context: object) -> None:
     stack = session.outbox_work.stack
-    if stack is not None and not stack.is_touched:  # during a commit, the writer updates it
-        stack.update_status()
+    if stack is not None:
+        stack.has_flushed = True
+        if not stack.is_touched:  # during a commit, the writer updates it
+            stack.update_status()
 
 
 def _watch(session: OutboxSession, instance: object) -> None:
@@ -157,6 +177,7 @@ def _become_new(session: OutboxSession, instance: object) -> None:
     if isinstance(instance, AggregateRoot):
         work, state = session.outbox_work, instance_state(instance)
         work.become_new(instance)
+        drop_hook_events(work, instance)
         if work.versions_before and state in work.versions_before:
             restore_version(instance, work.versions_before.pop(state))
 

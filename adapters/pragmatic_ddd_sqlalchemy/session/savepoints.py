@@ -9,6 +9,7 @@ The outermost transaction and each open savepoint have a frame on a stack::
 The stack is dropped when the outermost transaction ends, so nothing leaks into the next one.
 """
 
+import functools
 from collections.abc import Iterator, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary, ref
@@ -19,11 +20,17 @@ from sqlalchemy.orm import InstanceState, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent, TriggeredEvents
-from pragmatic_ddd.domain.aggregate import EventsMark, forget_operations, pull_broken_rules
+from pragmatic_ddd.domain.aggregate import (
+    EventsMark,
+    claim_events,
+    forget_operations,
+    pull_broken_rules,
+)
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError
 from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
 
 State = InstanceState[Any]
+Identity = tuple[Any, ...]  # a key of the identity map: class, primary key and identity token
 
 
 @attrs.frozen(eq=False)
@@ -114,6 +121,8 @@ class Frame:
         writes: Versioned writes. The keys are weak, because most written aggregates have no events.
         records: Recorded messages that have no aggregate.
         carried: For each instance passed to ``merge``, how many events were copied from it.
+        changed_roots: Unwritten roots whose children have changed, each with its loaded version.
+        unloaded_parents: The parents of changed children, if they were not in the session.
     """
 
     transaction: SessionTransaction
@@ -121,6 +130,8 @@ class Frame:
     writes: "WeakKeyDictionary[State, Write]" = attrs.field(factory=WeakKeyDictionary)
     records: list[OutboxMessage] = attrs.field(factory=list)
     carried: dict[State, tuple[AggregateRoot, int]] = attrs.field(factory=dict)
+    changed_roots: dict[State, tuple[AggregateRoot, object]] = attrs.field(factory=dict)
+    unloaded_parents: dict[Identity, None] = attrs.field(factory=dict)  # an ordered set
 
     def has_inserted(self, state: State) -> bool:
         """Return whether the aggregate was inserted in this frame."""
@@ -139,6 +150,9 @@ class Frame:
             self.note_write(state, write)
         self.records += released.records
         self.carried |= released.carried
+        for state, changed in released.changed_roots.items():
+            self.changed_roots.setdefault(state, changed)
+        self.unloaded_parents |= released.unloaded_parents
 
 
 @attrs.define(eq=False)
@@ -163,6 +177,8 @@ class FrameStack:
         shares: For each connection's root transaction, the transaction that a rollback of the
             session ends.
         status: The status that commit checks use if the session is garbage collected.
+        has_flushed: Whether the session has flushed any change.
+        stored_states: The results of ``stored_state``.
     """
 
     frames: list[Frame] = attrs.field(factory=list)
@@ -181,6 +197,8 @@ class FrameStack:
     is_joined: bool = False
     shares: dict[RootTransaction, Transaction] = attrs.field(factory=dict)
     status: EventStatus = attrs.field(factory=EventStatus)
+    has_flushed: bool = False
+    stored_states: dict[State, AggregateRoot] = attrs.field(factory=dict)
 
     @property
     def is_unstored(self) -> bool:
@@ -217,6 +235,7 @@ class FrameStack:
         pin = self.pins.get(state)
         if pin is None:
             pin = self.pins[state] = Pin(aggregate)
+            claim_events(aggregate, functools.partial(_count_claimed, ref(self), ref(state)))
         pin.left_with = None
         self.frames[-1].marks.setdefault(state, mark)
         if self.write_of(state) is None:
@@ -352,6 +371,17 @@ class FrameStack:
             self.unwritten[state] = pin
         else:
             self.unpin(state)
+
+
+def _count_claimed(stack_ref: "ref[FrameStack]", state_ref: "ref[State]") -> int:
+    """Return how many events an open transaction will store for an aggregate it has written."""
+    stack, state = stack_ref(), state_ref()
+    if stack is None or state is None or stack.status.has_ended:
+        return 0
+    if stack.is_committed and len(stack.frames) == 1:
+        return 0
+    pin = stack.pins.get(state)
+    return 0 if pin is None or stack.write_of(state) is None else pin.event_count
 
 
 def _drop_first(aggregate: AggregateRoot, count: int) -> None:

@@ -14,10 +14,11 @@ from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.interfaces import ORMOption
 
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.aggregate import has_collected, observe_collection
+from pragmatic_ddd.domain.aggregate import claimed_events, has_collected, observe_collection
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd_sqlalchemy.session.children import has_children
 from pragmatic_ddd_sqlalchemy.session.commit_checks import note_collection
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
 
@@ -56,6 +57,10 @@ class SessionWork:
         versions_before: The original versions of inserted aggregates.
         versions_to_update: The previous versions of aggregates that are being updated.
         has_hooks: Whether the session has seen an aggregate with a data-sync hook.
+        synced: Aggregates whose hook has already been called for their next write.
+        hook_events: The events that hooks have raised in the open transaction.
+        held: While a unit of work uses the session, its aggregates that can have children. The
+            identity map is weak, and a reloaded root would not have the version that was read.
         deferred: Callbacks held until SQLAlchemy has finished a commit. With ``None``, callbacks
             run immediately.
     """
@@ -67,6 +72,9 @@ class SessionWork:
     versions_before: "WeakKeyDictionary[State, object] | None" = None  # created lazily
     versions_to_update: dict[State, object] = attrs.field(factory=dict)
     has_hooks: bool = False
+    synced: set[State] = attrs.field(factory=set)
+    hook_events: dict[State, list[object]] = attrs.field(factory=dict)
+    held: dict[State, AggregateRoot] | None = None
     deferred: list[Callable[[], None]] | None = None
 
     def adopt(self, session: Session) -> None:
@@ -74,7 +82,7 @@ class SessionWork:
         for one in list(session):
             if isinstance(one, AggregateRoot):
                 observe_collection(one, _collecting)
-                self.has_hooks |= _has_hook(one)
+                self.has_hooks |= has_hook(one)
                 if has_collected(one):
                     self.waiting[instance_state(one)] = one
 
@@ -103,7 +111,20 @@ class SessionWork:
         self.stack = None
         self.versions_before = None
         self.versions_to_update.clear()
+        self.synced.clear()
+        self.hook_events.clear()
         return stack
+
+    def lock_roots(self, session: Session) -> None:
+        """From now on, advance the version of each root whose children change."""
+        self.held = {}
+        for one in session:
+            if isinstance(one, AggregateRoot):
+                self._hold(one)
+
+    def stop_locking_roots(self) -> None:
+        """Undo ``lock_roots`` when the unit of work ends."""
+        self.held = None
 
     def defer_callbacks(self) -> None:
         """Defer the end-of-transaction callbacks.
@@ -132,22 +153,11 @@ class SessionWork:
     def observe(self, session: Session, aggregate: AggregateRoot) -> None:
         """Observe an aggregate that has entered the session. It may already have events."""
         observe_collection(aggregate, _collecting)
-        if _has_hook(aggregate):
+        if has_hook(aggregate):
             self.has_hooks = True
+        self._hold(aggregate)
         if has_collected(aggregate):
             self.pin(session, aggregate, mark=0)
-
-    def trigger_hooks(self, session: Session) -> None:
-        """Call the data-sync hooks of the aggregates that the next flush writes."""
-        if not self.has_hooks:
-            return
-        pinned = [] if self.stack is None else [pin.aggregate for pin in self.stack.pins.values()]
-        deleted = session.deleted
-        written = {id(one): one for one in (*session.new, *session.dirty, *pinned)}
-        for one in written.values():
-            is_written = one in session and one not in deleted
-            if is_written and isinstance(one, AggregateRoot) and _has_hook(one):
-                one.trigger_data_sync_hook()
 
     def pin(self, session: Session, aggregate: AggregateRoot, *, mark: int) -> None:
         """Keep an aggregate that has events, or is about to collect one."""
@@ -161,6 +171,8 @@ class SessionWork:
         """Record that an aggregate was expunged, or that the session is closing."""
         state = instance_state(aggregate)
         self.waiting.pop(state, None)
+        if self.held:
+            self.held.pop(state, None)
         if self.stack is not None:
             is_changed = _is_changed(state, cascade="expunge")
             self.stack.leave(state, is_changed=is_changed)
@@ -224,10 +236,18 @@ class SessionWork:
         stack = self._open_stack(session)
         ready = given.triggered_events.snapshot()
         carried = 0 if stack is None else stack.carried_from(given)
+        if instance_state(merged).key is None and not merged.triggered_events:
+            # No row exists, so the transaction that flushed the original was rolled back.
+            for event in claimed_events(given):
+                merged.collect_event(event)
         for event in ready[carried:]:
             merged.collect_event(event)
         if stack is not None and len(ready) > carried:
             stack.top.carried[instance_state(given)] = given, len(ready)
+
+    def _hold(self, aggregate: AggregateRoot) -> None:
+        if self.held is not None and has_children((state := instance_state(aggregate)).mapper):
+            self.held[state] = aggregate
 
     def _open_stack(self, session: Session) -> FrameStack | None:
         if self.stack is None and session.autobegin:
@@ -346,9 +366,12 @@ def _collecting(aggregate: AggregateRoot) -> None:
         note_collection(aggregate)
 
 
-def _has_hook(aggregate: AggregateRoot) -> bool:
-    hook = type(aggregate).trigger_data_sync_hook
-    return hook is not AggregateRoot.trigger_data_sync_hook
+def has_hook(instance: object) -> TypeGuard[AggregateRoot]:
+    """Return whether an object is an aggregate that overrides ``trigger_data_sync_hook``."""
+    return (
+        isinstance(instance, AggregateRoot)
+        and type(instance).trigger_data_sync_hook is not AggregateRoot.trigger_data_sync_hook
+    )
 
 
 def _is_changed(state: State, *, cascade: str) -> bool:

@@ -21,6 +21,7 @@ from sqlalchemy.orm import (
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.session.children import forget_mappings
 from pragmatic_ddd_sqlalchemy.session.savepoints import State, Write
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork
 
@@ -42,6 +43,7 @@ def track_writes() -> None:
     }
     for name, listener in listeners.items():
         event.listen(AggregateRoot, name, listener, propagate=True)
+    event.listen(Mapper, "after_configured", forget_mappings)
 
 
 @functools.lru_cache(maxsize=1000)
@@ -88,20 +90,6 @@ def restore_version(aggregate: AggregateRoot, before: object) -> None:
         attributes.set_committed_value(aggregate, key, before)
 
 
-def has_changed_column(state: State) -> bool:
-    """Return whether a column has changed, so that a flush will write the row anyway.
-
-    Values are compared as in a flush. A listener can still revert the change afterwards.
-    """
-    columns, values = state.mapper.column_attrs, state.dict
-    return any(
-        key in columns
-        and key in values
-        and state.manager[key].impl.is_equal(values[key], before) is not True
-        for key, before in state.committed_state.items()
-    )
-
-
 def touch(aggregate: AggregateRoot) -> None:
     """Force a versioned write of an aggregate's row at the next flush. Idempotent.
 
@@ -133,7 +121,7 @@ def _touchable_key(mapper: AnyMapper) -> str:
         if _is_touchable(prop, mapper):
             return prop.key
     raise UnitOfWorkError(
-        f"{mapper.class_.__name__} has events and a database-generated version, so it needs a "
+        f"{mapper.class_.__name__} has a database-generated version, so it needs a "
         "plain column for the UPDATE that increments the version when nothing else has changed"
     )
 

@@ -36,13 +36,10 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     is_autocommit,
 )
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
+from pragmatic_ddd_sqlalchemy.session.children import has_changed_column
+from pragmatic_ddd_sqlalchemy.session.root_locks import load_changed_roots, touch_changed_roots
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, Pin, State
-from pragmatic_ddd_sqlalchemy.session.versioning import (
-    has_changed_column,
-    touch,
-    version_key,
-    version_of,
-)
+from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key, version_of
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 
 _logger = logging.getLogger(__name__)
@@ -149,18 +146,21 @@ class OutboxWriter:
         """
         for rounds in range(_MAX_ROUNDS):
             _touch_unwritten(session, stack)  # a flush does nothing if no object is dirty
+            touch_changed_roots(session, stack)
             stack.is_touched = True
             try:
                 session.flush()
             finally:
                 stack.is_touched = False
+            load_changed_roots(session, stack)
             if not rounds:
                 for pin in stack.pins.values():
                     pin.begin()
             pins = list(stack.pins_with_events())
             built = [pin.build() for _, pin in pins]
             # A second flush picks up changes that listeners made during the first.
-            if not any(built) and (rounds or not (stack.unwritten or session.dirty)):
+            is_stable = not (any(built) or stack.top.changed_roots)
+            if is_stable and (rounds or not (stack.unwritten or session.dirty)):
                 return pins
         raise UnitOfWorkError(
             "deferred events or flush listeners are still raising new events after "

@@ -285,7 +285,7 @@ def test_the_hook_before_it_is_stored_is_called_for_what_is_registered(
         work.register(Order.place("o2"), repository=Repository(Order, work.session))
         work.commit()
 
-    assert list(dict.fromkeys(called)) == ["o1", "o2"]
+    assert called == ["o1", "o2"]
 
 
 def test_each_flush_calls_the_hook_of_what_is_changed_or_has_events_and_no_other(
@@ -303,7 +303,7 @@ def test_each_flush_calls_the_hook_of_what_is_changed_or_has_events_and_no_other
         eventful.change_quantity(2)
         session.delete(gone)
         session.flush()
-        assert set(called) == {"o1", "o2"}
+        assert sorted(called) == ["o1", "o2", "o3"]
         called.clear()
         eventful.change_quantity(3)
         session.commit()

@@ -1,0 +1,294 @@
+"""The children of a mapped aggregate, and the roots whose children are about to change.
+
+A child is a mapped object, other than an aggregate root, that a root or another child holds through
+a one-to-many relationship or through a relationship that cascades deletes. The links of a
+many-to-many relationship are part of the object that holds them, but the linked objects are not.
+
+The search goes from each changed object up to its root, along foreign keys, so it runs no query and
+its cost does not depend on the size of the session.
+"""
+
+import functools
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.orm import (
+    MANYTOONE,
+    ONETOMANY,
+    Mapper,
+    PassiveFlag,
+    RelationshipProperty,
+    Session,
+    attributes,
+)
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd_sqlalchemy.session.savepoints import Identity, State
+
+# Key in the info of a relationship. With False, its targets are outside the aggregate.
+CHILD = "pragmatic_ddd.child"
+
+
+Relationship = RelationshipProperty[Any]
+
+_NO_LOAD = PassiveFlag.PASSIVE_NO_INITIALIZE
+
+
+@attrs.frozen
+class _Ownership:
+    """A relationship to children, seen from a child.
+
+    Attributes:
+        relationship: The parent's relationship.
+        key_names: The child's attributes that hold the parent's primary key, if there are any.
+        references: The child's many-to-one relationships that set those attributes.
+        is_exclusive: Whether this is the only parent that deletes the child with itself. Any other
+            parent counts only while the relationship is loaded.
+    """
+
+    relationship: Relationship
+    key_names: Sequence[str]
+    references: Sequence[str]
+    is_exclusive: bool
+
+
+@attrs.define(eq=False)
+class ChangedRoots:
+    """A search for the stored roots that own changed objects.
+
+    Attributes:
+        session: The session.
+        roots: The roots found so far.
+        unloaded: Parents that are not in the session, at which the search has stopped.
+    """
+
+    session: Session
+    roots: dict[State, AggregateRoot] = attrs.field(factory=dict)
+    unloaded: dict[Identity, None] = attrs.field(factory=dict)  # an ordered set
+    _seen: set[State] = attrs.field(factory=set)
+    _holders: dict[Relationship, dict[int, list[object]]] = attrs.field(factory=dict)
+
+    def add_unflushed(self) -> None:
+        """Add the owners of the children and links that the next flush writes."""
+        if not _child_relationships():
+            return
+        session = self.session
+        for one in (*session.new, *session.deleted):
+            if not isinstance(one, AggregateRoot):
+                self.add(one)
+        for one in session.dirty:
+            state = attributes.instance_state(one)
+            if isinstance(one, AggregateRoot):
+                is_changed = _has_changed_relationship(state)  # a flush handles its columns
+            else:
+                is_changed = bool(_ownerships(state.mapper)) and _has_changes(state)
+            if is_changed:
+                self.add(one)
+
+    def add(self, changed: object) -> None:
+        """Add an object if it is a root, and otherwise its roots."""
+        queue = [changed]
+        while queue:
+            one = queue.pop()
+            state: State = attributes.instance_state(one)
+            if state in self._seen:
+                continue
+            self._seen.add(state)
+            if not isinstance(one, AggregateRoot):
+                queue.extend(self._owners(one, state.mapper))
+            elif state.persistent:
+                self.roots[state] = one
+
+    def _owners(self, child: object, mapper: Mapper[Any]) -> list[object]:
+        """Return the loaded parents that delete a child with them or, without any, its others."""
+        for is_deleting in (True, False):
+            parents = [
+                parent
+                for ownership in _ownerships(mapper)
+                if ownership.relationship.cascade.delete is is_deleting
+                for parent in self._parents(child, ownership)
+            ]
+            if parents:
+                return [parent for parent in parents if parent is not None]
+        return []
+
+    def _parents(self, child: object, ownership: _Ownership) -> Iterator[object | None]:
+        """Yield a child's parent, and the previous one if it has moved; ``None`` if not loaded."""
+        relationship = ownership.relationship
+        if not ownership.key_names:
+            yield from self._holders_of(relationship).get(id(child), ())
+            return
+        token = attributes.instance_state(child).identity_token
+        parents = [one for name in ownership.references for one in _loaded(child, name)]
+        for key in _parent_keys(child, ownership.key_names):
+            identity = relationship.parent.identity_key_from_primary_key(key, token)
+            parent = self.session.identity_map.get(identity)
+            if parent is not None:
+                parents.append(parent)
+            elif ownership.is_exclusive:
+                self.unloaded[identity] = None
+                yield None
+        for parent in parents:
+            is_owner = ownership.is_exclusive or relationship.key in vars(parent)
+            if is_owner and isinstance(parent, relationship.parent.class_):
+                yield parent
+
+    def _holders_of(self, relationship: Relationship) -> dict[int, list[object]]:
+        """Index the loaded parents by ``id()`` of their children."""
+        if relationship not in self._holders:
+            holders = self._holders[relationship] = defaultdict(list)
+            for parent in self.session.identity_map.values():
+                if isinstance(parent, relationship.parent.class_):
+                    for child in _loaded(parent, relationship.key):
+                        holders[id(child)].append(parent)
+        return self._holders[relationship]
+
+
+def has_changed_column(state: State) -> bool:
+    """Return whether a column has changed, so that a flush will write the row anyway.
+
+    Values are compared as in a flush. A listener can still revert the change afterwards.
+    """
+    columns, values = state.mapper.column_attrs, state.dict
+    return any(
+        key in columns
+        and key in values
+        and state.manager[key].impl.is_equal(values[key], before) is not True
+        for key, before in state.committed_state.items()
+    )
+
+
+def _has_changed_relationship(state: State) -> bool:
+    """Return whether an object has gained or lost a child, a link or a reference."""
+    relationships = state.mapper.relationships
+    for key in list(state.committed_state):
+        relationship = relationships.get(key)
+        if relationship is None or relationship.viewonly:
+            continue
+        if relationship.direction is MANYTOONE or is_content(relationship):
+            passive = _NO_LOAD
+            if relationship.secondary is not None and not _is_root(relationship.mapper):
+                passive |= PassiveFlag.INCLUDE_PENDING_MUTATIONS  # changed through the backref
+            if attributes.get_history(state.obj(), key, passive).has_changes():
+                return True
+    return False
+
+
+def is_content(relationship: Relationship) -> bool:
+    """Return whether a relationship holds children or many-to-many links of its parent."""
+    has_links = relationship.secondary is not None and _is_included(relationship)
+    return has_links or holds_children(relationship)
+
+
+def holds_children(relationship: Relationship) -> bool:
+    """Return whether the targets of a relationship are inside its parent's aggregate."""
+    is_owning = relationship.direction is ONETOMANY or relationship.cascade.delete
+    return is_owning and _is_included(relationship) and not _is_root(relationship.mapper)
+
+
+@functools.lru_cache(maxsize=1000)
+def has_children(mapper: Mapper[Any]) -> bool:
+    """Return whether a mapped class has a relationship to children or links."""
+    return any(map(is_content, mapper.relationships))
+
+
+def forget_mappings() -> None:
+    """Clear the caches after SQLAlchemy has configured new mappers, which may add backrefs."""
+    for cached in (has_children, _child_relationships, _ownerships):
+        cached.cache_clear()
+
+
+def _has_changes(state: State) -> bool:
+    return has_changed_column(state) or _has_changed_relationship(state)
+
+
+def _is_included(relationship: Relationship) -> bool:
+    return not relationship.viewonly and bool(relationship.info.get(CHILD, True))
+
+
+def _is_root(mapper: Mapper[Any]) -> bool:
+    return issubclass(mapper.class_, AggregateRoot)
+
+
+def _loaded(instance: object, name: str) -> list[object]:
+    """Return the current and replaced targets of a relationship, without loading them."""
+    history = attributes.get_history(instance, name, _NO_LOAD)
+    return [one for one in history.sum() if one is not None]
+
+
+def _parent_keys(child: object, names: Sequence[str]) -> set[tuple[Any, ...]]:
+    """Return the current and the stored value of a foreign key, unless they are NULL."""
+    histories = [attributes.get_history(child, name) for name in names]
+    current = tuple(next(iter(one.added or one.unchanged), None) for one in histories)
+    stored = tuple(next(iter(one.deleted or one.unchanged), None) for one in histories)
+    return {key for key in (current, stored) if all(map(_is_key_value, key))}
+
+
+def _is_key_value(value: object) -> bool:
+    return value is not None and not isinstance(value, sa.ClauseElement)
+
+
+@functools.cache
+def _child_relationships() -> Sequence[Relationship]:
+    """Return the relationships to children and links that can be reached from any root."""
+    found: dict[Relationship, None] = {}
+    queue = list(_mappers_of(AggregateRoot.__subclasses__()))
+    while queue:
+        for relationship in queue.pop().relationships:
+            if relationship not in found and is_content(relationship):
+                found[relationship] = None
+                if holds_children(relationship):
+                    queue.extend(relationship.mapper.self_and_descendants)
+    return list(found)
+
+
+def _mappers_of(classes: Iterable[type[AggregateRoot]]) -> Iterator[Mapper[Any]]:
+    for cls in classes:
+        # inspect() raises for a class whose mapping is deferred.
+        is_mapped = "__mapper__" in vars(cls)
+        mapper: Mapper[Any] | None = sa.inspect(cls, raiseerr=False) if is_mapped else None
+        if mapper is not None and mapper.configured:
+            yield mapper
+        yield from _mappers_of(cls.__subclasses__())
+
+
+@functools.lru_cache(maxsize=1000)
+def _ownerships(child: Mapper[Any]) -> Sequence[_Ownership]:
+    """Return the relationships that hold a class as a child."""
+    holding = [one for one in _child_relationships() if holds_children(one)]
+    holding = [one for one in holding if child.isa(one.mapper)]
+    deleting = [one for one in holding if one.cascade.delete]
+    parents = {(one.parent.base_mapper, frozenset(one.remote_side)) for one in deleting}
+    return [
+        _Ownership(
+            one,
+            key_names=_key_names(one, child),
+            references=[
+                back.key
+                for back in child.relationships
+                if back.direction is MANYTOONE and set(back.local_columns) == set(one.remote_side)
+            ],
+            is_exclusive=one.cascade.delete and len(parents) == 1,
+        )
+        for one in holding
+    ]
+
+
+def _key_names(relationship: Relationship, child: Mapper[Any]) -> list[str]:
+    """Return the child's attribute for each primary key column of the parent, or nothing."""
+    if relationship.direction is not ONETOMANY:
+        return []
+    of_parent, of_child = _attribute_names(relationship.parent), _attribute_names(child)
+    pairs = {
+        of_parent.get(local): of_child.get(remote)
+        for local, remote in relationship.local_remote_pairs or ()
+    }
+    names = [pairs.get(of_parent[column]) for column in relationship.parent.primary_key]
+    return [name for name in names if name] if all(names) else []
+
+
+def _attribute_names(mapper: Mapper[Any]) -> dict[object, str]:
+    return {column: prop.key for prop in mapper.column_attrs for column in prop.columns}

@@ -1,0 +1,98 @@
+"""Calls of ``trigger_data_sync_hook``, once for each write of an aggregate.
+
+A flush calls the hooks of the aggregates that it writes. A repository or a unit of work calls the
+hook itself, because the hook may make the only change, and the flush then skips that aggregate.
+"""
+
+import contextlib
+
+from sqlalchemy.orm import MANYTOONE, Session
+from sqlalchemy.orm.attributes import instance_state
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd_sqlalchemy.session.children import ChangedRoots, has_changed_column
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork, has_hook
+from pragmatic_ddd_sqlalchemy.session.versioning import version_key
+
+
+def sync_before_write(session: Session, aggregate: AggregateRoot) -> None:
+    """Call the hook of an aggregate that the caller is about to save or remove."""
+    if not (isinstance(session, OutboxSession) and has_hook(aggregate)):
+        aggregate.trigger_data_sync_hook()
+        return
+    work, state = session.outbox_work, instance_state(aggregate)
+    work.synced.add(state)  # a query in the hook may flush
+    try:
+        # An INSERT needs the fields that the hook derives.
+        with session.no_autoflush if state.pending else contextlib.nullcontext():
+            _call(work, aggregate)
+    except BaseException:
+        work.synced.discard(state)
+        raise
+    work.synced.add(state)
+
+
+def sync_registered(session: OutboxSession, aggregate: AggregateRoot) -> None:
+    """Call the hook of a registered aggregate, unless a flush has already called it.
+
+    The next flush calls it again after a further change, but cannot see unmapped attributes change.
+    """
+    if not has_hook(aggregate):
+        return
+    stack, state = session.outbox_work.stack, instance_state(aggregate)
+    if stack is None or stack.write_of(state) is None or _has_unmapped_attributes(state):
+        sync_before_write(session, aggregate)
+
+
+def sync_before_flush(session: OutboxSession, found: ChangedRoots) -> None:
+    """Call the hooks of the aggregates that the flush inserts, updates or deletes."""
+    work = session.outbox_work
+    stack = work.stack or FrameStack()
+    written = [*session.new, *session.deleted]
+    written += [
+        one for one in session.dirty if has_hook(one) and _is_due(stack, instance_state(one))
+    ]
+    for state, pin in stack.unwritten.items():
+        if pin.event_count and version_key(state.mapper) is not None:
+            written.append(pin.aggregate)
+    for state, root in found.roots.items():
+        is_written_later = version_key(state.mapper) is not None and not stack.write_of(state)
+        if not is_written_later and (work.held is not None or state in stack.pins):
+            written.append(root)
+    for state, one in {instance_state(one): one for one in written if has_hook(one)}.items():
+        if state in work.synced:
+            work.synced.remove(state)
+        elif one in session:
+            _call(work, one)
+
+
+def drop_hook_events(work: SessionWork, aggregate: AggregateRoot) -> None:
+    """Drop the events of a new aggregate's hook after a rollback. A retry raises them again."""
+    raised = {id(one) for one in work.hook_events.pop(instance_state(aggregate), ())}
+    if raised:
+        events = aggregate.triggered_events
+        events.reset(tuple(one for one in events.mark() if id(one) not in raised))
+
+
+def _call(work: SessionWork, aggregate: AggregateRoot) -> None:
+    events = aggregate.triggered_events
+    count = len(events)
+    aggregate.trigger_data_sync_hook()
+    if len(events) > count:
+        work.hook_events.setdefault(instance_state(aggregate), []).extend(events.mark()[count:])
+
+
+def _is_due(stack: FrameStack, state: State) -> bool:
+    """Return whether a dirty aggregate needs its hook in this flush."""
+    if not state.committed_state or has_changed_column(state):  # flag_dirty() marks no attribute
+        return True
+    changed = [one for one in state.mapper.relationships if one.key in state.committed_state]
+    if state in stack.top.changed_roots:  # the commit writes it, unless a foreign key changes now
+        return any(one.direction is MANYTOONE for one in changed)
+    return bool(changed)
+
+
+def _has_unmapped_attributes(state: State) -> bool:
+    mapped = state.mapper.attrs
+    return any(name not in mapped and not name.startswith("_sa_") for name in state.dict)

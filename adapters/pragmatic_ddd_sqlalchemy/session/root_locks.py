@@ -1,0 +1,62 @@
+"""Optimistic locking of the roots whose children a unit of work changes.
+
+Each flush records those roots in the current savepoint's frame. The commit then writes the ones
+that the transaction has not written anyway, so a change to children adds at most one version.
+"""
+
+from sqlalchemy.orm import Session, attributes
+
+from pragmatic_ddd_sqlalchemy.session.children import ChangedRoots
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
+
+
+def note_changed_roots(stack: FrameStack, found: ChangedRoots) -> None:
+    """Record the versioned roots that still need a write, with the version that was loaded."""
+    frame = stack.top
+    frame.unloaded_parents |= found.unloaded
+    for state, root in found.roots.items():
+        key = version_key(state.mapper)
+        if key is not None and stack.write_of(state) is None:
+            frame.changed_roots.setdefault(state, (root, state.dict.get(key)))
+
+
+def touch_changed_roots(session: Session, stack: FrameStack) -> None:
+    """Make the next flush write the recorded roots. No savepoint may be open."""
+    changed = stack.top.changed_roots
+    if not changed:
+        return
+    deleted = session.deleted
+    with session.no_autoflush:  # this may load a version
+        for state, (root, _) in changed.items():
+            if state.persistent and root not in deleted and stack.write_of(state) is None:
+                touch(root)
+    changed.clear()
+
+
+def load_changed_roots(session: Session, stack: FrameStack) -> None:
+    """Load and record the roots of children that were changed without their parents.
+
+    Call this after a flush, so that eagerly loaded collections include the changes.
+    """
+    unloaded = stack.top.unloaded_parents
+    while unloaded:
+        (kind, key, token), _ = unloaded.popitem()
+        parent = session.get(kind, key, identity_token=token)
+        if parent is not None:
+            found = ChangedRoots(session)
+            found.add(parent)
+            note_changed_roots(stack, found)
+
+
+def keep_loaded_versions(stack: FrameStack) -> None:
+    """Restore the versions that a savepoint's rollback has expired.
+
+    A reloaded version could be that of a concurrent change, which would then go unnoticed.
+    """
+    for frame in stack.frames:
+        for state, (root, version) in frame.changed_roots.items():
+            key = version_key(state.mapper)
+            is_expired = key in state.expired_attributes and version is not None
+            if key is not None and is_expired and stack.write_of(state) is None:
+                attributes.set_committed_value(root, key, version)

@@ -1,0 +1,141 @@
+"""The state of an aggregate before the current transaction changed it, for change rules.
+
+Attribute history cannot provide it, because every flush resets the history, and any query may
+flush. The state is therefore read from the database: on the session's own connection until its
+first flush, and on a second connection afterwards.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from typing import TypeVar, cast
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Session, attributes
+
+from pragmatic_ddd.application.arguments import check_type
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection, read_only
+from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
+from pragmatic_ddd_sqlalchemy.session.children import holds_children, is_content
+from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+from pragmatic_ddd_sqlalchemy.session.versioning import version_key
+
+AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
+
+
+def stored_state(aggregate: AggregateT) -> AggregateT | None:
+    """Return a detached copy of an aggregate as it was before the current transaction.
+
+    Pass this function as ``EntityRule(..., old_of=stored_state)``. A unit of work then reads the
+    copy before it runs the registered logic. If the session has already flushed by then, the read
+    takes a second connection from the pool. The copy is read once per transaction.
+
+    Returns:
+        A copy for reading only, or ``None`` for a new aggregate. Its columns, children and
+        many-to-many collections are loaded, except for write-only and dynamic relationships.
+
+    Raises:
+        ConcurrencyError: Another transaction has changed or deleted the aggregate since it was
+            loaded.
+        OutboxStoreError: The database failed.
+        TypeError: ``aggregate`` is not a mapped aggregate.
+        UnitOfWorkError: The aggregate is not in a session with an outbox, or the session has
+            flushed and cannot open a second connection.
+    """
+    check_type("aggregate", aggregate, AggregateRoot)
+    state: State | None = sa.inspect(aggregate, raiseerr=False)
+    if state is None:
+        raise TypeError(f"aggregate must be mapped, got a {type(aggregate).__qualname__}")
+    if state.key is None:
+        return None
+    session = state.session
+    if not isinstance(session, OutboxSession):
+        raise UnitOfWorkError(
+            f"stored_state() needs {_describe(state)} to be in a session with an outbox: load it "
+            "in the unit of work that changes it"
+        )
+    with translated(), conflicts_translated():
+        bind = session.get_bind(mapper=state.mapper, clause=sa.update(state.mapper))
+        connection = session.connection(bind_arguments={"bind": bind})
+        stack = cast("FrameStack", session.outbox_work.stack)  # connection() has begun
+        if stack.has_inserted(state):
+            return None
+        if state not in stack.stored_states:
+            with _before_flush(stack, bind, connection) as unchanged:
+                stored = _load(unchanged, state)
+            stack.stored_states[state] = _checked(stack, state, stored)
+    return cast("AggregateT", stack.stored_states[state])
+
+
+@contextlib.contextmanager
+def _before_flush(
+    stack: FrameStack, bind: sa.Engine | sa.Connection, connection: sa.Connection
+) -> Iterator[sa.Connection]:
+    """Provide a connection that sees nothing that the session has flushed."""
+    if not stack.has_flushed:
+        yield connection
+        return
+    if isinstance(bind, sa.Connection) or has_single_connection(bind):
+        raise UnitOfWorkError(
+            "stored_state() cannot read past flushed changes, because the session has only one "
+            "connection: call it before the first flush, or make the change in the logic that "
+            "you register with the rule"
+        )
+    schemas = connection.get_execution_options().get("schema_translate_map")
+    with read_only(bind).connect() as second:
+        yield second.execution_options(schema_translate_map=schemas)
+
+
+def _load(connection: sa.Connection, state: State) -> AggregateRoot | None:
+    with Session(
+        connection, join_transaction_mode="rollback_only", info={HANDLES_EVENTS: True}
+    ) as session:
+        root: AggregateRoot | None = session.get(state.class_, state.identity)
+        queue: list[object] = [] if root is None else [root]
+        seen: set[State] = set()
+        while queue:
+            one = attributes.instance_state(queue.pop())
+            if one not in seen:
+                seen.add(one)
+                queue.extend(_load_content(session, one))
+        return root
+
+
+def _load_content(session: Session, state: State) -> Iterator[object]:
+    """Load an object's deferred columns, children and links, and yield the children."""
+    content = [
+        one
+        for one in state.mapper.relationships
+        if is_content(one) and one.lazy not in {"write_only", "dynamic"}
+    ]
+    instance = state.obj()
+    names = [one.key for one in (*state.mapper.column_attrs, *content) if one.key in state.unloaded]
+    if names:
+        session.refresh(instance, names)  # unlike attribute access, this overrides lazy="raise"
+    for one in filter(holds_children, content):
+        children = attributes.get_history(instance, one.key).sum()
+        yield from (child for child in children if child is not None)
+
+
+def _checked(stack: FrameStack, state: State, stored: AggregateRoot | None) -> AggregateRoot:
+    if stored is None or _is_stale(stack, state, stored):
+        raise ConcurrencyError(
+            f"{_describe(state)} was changed or deleted by another transaction: reload and retry"
+        )
+    return stored
+
+
+def _is_stale(stack: FrameStack, state: State, stored: AggregateRoot) -> bool:
+    key = version_key(state.mapper)
+    if key is None or stack.write_of(state) is not None:  # a write has checked the version
+        return False
+    loaded = state.attrs[key].history.non_added()
+    return bool(loaded) and getattr(stored, key) not in loaded
+
+
+def _describe(state: State) -> str:
+    key = state.identity or ()
+    return f"{state.class_.__name__} {key[0] if len(key) == 1 else key!r}"

@@ -1,0 +1,233 @@
+"""A unit of work advances the version of a root whose children change."""
+
+import asyncio
+import gc
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+
+from pragmatic_ddd.errors import ConcurrencyError
+from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+from pragmatic_ddd_sqlalchemy import make_sqlite_safe
+from tests.adapters.sqlalchemy.databases import any_shop, shop
+from tests.adapters.sqlalchemy.statements import statements_of
+from tests.adapters.sqlalchemy.theatre import (
+    Extra,
+    Remark,
+    Review,
+    Scan,
+    Seat,
+    Show,
+    Tag,
+    Venue,
+    any_theatre,
+    theatre,
+)
+
+__all__ = ["any_shop", "any_theatre", "shop", "theatre"]
+
+
+def edit(row, text="edited"):
+    row.text = text
+
+
+def link_from_tag(show, session):
+    tag = session.get(Tag, 2)
+    tag.shows.append(show)
+
+
+CHANGES = {
+    "child added": lambda show, _: show.seats.append(Seat(id=2)),
+    "child added by its backref": lambda show, session: session.add(Seat(id=2, show=show)),
+    "child added by its foreign key": lambda _, session: session.add(Seat(id=2, show_id=1)),
+    "child removed": lambda show, _: show.seats.clear(),
+    "child deleted": lambda _, session: session.delete(session.get(Seat, 1)),
+    "child edited": lambda show, _: edit(show.seats[0]),
+    "grandchild added": lambda show, _: show.seats[0].extras.append(Extra(id=2)),
+    "grandchild edited": lambda show, _: edit(show.seats[0].extras[0]),
+    "grandchild loaded directly": lambda _, session: edit(session.get(Extra, 1)),
+    "many-to-one child edited": lambda show, _: edit(show.poster),
+    "child without cascade added": lambda show, _: show.remarks.append(Remark(id=2)),
+    "child without cascade edited": lambda show, _: edit(show.remarks[0]),
+    "write-only child added": lambda show, _: show.scans.add(Scan(id=1)),
+    "link added": lambda show, session: show.tags.append(session.get(Tag, 2)),
+    "link added by its backref": link_from_tag,
+    "link removed": lambda show, _: show.tags.clear(),
+}
+
+NO_CHANGES = {
+    "children read": lambda show, _: show.seats[0].extras,
+    "same value assigned": lambda show, _: edit(show.seats[0], ""),
+    "child added and removed": lambda show, _: (show.seats.append(Seat(id=2)), show.seats.pop()),
+    "linked row edited": lambda show, _: edit(show.tags[0]),
+    "referenced aggregate edited": lambda show, _: edit(show.venue),
+    "excluded relationship": lambda show, _: show.reviews.append(Review(id=1)),
+    "unloaded relationship without cascade": lambda _, session: edit(session.get(Remark, 1)),
+}
+
+
+@pytest.mark.parametrize("flush", [False, True])
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_inside_an_aggregate_advances_its_version(theatre, change, flush):
+    with theatre.work() as work:
+        CHANGES[change](work.get(Show, 1), work.session)
+        gc.collect(0)
+        if flush:
+            work.session.flush()
+        work.commit()
+
+    assert theatre.versions() == [2, 1]
+    assert theatre.versions(Venue) == [1]
+
+
+@pytest.mark.parametrize("change", NO_CHANGES)
+def test_an_unchanged_aggregate_keeps_its_version(theatre, change):
+    with theatre.work() as work:
+        show = work.get(Show, 1)
+        work.register(show, logic=lambda show: NO_CHANGES[change](show, work.session))
+        work.commit()
+
+    assert theatre.versions() == [1, 1]
+
+
+def test_an_aggregate_that_refers_to_a_changed_one_keeps_its_version(theatre):
+    with theatre.work() as work:
+        venue = work.get(Venue, 1)
+        edit(venue.shows[0])
+        edit(venue.sold_seats[0])
+        work.add(Show(id=3, venue=venue, seats=[Seat(id=2)]))
+        work.commit()
+
+    assert theatre.versions() == [2, 1, 1]
+    assert theatre.versions(Venue) == [1]
+
+
+def test_a_child_without_its_cascading_parent_belongs_to_its_other_parent(theatre):
+    with theatre.shop.sessions.begin() as session:
+        session.get_one(Seat, 1).show_id = None
+    with theatre.work() as work:
+        edit(work.get(Venue, 1).sold_seats[0])
+        work.commit()
+
+    assert theatre.versions(Venue) == [2]
+
+
+def test_a_root_that_was_never_loaded_advances(theatre):
+    with theatre.work() as work:
+        edit(work.session.get(Extra, 1))
+        work.commit()
+
+    assert theatre.versions() == [2, 1]
+
+
+def test_moving_a_child_advances_both_roots(theatre):
+    with theatre.work() as work:
+        work.session.get(Seat, 1).show_id = 2
+        work.commit()
+
+    assert theatre.versions() == [2, 2]
+
+
+def test_a_command_that_changes_its_root_needs_no_further_statement(theatre):
+    with theatre.work() as work:
+        show = work.get(Show, 1)
+        seat, remark, _ = show.seats[0], show.remarks[0], show.poster
+        with statements_of(theatre.shop.engine) as statements:
+            edit(seat)
+            work.session.flush()
+            edit(show)
+            work.session.flush()
+            edit(remark)
+            work.commit()
+
+    assert [statement.split()[0] for statement in statements] == ["UPDATE"] * 3
+    assert theatre.versions() == [2, 1]
+
+
+def test_a_removed_aggregate_is_deleted_with_its_changed_children(theatre):
+    with theatre.work() as work:
+        show = work.get(Show, 1)
+        edit(show.seats[0])
+        work.session.flush()
+        work.remove(show)
+        work.commit()
+
+    assert theatre.versions() == [1]
+
+
+@pytest.mark.parametrize(("end", "version"), [("commit", 2), ("rollback", 1), (None, 2)])
+def test_a_change_in_a_savepoint_counts_unless_it_is_rolled_back(theatre, end, version):
+    with theatre.work() as work:
+        show = work.get(Show, 1)
+        savepoint = work.session.begin_nested()
+        edit(show.seats[0])
+        work.session.flush()
+        if end is not None:
+            getattr(savepoint, end)()
+        work.commit()
+
+    assert theatre.versions() == [version, 1]
+
+
+def test_a_plain_session_leaves_the_root_alone(theatre):
+    with theatre.shop.sessions.begin() as session:
+        show = session.get_one(Show, 1)
+        show.seats.append(Seat(id=2))
+
+    assert theatre.versions() == [1, 1]
+
+
+def book_concurrently(theatre):
+    with theatre.work() as work:
+        work.get(Show, 1).seats.append(Seat(id=3))
+        work.commit()
+
+
+@pytest.mark.parametrize(
+    "any_shop",
+    [pytest.param(name, marks=pytest.mark.service(name)) for name in ("postgresql", "mariadb")],
+    indirect=True,
+)
+def test_the_second_of_two_concurrent_child_changes_fails(any_theatre):
+    with any_theatre.work() as work:
+        [seat] = work.session.scalars(sa.select(Show).filter_by(id=1)).one().seats
+        gc.collect()
+        book_concurrently(any_theatre)
+        edit(seat)
+        with pytest.raises(ConcurrencyError):
+            work.commit()
+
+    assert any_theatre.versions() == [2, 1]
+
+
+@pytest.mark.service("postgresql")
+@pytest.mark.parametrize("any_shop", ["postgresql"], indirect=True)
+def test_a_savepoint_rollback_does_not_hide_a_concurrent_change(any_theatre):
+    with any_theatre.work() as work:
+        show = work.get(Show, 1)
+        show.seats.append(Seat(id=2))
+        savepoint = work.session.begin_nested()
+        edit(show)
+        savepoint.rollback()
+        book_concurrently(any_theatre)
+        assert show.text == "Hamlet"
+        with pytest.raises(ConcurrencyError):
+            work.commit()
+
+
+def test_an_async_unit_of_work_advances_the_version(theatre):
+    async def book():
+        engine = create_async_engine(theatre.shop.engine.url.set(drivername="sqlite+aiosqlite"))
+        make_sqlite_safe(engine.sync_engine)
+        sessions = async_sessionmaker(engine)
+        theatre.shop.new_outbox().attach(sessions)
+        async with AsyncUnitOfWork(sessions()) as work:
+            work.register(await work.get(Show, 2), logic=lambda show: show.seats.append(Seat(id=2)))
+            edit(await work.session.get(Extra, 1))
+            await work.commit()
+        await engine.dispose()
+
+    asyncio.run(book())
+
+    assert theatre.versions() == [2, 2]
