@@ -23,7 +23,7 @@ groups:
           summary: "An event of {{ $labels.job }} has been unsent for {{ $value | humanizeDuration }}"
           runbook_url: docs/how-to/runbook.md#backlog
 
-      # The lag includes Kafka Connect's offset.flush.interval.ms, which is one minute by default.
+      # Without read-back, the lag includes Connect's offset.flush.interval.ms: a minute by default.
       - alert: OutboxCdcLag
         expr: max by (job, outbox) (pragmatic_ddd_outbox_cdc_lag_seconds) > 300
         labels:
