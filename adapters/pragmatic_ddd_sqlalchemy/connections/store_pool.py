@@ -6,6 +6,8 @@ then uses the same driver on a loop of its own, so the relay neither waits for t
 it::
 
     relay thread ──run──▶ store's event loop ──▶ separate pool ──▶ async driver
+
+For an engine whose connector works only on the application's loop, see ``application_loop``.
 """
 
 import asyncio
@@ -20,8 +22,14 @@ from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_sqlalchemy.connections.application_loop import (
+    application_loop_of,
+    callback_loop,
+    is_wrong_loop,
+)
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection, root_engine
 from pragmatic_ddd_sqlalchemy.connections.event_loops import LoopThread, call_on, close_connections
+from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 
 T = TypeVar("T")
 
@@ -39,8 +47,9 @@ class StorePool:
     engine: sa.Engine
     is_separate: bool = False
     _thread: LoopThread = attrs.field(factory=lambda: LoopThread("outbox-store-loop"), init=False)
-    _own: sa.Engine | None = attrs.field(default=None, init=False)
-    _inherited: list[sa.Engine | None] = attrs.field(factory=list, init=False)
+    # By the application's loop that they are used on, or by None.
+    _own: dict[asyncio.AbstractEventLoop | None, sa.Engine] = attrs.field(factory=dict, init=False)
+    _inherited: list[sa.Engine] = attrs.field(factory=list, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -55,32 +64,65 @@ class StorePool:
         Raises:
             OutboxStoreError: An async driver could not connect, or its call was interrupted.
         """
-        engine = self._own_engine() if self.is_separate else self.engine
-        if not engine.dialect.is_async:
-            return work(engine)
-        return call_on(self._thread.loop, _run_async(work, engine))
+        with untraced():
+            if not self.engine.dialect.is_async:
+                return work(self._engine_for(None))
+            try:
+                return self._run_on_a_loop(work)
+            except Exception as error:
+                if is_wrong_loop(error):
+                    raise application_loop_of(self.engine).wrong_loop_error(error) from error
+                raise
 
     def close(self) -> None:
-        """Close the separate pool and the event loop. The next call opens new ones."""
-        with self._lock:
-            own, self._own = self._own, None
-        if own is not None:
-            if own.dialect.is_async:
-                call_on(self._thread.loop, close_connections(own.pool))
-            else:
-                own.pool.dispose()
+        """Close the separate pools and the event loop. The next call opens new ones."""
+        for loop in list(self._own):
+            self._close_pool(loop)
         self._thread.stop()
 
-    def _own_engine(self) -> sa.Engine:
+    def _run_on_a_loop(self, work: Callable[[sa.Engine], T]) -> T:
+        application = application_loop_of(self.engine)
+        loop = application.available()
+        if loop is None or not application.is_required:
+            token = callback_loop.set(loop)
+            try:
+                return call_on(self._thread.loop, _run_async(work, self._engine_for(None)))
+            except Exception as error:
+                if loop is None or not is_wrong_loop(error):
+                    raise
+                application.has_failed_elsewhere = True
+            finally:
+                callback_loop.reset(token)
+        try:
+            return call_on(loop, _run_async(work, self._engine_for(loop)))
+        finally:
+            if not application.is_required:  # as this call has shown
+                self._close_pool(loop)
+
+    def _engine_for(self, loop: asyncio.AbstractEventLoop | None) -> sa.Engine:
+        if not self.is_separate:
+            return self.engine
         with self._lock:
-            if self._own is None:
-                self._own = _with_new_pool(self.engine)
-            return self._own
+            if loop not in self._own:
+                self._own[loop] = _with_new_pool(self.engine)
+            return self._own[loop]
+
+    def _close_pool(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        with self._lock:
+            own = self._own.pop(loop, None)
+        if own is None:
+            return
+        if not own.dialect.is_async:
+            own.pool.dispose()
+        elif loop is None or loop is application_loop_of(own).available():
+            call_on(loop or self._thread.loop, close_connections(own.pool))
+        elif not loop.is_closed():  # waiting would block it
+            asyncio.run_coroutine_threadsafe(close_connections(own.pool), loop)
 
     def _reset_after_fork(self) -> None:
         # Keep a reference: garbage collection could close the parent's connections.
-        self._inherited.append(self._own)
-        self._own, self._lock = None, threading.Lock()
+        self._inherited += self._own.values()
+        self._own, self._lock = {}, threading.Lock()
 
 
 def _with_new_pool(engine: sa.Engine) -> sa.Engine:

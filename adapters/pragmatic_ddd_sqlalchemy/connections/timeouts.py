@@ -6,7 +6,7 @@ locks, so that server session is terminated over another connection.
 
 An async driver does not expose its socket, so its task is cancelled instead.
 
-The hooks on the engine act only inside a ``StoreCall``, never on the application's own work.
+The hooks on the engine limit only a ``StoreCall``, never the application's own work.
 """
 
 import asyncio
@@ -27,6 +27,12 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from pragmatic_ddd.ports.outbox import current_store_call
+from pragmatic_ddd_sqlalchemy.connections.application_loop import (
+    ApplicationLoop,
+    application_loop_of,
+    on_application_loop,
+)
+from pragmatic_ddd_sqlalchemy.connections.hosts import connect_asyncpg, host_count
 from pragmatic_ddd_sqlalchemy.errors import server_code
 
 _logger = logging.getLogger(__name__)
@@ -172,7 +178,9 @@ def _install_hooks(engine: sa.Engine) -> None:
         vars(dialect).update(
             {_HOOKED: True},
             do_ping=functools.partial(_ping, dialect.do_ping),
-            connect=functools.partial(_connect, dialect.connect, dialect.driver),
+            connect=functools.partial(
+                _connect, dialect.connect, dialect.driver, application_loop_of(engine)
+            ),
         )
 
 
@@ -182,14 +190,24 @@ def _ping(ping: Callable[[DBAPIConnection], bool], dbapi_connection: DBAPIConnec
 
 
 def _connect(
-    connect: Callable[..., DBAPIConnection], driver: str, /, *args: object, **kwargs: object
+    connect: Callable[..., DBAPIConnection],
+    driver: str,
+    application_loop: ApplicationLoop,
+    /,
+    *args: object,
+    **kwargs: object,
 ) -> DBAPIConnection:
     """Connect with a time limit that leaves no setting behind: the application shares the pool."""
-    checkout = _checkout.get()
+    application_loop.has_no_creator = True
+    checkout, seconds = _checkout.get(), None
+    if checkout is not None:  # for each host, so that the last one still has time
+        seconds = max(2, int(checkout.timeout_seconds / max(2, host_count(kwargs))))
+    if driver == "asyncpg":
+        if callable(password := kwargs.get("password")):
+            kwargs["password"] = on_application_loop(password)
+        return connect_asyncpg(functools.partial(connect, *args), kwargs, seconds)
     if checkout is None:
         return connect(*args, **kwargs)
-    # libpq applies it to each host in turn, so leave time for the next one.
-    seconds = max(2, int(checkout.timeout_seconds / 2))
     if driver == "pymysql" and "defer_connect" not in kwargs:
         # Its connect_timeout does not cover the handshake.
         connection = checkout.connection = connect(*args, **kwargs, defer_connect=True)

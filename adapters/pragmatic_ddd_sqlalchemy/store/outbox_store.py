@@ -24,6 +24,7 @@ from pragmatic_ddd.ports.outbox_message import (
     Reservation,
     StoredMessage,
 )
+from pragmatic_ddd_sqlalchemy.connections.application_loop import application_loop_of
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     SINGLE_CONNECTION_POOLS,
     check_engine,
@@ -203,6 +204,16 @@ class SqlAlchemyOutboxStore:
             self._notifier.request_at_checkin(connection)
         return stored
 
+    def use_running_loop(self) -> None:
+        """Let the engine's connector and credential callbacks run on the caller's event loop.
+
+        Call this before the store is first used, if they work only there. ``Application`` does so.
+
+        Raises:
+            RuntimeError: The calling thread is not running an event loop.
+        """
+        application_loop_of(self.engine).set_to_running_loop()
+
     def notify_relays(self) -> None:
         """Wake all relays of this table if ``notify`` is set. Never waits and never raises.
 
@@ -365,14 +376,26 @@ class SqlAlchemyOutboxStore:
         return self._maintenance.purge(older_than, batch_size)
 
     def purge_inbox(
-        self, table: sa.Table, *, older_than: dt.timedelta, batch_size: int = 1000
+        self,
+        table: sa.Table,
+        *,
+        older_than: dt.timedelta,
+        batch_size: int = 1000,
+        namespace: str | None = None,
     ) -> int:
         """Like ``SqlAlchemyInbox.purge``, but on the store's connections, sync or async."""
         check_type("table", table, sa.Table)
         check_type("older_than", older_than, dt.timedelta)
         check_count("batch_size", batch_size)
-        inbox, seconds = InboxSql(table), older_than.total_seconds()
+        inbox, seconds = InboxSql(table, namespace), older_than.total_seconds()
         return self._store_transactions.write(lambda it: inbox.purge(it, seconds, batch_size))
+
+    def update_inbox(self, work: Callable[[sa.Connection], None]) -> None:
+        """Run ``work`` in a transaction on the store's connections, again after a conflict.
+
+        :meta private:
+        """
+        self._store_transactions.write(work)
 
     def validate_schema(self, table: sa.Table | None = None) -> None:
         """Call ``validate_schema`` for a table, on a sync or async engine.

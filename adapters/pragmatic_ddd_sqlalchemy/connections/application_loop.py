@@ -1,0 +1,106 @@
+"""The application's event loop, for connectors and credential callbacks that work only there.
+
+A store normally uses an async driver on a loop of its own. Cloud IAM clients, however, belong to
+the loop that created them, so the store moves as little as it can to the application's loop:
+
+- An async ``password`` callback of asyncpg runs there. The connection does not.
+- A ``creator`` or ``async_creator`` returns connections of that loop, so all calls run there. They
+  do so until the engine is seen to connect without one, which SQLAlchemy does not expose.
+- Anything else, such as a ``do_connect`` listener, moves all calls once it fails on another loop.
+"""
+
+import asyncio
+import os
+import re
+from collections.abc import Callable
+from contextvars import ContextVar
+from weakref import WeakKeyDictionary
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await, running_loop
+
+# The messages of asyncio, aiohttp and the Cloud SQL connector.
+_WRONG_LOOP = re.compile(r"(different|event) loop|inside a task", re.IGNORECASE)
+
+# Set during a store call, unless waiting for the application's loop would deadlock.
+callback_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("loop", default=None)
+
+
+@attrs.define(eq=False)
+class ApplicationLoop:
+    """An engine's event loop, and what is known about how the engine connects. Thread-safe.
+
+    Attributes:
+        has_no_creator: Whether the engine is known to connect through its dialect.
+        has_failed_elsewhere: Whether connecting has failed because it ran on another loop.
+    """
+
+    has_no_creator: bool
+    has_failed_elsewhere: bool = attrs.field(default=False, init=False)
+    _loop: asyncio.AbstractEventLoop | None = attrs.field(default=None, init=False)
+    _process_id: int = attrs.field(default=0, init=False)
+
+    @property
+    def is_required(self) -> bool:
+        """Whether whole calls must run on it."""
+        return self.has_failed_elsewhere or not self.has_no_creator
+
+    def set_to_running_loop(self) -> None:
+        """Take the caller's loop as the application's."""
+        self._loop, self._process_id = asyncio.get_running_loop(), os.getpid()
+
+    def available(self) -> asyncio.AbstractEventLoop | None:
+        """Return the loop if it is running, and the caller can wait without blocking it."""
+        loop = self._loop
+        if loop is None or self._process_id != os.getpid() or not loop.is_running():
+            return None
+        return loop if running_loop() is not loop or can_await() else None
+
+    def wrong_loop_error(self, error: Exception) -> OutboxStoreError:
+        """Return the error for a call that needed another loop than the one it ran on."""
+        if self._loop is not None and running_loop() is self._loop:
+            remedy = "this call blocks that loop, so make it with asyncio.to_thread()"
+        else:
+            remedy = (
+                "create the connector on the loop that runs `async with app`; without an "
+                "Application, call store.use_running_loop() there; on the command line, pass "
+                "--database instead of --app"
+            )
+        return OutboxStoreError(
+            "the engine's async_creator, password callback or do_connect listener belongs to an "
+            f"event loop that the outbox store cannot use: {remedy} ({type(error).__name__}: "
+            f"{error})"
+        )
+
+
+_by_dialect: "WeakKeyDictionary[sa.Dialect, ApplicationLoop]" = WeakKeyDictionary()
+
+
+def application_loop_of(engine: sa.Engine) -> ApplicationLoop:
+    """Return the record that all stores, pools and views of an engine share."""
+    dialect = engine.dialect
+    if dialect not in _by_dialect:
+        # aiosqlite runs each connection in a thread, so it works from any loop.
+        _by_dialect.setdefault(dialect, ApplicationLoop(has_no_creator=dialect.name == "sqlite"))
+    return _by_dialect[dialect]
+
+
+def is_wrong_loop(error: BaseException) -> bool:
+    """Return whether an object was used on another event loop than its own."""
+    is_candidate = isinstance(error, RuntimeError) or "Loop" in type(error).__name__
+    return is_candidate and _WRONG_LOOP.search(str(error)) is not None
+
+
+def on_application_loop(callback: Callable[[], object]) -> Callable[[], object]:
+    """Wrap a callback so that, in a store call, its coroutine runs on the application's loop."""
+
+    def call() -> object:
+        result, loop = callback(), callback_loop.get()
+        if loop is None or loop is running_loop() or not asyncio.iscoroutine(result):
+            return result
+        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(result, loop))
+
+    return call
