@@ -198,6 +198,7 @@ _PROBES: dict[str, Callable[[], bool]] = {
     "redis": _redis_answers,
     "prometheus": _prometheus_answers,
     "chromium": lambda: chromium() is not None,
+    "pgbouncer": lambda: bool(shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")),
     "remoting-python": lambda: remoting_python().exists(),
     "grpc-python": lambda: grpc_python().exists(),
 }

@@ -69,7 +69,8 @@ def _start(chosen: Sequence[Service]) -> bool:
         needs.append(native_library.needs())
         tasks.append(_Task("rocketmq library", native_library.provide, "ready"))
     if len(chosen) == len(services()) and debian.can_install():
-        needs.append({"chromium": "chromium"})  # for the console's tests; no server needs it
+        # Tests start these themselves.
+        needs.append({"chromium": "chromium", "pgbouncer": "pgbouncer"})
     try:
         debian.install(needs)
     except ServiceError as error:

@@ -9,6 +9,7 @@ from tests.services.connect import KafkaConnect
 from tests.services.kafka import Kafka
 from tests.services.mariadb import MariaDbForCdc
 from tests.services.mysql import MySql
+from tests.services.pgbouncer import PgBouncer
 from tests.services.port import Port
 from tests.services.postgresql import PostgreSqlForCdc
 from tests.services.rabbitmq import RabbitMq, RabbitMq4
@@ -23,6 +24,7 @@ _SERVERS = {
         KafkaConnect,
         MariaDbForCdc,
         MySql,
+        PgBouncer,
         PostgreSqlForCdc,
         RabbitMq,
         RabbitMq4,
@@ -37,11 +39,11 @@ def disposable(name: str, folder: Path, **options: object) -> Iterator[Service]:
     """Start a server on free ports, and kill it on exit.
 
     Args:
-        name: ``connect``, ``kafka``, ``mariadb-cdc``, ``mysql``, ``postgresql-cdc``,
-            ``rabbitmq``, ``rabbitmq4``, ``redis`` or ``rocketmq-proxy``.
+        name: ``connect``, ``kafka``, ``mariadb-cdc``, ``mysql``, ``pgbouncer``,
+            ``postgresql-cdc``, ``rabbitmq``, ``rabbitmq4``, ``redis`` or ``rocketmq-proxy``.
         folder: The folder for its data and log. The data survives a restart.
         **options: For ``connect``, the keyword arguments of ``KafkaConnect``. Give each
-            cluster a unique name.
+            cluster a unique name. For ``pgbouncer``, those of ``PgBouncer``.
 
     Raises:
         KeyError: There is no such kind.

@@ -1,0 +1,79 @@
+"""``--database`` and the documented engine settings, through PgBouncer in transaction mode."""
+
+import asyncio
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pragmatic_ddd_cli import main
+from tests.adapters.app.shop import Order, Paid, an_app, column, database
+from tests.services.disposable import disposable
+
+pytestmark = [
+    pytest.mark.service("postgresql"),
+    pytest.mark.service("pgbouncer"),
+    pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning"),
+]
+
+_OLD_SENT_ROWS = sa.text("""
+INSERT INTO outbox_message (message_id, aggregate_type, aggregate_id, event_index, event_type,
+    event_version, payload, headers, status, attempts, failures, due_at, created_at, sent_at)
+SELECT n, 'order', n, 0, 'paid', 1, '{}', '{}', 'SENT', 0, 0, old, old, old
+FROM generate_series(1, 7000) AS n, (SELECT now() - interval '1 day' AS old) AS clock
+""")
+
+
+@pytest.fixture
+def direct(tmp_path):
+    with database("postgresql+psycopg", tmp_path) as engine:
+        yield engine
+
+
+@pytest.fixture
+def pooled_url(direct, tmp_path):
+    url = direct.url
+    login = {"user": url.username, "password": url.password or ""}
+    with disposable("pgbouncer", tmp_path / "pool", server=(url.host, url.port), **login) as pool:
+        yield sa.make_url(pool.url).set(database=url.database)
+
+
+@pytest.mark.parametrize("driver", ["", "+psycopg_async", "+asyncpg", "+psycopg2", "+pg8000"])
+def test_commands_can_be_repeated_through_pgbouncer(direct, pooled_url, driver, capsys):
+    url = pooled_url.set(drivername=f"postgresql{driver}")
+
+    for _ in range(2):
+        # psycopg prepares a statement on its sixth execution, so purge needs that many batches.
+        with direct.begin() as connection:
+            connection.execute(_OLD_SENT_ROWS)
+        for command in ("status", "doctor", "purge --older-than 1h --yes"):
+            code = main([*command.split(), "--database", str(url)])
+            assert code == 0, capsys.readouterr()
+
+        assert column(direct, "SELECT count(*) FROM outbox_message") == [0]
+    pooled = sa.create_engine(url.set(drivername="postgresql+psycopg"), poolclass=sa.NullPool)
+    assert column(pooled, "SELECT name FROM pg_prepared_statements") == []
+
+
+def test_an_asyncpg_application_delivers_with_the_documented_settings(pooled_url):
+    engine = create_async_engine(
+        pooled_url.set(drivername="postgresql+asyncpg"),
+        connect_args={
+            "statement_cache_size": 0,
+            "prepared_statement_cache_size": 0,
+            "prepared_statement_name_func": lambda: "",
+        },
+    )
+    app, handled = an_app(engine), []
+    app.subscriber("record", event_type=Paid)(lambda event: handled.append(event.cents))
+
+    async def pay():
+        async with app.lifespan():
+            for number in range(10):
+                async with app.session() as session, session.begin():
+                    session.add(Order(id=number).pay(number))
+            assert await asyncio.to_thread(app.wait_until_idle)
+
+    asyncio.run(pay())
+
+    assert sorted(handled) == list(range(10))
