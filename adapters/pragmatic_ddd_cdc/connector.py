@@ -46,8 +46,9 @@ from pragmatic_ddd_cdc.topic_reader import ReadDeniedError, TopicReader
 from pragmatic_ddd_cdc.transaction_log import APPLY, ITransactionLog, LogState, listed
 from pragmatic_ddd_cdc.transforms import routed_topic, routes_of, transform_properties
 from pragmatic_ddd_kafka import KafkaConfig, KafkaStartError, checked_topic
-from pragmatic_ddd_kafka.admin import connect_admin
+from pragmatic_ddd_kafka.admin import connect_admin, connect_cluster
 from pragmatic_ddd_kafka.client import OAuthCallback
+from pragmatic_ddd_kafka.diagnosis import check_replicas
 from pragmatic_ddd_kafka.topic_setup import create_single_partition_topics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
@@ -329,6 +330,7 @@ class CdcConnector:
             try:
                 status = self.status()
                 problems += [*self._skip_risks(), *self._read_back_problems()]
+                problems += self._single_replicas()
             except (CdcError, ConfigurationError, KafkaStartError) as error:
                 fix = "check the cdc.* settings, and that Kafka and Kafka Connect are running"
                 problems = [*self._log.server_problems(), Problem(str(error), fix), *problems]
@@ -553,6 +555,11 @@ class CdcConnector:
                 f"missing topics would hold up all events: {listed(missing)}",
                 "run `pragmatic-ddd topics create`",
             )
+
+    def _single_replicas(self) -> Iterator[Problem]:
+        _, cluster = connect_cluster(self.kafka, self.oauth_callback)
+        for one in check_replicas(self.kafka, cluster, self._own_topics):
+            yield warning(one.problem, one.fix)
 
     def _oversized_rows(self) -> Iterator[Problem]:
         if ids := self.store.cdc.oversized_ids():
