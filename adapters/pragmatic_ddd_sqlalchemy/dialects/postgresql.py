@@ -121,7 +121,7 @@ WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
     count_attempt="""
 UPDATE {outbox} AS o SET attempts = o.attempts + 1
 FROM json_to_recordset(CAST(:batch AS json)) AS b (id bigint, claim_token text)
-WHERE o.id = b.id AND o.claim_token = b.claim_token AND {is_open}
+WHERE {is_open} AND o.id = b.id AND o.claim_token = b.claim_token
 """,
     retry_later="""
 UPDATE {outbox} AS o
