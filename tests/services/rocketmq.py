@@ -27,6 +27,8 @@ _SHARED = STATE / "rocketmq"
 _JARS = _SHARED / f"jars-{VERSION}"
 PACKAGES = {"java": "default-jre-headless", "mvn": "maven"}
 
+# Each checkpoint of the timer scans its whole wheel. At the default of one a second, an idle broker
+# uses a fifth of a core. Delayed messages do not wait for a checkpoint.
 BROKER_SETTINGS = f"""\
 brokerClusterName={CLUSTER}
 brokerName=broker-a
@@ -42,6 +44,7 @@ mappedFileSizeConsumeQueue=600000
 mappedFileSizeTimerLog=10485760
 maxHashSlotNum=10000
 maxIndexNum=40000
+timerFlushIntervalMs=60000
 """
 
 
