@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import attrs
@@ -40,6 +40,9 @@ _SUITES = {
     "acceptance": (_BUSY, ["tests/acceptance"]),
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
 }
+# PyMySQL parses the system's CA bundle for every connection, which takes 30 ms of CPU time. The
+# test servers do not need it, but downloads may: the wheel's tests and some slow tests download.
+_WITHOUT_CA_BUNDLE = {"SSL_CERT_FILE": os.devnull}
 _LOGS = ROOT / "build" / "tests"
 _POLL_SECONDS = 0.05
 
@@ -52,6 +55,7 @@ class Suite:
     command: Sequence[str]
     log: Path
     load: float = _BUSY
+    variables: Mapping[str, str] = attrs.field(factory=dict)
 
     def start(self) -> subprocess.Popen[bytes]:
         # Without cached bytecode, each of hundreds of subprocesses would compile the project.
@@ -60,7 +64,7 @@ class Suite:
             return subprocess.Popen(
                 self.command,
                 cwd=ROOT,
-                env=environment,
+                env={**environment, **self.variables},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -79,8 +83,7 @@ def main() -> int:
     parser.add_argument("--cores", type=float, default=_cores(), help="how many cores to use")
     arguments = parser.parse_args()
     _LOGS.mkdir(parents=True, exist_ok=True)
-    options = [] if arguments.all else ["-m", "not slow"]
-    suites = [_suite(name, options) for name in _SUITES]
+    suites = [_suite(name, includes_slow=arguments.all) for name in _SUITES]
     print(f"Running {len(suites)} suites; logs are in {_LOGS.relative_to(ROOT)}/", flush=True)
     if missing := servers.unavailable():
         print(f"Not available (see `make services`): {', '.join(missing)}", flush=True)
@@ -92,12 +95,14 @@ def _cores() -> int:
     return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 
-def _suite(name: str, options: Sequence[str]) -> Suite:
+def _suite(name: str, *, includes_slow: bool) -> Suite:
     load, folders = _SUITES[name]
+    options = [] if includes_slow else ["-m", "not slow"]
+    variables = {} if includes_slow or "tests/wheel" in folders else _WITHOUT_CA_BUNDLE
     selection = folders or [f"--ignore={path}" for _, paths in _SUITES.values() for path in paths]
     python = str(servers.grpc_python()) if name == "rocketmq_grpc" else sys.executable
     pytest = [python, "-m", "pytest", "--durations=10", "-o", f"cache_dir={_LOGS / name}"]
-    return Suite(name, [*pytest, *options, *selection], _LOGS / f"{name}.log", load)
+    return Suite(name, [*pytest, *options, *selection], _LOGS / f"{name}.log", load, variables)
 
 
 def run(suites: Sequence[Suite], *, capacity: float) -> int:

@@ -42,7 +42,7 @@ def proxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
         yield service
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def guarded_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Where a proxy is that asks for an account, and knows none."""
     folder = tmp_path_factory.mktemp("guarded-proxy")
