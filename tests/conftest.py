@@ -1,5 +1,6 @@
 """Shared pytest hooks: the ``service`` and ``slow`` markers, and process-wide setup."""
 
+import functools
 import gc
 import importlib.metadata
 import os
@@ -13,6 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests import servers
+from tests.redundant_variants import is_redundant
 
 _ROOT = Path(__file__).parent.parent
 _BUILD = _ROOT / "build"
@@ -54,7 +56,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before -m deselects anything
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Reject the ``slow`` marker on a test that the documentation or a guard cites."""
+    """Mark the redundant variants ``slow``, and reject that marker on a cited test."""
+    for item in items:
+        if is_redundant(item.nodeid) and item.originalname not in _cited_tests():
+            item.add_marker(pytest.mark.slow)
     slow = {item.originalname for item in items if item.get_closest_marker("slow")}
     if slow and (cited := slow & _cited_tests()):
         raise pytest.UsageError(
@@ -63,7 +68,9 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
         )
 
 
+@functools.cache
 def _cited_tests() -> set[str]:
+    """Return the names of the tests that the documentation or a guard cites."""
     patterns = ("*.md", "docs/**/*.md", "examples/**/*.md", "tests/**/*.md", "tests/**/guards.toml")
     texts = (path.read_text("utf-8") for pattern in patterns for path in _ROOT.glob(pattern))
     return {name for text in texts for name in re.findall(r"(?:::|`)(test_\w+)", text)}
