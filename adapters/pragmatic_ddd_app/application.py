@@ -258,6 +258,7 @@ class Application(Generic[EngineT]):
         make_sqlite_safe(sync_engine)
         archive_table = archive_for(metadata, is_wanted=archive, has_store=store is not None)
         mode = chosen_mode(mode, self._settings, store)
+        self._subscriptions: list[Subscription] = []
         manager = self._new_event_manager()
         if store is None:
             store = self._new_store(outbox_table(metadata), archive_table, mode, manager)
@@ -293,7 +294,6 @@ class Application(Generic[EngineT]):
             watermark_table=watermark_table(metadata),
             namespace=inbox.namespace,
         )
-        self._subscriptions: list[Subscription] = []
         self._inbox_retention = inbox.retention
         self._inbox_purge: InboxPurge | None = None
         self._subscribed_manager: IEventManager | None = None
@@ -904,6 +904,13 @@ class Application(Generic[EngineT]):
         return container
 
     def _new_event_manager(self) -> IEventManager:
+        manager = self._configured_event_manager()
+        if expect := getattr(manager, "expect_subscribers", None):  # in roles without consume too
+            events = [event for one in self._subscriptions for event in one.event_types]
+            expect(name for one in events for name in (one.event_type, *one.event_aliases))
+        return manager
+
+    def _configured_event_manager(self) -> IEventManager:
         if self._broker is not None:
             return self._broker.event_manager(self._serializer, self._metrics, self._source)
         given = self._event_manager

@@ -34,19 +34,17 @@ _error = partial(Finding, check="topics", severity=Severity.ERROR)
 _warning = partial(Finding, check="topics", severity=Severity.WARNING)
 
 
-def diagnose(config: RabbitMqConfig, topics: Collection[str]) -> list[Finding]:
+def diagnose(
+    config: RabbitMqConfig, topics: Collection[str], *, has_subscribers: bool = True
+) -> list[Finding]:
     """Return the problems of the broker, of these exchanges and of the group's queues."""
-    if config.consumer_group is not None and config.topology is TopologyMode.DECLARE:
-        clashes = config.topology_of(config.consumer_group).name_clashes(topics)
-        if clashes:
-            return [_error(problem=clash, fix=NAME_CLASH_FIX) for clash in clashes]
     deadline = time.monotonic() + config.connect_timeout.total_seconds()
     try:
         link = Connector.of(config).connect("doctor", deadline)
         deadline += config.confirm_timeout.total_seconds()
         try:
             with link.synchronous(deadline) as channel:
-                findings = [one for topic in topics for one in _topic(channel, config, topic)]
+                findings = list(_exchanges(channel, config, topics, has_subscribers))
                 if config.consumer_group is not None:
                     topology = config.topology_of(config.consumer_group)
                     findings += _group(link, config, topology)
@@ -57,6 +55,24 @@ def diagnose(config: RabbitMqConfig, topics: Collection[str]) -> list[Finding]:
     except (LinkLostError, ConfigurationError) as error:
         fix = "start the broker, or correct rabbitmq.url and rabbitmq.tls-*"
         return [_error(check="broker", problem=f"cannot use RabbitMQ: {error}", fix=fix)]
+
+
+def _exchanges(
+    channel: AmqpChannel, config: RabbitMqConfig, topics: Collection[str], has_subscribers: bool
+) -> Iterator[Finding]:
+    """Check the topics. A group declares exchanges, which may clash, only for its subscribers."""
+    reported: Collection[str] = ()
+    group = config.consumer_group
+    if has_subscribers and group is not None and config.topology is TopologyMode.DECLARE:
+        topology = config.topology_of(group)
+        reported = topology.own_exchanges
+        for clash in topology.name_clashes(topics):
+            yield _error(problem=clash, fix=NAME_CLASH_FIX)
+        if group not in topics:
+            yield from _group_exchange(channel, topology)
+    for topic in topics:
+        if topic not in reported:
+            yield from _topic(channel, config, topic)
 
 
 def _topic(channel: AmqpChannel, config: RabbitMqConfig, topic: str) -> Iterator[Finding]:
@@ -83,7 +99,6 @@ def _group(link: BrokerLink, config: RabbitMqConfig, topology: GroupTopology) ->
     is_declared = config.topology is TopologyMode.DECLARE
     if is_declared:
         yield from _unused_queues(channel, topology)
-        yield from _group_exchange(channel, topology)
     else:
         for exchange in sorted(topology.own_exchanges):
             yield from _required(channel, "exchange", exchange)

@@ -3,7 +3,7 @@
 import contextlib
 import datetime as dt
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import ClassVar
 
 import attrs
@@ -67,6 +67,7 @@ class RabbitMqEventManager(ConfiguredEventManager):
     _publisher: ConfirmingPublisher | None = attrs.field(default=None, init=False)
     _consumer: GroupConsumer | None = attrs.field(default=None, init=False)
     _own_exchanges: frozenset[str] = attrs.field(factory=frozenset, init=False)
+    _expected: frozenset[str] = attrs.field(factory=frozenset, init=False)
     _unroutable: UnroutableEvents = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -122,7 +123,14 @@ class RabbitMqEventManager(ConfiguredEventManager):
 
     def diagnose(self, topics: Collection[str]) -> list[Finding]:
         """Check the broker, these exchanges and the group's queues, without changing anything."""
-        return diagnose(self.config, topics)
+        return diagnose(self.config, topics, has_subscribers=bool(self._names or self._expected))
+
+    def expect_subscribers(self, event_types: Iterable[str]) -> None:
+        """Name the event types that the service consumes, possibly in another process.
+
+        They are never discarded, so they wait for that process to bind its queue.
+        """
+        self._expected = frozenset(event_types)
 
     def _checked_topic(self, topic: str) -> str:
         return checked_exchange(topic)
@@ -197,6 +205,7 @@ class RabbitMqEventManager(ConfiguredEventManager):
             isinstance(result, UnroutableError)
             and addressee.subscriber is None
             and message.routing_key not in self._names
+            and message.routing_key not in self._expected
         ):
             return self._unroutable.result(message, result)
         return _receipt_or_error(message, result)

@@ -4,6 +4,7 @@ import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
+from tests.adapters.rabbitmq.application import an_application, record
 from tests.adapters.rabbitmq.shop import OrderPaid, a_stored_event, an_event_manager, an_order_paid
 from tests.adapters.rabbitmq.waiting import wait_until
 
@@ -65,3 +66,31 @@ def test_an_existing_topology_with_one_name_keeps_working(space):
     with a_consumer(name, name, handled.append, topology=TopologyMode.TRUST) as manager:
         manager.publish(an_order_paid())
         wait_until(lambda: len(handled) == 1)
+
+
+def test_a_clash_does_not_hide_the_other_findings(space):
+    space.queue(f"{space.group}-1")
+
+    clash, unused = a_consumer(space.group, space.group).diagnose([space.group])
+
+    assert "rename the consumer group" in clash.fix
+    assert "is not consumed" in unused.problem
+
+
+def test_an_application_without_subscribers_may_use_the_name(space, tmp_path):
+    queue, name = space.keep_everything(), space.exchange
+    with an_application(space, tmp_path, group=name) as app, app:
+        record(app, an_order_paid())
+        assert app.wait_until_idle()
+        findings = [one for result in app.run_checks() for one in result.findings]
+
+    assert findings == an_event_manager(name, consumer_group=name).diagnose([name]) == []
+    assert len(space.client.messages(queue)) == 1
+
+
+def test_doctor_reports_the_clash_of_an_application_with_subscribers(space, tmp_path):
+    with an_application(space, tmp_path, group=space.exchange) as app:
+        app.subscriber("packing", event_type=OrderPaid)(lambda _: None)
+        (finding,) = [one for result in app.run_checks() for one in result.findings]
+
+    assert "rename the consumer group" in finding.fix

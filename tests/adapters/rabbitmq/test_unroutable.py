@@ -2,12 +2,11 @@
 
 import attrs
 import pytest
-import sqlalchemy as sa
 
 from pragmatic_ddd.errors import EventPublishError
-from pragmatic_ddd_app import Application
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_rabbitmq import TopologyMode
+from tests.adapters.rabbitmq.application import an_application, record
 from tests.adapters.rabbitmq.shop import (
     OrderPaid,
     OrderPlaced,
@@ -20,6 +19,8 @@ from tests.adapters.rabbitmq.waiting import wait_until
 
 pytestmark = pytest.mark.service("rabbitmq")
 
+DISCARDING = {"rabbitmq.unroutable": "discard"}
+
 
 def test_by_default_the_error_names_the_setting(space):
     with an_event_manager(space.exchange) as events:
@@ -31,28 +32,34 @@ def test_by_default_the_error_names_the_setting(space):
 
 
 def test_a_discarded_event_does_not_block_its_aggregate(space, tmp_path):
-    engine, metadata, paid = sa.create_engine(f"sqlite:///{tmp_path}/a.db"), sa.MetaData(), []
-    app = Application(
-        engine,
-        metadata=metadata,
-        events=[OrderPlaced, OrderPaid],
-        broker=space.client.url,
-        topic=space.exchange,
-        group=space.group,
-        settings={"rabbitmq.unroutable": "discard"},
-    )
-    metadata.create_all(engine)
-    app.subscriber("packing", event_type=OrderPaid)(paid.append)
-    placed = OrderPlaced(aggregate_id="order-1")
+    placed, paid = OrderPlaced(aggregate_id="order-1"), []
+    with an_application(space, tmp_path, settings=DISCARDING) as app:
+        app.subscriber("packing", event_type=OrderPaid)(paid.append)
 
-    with app:
-        for event in (placed, an_order_paid()):
-            with app.session() as session, session.begin():
-                app.outbox.recorder(session).record("shop.order", "order-1", event)
-        wait_until(lambda: len(paid) == 1)
+        with app:
+            record(app, placed)
+            record(app, an_order_paid())
+            wait_until(lambda: len(paid) == 1)
 
-    assert "discarded" in str(app.store.find(placed.event_id))
-    engine.dispose()
+        assert "discarded" in str(app.store.find(placed.event_id))
+
+
+def test_an_event_waits_for_the_first_start_of_the_applications_own_worker(space, tmp_path):
+    event, paid = an_order_paid(), []
+    settings = DISCARDING | {"outbox.backoff-base": "50ms", "outbox.poll-interval": "50ms"}
+    with an_application(space, tmp_path, settings=settings) as app:
+        app.subscriber("packing", event_type=OrderPaid)(paid.append)
+
+        app.start(roles=["write"])
+        try:
+            record(app, event)
+            wait_until(lambda: "no queue is bound" in str(app.store.find(event.event_id)))
+        finally:
+            app.shutdown()
+
+        assert "discarded" not in str(app.store.find(event.event_id))
+        with app:
+            wait_until(lambda: len(paid) == 1)
 
 
 def test_discarded_events_are_counted_and_logged_once_per_type(space, caplog):
