@@ -4,7 +4,7 @@ import contextlib
 import functools
 import logging
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
@@ -29,7 +29,7 @@ from pragmatic_ddd_cdc.properties import (
     history_topic,
     source_properties,
 )
-from pragmatic_ddd_cdc.read_back import UNVERIFIED
+from pragmatic_ddd_cdc.read_back import DENIED, UNVERIFIED, Routes
 from pragmatic_ddd_cdc.redaction import masked
 from pragmatic_ddd_cdc.rest_api import (
     FAILED,
@@ -42,15 +42,16 @@ from pragmatic_ddd_cdc.rest_api import (
 )
 from pragmatic_ddd_cdc.rounds import Rounds
 from pragmatic_ddd_cdc.stalls import KEEP_ALIVE, reconnects_itself
-from pragmatic_ddd_cdc.topic_reader import ReadDeniedError, TopicReader
+from pragmatic_ddd_cdc.topic_reader import TopicReader, remedy_for
 from pragmatic_ddd_cdc.transaction_log import APPLY, ITransactionLog, LogState, listed
-from pragmatic_ddd_cdc.transforms import routed_topic, routes_of, transform_properties
+from pragmatic_ddd_cdc.transforms import routed_topic, transform_properties
 from pragmatic_ddd_kafka import KafkaConfig, KafkaStartError, checked_topic
 from pragmatic_ddd_kafka.admin import connect_admin, connect_cluster
 from pragmatic_ddd_kafka.client import OAuthCallback
 from pragmatic_ddd_kafka.diagnosis import check_replicas
 from pragmatic_ddd_kafka.topic_setup import create_single_partition_topics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
 
 _logger = logging.getLogger(__name__)
@@ -201,7 +202,7 @@ class CdcConnector:
             self._check_ownership(reading.drift)
         problems = [*self._log.server_problems(), *self._user_problems()]
         _reject([*problems, *self._missing_topics(), *self._oversized_rows()])
-        self._warn_once()
+        self._warn_once(self._properties)
         action = self._action(reading, reset=reset)
         if dry_run or action == "unchanged":
             return action
@@ -248,7 +249,7 @@ class CdcConnector:
         """Mark the rows whose ids have been read back from Kafka as sent, and return their number.
 
         A row that the connector has skipped is logged, counted and stored again, and a task that
-        has stopped reading the binary log is restarted. Without permission to read the topics, a
+        has stopped reading the binary log is restarted. Without permission to read its topic, a
         row is confirmed once the connector's offset has passed it.
 
         Each of these takes several calls, so call it about once a second, and ``close`` at the
@@ -258,19 +259,20 @@ class CdcConnector:
             CdcError: The connector is not running or may skip events, or Kafka failed. A connector
                 whose offset is ahead of the log may have been stopped.
         """
-        with self._lock:
+        with self._lock, untraced():
             try:
                 reading = self._read()
                 self._discard_offset_if_ahead(reading)
                 _reject(list(self._delivery_problems(reading)))
                 self._report_routes(reading.drift)
-                self._warn_once()
+                routes = self._compared(reading.drift)
+                self._warn_once(routes.actual)
                 return self._rounds.run(
                     log=self._log,
                     state=reading.log,
                     sent=reading.sent,
-                    properties=reading.drift.actual if reading.drift else {},
-                    topics=self._event_topics(reading.drift),
+                    is_past_snapshot=reading.is_past_snapshot,
+                    routes=routes,
                 )
             except BaseException:
                 self._rounds.forget()
@@ -329,7 +331,8 @@ class CdcConnector:
             problems = [*self._log.warnings(), *self._oversized_rows(), *self._dead_letters()]
             try:
                 status = self.status()
-                problems += [*self._skip_risks(), *self._read_back_problems()]
+                routes = self._compared(self._drift())
+                problems += [*self._skip_risks(routes.actual), *self._read_back_problems(routes)]
                 problems += self._single_replicas()
             except (CdcError, ConfigurationError, KafkaStartError) as error:
                 fix = "check the cdc.* settings, and that Kafka and Kafka Connect are running"
@@ -407,10 +410,8 @@ class CdcConnector:
         history = {} if self._is_postgresql else {history_topic(self.name): _HISTORY_SETTINGS}
         return {heartbeat_topic(self.name): _HEARTBEAT_SETTINGS} | history
 
-    def _event_topics(self, drift: Drift | None) -> set[str]:
-        """Return the topics of the connector's routes, and of those of this release."""
-        actual = routes_of(drift.actual) if drift else {}
-        return {*actual.values(), *routes_of(self._properties).values()}
+    def _compared(self, drift: Drift | None) -> Routes:
+        return Routes(self._properties if drift is None else drift.actual, self._properties)
 
     def _drift(self) -> Drift | None:
         actual = self._api.properties()
@@ -513,13 +514,13 @@ class CdcConnector:
             )
         self._misrouted = misrouted
 
-    def _warn_once(self) -> None:
+    def _warn_once(self, properties: Mapping[str, str]) -> None:
         if not self._has_warned:
-            for one in self._skip_risks():
+            for one in self._skip_risks(properties):
                 _logger.warning("%s: %s", one.problem, one.fix)
             self._has_warned = True
 
-    def _skip_risks(self) -> Iterator[Problem]:
+    def _skip_risks(self, properties: Mapping[str, str]) -> Iterator[Problem]:
         version = self._api.plugin_version(self._properties["connector.class"])
         if version is not None and version < _MIN_DEBEZIUM:
             found, needed = (".".join(map(str, one)) for one in (version, _MIN_DEBEZIUM))
@@ -527,22 +528,21 @@ class CdcConnector:
                 f"Debezium {found} can skip events",
                 f"install {needed} or newer on every Connect worker",
             )
-        if not self._is_postgresql and reconnects_itself(self._properties):
+        if not self._is_postgresql and reconnects_itself(properties):
             yield warning(
                 f"with {KEEP_ALIVE}, Debezium can skip the rest of a transaction as it reconnects",
-                f"remove it from cdc.properties, and {APPLY}",
+                f"{APPLY}, without {KEEP_ALIVE} in cdc.properties",
             )
         if not self.settings.read_back:
             yield warning(f"cdc.read-back is false; {UNVERIFIED}", "set it to true")
 
-    def _read_back_problems(self) -> Iterator[Problem]:
+    def _read_back_problems(self, routes: Routes) -> Iterator[Problem]:
         if not self.settings.read_back:
             return
-        try:
-            with contextlib.closing(self._new_reader()) as reader:
-                reader.check_permission(self._event_topics(self._drift()))
-        except ReadDeniedError as error:
-            yield warning(f"cannot read events back from Kafka; {UNVERIFIED}", str(error))
+        with contextlib.closing(self._new_reader()) as reader:
+            denied = reader.denied_among(routes.topics)
+        if denied:
+            yield warning(DENIED, remedy_for(denied))
 
     def _user_problems(self) -> Iterator[Problem]:
         return self._log.user_problems(self._properties["database.user"])

@@ -11,14 +11,15 @@ import datetime as dt
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import attrs
 
 from pragmatic_ddd.application.metrics import report_skipped
 from pragmatic_ddd.ports import IEventMetrics
-from pragmatic_ddd_cdc.topic_reader import Offsets, ReadDeniedError, TopicReader
+from pragmatic_ddd_cdc.topic_reader import Offsets, ReadDeniedError, TopicReader, remedy_for
 from pragmatic_ddd_cdc.transaction_log import listed
+from pragmatic_ddd_cdc.transforms import routed_topic, routes_of
 from pragmatic_ddd_sqlalchemy.store.cdc import CdcRows, WaitingRow
 
 _logger = logging.getLogger(__name__)
@@ -26,6 +27,7 @@ _logger = logging.getLogger(__name__)
 UNVERIFIED = (
     "events are confirmed by the connector's offset alone, so one that it skips would be lost"
 )
+DENIED = f"some topics cannot be read back from Kafka; their {UNVERIFIED}"
 
 # Records are dated by Connect's or Kafka's clock, and rows by the database's.
 _USUAL_SKEW = dt.timedelta(seconds=5)
@@ -38,6 +40,19 @@ _LOG_EVERY_SECONDS = 60.0
 _SAMPLE_SIZE = 100
 
 
+@attrs.frozen
+class Routes:
+    """The connector's properties in Kafka Connect, and those that this release expects."""
+
+    actual: Mapping[str, str]
+    expected: Mapping[str, str]
+
+    @property
+    def topics(self) -> set[str]:
+        """The topics of both."""
+        return {*routes_of(self.actual).values(), *routes_of(self.expected).values()}
+
+
 @attrs.define(eq=False)
 class ReadBack:
     """Keeps its position in each partition between rounds. Not thread-safe."""
@@ -46,61 +61,83 @@ class ReadBack:
     reader: TopicReader
     metrics: IEventMetrics
     _positions: Offsets = attrs.field(factory=dict, init=False)
-    _permitted: frozenset[str] = attrs.field(factory=frozenset, init=False)
-    _denied_at: float | None = attrs.field(default=None, init=False)
+    # It keeps the topics of former routes, which may have the records of waiting rows.
+    _readable: set[str] = attrs.field(factory=set, init=False)
+    _denied: set[str] = attrs.field(factory=set, init=False)
+    _reported: set[str] = attrs.field(factory=set, init=False)
+    _checked_at: float = attrs.field(default=-math.inf, init=False)
+    _behind_since: float | None = attrs.field(default=None, init=False)
     _suspects: Sequence[WaitingRow] = attrs.field(default=(), init=False)
     _expired: set[int] = attrs.field(factory=set, init=False)
     _resent: Sequence[str] = attrs.field(default=(), init=False)
     _logged_at: float = attrs.field(default=-math.inf, init=False)
 
-    def confirm(self, topics: Collection[str], passed: Callable[[], Sequence[int]]) -> int | None:
-        """Run one round, and return the number of confirmed rows, or ``None`` without permission.
+    def confirm(self, routes: Routes, passed: Callable[[], Sequence[int]]) -> int | None:
+        """Run one round. Return the number of confirmed rows, or ``None`` if no topic is readable.
 
         Args:
-            topics: Every topic to which the connector may have sent a row.
+            routes: Where the connector sends rows.
             passed: Returns rows that are behind an offset that was read before this call. It is
                 called only if the topics have been read to their end.
 
         Raises:
             CdcError: Kafka failed.
         """
-        if self._denied_at is not None and time.monotonic() < self._denied_at + _RETRY_SECONDS:
+        self._check_permissions(routes.topics)
+        if routes.topics <= self._denied:
+            self._positions, self._suspects = {}, ()
             return None
         try:
-            if self._permitted != frozenset(topics):
-                self.reader.check_permission(topics)
-                self._permitted = frozenset(topics)
-            count = self._round(topics, passed)
-        except ReadDeniedError as error:
-            if self._denied_at is None:
-                _logger.warning("cannot read events back from Kafka; %s: %s", UNVERIFIED, error)
-            self._denied_at, self._permitted, self._positions = time.monotonic(), frozenset(), {}
-            self.forget()
-            return None
-        if self._denied_at is not None:
-            _logger.info("events are now read back from Kafka before they are confirmed")
-        self._denied_at = None
-        return count
+            return self._round(routes, passed)
+        except ReadDeniedError:
+            self._denied |= self._readable
+            self._readable, self._checked_at = set(), -math.inf
+            raise
 
     def forget(self) -> None:
         """Drop the suspects, because the offset that passed them may no longer be valid."""
         self._suspects = ()
 
-    def _round(self, topics: Collection[str], passed: Callable[[], Sequence[int]]) -> int:
-        ends = self.reader.ends(topics)
+    def _check_permissions(self, topics: set[str]) -> None:
+        is_due = time.monotonic() >= self._checked_at + _RETRY_SECONDS
+        unknown = topics - self._readable - (set() if is_due else self._denied)
+        if not unknown:
+            return
+        denied = self.reader.denied_among(unknown)
+        self._readable |= unknown - denied
+        self._denied, self._checked_at = (self._denied | denied) - self._readable, time.monotonic()
+        if denied - self._reported:
+            _logger.warning("%s: %s", DENIED, remedy_for(denied))
+        if granted := self._reported - self._denied:
+            _logger.info("events are now read back from %s", listed(sorted(granted)))
+        self._reported = self._denied & topics
+
+    def _round(self, routes: Routes, passed: Callable[[], Sequence[int]]) -> int:
+        ends = self.reader.ends(self._readable)
         oldest = self.rows.waiting(self.rows.waiting_ids(limit=1))
         if not oldest:  # read after the ends, so no record before them is needed
             self._positions, self._suspects, self._expired = ends, (), set()
+            self._behind_since = None
             return 0
         # A position after the end belongs to a topic that was deleted and created again.
         known = {one: at for one, at in self._positions.items() if at <= ends.get(one, -1)}
         new = {one: end for one, end in ends.items() if one not in known}
         self._positions = known | self.reader.offsets_at(oldest[0].created_at - _USUAL_SKEW, new)
         count, is_complete = self._read_to(ends)
-        if is_complete and self._suspects:
+        if not is_complete:
+            self._report_behind(ends)
+            return count
+        self._behind_since = None
+        if self._suspects:
             self._resend_suspects(ends)
-        elif is_complete:
-            self._suspect(self.rows.waiting(passed()), ends)
+            return count
+        rows = self.rows.waiting(passed())
+        types = {one.event_type for one in rows}
+        unreadable = {one for one in types if routed_topic(routes.actual, one) in self._denied}
+        # The connector ignores updates, so it has not skipped a requeued row, which this inserts.
+        trusted = {one.id for one in rows if one.is_requeued or one.event_type in unreadable}
+        count += self.rows.confirm(sorted(trusted))
+        self._suspect([one for one in rows if one.id not in trusted], ends)
         return count
 
     def _read_to(self, ends: Offsets) -> tuple[int, bool]:
@@ -117,10 +154,8 @@ class ReadBack:
         return count, is_complete
 
     def _suspect(self, passed: Sequence[WaitingRow], ends: Offsets) -> None:
-        # The connector ignores updates, so it has not skipped these. This inserts them again.
-        self.rows.confirm([one.id for one in passed if one.is_requeued])
         self._report_expired([one for one in passed if one.id in self._expired])
-        suspects = [one for one in passed if not one.is_requeued and one.id not in self._expired]
+        suspects = [one for one in passed if one.id not in self._expired]
         if not suspects:
             return
         # If no copy ever arrives, as with Connect on another cluster, resending would never end.
@@ -157,6 +192,17 @@ class ReadBack:
         """Return whether a partition has deleted records, and retains none from before then."""
         starts, offsets = self.reader.starts(ends), self.reader.offsets_at(moment, ends)
         return any(0 < starts[one] >= offsets[one] for one in ends)
+
+    def _report_behind(self, ends: Offsets) -> None:
+        if self._behind_since is None:
+            self._behind_since = time.monotonic()
+        if time.monotonic() - self._behind_since >= _LOG_EVERY_SECONDS:
+            self._behind_since = time.monotonic()
+            _logger.warning(
+                "confirmations and resends wait for %d records that are not read back yet: the "
+                "topics have a backlog, or another producer has an open transaction",
+                sum(max(0, end - self._positions[one]) for one, end in ends.items()),
+            )
 
     def _report_expired(self, rows: Sequence[WaitingRow]) -> None:
         self._report_doubt(rows, "Kafka may have deleted them before they were read back", "")

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import logging
-from collections.abc import Collection, Mapping
 
 import attrs
 
@@ -12,7 +11,7 @@ from pragmatic_ddd_cdc.confirmation import Confirmations
 from pragmatic_ddd_cdc.errors import CdcError
 from pragmatic_ddd_cdc.heartbeat import RowHeartbeat
 from pragmatic_ddd_cdc.properties import heartbeat_topic
-from pragmatic_ddd_cdc.read_back import ReadBack
+from pragmatic_ddd_cdc.read_back import ReadBack, Routes
 from pragmatic_ddd_cdc.rest_api import ConnectApi
 from pragmatic_ddd_cdc.stalls import StallTimer, reconnects_itself, stall_seconds
 from pragmatic_ddd_cdc.topic_reader import Offsets, TopicReader
@@ -44,8 +43,8 @@ class Rounds:
         log: ITransactionLog,
         state: LogState,
         sent: int | None,
-        properties: Mapping[str, str],
-        topics: Collection[str],
+        is_past_snapshot: bool,
+        routes: Routes,
     ) -> int:
         """Run one round, and return the number of confirmed rows.
 
@@ -53,13 +52,14 @@ class Rounds:
             log: The database's log.
             state: Its state, read after ``sent``.
             sent: The connector's committed position, if it has one.
-            properties: The connector's properties in Kafka Connect.
-            topics: Every topic to which it may have sent a row.
+            is_past_snapshot: Whether it has committed an offset after its snapshot. That of
+                another server, as after a failover, is not a position.
+            routes: Its properties.
         """
-        count = None
+        count, properties = None, routes.actual
         if self.api.settings.read_back:
             passed = functools.partial(self._confirmations.passed, state, sent)
-            count = self._read_back.confirm(topics, passed)
+            count = self._read_back.confirm(routes, passed)
         can_read = count is not None
         if count is None:
             count = self._confirmations.confirm(state, sent)
@@ -67,7 +67,7 @@ class Rounds:
         if state.is_shared and not state.is_unread and routes_heartbeats(properties):
             self._heartbeat.beat(log.table, is_awaited=first_waiting is not None)
         # A snapshot sends no heartbeats, and may wait for a lock.
-        if first_waiting is None or sent is None or reconnects_itself(properties):
+        if first_waiting is None or not is_past_snapshot or reconnects_itself(properties):
             self._stall.reset()
         else:
             heartbeats = self._heartbeats() if can_read else None

@@ -44,7 +44,14 @@ _BATCH_SIZE = 5000
 
 
 class ReadDeniedError(CdcError):
-    """This process may not read a topic. The message is the reason and its remedy."""
+    """This process may not read a topic."""
+
+
+def remedy_for(denied: Collection[str]) -> str:
+    """Return what would let this process read these topics."""
+    if _has_gevent():
+        return "run the relay role in a process without gevent"
+    return f"grant the application's Kafka user Read on {', '.join(sorted(denied))}"
 
 
 @attrs.frozen
@@ -81,11 +88,11 @@ class TopicReader:
                 except KafkaException as error:
                     if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                         raise
-        return self._offsets(partitions, OffsetSpec.latest())
+        return self._offsets(partitions, OffsetSpec.latest())  # type: ignore[no-untyped-call]
 
     def starts(self, ends: Offsets) -> Offsets:
         """Return the first offset that each partition still retains."""
-        return self._offsets(ends, OffsetSpec.earliest())
+        return self._offsets(ends, OffsetSpec.earliest())  # type: ignore[no-untyped-call]
 
     def offsets_at(self, moment: dt.datetime, ends: Offsets) -> Offsets:
         """Return each partition's first offset whose record is not older, or else its end."""
@@ -102,14 +109,25 @@ class TopicReader:
                     message_ids, positions = _unpack(consumer.consume(_BATCH_SIZE, _POLL_SECONDS))
                     unread -= {one for one, offset in positions.items() if offset >= ends[one]}
                     yield Batch(message_ids, positions, is_last=not unread)
+            except KafkaException:
+                self._clients = None  # its other errors must not reach the next read
+                consumer.close()
+                raise
             finally:
-                consumer.unassign()
+                if self._clients is not None:
+                    consumer.unassign()
 
-    def check_permission(self, topics: Collection[str]) -> None:
-        """Fetch from the end of each topic, which Kafka rejects without permission."""
-        ends = {one: end for one, end in self.ends(topics).items() if one[1] == 0}
-        for _ in self.read(ends, ends, _TIMEOUT_SECONDS):
-            pass
+    def denied_among(self, topics: Collection[str]) -> set[str]:
+        """Return the topics from whose end this process may not fetch."""
+        if not topics or _has_gevent():
+            return set(topics)
+        try:
+            ends = {one: end for one, end in self.ends(topics).items() if one[1] == 0}
+            for _ in self.read(ends, ends, _TIMEOUT_SECONDS):
+                pass
+        except ReadDeniedError:
+            return {one for one in topics if len(topics) == 1 or self.denied_among([one])}
+        return set()
 
     def close(self) -> None:
         """Close the connections. Idempotent."""
@@ -148,23 +166,27 @@ class TopicReader:
                 admin.poll(0)
         except KafkaException as error:
             names, cause = ", ".join(sorted(topics)), self._last_error.explain(error)
-            self.close()
             if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-                raise ReadDeniedError(f"grant the application's user Read on {names}") from error
+                raise ReadDeniedError(f"not authorized to read all of {names}") from error
+            self.close()
             servers = self.config.bootstrap_servers
             raise CdcError(f"cannot read {names} from Kafka at {servers}: {cause}") from error
 
     def _connect(self) -> tuple[AdminClient, Consumer]:
-        try:
-            reject_gevent(type(self).__name__)
-        except ConfigurationError as error:
-            raise ReadDeniedError("run the relay role in a process without gevent") from error
         self._last_error = LastError()
         common = oauth_properties(self.config, self.oauth_callback)
         common |= {"error_cb": self._last_error.note}
         reading = reader_properties(self.config, f"cdc-read-back.{self.name}")
         reading |= {"isolation.level": "read_committed", "fetch.queue.backoff.ms": 20}
         return AdminClient(admin_properties(self.config) | common), Consumer(reading | common)
+
+
+def _has_gevent() -> bool:
+    try:
+        reject_gevent("the Kafka client")
+    except ConfigurationError:
+        return True
+    return False
 
 
 def _unpack(records: list[Message]) -> tuple[list[str], Offsets]:

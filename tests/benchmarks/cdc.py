@@ -7,6 +7,7 @@ Each deployment has its own databases on one private server, and runs only while
 
 import datetime as dt
 import functools
+import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -91,6 +92,7 @@ def run(*, quick: bool) -> Findings:
             name: stack.enter_context(_deployed(name, servers, meter)) for name in _LAYOUTS
         }
         _measure_backlogs(deployments, findings, quick=quick)
+        _measure_read_back(deployments["cdc"], findings, quick=quick)
         # The connector sees only flushed WAL, so an unsynced commit would wait for the WAL writer.
         meter.execute("ALTER SYSTEM SET synchronous_commit = on", "SELECT pg_reload_conf()")
         for name, deployment in deployments.items():
@@ -117,6 +119,16 @@ def _measure_backlogs(
         findings.figure(f"scaling.backlog_cpu_us.{name}", work.cpu_seconds / count * 1e6)
         rate = deployment.drain(count if name == "cdc" else count // 5, 1)
         findings.rate(f"scaling.hot_events_per_second.{name}", rate)
+
+
+def _measure_read_back(deployment: "_Deployment", findings: Findings, *, quick: bool) -> None:
+    count = 10_000 if quick else 30_000
+    for name, read_back in (("read_back", True), ("offset_only", False)):
+        rounds = [deployment.confirm(count, read_back=read_back) for _ in range(1 if quick else 3)]
+        for key, seconds in zip(("relay", "database"), zip(*rounds, strict=True), strict=True):
+            cost = statistics.median(seconds) / count * 1e6
+            findings.figure(f"scaling.confirm_{key}_cpu_us.{name}", cost)
+            print(f"confirmation, {name}: {cost:.0f} µs of {key} CPU per event")
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -156,6 +168,30 @@ class _Deployment:
         for app in self.apps:
             _execute(app, "VACUUM /* benchmark */ outbox_message")
         return rate
+
+    def confirm(self, count: int, *, read_back: bool) -> tuple[float, float]:
+        """Return the CPU seconds of this process and of the database to confirm sent events."""
+        (shop,), (app,) = self.shops, self.apps
+        confirming = shop.with_settings({"cdc.read-back": str(read_back)}).application()
+        with self._sending([], 0), closing(confirming.store), closing(confirming.cdc) as connector:
+            connector.confirm()  # connects, and starts at the end of the topic
+            start = self.topic.size()
+            _commit(app, f"template-{time.monotonic_ns()}")
+            fill = _FILL.format(count=count, aggregates=_AGGREGATES)
+            _execute(app, fill, "ANALYZE outbox_message")
+            _wait(lambda: self.topic.size() > start + count, "the backlog", 0.5)
+            before, began, confirmed = self.meter.read(), time.process_time(), []
+
+            def is_confirmed() -> bool:
+                confirmed.append(connector.confirm())
+                return sum(confirmed) >= count
+
+            _wait(is_confirmed, "the confirmations", 1)
+            cost = time.process_time() - began, (self.meter.read() - before).cpu_seconds
+        confirming.engine.dispose()
+        self._purge()
+        _execute(app, "VACUUM /* benchmark */ outbox_message")
+        return cost
 
     def steady_load(self, count: int) -> dict[str, float]:
         """Commit at a fixed rate in a child process, and consume in this one."""

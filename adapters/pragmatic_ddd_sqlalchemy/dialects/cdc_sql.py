@@ -103,7 +103,9 @@ RECORD_COLUMNS = (
 _FRAGMENTS = {
     "confirmable": "(o.sent_at = {mark} OR ({is_due} AND NOT {requeued}))",
     "is_waiting": "(o.sent_at = {mark} OR {is_due})",
-    "waiting_columns": "o.id, o.message_id, o.created_at, {now}, {is_due} AND {requeued}",
+    "waiting_columns": (
+        "o.id, o.message_id, o.event_type, o.created_at, {now}, {is_due} AND {requeued}"
+    ),
     "is_due": f"o.{DUE}",
     "requeued": _REQUEUED,
     "receipt": f"'{CDC_RECEIPT}'",

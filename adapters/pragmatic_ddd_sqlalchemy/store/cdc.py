@@ -78,6 +78,7 @@ class WaitingRow:
     Attributes:
         id: Its primary key.
         message_id: The id of its event.
+        event_type: The name of its event.
         created_at: When it was inserted, on the database's clock.
         age: The time since then.
         is_requeued: Whether an UPDATE, which the connector ignores, may have made it due.
@@ -85,6 +86,7 @@ class WaitingRow:
 
     id: int
     message_id: str
+    event_type: str
     created_at: dt.datetime
     age: dt.timedelta = attrs.field(eq=False)
     is_requeued: bool
@@ -143,9 +145,9 @@ class CdcRows:
     def waiting(self, ids: Sequence[int]) -> list[WaitingRow]:
         """Return those of these rows that ``waiting_ids`` would still list, in ascending order."""
         found = [
-            WaitingRow(row_id, message_id, _aware(created_at), now - created_at, bool(is_requeued))
+            WaitingRow(row_id, message_id, name, _aware(created), now - created, bool(is_requeued))
             for batch in batches(list(ids))
-            for row_id, message_id, created_at, now, is_requeued in self.read(
+            for row_id, message_id, name, created, now, is_requeued in self.read(
                 self._query(self._statements.waiting, batch=batch)
             )
         ]

@@ -411,7 +411,10 @@ def test_apply_and_doctor_warn_about_the_known_causes_of_skips(
     outbox.cdc.apply(dry_run=True)
     outbox.cdc.apply(dry_run=True)
 
-    for text in (caplog.text, repr(outbox.cdc.diagnose())):
+    logged = caplog.text
+    outbox.cdc.apply()
+
+    for text in (logged, repr(outbox.cdc.diagnose())):
         assert text.count("Debezium 3.7.1 can skip events") == 1
         assert text.count("cdc.read-back is false") == 1
         assert text.count("the rest of a transaction") == (database != "postgresql")
@@ -673,6 +676,41 @@ def test_a_reconnect_in_the_middle_of_a_transaction_loses_and_reorders_nothing(o
     outbox.connect("PUT", "/resume")
     outbox.confirm_all()
     assert list(dict.fromkeys(outbox.sent_ids())) == [*ids, "last"]
+
+
+@on_binlog
+def test_the_relay_role_warns_about_the_keep_alive_of_an_earlier_release(outbox, caplog):
+    outbox.start()
+    earlier = {k: v for k, v in outbox.cdc.config().items() if k != "connect.keep.alive"}
+    outbox.connect("PUT", "/config", earlier)
+    outbox.cdc = outbox.connector()
+    outbox.add("1")
+
+    outbox.confirm_all()
+
+    assert caplog.text.count("can skip the rest of a transaction") == 1
+
+
+@pytest.mark.parametrize("database", ["mariadb"])
+def test_a_stalled_task_is_restarted_after_a_failover(database, connect_url, tmp_path):
+    with (
+        database_server(database, tmp_path / "server") as (server, url),
+        an_outbox(url, connect_url) as outbox,
+    ):
+        outbox.reconnect_quickly()
+        outbox.start()
+        outbox.add("1")
+        outbox.confirm_all()
+        wait_until(lambda: outbox.cdc._api.offset().get("server_id"))
+        server.kill()
+        server.start()
+        outbox.store.engine.dispose()
+        outbox.sql("SET GLOBAL server_id = 2")  # as if a replica had taken over its address
+        outbox.add("2")
+
+        outbox.confirm_all()
+
+        assert list(dict.fromkeys(outbox.sent_ids())) == ["1", "2"]
 
 
 @on_binlog

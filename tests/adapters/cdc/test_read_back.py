@@ -18,13 +18,14 @@ from confluent_kafka.admin import (
 )
 
 from pragmatic_ddd_cdc import CdcError, read_back, topic_reader
-from pragmatic_ddd_cdc.read_back import ReadBack
+from pragmatic_ddd_cdc.read_back import ReadBack, Routes
 from pragmatic_ddd_cdc.topic_reader import TopicReader
+from pragmatic_ddd_cdc.transforms import transform_properties
 from pragmatic_ddd_local import CountingMetrics
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from tests import servers
-from tests.adapters.cdc.outbox import a_message
+from tests.adapters.cdc.outbox import PAID, SHIPPED, a_message
 from tests.adapters.kafka.shop import Topics, a_config, as_user, unique, wait_until
 from tests.adapters.sqlalchemy.outboxes import engine_of
 from tests.databases import EVERY_DATABASE, OutboxDatabase, outbox_database
@@ -51,8 +52,8 @@ class Stage:
         self.readers.callback(reader.close)
         self.process = ReadBack(self.store.cdc, reader, self.metrics)
 
-    def add(self, *ids):
-        self.store.store([a_message(one) for one in ids])
+    def add(self, *ids, **changes):
+        self.store.store([a_message(one, **changes) for one in ids])
 
     def send(self, *ids, topic=0, seconds_ago=0, producer=None):
         producer = self.producer if producer is None else producer
@@ -65,7 +66,15 @@ class Stage:
     def rounds(self, count=1, *, passed=False):
         """Run rounds in which the offset has passed either all rows or none."""
         ids = self.store.cdc.waiting_ids() if passed else []
-        return [self.process.confirm(self.topics, lambda: ids) for _ in range(count)]
+        properties = transform_properties(
+            source="/shop",
+            topics={PAID: self.topics[0], SHIPPED: self.topics[1]},
+            default_topic=self.topics[2],
+            heartbeat_topic="heartbeat",
+            extract_headers=False,
+        )
+        routes = Routes(properties, properties)
+        return [self.process.confirm(routes, lambda: ids) for _ in range(count)]
 
     def waiting(self):
         return [one.message_id for one in self.store.cdc.waiting(self.store.cdc.waiting_ids())]
@@ -100,6 +109,19 @@ def stage(database, monkeypatch):
 
 def admin():
     return AdminClient({"bootstrap.servers": servers.kafka_bootstrap()})
+
+
+def allow(operation, *topics):
+    rights = [
+        AclBinding(
+            *(ResourceType.TOPIC, topic, ResourcePatternType.LITERAL, "User:restricted"),
+            *("*", operation, AclPermissionType.ALLOW),
+        )
+        for topic in topics
+    ]
+    client = admin()
+    for creation in client.create_acls(rights).values():
+        creation.result()
 
 
 def errors(caplog):
@@ -145,16 +167,27 @@ def test_a_record_that_was_read_early_or_is_dated_early_does_not_count_as_skippe
 
 
 @on_every_server
-def test_a_resent_row_is_not_confirmed_by_its_earlier_record(stage):
+def test_a_resent_row_is_inserted_again_although_its_earlier_record_is_read(stage):
     stage.add("1")
     stage.send("1")
     stage.rounds()
     OutboxOperations(stage.store).resend(since=dt.datetime(2020, 1, 1, tzinfo=dt.UTC))
     stage.restart()
 
-    assert stage.rounds(3, passed=True) == [0, 0, 0]
+    assert stage.rounds(passed=True) == [0]
 
     assert (stage.store.cdc.lag().unconfirmed, stage.skipped()) == (1, 0)
+    assert stage.rounds() == [0]
+
+
+@on_one_server
+def test_the_topic_of_a_former_route_is_still_read(stage):
+    stage.rounds()
+    stage.add("1")
+    stage.send("1")
+    stage.topics[0] = unique("new")
+
+    assert (stage.rounds(2, passed=True), stage.skipped()) == ([1, 0], 0)
 
 
 @on_one_server
@@ -194,7 +227,7 @@ def test_an_old_row_stays_unconfirmed_if_its_record_may_have_expired(stage, capl
 @on_one_server
 @pytest.mark.slow  # Kafka first creates its topic for transactions
 def test_an_open_transaction_delays_the_verdict_and_an_aborted_record_confirms_nothing(
-    stage, monkeypatch
+    stage, monkeypatch, caplog
 ):
     other = Producer(
         {"bootstrap.servers": servers.kafka_bootstrap(), "transactional.id": unique("other")}
@@ -206,8 +239,10 @@ def test_an_open_transaction_delays_the_verdict_and_an_aborted_record_confirms_n
     stage.send("behind it")
     with monkeypatch.context() as patch:
         patch.setattr(read_back, "_READ_SECONDS", 0.5)
+        patch.setattr(read_back, "_LOG_EVERY_SECONDS", 0.5)
         patch.setattr(topic_reader, "_TIMEOUT_SECONDS", 5)
         assert (stage.rounds(3, passed=True), stage.skipped()) == ([0, 0, 0], 0)
+    assert "wait for 2 records" in caplog.text
 
     other.abort_transaction(60)
     stage.rounds(2, passed=True)
@@ -233,22 +268,10 @@ def test_nothing_is_confirmed_or_resent_while_kafka_is_unreachable(stage, monkey
 def test_read_on_the_topics_is_the_only_permission_and_its_lack_is_logged_once(
     stage, caplog, monkeypatch
 ):
-    def allow(operation):
-        rights = [
-            AclBinding(
-                *(ResourceType.TOPIC, topic, ResourcePatternType.LITERAL, "User:restricted"),
-                *("*", operation, AclPermissionType.ALLOW),
-            )
-            for topic in stage.topics
-        ]
-        client = admin()
-        for creation in client.create_acls(rights).values():
-            creation.result()
-
     monkeypatch.setattr(read_back, "_RETRY_SECONDS", 0)
     stage.restart(**as_user("restricted", "restricted", at=servers.kafka_sasl_bootstrap()))
     assert stage.rounds() == [None]
-    allow(AclOperation.WRITE)
+    allow(AclOperation.WRITE, *stage.topics[:2])
     assert stage.rounds(2) == [None, None]  # although there is nothing to read
     (warning,) = [one for one in caplog.records if one.name == read_back.__name__]
     assert "offset alone" in warning.getMessage()
@@ -256,9 +279,24 @@ def test_read_on_the_topics_is_the_only_permission_and_its_lack_is_logged_once(
 
     stage.add("1")
     stage.send("1")
-    allow(AclOperation.READ)
+    allow(AclOperation.READ, *stage.topics)
 
     wait_until(lambda: stage.rounds() == [1])
+
+
+@on_one_server
+def test_the_offset_confirms_only_the_rows_of_an_unreadable_topic(stage, caplog):
+    allow(AclOperation.READ, stage.topics[0])
+    stage.restart(**as_user("restricted", "restricted", at=servers.kafka_sasl_bootstrap()))
+    wait_until(lambda: not stage.process.reader.denied_among(stage.topics[:1]))
+    stage.add("readable")
+    stage.add("unreadable", event_type=SHIPPED)
+
+    assert stage.rounds() == [0]
+    assert stage.rounds(2, passed=True) == [1, 0]
+
+    assert (stage.waiting(), stage.skipped()) == (["readable"], 1)
+    assert f"Read on {stage.topics[2]}, {stage.topics[1]}\n" in caplog.text
 
 
 @needs_fork
