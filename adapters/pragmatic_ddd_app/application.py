@@ -293,6 +293,7 @@ class Application(Generic[EngineT]):
             inbox_table=inbox_table(metadata),
             watermark_table=watermark_table(metadata),
             namespace=inbox.namespace,
+            existing_rows=inbox.existing_rows,
         )
         self._inbox_retention = inbox.retention
         self._inbox_purge: InboxPurge | None = None

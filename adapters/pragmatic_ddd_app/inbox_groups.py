@@ -11,20 +11,27 @@ import sqlalchemy as sa
 from pragmatic_ddd.application.inbox import CachedInbox, OnceSubscriber
 from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
-from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd.errors import ConfigurationError, PragmaticError
+from pragmatic_ddd_app.retention import COPY
 from pragmatic_ddd_app.subscribers import HandlerContext, Subscription
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyInbox,
     SqlAlchemyOutboxStore,
     SqlAlchemyWatermarkInbox,
 )
-from pragmatic_ddd_sqlalchemy.inbox.group_records import REFRESH_INTERVAL, GroupRecords, NameUse
+from pragmatic_ddd_sqlalchemy.inbox.group_records import (
+    REFRESH_INTERVAL,
+    GroupRecords,
+    GroupSnapshot,
+    NameUse,
+)
 from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import HandlerTransactions
 from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
 
 _logger = logging.getLogger(__name__)
 
 _SHUTDOWN_SECONDS = 5.0
+_NO_GROUP = "(none)"  # recorded for a service that has a namespace, but no broker
 
 Transaction = Callable[[Callable[[sa.Connection], None]], object]
 
@@ -35,15 +42,15 @@ class InboxUse:
 
     Attributes:
         records: The table's records of consumer groups.
-        has_group: Whether there is a consumer group. Without one, nothing is recorded.
         namespace: The setting ``inbox.namespace``.
+        existing_rows: The setting ``inbox.existing-rows``.
         begin: The session factory of a custom inbox; ``None`` for the application's database.
         event_types: The names of the events that each subscriber handles.
     """
 
     records: GroupRecords
-    has_group: bool
     namespace: str | None
+    existing_rows: str | None
     begin: Callable[[], Any] | None
     event_types: dict[str, set[str]] = attrs.field(factory=dict)
 
@@ -55,38 +62,70 @@ class InboxUse:
             HandlerTransactions(self.begin, self.records.table).run(work, lambda _: None)
 
     def problems(self, connection: sa.Connection) -> Iterator[Problem]:
-        """Find names that another group uses, and rows that a new namespace leaves behind."""
+        """Find names that another group uses, and rows that a namespace would leave behind."""
         snapshot = self.records.read(connection)
-        has_history = functools.partial(self.records.has_history, connection)
         for name, plain, stored in self._names():
-            for rival in snapshot.rivals(stored) if self.has_group else ():
+            for rival in snapshot.rivals(stored):
                 yield warning(
                     f"inbox subscriber {name!r} is also used by consumer group {rival!r} on this "
                     "database, so only one of the groups handles each event",
                     "set a different inbox.namespace in each service, unless that group was "
                     f"renamed to {snapshot.group!r}",
                 )
-            is_known = snapshot.last_running(plain) or snapshot.last_running(stored)
-            is_new = self.namespace is not None and not is_known
-            if is_new and has_history(name) and not has_history(stored.name):
+            # The copy deletes the group's record for the plain name, until it is used again.
+            is_plain_used = snapshot.last_running(plain) is not None
+            if snapshot.has_left(plain) and is_plain_used is (self.namespace is not None):
                 yield warning(
-                    f"inbox subscriber {name!r} starts without history in inbox.namespace "
-                    f"{self.namespace!r}, because the owner of its existing rows is unknown",
-                    f"if this service wrote them, change their subscriber column to "
-                    f"{stored.name!r}; a new service needs no change",
+                    f"inbox subscriber {name!r} has run with and without inbox.namespace in "
+                    f"group {snapshot.group!r}, so a redelivered event may be handled twice",
+                    "stop the group's consumers, and start them all with the namespace",
                 )
+            if self.existing_rows is None and self._is_unclear(connection, snapshot, plain, stored):
+                yield self._unclear(name)
 
     def refresh(self, connection: sa.Connection) -> None:
         """Record that this group is running."""
-        if self.has_group:
-            self.records.refresh(connection, [stored for _, _, stored in self._names()])
+        self.records.refresh(connection, [stored for _, _, stored in self._names()])
 
     def copy_history(self, connection: sa.Connection) -> None:
-        """Copy the rows that this group wrote before it had a namespace."""
+        """Copy the rows that this group wrote before it had a namespace.
+
+        Raises:
+            ConfigurationError: There are rows of an unknown group, and no ``inbox.existing-rows``.
+        """
+        snapshot = self.records.read(connection)
         for name, plain, stored in self._names():
-            if self.records.copy_history(connection, plain, stored.name):
+            if not self._is_unclear(connection, snapshot, plain, stored):
+                is_copied = self.records.copy_history(connection, plain, stored.name)
+            elif self.existing_rows is None:
+                unclear = self._unclear(name)
+                raise ConfigurationError([f"{unclear.problem}: {unclear.fix}"])
+            else:
+                is_wanted = self.existing_rows == COPY
+                is_copied = is_wanted and self.records.adopt_history(connection, plain, stored)
+            if is_copied:
                 table = self.records.table.name
                 _logger.info("%s: copied the rows of %r to %r", table, name, stored.name)
+
+    def _is_unclear(
+        self, connection: sa.Connection, snapshot: GroupSnapshot, plain: NameUse, stored: NameUse
+    ) -> bool:
+        """Return whether the namespace is new, and the owner of existing rows is unknown."""
+        return (
+            self.namespace is not None
+            and snapshot.last_running(plain) is None
+            and not snapshot.is_used(stored)
+            and self.records.has_history(connection, plain.name)
+            and not self.records.has_history(connection, stored.name)
+        )
+
+    def _unclear(self, name: str) -> Problem:
+        return Problem(
+            f"inbox subscriber {name!r} has rows outside the new inbox.namespace "
+            f"{self.namespace!r}, and there is no record of whether this service wrote them",
+            "if it did, stop its consumers and set inbox.existing-rows = copy; for a new service "
+            "or subscriber, set inbox.existing-rows = ignore",
+        )
 
     def _names(self) -> Iterator[tuple[str, NameUse, NameUse]]:
         """Yield each subscriber's name, and its use without and with the namespace."""
@@ -107,7 +146,8 @@ def inbox_uses(
         if isinstance(one.handler, OnceSubscriber):
             name, inbox = one.handler.subscriber, one.handler.inbox
         for table, begin in _tables_of(inbox, context):
-            new = InboxUse(GroupRecords(table, group or ""), bool(group), context.namespace, begin)
+            records = GroupRecords(table, group or _NO_GROUP)
+            new = InboxUse(records, context.namespace, context.existing_rows, begin)
             events = uses.setdefault((table, id(begin)), new).event_types.setdefault(name, set())
             events.update(event.event_type for event in one.event_types)
     return list(uses.values())
@@ -149,10 +189,10 @@ class InboxGroupMonitor:
     def __enter__(self) -> Self:
         """Copy history into a new namespace. If that fails, the consumers must not start."""
         for use in self.uses:
-            if use.namespace is not None and use.has_group:
+            if use.namespace is not None:
                 use.run(use.copy_history, self.store.update_inbox)
         self._refresh()
-        if any(use.has_group for use in self.uses):
+        if self.uses:
             self._thread = JoinableThread("inbox-groups", self._run)
             self._thread.start()
         return self

@@ -9,7 +9,7 @@ import attrs
 import sqlalchemy as sa
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import check_type, of_type
+from pragmatic_ddd.application.arguments import check_type, of_type, one_of
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.inbox.namespaces import check_namespace
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
@@ -18,6 +18,8 @@ from pragmatic_ddd.ports import IConfigurationSource
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, outbox_archive_table
 
 _logger = logging.getLogger(__name__)
+
+COPY, IGNORE = "copy", "ignore"
 
 _BATCH_SIZE = 1000
 _INTERVAL_SECONDS = 60.0
@@ -44,6 +46,8 @@ class InboxConfig:
         retention: How long inbox rows are kept. The default is forever, because only the user
             knows how late an event can be redelivered.
         namespace: Separates this service's inbox rows from those of other services in the database.
+        existing_rows: Whether a new namespace should ``copy`` or ``ignore`` the rows of its
+            subscriber names, if it is unknown which service wrote them.
     """
 
     retention: dt.timedelta | None = attrs.field(
@@ -58,6 +62,9 @@ class InboxConfig:
     )
     namespace: str | None = attrs.field(
         default=None, validator=validators.optional(lambda _, __, it: check_namespace(it))
+    )
+    existing_rows: str | None = attrs.field(
+        default=None, validator=validators.optional(one_of((COPY, IGNORE)))
     )
 
     @classmethod

@@ -48,6 +48,7 @@ class HandlerContext:
         inbox_table: The table for ``inbox=True``.
         watermark_table: The table for ``inbox="watermark"``.
         namespace: The setting ``inbox.namespace``.
+        existing_rows: The setting ``inbox.existing-rows``.
     """
 
     sessions: Callable[[], Session]
@@ -56,6 +57,7 @@ class HandlerContext:
     inbox_table: sa.Table
     watermark_table: sa.Table
     namespace: str | None = None
+    existing_rows: str | None = None
 
 
 @attrs.frozen(kw_only=True)

@@ -44,7 +44,9 @@ def diagnose(
         deadline += config.confirm_timeout.total_seconds()
         try:
             with link.synchronous(deadline) as channel:
-                findings = list(_exchanges(channel, config, topics, has_subscribers))
+                findings = list(
+                    _exchanges(channel, config, topics, has_subscribers=has_subscribers)
+                )
                 if config.consumer_group is not None:
                     topology = config.topology_of(config.consumer_group)
                     findings += _group(link, config, topology)
@@ -58,7 +60,7 @@ def diagnose(
 
 
 def _exchanges(
-    channel: AmqpChannel, config: RabbitMqConfig, topics: Collection[str], has_subscribers: bool
+    channel: AmqpChannel, config: RabbitMqConfig, topics: Collection[str], *, has_subscribers: bool
 ) -> Iterator[Finding]:
     """Check the topics. A group declares exchanges, which may clash, only for its subscribers."""
     reported: Collection[str] = ()

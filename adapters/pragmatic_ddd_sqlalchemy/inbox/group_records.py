@@ -78,10 +78,19 @@ class GroupSnapshot:
         own = groups.pop(self.group, None)
         return sorted(one for one, at in groups.items() if not own or at >= own - _REPLACED_AFTER)
 
-    def was_shared(self, use: NameUse) -> bool:
-        """Return whether another group has ever used the name."""
+    def is_used(self, use: NameUse) -> bool:
+        """Return whether any group has a record for the name."""
+        return bool(self._groups(use.digests()))
+
+    def has_left(self, use: NameUse) -> bool:
+        """Return whether this group has copied the name's rows into a namespace."""
+        return self.group in self._groups(use.digests(is_former=True))
+
+    def was_shared(self, use: NameUse, since: dt.datetime) -> bool:
+        """Return whether another group may have used the name after this time."""
         groups = self._groups([*use.digests(), *use.digests(is_former=True)])
-        return bool(groups.keys() - {self.group})
+        groups.pop(self.group, None)
+        return any(at >= since - _REPLACED_AFTER for at in groups.values())
 
     def _groups(self, digests: Iterable[str]) -> dict[str, dt.datetime]:
         found = [(at, group) for one in digests for group, at in self.times.get(one, {}).items()]
@@ -138,6 +147,25 @@ class GroupRecords:
         # A concurrent process waits for these row locks, and then deletes nothing.
         if stopped is None or not connection.execute(own).rowcount:
             return False
+        until = stopped if snapshot.was_shared(old, stopped) else None
+        self._copy(connection, old, new_name, until)
+        return True
+
+    def adopt_history(self, connection: sa.Connection, old: NameUse, new: NameUse) -> bool:
+        """Copy all rows of a name that the group has no record for, unless the new name has rows.
+
+        Returns:
+            Whether they were copied.
+        """
+        self.refresh(connection, [new])  # a concurrent process waits for these row locks
+        if self.has_history(connection, new.name):
+            return False
+        self._copy(connection, old, new.name, None)
+        return True
+
+    def _copy(
+        self, connection: sa.Connection, old: NameUse, new_name: str, until: dt.datetime | None
+    ) -> None:
         self._write(connection, old.digests(is_former=True))
         source, copy = self.table.alias("source"), self.table.alias("copied")
         keys = [one.name for one in self.table.primary_key if one.name != "subscriber"]
@@ -148,10 +176,9 @@ class GroupRecords:
             .select_from(source.outerjoin(copy, is_copy))
             .where(source.c.subscriber == old.name, copy.c.subscriber.is_(None))
         )
-        if snapshot.was_shared(old):
-            rows = rows.where(source.c.handled_at <= stopped)
+        if until is not None:
+            rows = rows.where(source.c.handled_at <= until)
         connection.execute(sa.insert(self.table).from_select(["subscriber", *columns], rows))
-        return True
 
     @property
     def _key(self) -> sa.ColumnElement[str]:

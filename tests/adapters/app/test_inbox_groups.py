@@ -1,6 +1,7 @@
 """Consumer groups that share a database: inbox namespaces, and the report of a shared name."""
 
 import asyncio
+import concurrent.futures
 import contextlib
 import datetime as dt
 import secrets
@@ -15,15 +16,31 @@ from pragmatic_ddd.application.inbox import CachedInbox, once
 from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd_app import inbox_groups
 from pragmatic_ddd_redis import RedisInboxCache
-from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, SqlAlchemyWatermarkInbox, inbox_table
+from pragmatic_ddd_sqlalchemy import (
+    SqlAlchemyInbox,
+    SqlAlchemyWatermarkInbox,
+    inbox_table,
+    watermark_table,
+)
 from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
 from tests import servers
-from tests.adapters.app.shop import Base, Order, Paid, Shipped, an_app, column, database, eventually
+from tests.adapters.app.shop import (
+    FAST_RETRIES,
+    Base,
+    Order,
+    Paid,
+    Shipped,
+    an_app,
+    column,
+    database,
+    eventually,
+)
 from tests.databases import EVERY_DATABASE
 
 pytestmark = pytest.mark.service("redis")
 
-INBOX = inbox_table(Base.metadata)
+INBOX, WATERMARKS = inbox_table(Base.metadata), watermark_table(Base.metadata)
+EXISTING_ROWS = "inbox.existing-rows"
 every_database = pytest.mark.parametrize("shared", EVERY_DATABASE, indirect=True)
 every_kind = pytest.mark.parametrize(
     "kind", [True, "watermark", "cached", "own watermark", "once"], ids=str
@@ -73,6 +90,13 @@ class Services:
         """Publish all stored events again."""
         for message_id in column(self.engine, "SELECT message_id FROM outbox_message ORDER BY id"):
             app.event_manager.publish_stored(app.store.find(message_id).message)
+
+    def age_records(self, age):
+        """Make each group's record in the inbox table at least this old."""
+        then = dt.datetime.now(dt.UTC) - age
+        is_newer = sa.and_(INBOX.c.subscriber != "on-paid", INBOX.c.handled_at > then)
+        with self.engine.begin() as connection:
+            connection.execute(sa.update(INBOX).where(is_newer).values(handled_at=then))
 
     def wait_for(self, **counts):
         eventually(lambda: all(len(self.received[group]) >= n for group, n in counts.items()))
@@ -196,10 +220,7 @@ def test_the_only_group_of_a_name_keeps_all_its_rows_after_a_crash(services):
     with services.create("billing") as billing:
         services.pay(billing, 1)
         services.wait_for(billing=1)
-    with services.engine.begin() as connection:  # a killed process does not record its stop
-        started = dt.datetime.now(dt.UTC) - dt.timedelta(minutes=1)
-        is_record = INBOX.c.subscriber != "on-paid"
-        connection.execute(sa.update(INBOX).where(is_record).values(handled_at=started))
+    services.age_records(dt.timedelta(minutes=1))  # a killed process does not record its stop
 
     with services.create("billing", "billing") as billing:
         services.redeliver(billing)
@@ -208,20 +229,99 @@ def test_the_only_group_of_a_name_keeps_all_its_rows_after_a_crash(services):
     assert services.handled == {"billing": ["1"]}
 
 
-def test_rows_of_an_unknown_group_are_reported_and_not_copied(services, caplog):
-    with services.engine.begin() as connection:
-        row = {"subscriber": "on-paid", "message_id": "1", "handled_at": dt.datetime.now(dt.UTC)}
-        connection.execute(sa.insert(INBOX).values(row))
-    billing = services.create("billing", "billing")
-    [finding] = findings(billing)
+def test_a_renamed_group_keeps_all_its_rows_after_a_crash(services):
+    with services.create("old"):
+        pass
+    services.age_records(dt.timedelta(hours=1))
+    with services.create("new") as new:
+        services.pay(new, 1)
+        services.wait_for(new=1)
+    services.age_records(dt.timedelta(minutes=1))
 
-    with billing:
-        assert warnings(caplog) == [finding]
+    with services.create("new", "billing") as new:
+        services.redeliver(new)
+        services.wait_for(new=2)
 
-    assert "'namespace:billing:on-paid'" in finding
+    assert services.handled["new"] == ["1"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "choice", "calls"), [("watermark", "copy", 1), (True, "ignore", 2)], ids=str
+)
+def test_rows_without_a_recorded_group_fail_the_start_until_a_choice_is_made(
+    services, kind, choice, calls
+):
+    with services.create("billing", kind=kind) as billing:
+        services.pay(billing, 1)
+        services.wait_for(billing=1)
+    with services.engine.begin() as connection:  # version 0.2.0 records no groups
+        for table in (INBOX, WATERMARKS):
+            connection.execute(sa.delete(table).where(table.c.subscriber != "on-paid"))
+    undecided = services.create("billing", "billing", kind=kind)
+
+    with pytest.raises(ConfigurationError, match=r"inbox\.existing-rows") as caught, undecided:
+        pass
+    assert findings(undecided) == list(caught.value.problems)
+
+    billing = services.create("billing", "billing", kind=kind, settings={EXISTING_ROWS: choice})
     assert findings(billing) == []
-    copied = column(services.engine, "SELECT subscriber FROM inbox_message WHERE message_id = '1'")
-    assert copied == ["on-paid"]
+    with billing:
+        services.redeliver(billing)
+        services.wait_for(billing=2)
+    with undecided:  # the choice is needed only once
+        assert findings(undecided) == []
+
+    assert len(services.handled["billing"]) == calls
+
+
+@pytest.mark.slow
+@every_database
+def test_processes_that_start_concurrently_copy_the_rows_once(services):
+    now, settings = dt.datetime.now(dt.UTC), {EXISTING_ROWS: "copy"}
+    rows = [{"subscriber": "on-paid", "message_id": str(n), "handled_at": now} for n in range(5000)]
+    with services.engine.begin() as connection:
+        connection.execute(sa.insert(INBOX), rows)
+    apps = [services.create("billing", "billing", settings=settings) for _ in range(3)]
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        starts = [pool.submit(app.start) for app in apps]
+    for app in apps:
+        app.shutdown()
+
+    assert [one.exception() for one in starts] == [None] * 3
+    query = "SELECT count(*) FROM inbox_message WHERE subscriber = 'namespace:billing:on-paid'"
+    assert column(services.engine, query) == [len(rows)]
+
+
+def test_a_service_without_a_broker_keeps_its_rows_in_a_new_namespace(services):
+    handled = []
+
+    def create(settings):
+        app = an_app(services.engine, settings=FAST_RETRIES | settings)
+        app.subscriber("on-paid", event_type=Paid, inbox=True)(lambda *_: handled.append(1))
+        return app
+
+    with create({}) as app:
+        services.pay(app, 1)
+        assert app.wait_until_idle()
+    with create({"inbox.namespace": "billing", EXISTING_ROWS: "copy"}) as app:
+        services.redeliver(app)
+
+    assert handled == [1]
+
+
+def test_a_group_that_runs_with_and_without_its_namespace_is_reported(services, caplog):
+    old, new = services.create("billing"), services.create("billing", "billing")
+
+    with old, new:  # a rolling deployment
+        assert findings(new) == []
+        [without] = findings(old)
+    [within] = findings(new)
+
+    assert "with and without inbox.namespace" in without
+    assert warnings(caplog) == [without] == [within]
+    with new:
+        assert findings(new) == []
 
 
 @every_database
