@@ -18,7 +18,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.configuration.urls import (
+    ENCODE_AMPERSAND,
     describe_missing_scheme,
+    options_after_password,
     without_credentials,
     without_text_options,
 )
@@ -201,7 +203,23 @@ def _engine(text: str) -> sa.Engine:
         raise _UrlError(str(error)) from error
     if is_in_memory(engine):
         raise _UrlError("expected the path of a SQLite file, such as sqlite:///shop.db")
+    if _rejects_option(engine, options_after_password(text)):
+        raise _UrlError(ENCODE_AMPERSAND)
     return make_sqlite_safe(engine)
+
+
+def _rejects_option(engine: sa.Engine, names: Sequence[str]) -> bool:
+    """Return whether the driver rejects one of these options. Only connecting reveals that."""
+    if not names or engine.dialect.name == "sqlite":
+        return False
+    if not all(map(str.isidentifier, names)):
+        return True
+    try:
+        with contextlib.closing(StorePool(engine, is_separate=True)) as pool:
+            pool.run(lambda it: it.connect().close())
+    except Exception as error:  # noqa: BLE001  # the command reports any other failure
+        return not set(names).isdisjoint(re.findall(r"['\"](\w+)['\"]", str(error)))
+    return False
 
 
 def _is_misread(url: sa.URL, text: str) -> bool:

@@ -3,11 +3,12 @@
 import datetime as dt
 import logging
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Self
 
 import attrs
 from attrs import validators
+from confluent_kafka import KafkaException, Producer
 
 from pragmatic_ddd.application.arguments import (
     RedactedValueError,
@@ -45,6 +46,9 @@ _CHOICES: Final = {
 _SEPARATOR: Final = re.compile(
     r",(?=\s|$|(?:\w+\.[\w.]+|\w+_cb|acks|debug|log_level|logger|partitioner|retries)\s*=)"
 )
+
+_SECRET_NAME: Final = re.compile(r"password|passphrase|secret|\.config$")
+_UNKNOWN_NAME: Final = "pragmatic.ddd.end.of.settings"
 
 # The adapter installs its own callbacks, commits offsets itself and reads no statistics.
 _UNUSED: Final = frozenset(
@@ -285,7 +289,29 @@ def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> N
 
 def _extra(_: object, attribute: "attrs.Attribute[Any]", value: tuple[str, ...]) -> None:
     check_type(attribute.name, value, tuple)
+    follows_secret = False
+    for position, line in enumerate(value):
+        if follows_secret and not _are_valid(value[: position + 1]):
+            raise RedactedValueError(
+                f"client_settings[{position}] or an earlier item is invalid (hidden, because it "
+                "may be part of a password); if a value has a comma, give the settings as a list"
+            )
+        if _SECRET_NAME.search(str(line).partition("=")[0].strip()):
+            follows_secret = True
     extra_settings(value)
+
+
+def _are_valid(lines: Sequence[str]) -> bool:
+    """Check the settings early, because librdkafka's errors quote the invalid one.
+
+    The client sets properties in order, so it stops at the unknown one and is never created.
+    """
+    try:
+        settings = {name: one for name, one in extra_settings(lines).items() if name not in _UNUSED}
+        Producer({**settings, _UNKNOWN_NAME: ""})
+    except (KafkaException, TypeError, ValueError) as error:
+        return _UNKNOWN_NAME in str(error)
+    return True
 
 
 @attrs.frozen(kw_only=True)

@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime as dt
+import functools
 from collections.abc import Iterator
 from typing import Self
 
@@ -10,7 +11,8 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from pragmatic_ddd.application.arguments import check_type, non_blank, of_type
+from pragmatic_ddd.application.arguments import RedactedValueError, check_type, non_blank, of_type
+from pragmatic_ddd.application.configuration.urls import ENCODE_AMPERSAND, options_after_password
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_redis.errors import describe, is_from_replica
 from pragmatic_ddd_redis.server_address import url_for_redis_py
@@ -74,14 +76,7 @@ class RedisInboxCache:
         if not isinstance(url, str):  # check_type would show bytes, which may hold a password
             raise TypeError(f"url must be a str, got {type(url).__name__}")
         check_type("timeout", timeout, dt.timedelta)
-        seconds = timeout.total_seconds()
-        client = redis.Redis.from_url(
-            url_for_redis_py(url),
-            socket_timeout=seconds,
-            socket_connect_timeout=seconds,
-            retry=Retry(NoBackoff(), 0),
-        )
-        return cls(client, namespace=namespace, keep=keep)
+        return cls(_client(url, timeout.total_seconds()), namespace=namespace, keep=keep)
 
     def is_known(self, subscriber: str, message_id: str) -> bool:
         with self._translated():
@@ -109,3 +104,21 @@ class RedisInboxCache:
                 with contextlib.suppress(TypeError):  # older blocking pools lack the argument
                     self.client.connection_pool.disconnect(inuse_connections=False)
             raise InfrastructureError(f"Redis: {describe(error)}") from error
+
+
+def _client(url: str, timeout_seconds: float) -> redis.Redis:
+    create = functools.partial(
+        redis.Redis.from_url,
+        url_for_redis_py(url),
+        socket_timeout=timeout_seconds,
+        socket_connect_timeout=timeout_seconds,
+        retry=Retry(NoBackoff(), 0),
+    )
+    if not options_after_password(url):
+        return create()
+    with contextlib.suppress(TypeError, ValueError, redis.RedisError):  # they quote the option
+        client = create()
+        pool = client.connection_pool
+        pool.connection_class(**pool.connection_kwargs)  # checks the options without connecting
+        return client
+    raise RedactedValueError(f"url: {ENCODE_AMPERSAND}")

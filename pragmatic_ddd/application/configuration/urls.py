@@ -17,6 +17,12 @@ ENCODE_CREDENTIALS: Final = (
     "%23, @ as %40, % as %25)"
 )
 
+ENCODE_AMPERSAND: Final = (
+    "an option after the password is invalid (hidden, because it may be part of the password): "
+    "in a password, write & as %26"
+)
+
+_AFTER_PASSWORD = re.compile(r"[?&]\w*passw(?:or)?d=[^&]*&(.*)", re.DOTALL)
 _URL = re.compile(r"([A-Za-z][\w+.-]*)://(([^/?#]*)([^?#]*)\??([^#]*)#?(.*))")
 _SERVER = re.compile(r"(?:\[([0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|((?:[\w.-]|%\w\w)*))(?::(.*))?")
 _PORT = re.compile(r"0*[0-9]{1,5}")
@@ -107,6 +113,12 @@ def describe_missing_scheme(text: str) -> str:
 def without_text_options(url: str) -> str:
     """Remove the query options in which an ``@`` is plausible, such as ``?user=ops@shop``."""
     return _TEXT_OPTION.sub("", url)
+
+
+def options_after_password(url: str) -> list[str]:
+    """Return the names of the options that an unescaped ``&`` may have split off a password."""
+    found = _AFTER_PASSWORD.search(url)
+    return [] if found is None else [name for name, _ in parse_qsl(found[1].strip())]
 
 
 def without_credentials(message: str, arguments: Iterable[str]) -> str:

@@ -167,6 +167,26 @@ def test_an_invalid_kafka_client_setting_is_named():
         config_of("kafka://kafka:9092", {"kafka.client-settings": "acks=0"})
 
 
+@pytest.mark.parametrize(
+    "rest", [",zqjjjj.zqkkkk=zqvvvv", ", zqjjjj=1", ",debug=zqjjjj", ",zqjjjj.a=1,zqjjjj.a=2"]
+)
+def test_a_kafka_password_that_is_split_at_a_comma_is_not_revealed(rest):
+    value = f"client.rack=a,ssl.keystore.password=zqxxxx{rest}"
+
+    with pytest.raises(ConfigurationError, match=r"client_settings\[2\].*as a list") as caught:
+        config_of("kafka://127.0.0.1:1", {"kafka.client-settings": value})
+
+    assert_hidden(value, caught.value)
+
+
+def test_valid_kafka_client_settings_may_follow_a_password():
+    value = "ssl.keystore.password=a,b,fetch.min.bytes=2,error_cb=unused"
+
+    config = config_of("kafka://127.0.0.1:1", {"kafka.client-settings": value})
+
+    assert len(config.client_settings) == 3
+
+
 @pytest.mark.parametrize("scheme", ["amqp", "redis"])
 def test_passwords_are_read_exactly_or_rejected(scheme):
     def password_of(text):
@@ -248,3 +268,21 @@ def test_no_inbox_cache_url_reveals_its_password(caplog):
                 url, namespace="a"
             ).client.connection_pool.connection_kwargs
             shown.extend([options.get("host"), options.get("port")])  # connection errors show these
+
+
+@pytest.mark.parametrize("rest", ["&zqjjjj=zqkkkk", "&db=zqjjjj", "&db=1&zqjjjj%20a=1"])
+def test_a_cache_password_that_is_split_at_an_ampersand_is_not_revealed(rest):
+    url = f"redis://127.0.0.1:1?password=zqxxxx{rest}"
+
+    with pytest.raises(ValueError, match="%26") as caught:
+        RedisInboxCache.at(url, namespace="a")
+
+    assert_hidden(url, caught.value)
+
+
+def test_valid_cache_options_may_follow_a_password():
+    url = "rediss://127.0.0.1:1?password=a%26b&db=2&max_connections=3&ssl_cert_reqs=none"
+
+    options = RedisInboxCache.at(url, namespace="a").client.connection_pool.connection_kwargs
+
+    assert (options["password"], options["db"]) == ("a&b", 2)

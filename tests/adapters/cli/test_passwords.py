@@ -1,4 +1,4 @@
-"""The command lines never repeat a password. Nothing here opens a connection."""
+"""The command lines never repeat a password. All addresses are closed loopback ports."""
 
 import pytest
 
@@ -45,6 +45,24 @@ def test_an_at_sign_in_an_option_is_not_taken_for_the_end_of_a_password():
     assert (url.host, url.query["application_name"]) == ("127.0.0.1", "a@b")
     with pytest.raises(CommandError, match="%40"):
         url_of("postgresql://127.0.0.1:1/shop?password=a@127.0.0.1")
+
+
+@pytest.mark.parametrize("rest", ["&zqjjjj=zqkkkk", "&zqjjjj zqkkkk=1"])
+@pytest.mark.parametrize("driver", ["postgresql", "postgresql+asyncpg", "mysql", "mysql+aiomysql"])
+def test_a_password_that_is_split_at_an_ampersand_is_not_revealed(driver, rest, capsys):
+    url = f"{driver}://ops@127.0.0.1:1/shop?password=zqxxxx{rest}"
+
+    assert main(["status", "--database", url]) == 2
+
+    error = capsys.readouterr().err
+    assert "%26" in error
+    assert_hidden(url, error)
+
+
+def test_valid_options_may_follow_a_password():
+    url = url_of("postgresql://ops@127.0.0.1:1/shop?password=a%26b&sslmode=require")
+
+    assert (url.query["password"], url.query["sslmode"]) == ("a&b", "require")
 
 
 @pytest.mark.parametrize("words", ["{}", "status {}", "status --app {}", "status --app={}"])
