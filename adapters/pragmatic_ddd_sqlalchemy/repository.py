@@ -28,7 +28,7 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.keys import identity_of, key_values
 from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle
-from pragmatic_ddd_sqlalchemy.session.data_sync import sync_before_write
+from pragmatic_ddd_sqlalchemy.session.data_sync import sync_before_delete, sync_before_write
 from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
@@ -93,8 +93,8 @@ class Repository(Generic[AggregateT]):
         self._check_loaded(aggregate)
         with _errors_translated():
             self._attach(aggregate)
-            sync_before_write(self.session, aggregate)
             delete(self.session, aggregate)
+            sync_before_delete(self.session, aggregate)
             self.session.flush()
 
     def exists_by_id(self, aggregate_id: object) -> bool:

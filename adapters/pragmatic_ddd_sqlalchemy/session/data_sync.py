@@ -5,19 +5,20 @@ hook itself, because the hook may make the only change, and the flush then skips
 """
 
 import contextlib
+from collections.abc import Iterator
 
-from sqlalchemy.orm import MANYTOONE, Session
+from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.session.children import ChangedRoots, has_changed_column
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession, SessionWork, has_hook
-from pragmatic_ddd_sqlalchemy.session.versioning import version_key
+from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
 
 
 def sync_before_write(session: Session, aggregate: AggregateRoot) -> None:
-    """Call the hook of an aggregate that the caller is about to save or remove."""
+    """Call the hook of an aggregate that the caller is about to save."""
     if not (isinstance(session, OutboxSession) and has_hook(aggregate)):
         aggregate.trigger_data_sync_hook()
         return
@@ -31,6 +32,13 @@ def sync_before_write(session: Session, aggregate: AggregateRoot) -> None:
         work.synced.discard(state)
         raise
     work.synced.add(state)
+
+
+def sync_before_delete(session: Session, aggregate: AggregateRoot) -> None:
+    """Call the hook of an aggregate that is marked for deletion, unless the flush will call it."""
+    if has_hook(aggregate) and not isinstance(session, OutboxSession):
+        with session.no_autoflush, _without_new_children(session, aggregate):
+            aggregate.trigger_data_sync_hook()
 
 
 def sync_registered(session: OutboxSession, aggregate: AggregateRoot) -> None:
@@ -47,22 +55,15 @@ def sync_registered(session: OutboxSession, aggregate: AggregateRoot) -> None:
 
 def sync_before_flush(session: OutboxSession, found: ChangedRoots) -> None:
     """Call the hooks of the aggregates that the flush inserts, updates or deletes."""
-    work = session.outbox_work
+    work, deleted = session.outbox_work, session.deleted
     stack = work.stack or FrameStack()
-    written = [*session.new, *session.deleted]
-    written += [
-        one for one in session.dirty if has_hook(one) and _is_due(stack, instance_state(one))
-    ]
-    for state, pin in stack.unwritten.items():
-        if pin.event_count and version_key(state.mapper) is not None:
-            written.append(pin.aggregate)
-    for state, root in found.roots.items():
-        is_written_later = version_key(state.mapper) is not None and not stack.write_of(state)
-        if not is_written_later and (work.held is not None or state in stack.pins):
-            written.append(root)
+    written = [*session.new, *deleted, *_updated(session, stack, found)]
     for state, one in {instance_state(one): one for one in written if has_hook(one)}.items():
         if state in work.synced:
             work.synced.remove(state)
+        elif one in deleted:
+            with _without_new_children(session, one):
+                _call(work, one)
         elif one in session:
             _call(work, one)
 
@@ -75,6 +76,22 @@ def drop_hook_events(work: SessionWork, aggregate: AggregateRoot) -> None:
         events.reset(tuple(one for one in events.mark() if id(one) not in raised))
 
 
+def _updated(session: OutboxSession, stack: FrameStack, found: ChangedRoots) -> Iterator[object]:
+    """Yield the stored aggregates that need their hook in this flush, some more than once."""
+    for one in session.dirty:
+        if has_hook(one) and _is_due(state := instance_state(one)):
+            if state in stack.top.changed_roots and stack.write_of(state) is None:
+                touch(one)  # a write at the commit would call the hook again
+            yield one
+    for state, pin in stack.unwritten.items():
+        if pin.event_count and version_key(state.mapper) is not None:
+            yield pin.aggregate
+    for state, root in found.roots.items():
+        is_written_later = version_key(state.mapper) is not None and not stack.write_of(state)
+        if not is_written_later and (session.outbox_work.held is not None or state in stack.pins):
+            yield root
+
+
 def _call(work: SessionWork, aggregate: AggregateRoot) -> None:
     events = aggregate.triggered_events
     count = len(events)
@@ -83,14 +100,29 @@ def _call(work: SessionWork, aggregate: AggregateRoot) -> None:
         work.hook_events.setdefault(instance_state(aggregate), []).extend(events.mark()[count:])
 
 
-def _is_due(stack: FrameStack, state: State) -> bool:
+@contextlib.contextmanager
+def _without_new_children(session: Session, deleted: AggregateRoot) -> Iterator[None]:
+    """Expunge the children that the block adds, which SQLAlchemy would insert without a parent."""
+    before = _pending_children(deleted)
+    yield
+    for state, child in _pending_children(deleted).items():
+        if state not in before and child in session:
+            session.expunge(child)
+
+
+def _pending_children(aggregate: AggregateRoot) -> dict[State, object]:
+    root: State = instance_state(aggregate)
+    related = root.mapper.cascade_iterator(
+        "save-update", root, halt_on=lambda state: issubclass(state.class_, AggregateRoot)
+    )
+    return {state: one for one, _, state, _ in related if state.pending}
+
+
+def _is_due(state: State) -> bool:
     """Return whether a dirty aggregate needs its hook in this flush."""
     if not state.committed_state or has_changed_column(state):  # flag_dirty() marks no attribute
         return True
-    changed = [one for one in state.mapper.relationships if one.key in state.committed_state]
-    if state in stack.top.changed_roots:  # the commit writes it, unless a foreign key changes now
-        return any(one.direction is MANYTOONE for one in changed)
-    return bool(changed)
+    return any(one.key in state.committed_state for one in state.mapper.relationships)
 
 
 def _has_unmapped_attributes(state: State) -> bool:

@@ -6,10 +6,11 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy import Repository, SqlAlchemyUnitsOfWork
-from tests.adapters.sqlalchemy.databases import shop
+from tests.adapters.sqlalchemy.databases import any_shop, shop
 from tests.adapters.sqlalchemy.models import Counter, Happened, Line, Order, Parcel, Shipment
+from tests.adapters.sqlalchemy.theatre import Extra, Remark, Seat, Show, any_theatre
 
-__all__ = ["shop"]
+__all__ = ["any_shop", "any_theatre", "shop"]
 
 
 def announce(aggregate):
@@ -101,17 +102,60 @@ def test_the_hook_sees_a_child_that_changes_after_the_root_was_written(shop, mon
     assert seen == [1, 2]
 
 
-def test_the_hook_runs_once_for_children_that_are_added_in_several_flushes(shop, monkeypatch):
+def test_a_flush_of_a_changed_collection_calls_the_hook_and_writes_the_root(shop, monkeypatch):
     shop.place("o1")
     seen = []
     monkeypatch.setattr(Order, "trigger_data_sync_hook", lambda one: seen.append(len(one.lines)))
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
-        for line_id in ("second", "third"):
-            work.get(Order, "o1").lines.append(Line(id=line_id))
+        work.get(Order, "o1").lines.append(Line(id="second"))
+        work.session.flush()
+        assert seen == [2]
+        work.commit()
+
+    assert seen == [2]
+    assert shop.orders() == {"o1": (False, 2)}
+
+
+def test_the_hook_runs_once_for_a_child_that_is_edited_in_several_flushes(shop, monkeypatch):
+    shop.place("o1")
+    monkeypatch.setattr(Order, "trigger_data_sync_hook", announce)
+    with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
+        for _ in range(2):
+            change_line(work.get(Order, "o1"))
             work.session.flush()
         work.commit()
 
-    assert seen == [3]
+    assert announced_versions(shop) == [2]
+
+
+def test_the_children_that_a_hook_adds_to_a_removed_aggregate_are_not_inserted(
+    any_theatre, monkeypatch
+):
+    def rebuild(show):
+        show.seats = [Seat(id=2, extras=[Extra(id=2)])]
+        show.remarks.append(Remark(id=2))
+
+    monkeypatch.setattr(Show, "trigger_data_sync_hook", rebuild)
+    with any_theatre.shop.sessions.begin() as session:
+        session.delete(session.get(Show, 1))
+        session.flush()
+
+        stored = [session.scalars(sa.select(kind.id)).all() for kind in (Seat, Extra, Remark)]
+
+    assert stored == [[], [], [1]]
+
+
+@pytest.mark.parametrize("write", [name for name in WRITES if name.endswith("removal")])
+def test_a_removal_is_one_write_even_if_the_hook_changes_a_column(shop, monkeypatch, write):
+    shop.place("o1")
+    monkeypatch.setattr(
+        Order, "trigger_data_sync_hook", lambda one: (pay_silently(one), announce(one))
+    )
+    with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
+        WRITES[write](work, work.get(Order, "o1"))
+        work.commit()
+
+    assert announced_versions(shop) == [2]
 
 
 def test_the_hook_can_derive_a_field_from_a_collection_of_aggregates(shop, monkeypatch):
