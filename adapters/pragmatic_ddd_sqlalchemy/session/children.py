@@ -4,8 +4,8 @@ A child is a mapped object, other than an aggregate root, that a root or another
 a one-to-many relationship or through a relationship that cascades deletes. The links of a
 many-to-many relationship are part of the object that holds them, but the linked objects are not.
 
-The search goes from each changed object up to its root, along foreign keys, so it runs no query and
-its cost does not depend on the size of the session.
+The search goes from each changed object up to its root, along foreign keys. It scans the session
+only for a child that does not hold its parent's primary key.
 """
 
 import functools

@@ -4,8 +4,9 @@ Each flush records those roots in the current savepoint's frame. The commit then
 that the transaction has not written anyway, so a change to children adds at most one version.
 """
 
-from sqlalchemy.orm import Session, attributes
+from sqlalchemy.orm import Session, attributes, class_mapper
 
+from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.session.children import ChangedRoots
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key
@@ -42,6 +43,8 @@ def load_changed_roots(session: Session, stack: FrameStack) -> None:
     unloaded = stack.top.unloaded_parents
     while unloaded:
         (kind, key, token), _ = unloaded.popitem()
+        if _is_unversioned_root(kind):
+            continue
         parent = session.get(kind, key, identity_token=token)
         if parent is not None:
             found = ChangedRoots(session)
@@ -60,3 +63,8 @@ def keep_loaded_versions(stack: FrameStack) -> None:
             is_expired = key in state.expired_attributes and version is not None
             if key is not None and is_expired and stack.write_of(state) is None:
                 attributes.set_committed_value(root, key, version)
+
+
+def _is_unversioned_root(kind: type) -> bool:
+    mappers = class_mapper(kind).self_and_descendants
+    return issubclass(kind, AggregateRoot) and not any(map(version_key, mappers))

@@ -96,6 +96,20 @@ class Venue(Row, Versioned, AggregateRoot, name="test.venue"):
     sold_seats: Mapped[list[Seat]] = relationship()
 
 
+class Entry(Row):
+    __tablename__ = f"{PREFIX}_entry"
+
+    guest_book_id: Mapped[int | None] = _references("guest_book")
+
+
+class GuestBook(Row, AggregateRoot, name="test.guest_book"):
+    """Without a version."""
+
+    __tablename__ = f"{PREFIX}_guest_book"
+
+    entries: Mapped[list[Entry]] = relationship(cascade=OWNED)
+
+
 sa.Table(
     f"{PREFIX}_show_tag",
     Base.metadata,

@@ -13,7 +13,9 @@ from pragmatic_ddd_sqlalchemy import make_sqlite_safe
 from tests.adapters.sqlalchemy.databases import any_shop, shop
 from tests.adapters.sqlalchemy.statements import statements_of
 from tests.adapters.sqlalchemy.theatre import (
+    Entry,
     Extra,
+    GuestBook,
     Remark,
     Review,
     Scan,
@@ -119,6 +121,16 @@ def test_a_root_that_was_never_loaded_advances(theatre):
         work.commit()
 
     assert theatre.versions() == [2, 1]
+
+
+def test_a_root_without_a_version_is_not_loaded_for_its_child(theatre):
+    with theatre.shop.sessions.begin() as session:
+        session.add(GuestBook(id=1))
+    with theatre.work() as work, statements_of(theatre.shop.engine) as statements:
+        work.session.add(Entry(id=1, guest_book_id=1))
+        work.commit()
+
+    assert [statement.split()[0] for statement in statements] == ["BEGIN", "INSERT"]
 
 
 def test_moving_a_child_advances_both_roots(theatre):
