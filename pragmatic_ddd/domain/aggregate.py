@@ -327,6 +327,7 @@ class AggregateRoot(Entity):
 
         Custom persistence code calls this after storing the aggregate. Unstored events are lost.
         """
+        self.__dict__.pop(_CLAIMED_EVENTS, None)
         if pending := _find_pending(self.__dict__):
             pending.events.cut_back(0)
             pending.operations, pending.broken_rules = None, ()

@@ -4,6 +4,7 @@ import copy
 import pickle
 
 import pytest
+from sqlalchemy.orm import make_transient
 
 from tests.adapters.sqlalchemy.databases import shop
 from tests.adapters.sqlalchemy.models import Order, Ticket
@@ -59,3 +60,19 @@ def test_a_copy_of_a_rolled_back_insert_is_stored_with_its_events(shop, is_copie
         session.merge(early if is_copied_before_rollback else unpickled(order))
 
     assert shop.rows() == ["order.placed"]
+
+
+def test_a_cleared_copy_of_a_flushed_aggregate_can_be_merged_under_a_new_id(shop):
+    with shop.sessions.begin() as session:
+        session.add(order := Order(id="o1", lines=[]))
+        order.say_paid()
+        session.flush()
+        clone = copy.deepcopy(order)
+    make_transient(clone)
+    clone.id = "o2"
+    clone.clear_work_unit_state()
+    with shop.sessions.begin() as session:
+        session.merge(clone)
+
+    assert shop.places() == [("order.paid", "o1", 1, 0)]
+    assert set(shop.orders()) == {"o1", "o2"}
