@@ -10,6 +10,7 @@ SQLAlchemy or its errors::
         work.commit()
 """
 
+import contextlib
 import copy
 from collections.abc import Callable, Iterator
 from types import TracebackType
@@ -18,7 +19,7 @@ from typing import Any, Self, TypeVar, cast
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Mapper, Session, attributes, make_transient, sessionmaker
+from sqlalchemy.orm import Mapper, Session, attributes, sessionmaker
 
 from pragmatic_ddd.application.arguments import check_class, check_type, safe_repr
 from pragmatic_ddd.application.registered_work import RegisteredWork, Registration
@@ -37,7 +38,7 @@ from pragmatic_ddd_sqlalchemy.keys import identity_of
 from pragmatic_ddd_sqlalchemy.repository import Repository, delete
 from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle
 from pragmatic_ddd_sqlalchemy.session.data_sync import sync_registered
-from pragmatic_ddd_sqlalchemy.session.stored_state import stored_state
+from pragmatic_ddd_sqlalchemy.session.stored_state import stored_state, stored_states_from
 from pragmatic_ddd_sqlalchemy.session.tracking import NOT_ATTACHED, OutboxSession, SessionWork
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
@@ -146,8 +147,8 @@ class SqlAlchemyUnitOfWork:
         # A shared memo copies each new aggregate once and maps loaded aggregates to themselves.
         copies: dict[int, Any] = {id(one): one for one in self._loaded_aggregates()}
         try:
-            self._read_stored_states()
-            return self._registered.try_run(lambda one: self._copy(one, copies))
+            with self._stored_states():
+                return self._registered.try_run(lambda one: copy.deepcopy(one, copies))
         except SQLAlchemyError:
             with translated(), conflicts_translated():
                 raise
@@ -212,20 +213,17 @@ class SqlAlchemyUnitOfWork:
         self._has_ended = True
         self._work.stop_locking_roots()
 
-    def _read_stored_states(self) -> None:
-        """Read them before the logic can flush, which would make a second connection necessary."""
-        for aggregate in self._compared:
-            stored_state(aggregate)
-
-    def _copy(self, aggregate: AggregateRoot, copies: dict[int, Any]) -> AggregateRoot:
-        copied = copy.deepcopy(aggregate, copies)
-        if copied is not aggregate and any(one is aggregate for one in self._compared):
-            make_transient(copied)  # it has no stored state, even if its INSERT was flushed
-        return copied
+    @contextlib.contextmanager
+    def _stored_states(self) -> Iterator[None]:
+        """Serve ``stored_state``. Read early: after a flush, it needs a second connection."""
+        with stored_states_from(self.session):
+            for aggregate in self._compared:
+                stored_state(aggregate)
+            yield
 
     def _save_registered(self) -> None:
-        self._read_stored_states()
-        self._registered.run()
+        with self._stored_states():
+            self._registered.run()
         self._check_open()  # logic might have rolled back
         for aggregate in self._to_remove:
             delete(self.session, aggregate)

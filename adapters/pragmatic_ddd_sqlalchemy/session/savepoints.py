@@ -198,7 +198,7 @@ class FrameStack:
     shares: dict[RootTransaction, Transaction] = attrs.field(factory=dict)
     status: EventStatus = attrs.field(factory=EventStatus)
     has_flushed: bool = False
-    stored_states: dict[State, AggregateRoot] = attrs.field(factory=dict)
+    stored_states: dict[Identity, AggregateRoot] = attrs.field(factory=dict)
 
     @property
     def is_unstored(self) -> bool:

@@ -7,17 +7,19 @@ first flush, and on a second connection afterwards.
 
 import contextlib
 from collections.abc import Iterator
-from typing import TypeVar, cast
+from contextvars import ContextVar
+from typing import Any, TypeVar, cast
 
 import sqlalchemy as sa
-from sqlalchemy.orm import Session, attributes
+from sqlalchemy.orm import Mapper, Session, attributes, selectinload, undefer
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import ConcurrencyError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection, read_only
+from pragmatic_ddd_sqlalchemy.connections.pools import second_connection
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
-from pragmatic_ddd_sqlalchemy.session.children import holds_children, is_content
+from pragmatic_ddd_sqlalchemy.session.children import Relationship, holds_children, is_content
 from pragmatic_ddd_sqlalchemy.session.commit_checks import HANDLES_EVENTS
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State
 from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
@@ -25,13 +27,15 @@ from pragmatic_ddd_sqlalchemy.session.versioning import version_key
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
+_default_session: ContextVar[Session | None] = ContextVar("default_session", default=None)
+
 
 def stored_state(aggregate: AggregateT) -> AggregateT | None:
     """Return a detached copy of an aggregate as it was before the current transaction.
 
     Pass this function as ``EntityRule(..., old_of=stored_state)``. A unit of work then reads the
     copy before it runs the registered logic. If the session has already flushed by then, the read
-    takes a second connection from the pool. The copy is read once per transaction.
+    takes a second connection. The copy is read once per transaction.
 
     Returns:
         A copy for reading only, or ``None`` for a new aggregate. Its columns, children and
@@ -42,8 +46,8 @@ def stored_state(aggregate: AggregateT) -> AggregateT | None:
             loaded.
         OutboxStoreError: The database failed.
         TypeError: ``aggregate`` is not a mapped aggregate.
-        UnitOfWorkError: The aggregate is not in a session with an outbox, or the session has
-            flushed and cannot open a second connection.
+        UnitOfWorkError: The aggregate is neither in a session with an outbox nor checked by a unit
+            of work, or the session has flushed and cannot open a second connection.
     """
     check_type("aggregate", aggregate, AggregateRoot)
     state: State | None = sa.inspect(aggregate, raiseerr=False)
@@ -51,7 +55,7 @@ def stored_state(aggregate: AggregateT) -> AggregateT | None:
         raise TypeError(f"aggregate must be mapped, got a {type(aggregate).__qualname__}")
     if state.key is None:
         return None
-    session = state.session
+    session = _default_session.get() if state.session is None else state.session
     if not isinstance(session, OutboxSession):
         raise UnitOfWorkError(
             f"stored_state() needs {_describe(state)} to be in a session with an outbox: load it "
@@ -61,13 +65,24 @@ def stored_state(aggregate: AggregateT) -> AggregateT | None:
         bind = session.get_bind(mapper=state.mapper, clause=sa.update(state.mapper))
         connection = session.connection(bind_arguments={"bind": bind})
         stack = cast("FrameStack", session.outbox_work.stack)  # connection() has begun
-        if stack.has_inserted(state):
+        original = session.identity_map.get(state.key, aggregate)  # a dry run checks a copy
+        if stack.has_inserted(attributes.instance_state(original)):
             return None
-        if state not in stack.stored_states:
+        if state.key not in stack.stored_states:
             with _before_flush(stack, bind, connection) as unchanged:
                 stored = _load(unchanged, state)
-            stack.stored_states[state] = _checked(stack, state, stored)
-    return cast("AggregateT", stack.stored_states[state])
+            stack.stored_states[state.key] = _checked(stack, state, stored)
+    return cast("AggregateT", stack.stored_states[state.key])
+
+
+@contextlib.contextmanager
+def stored_states_from(session: Session) -> Iterator[None]:
+    """Let ``stored_state`` use a session for detached aggregates."""
+    token = _default_session.set(session)
+    try:
+        yield
+    finally:
+        _default_session.reset(token)
 
 
 @contextlib.contextmanager
@@ -85,7 +100,7 @@ def _before_flush(
             "you register with the rule"
         )
     schemas = connection.get_execution_options().get("schema_translate_map")
-    with read_only(bind).connect() as second:
+    with second_connection(read_only(bind)) as second:
         yield second.execution_options(schema_translate_map=schemas)
 
 
@@ -93,7 +108,8 @@ def _load(connection: sa.Connection, state: State) -> AggregateRoot | None:
     with Session(
         connection, join_transaction_mode="rollback_only", info={HANDLES_EVENTS: True}
     ) as session:
-        root: AggregateRoot | None = session.get(state.class_, state.identity)
+        options = _eager_options(state.mapper, set())
+        root: AggregateRoot | None = session.get(state.class_, state.identity, options=options)
         queue: list[object] = [] if root is None else [root]
         seen: set[State] = set()
         while queue:
@@ -104,13 +120,28 @@ def _load(connection: sa.Connection, state: State) -> AggregateRoot | None:
         return root
 
 
+def _content(mapper: Mapper[Any]) -> list[Relationship]:
+    """Return the relationships to children and links that can be loaded."""
+    content = filter(is_content, mapper.relationships)
+    return [one for one in content if one.lazy not in {"write_only", "dynamic"}]
+
+
+def _eager_options(mapper: Mapper[Any], seen: set[Relationship]) -> list[Any]:
+    """Return loader options that need one query for each relationship, not for each child."""
+    # Any: SQLAlchemy has no public name for the type of a loader option.
+    options = [undefer("*")]
+    for one in _content(mapper):
+        if one not in seen:
+            seen.add(one)
+            is_plain_child = holds_children(one) and one.entity is one.mapper  # not an alias
+            nested = _eager_options(one.mapper, seen) if is_plain_child else ()
+            options.append(selectinload(getattr(mapper.class_, one.key)).options(*nested))
+    return options
+
+
 def _load_content(session: Session, state: State) -> Iterator[object]:
-    """Load an object's deferred columns, children and links, and yield the children."""
-    content = [
-        one
-        for one in state.mapper.relationships
-        if is_content(one) and one.lazy not in {"write_only", "dynamic"}
-    ]
+    """Load what the eager options miss in subclasses and cycles, and yield the children."""
+    content = _content(state.mapper)
     instance = state.obj()
     names = [one.key for one in (*state.mapper.column_attrs, *content) if one.key in state.unloaded]
     if names:

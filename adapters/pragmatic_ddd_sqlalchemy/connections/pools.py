@@ -1,0 +1,31 @@
+"""Connections that do not wait for the application's pool."""
+
+import contextlib
+import copy
+from collections.abc import Iterator
+
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
+
+
+def with_new_pool(engine: sa.Engine) -> sa.Engine:
+    """Return a copy with the same connect arguments, listeners and options, and an empty pool."""
+    root = root_engine(engine)
+    own = copy.copy(root)
+    own.pool = root.pool.recreate()
+    return own if engine is root else own.execution_options(**engine.get_execution_options())
+
+
+@contextlib.contextmanager
+def second_connection(engine: sa.Engine) -> Iterator[sa.Connection]:
+    """Connect for a caller that already holds a connection, outside the pool if that is full.
+
+    Otherwise, callers that together hold the whole pool would wait for each other.
+    """
+    pool = engine.pool
+    with contextlib.ExitStack() as cleanup:
+        if isinstance(pool, sa.QueuePool) and pool.checkedout() >= pool.size():
+            engine = with_new_pool(engine)
+            cleanup.callback(engine.pool.dispose)
+        yield cleanup.enter_context(engine.connect())
