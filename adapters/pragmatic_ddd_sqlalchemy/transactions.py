@@ -14,6 +14,7 @@ from pragmatic_ddd.errors import ConfigurationError, OutboxSchemaError, UnitOfWo
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     READ_ONLY,
     check_engine,
+    displayed_url,
     is_autocommit,
 )
 from pragmatic_ddd_sqlalchemy.connections.event_loops import sleep
@@ -226,7 +227,7 @@ class StoreTransactions:
 
     def _check_not_autocommit(self, connection: sa.Connection) -> None:
         if is_autocommit(connection):
-            problem = f"the driver of {self.engine.url} is in AUTOCOMMIT"
+            problem = f"the driver of {displayed_url(self.engine)} is in AUTOCOMMIT"
             raise ConfigurationError([f"{problem}, so claims would hold no locks: turn it off"])
 
 

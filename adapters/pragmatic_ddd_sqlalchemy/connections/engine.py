@@ -202,19 +202,23 @@ def check_engine(engine: sa.Engine, *, allow_async: bool = False) -> None:
 
     Raises:
         ConfigurationError: The engine is async, in AUTOCOMMIT, read-only, or a SQLite engine
-            without ``make_sqlite_safe``.
+            without ``make_sqlite_safe``, or its host is the rest of a password.
         TypeError: ``engine`` is not an engine.
     """
     if not allow_async or not isinstance(engine, sa.Engine):
         check_sync_engine(engine)
+    if "@" in (engine.url.host or "")[1:]:  # a leading @ names an abstract Unix socket
+        raise _configuration_error(
+            "the engine's URL has an @ after the credentials: in a password, write it as %40"
+        )
     if _default_isolation_level(engine) == "AUTOCOMMIT":
         raise _configuration_error(
-            f"{engine.url} is in AUTOCOMMIT, so aggregates and their events would not be stored "
-            "atomically: use an engine with transactions"
+            f"{displayed_url(engine)} is in AUTOCOMMIT, so aggregates and their events would not "
+            "be stored atomically: use an engine with transactions"
         )
     if engine.get_execution_options().get(_READ_ONLY_OPTION):
         raise _configuration_error(
-            f"{engine.url} is marked as read-only: pass the engine without read_only()"
+            f"{displayed_url(engine)} is marked as read-only: pass the engine without read_only()"
         )
     if not is_safe(engine):
         raise _configuration_error(
@@ -256,8 +260,8 @@ def refuse_unsafe(engine: sa.Engine) -> None:
         )
     if isinstance(engine.pool, StaticPool):
         raise _configuration_error(
-            f"{engine.url} has one connection for all threads (StaticPool): one thread could "
-            "commit another's transaction; use a different pool class"
+            f"{displayed_url(engine)} has one connection for all threads (StaticPool): one thread "
+            "could commit another's transaction; use a different pool class"
         )
 
 
@@ -280,9 +284,9 @@ def check_same_database(engine: sa.Engine, store_engine: sa.Engine) -> None:
         store_engine.url
     ):
         raise UnitOfWorkError(
-            f"events are written to {engine.url!r}, but the outbox is read from "
-            f"{store_engine.url!r}: no event would ever be sent. Use the same database name in "
-            "both URLs, even behind a pooler"
+            f"events are written to {displayed_url(engine)}, but the outbox is read from "
+            f"{displayed_url(store_engine)}: no event would ever be sent. Use the same database "
+            "name in both URLs, even behind a pooler"
         )
 
 
@@ -293,6 +297,11 @@ def is_autocommit(connection: sa.Connection) -> bool:
         # Set by create_engine(isolation_level=…); SQLAlchemy has no public name for it.
         level = getattr(connection.dialect, "_on_connect_isolation_level", None)
     return level == "AUTOCOMMIT" or _driver_commits(connection)
+
+
+def displayed_url(engine: sa.Engine) -> str:
+    """Format an engine's URL for a message. SQLAlchemy does not hide a password in the options."""
+    return str(engine.url if engine.dialect.name == "sqlite" else engine.url.set(query={}))
 
 
 def database_of(url: sa.URL) -> tuple[str, object]:

@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.arguments import is_callable, safe_repr
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
-from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit, is_safe
+from pragmatic_ddd_sqlalchemy.connections.engine import displayed_url, is_autocommit, is_safe
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     check_not_aborted,
     check_not_rolled_back,
@@ -290,8 +290,8 @@ def _reject_write(
 ) -> None:
     if _WRITES.match(statement):
         raise UnitOfWorkError(
-            f"the handler writes to {connection.engine.url!r}, which is not committed atomically "
-            "with the inbox: write only to the inbox's database"
+            f"the handler writes to {displayed_url(connection.engine)}, which is not committed "
+            "atomically with the inbox: write only to the inbox's database"
         )
 
 
