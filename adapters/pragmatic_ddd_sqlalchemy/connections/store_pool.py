@@ -11,7 +11,6 @@ For an engine whose connector works only on the application's loop, see ``applic
 """
 
 import asyncio
-import copy
 import threading
 from collections.abc import Callable
 from typing import TypeVar
@@ -27,8 +26,9 @@ from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     callback_loop,
     is_wrong_loop,
 )
-from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection, root_engine
+from pragmatic_ddd_sqlalchemy.connections.engine import has_single_connection
 from pragmatic_ddd_sqlalchemy.connections.event_loops import LoopThread, call_on, close_connections
+from pragmatic_ddd_sqlalchemy.connections.pools import with_new_pool
 from pragmatic_ddd_sqlalchemy.connections.untraced import untraced
 
 T = TypeVar("T")
@@ -104,7 +104,7 @@ class StorePool:
             return self.engine
         with self._lock:
             if loop not in self._own:
-                self._own[loop] = _with_new_pool(self.engine)
+                self._own[loop] = with_new_pool(self.engine)
             return self._own[loop]
 
     def _close_pool(self, loop: asyncio.AbstractEventLoop | None) -> None:
@@ -123,14 +123,6 @@ class StorePool:
         # Keep a reference: garbage collection could close the parent's connections.
         self._inherited += self._own.values()
         self._own, self._lock = {}, threading.Lock()
-
-
-def _with_new_pool(engine: sa.Engine) -> sa.Engine:
-    """Return a copy with the same connect arguments, listeners and options, and an empty pool."""
-    root = root_engine(engine)
-    own = copy.copy(root)
-    own.pool = root.pool.recreate()
-    return own if engine is root else own.execution_options(**engine.get_execution_options())
 
 
 async def _run_async(work: Callable[[sa.Engine], T], engine: sa.Engine) -> T:
