@@ -90,6 +90,7 @@ from pragmatic_ddd_app.subscribers import (
     InboxChoice,
     Subscription,
     event_types_of,
+    subscribed_names,
     takes_unit_of_work,
 )
 from pragmatic_ddd_app.topics import TopicUse
@@ -907,8 +908,7 @@ class Application(Generic[EngineT]):
     def _new_event_manager(self) -> IEventManager:
         manager = self._configured_event_manager()
         if expect := getattr(manager, "expect_subscribers", None):  # in roles without consume too
-            events = [event for one in self._subscriptions for event in one.event_types]
-            expect(name for one in events for name in (one.event_type, *one.event_aliases))
+            expect(subscribed_names(self._subscriptions))
         return manager
 
     def _configured_event_manager(self) -> IEventManager:

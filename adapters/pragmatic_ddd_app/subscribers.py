@@ -8,7 +8,7 @@ import asyncio
 import inspect
 import types
 import typing
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal
 
 import attrs
@@ -221,6 +221,12 @@ def _signature_problem(handler: Callable[..., object], *, has_inbox: bool) -> st
     if not has_inbox and not takes_arguments(handler, 1):
         return "the handler must take only the event; pass inbox=True to receive a session too"
     return None
+
+
+def subscribed_names(subscriptions: Iterable[Subscription]) -> set[str]:
+    """Return the names and aliases of the events that have a subscriber."""
+    events = [event for one in subscriptions for event in one.event_types]
+    return {name for event in events for name in (event.event_type, *event.event_aliases)}
 
 
 def _in_namespace(
