@@ -47,8 +47,8 @@ from pragmatic_ddd_cli.terminal import (
     set_up_logging,
 )
 from pragmatic_ddd_relay.application import describe_error
-from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 
