@@ -11,7 +11,7 @@ from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq.config import RocketMqConfig, remoting_client
 from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError, RejectedMessageError
 from pragmatic_ddd_rocketmq.messages import OutgoingMessage, redrive_copy
-from pragmatic_ddd_rocketmq.selection import Producer, started_producer
+from pragmatic_ddd_rocketmq.sender import BuiltinSender
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.dead_letter_queue import RemotingDeadLetterQueue, SendCopies
 
@@ -42,7 +42,8 @@ class RocketMqDeadLetterQueue(RemotingDeadLetterQueue[OutgoingMessage]):
 
     @contextmanager
     def _sender(self) -> Iterator[SendCopies[OutgoingMessage]]:
-        producer = started_producer(self.config)
+        # A new native producer fails its first sends at random, while it is connecting.
+        producer = BuiltinSender(self._client(), self.config.producer_group)
         try:
             yield lambda copies: _send_until_failure(producer, copies)
         finally:
@@ -50,16 +51,13 @@ class RocketMqDeadLetterQueue(RemotingDeadLetterQueue[OutgoingMessage]):
 
 
 def _send_until_failure(
-    producer: Producer, copies: Sequence[OutgoingMessage]
+    producer: BuiltinSender, copies: Sequence[OutgoingMessage]
 ) -> list[Exception | None]:
     """Return each copy's error. Those after a failure are not sent, which saves their timeouts."""
     results: list[Exception | None] = []
     try:
         for copy in copies:
-            try:
-                producer.send(copy)
-            except NotConfirmedError:  # a first send can fail while the client is connecting
-                producer.send(copy)
+            producer.send(copy)
             results.append(None)
     except (NotSentError, NotConfirmedError, RejectedMessageError) as error:
         results += [error] * (len(copies) - len(results))

@@ -161,7 +161,8 @@ def test_dead_letters_are_redriven_and_discarded(cluster, settings, kind):
     direct = an_event_manager(topic, consumer_group=group, name_server=cluster.name_server.address)
     for _ in range(2):
         plant(direct.dead_letter_queue(), dead_letter_topic=topic)
-    letters = an_event_manager(topic, consumer_group=group, **settings).dead_letter_queue()
+    default_sender = settings | {"sender": "auto"}  # a redrive must not use librocketmq
+    letters = an_event_manager(topic, consumer_group=group, **default_sender).dead_letter_queue()
     first, second = ids(letters)
 
     assert letters.redrive([first], no_progress) == 1
