@@ -7,12 +7,15 @@ the loop that created them, so the store moves as little as it can to the applic
 - A ``creator`` or ``async_creator`` returns connections of that loop, so all calls run there. They
   do so until the engine is seen to connect without one, which SQLAlchemy does not expose.
 - Anything else, such as a ``do_connect`` listener, moves all calls once it fails on another loop.
+
+No call waits for a loop that has stopped, or that is itself waiting for the application's shutdown.
 """
 
 import asyncio
+import contextlib
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from weakref import WeakKeyDictionary
 
@@ -42,6 +45,7 @@ class ApplicationLoop:
     has_failed_elsewhere: bool = attrs.field(default=False, init=False)
     _loop: asyncio.AbstractEventLoop | None = attrs.field(default=None, init=False)
     _process_id: int = attrs.field(default=0, init=False)
+    _is_blocked: bool = attrs.field(default=False, init=False)
 
     @property
     def is_required(self) -> bool:
@@ -52,17 +56,32 @@ class ApplicationLoop:
         """Take the caller's loop as the application's."""
         self._loop, self._process_id = asyncio.get_running_loop(), os.getpid()
 
+    @contextlib.contextmanager
+    def waiting_for_threads(self) -> Iterator[None]:
+        """Keep store calls off the loop during a block that runs on it and waits for them."""
+        if self._loop is None or running_loop() is not self._loop:
+            yield
+            return
+        self._is_blocked = True
+        try:
+            yield
+        finally:
+            self._is_blocked = False
+
     def available(self) -> asyncio.AbstractEventLoop | None:
         """Return the loop if it is running, and the caller can wait without blocking it."""
         loop = self._loop
         if loop is None or self._process_id != os.getpid() or not loop.is_running():
             return None
-        return loop if running_loop() is not loop or can_await() else None
+        is_blocked = self._is_blocked or (running_loop() is loop and not can_await())
+        return None if is_blocked else loop
 
     def wrong_loop_error(self, error: Exception) -> OutboxStoreError:
         """Return the error for a call that needed another loop than the one it ran on."""
         if self._loop is not None and running_loop() is self._loop:
             remedy = "this call blocks that loop, so make it with asyncio.to_thread()"
+        elif self._is_blocked:
+            remedy = "shutdown() blocks that loop, so call it with asyncio.to_thread()"
         else:
             remedy = (
                 "create the connector on the loop that runs `async with app`; without an "

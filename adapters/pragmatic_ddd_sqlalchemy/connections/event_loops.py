@@ -10,7 +10,7 @@ import contextlib
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 import attrs
@@ -47,8 +47,14 @@ def sleep(seconds: float) -> None:
         time.sleep(seconds)
 
 
-def call_on(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) -> T:
+def call_on(
+    loop: asyncio.AbstractEventLoop,
+    coroutine: Coroutine[Any, Any, T],
+    cancel_if: Callable[[], bool] = lambda: False,
+) -> T:
     """Run a coroutine on another thread's event loop, with the caller's context variables.
+
+    A waiting thread polls ``cancel_if``, and stops waiting once that returns true.
 
     Raises:
         RuntimeError: The loop was closed before the coroutine had finished.
@@ -62,6 +68,8 @@ def call_on(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) 
     if can_await():
         return concurrency.await_only(asyncio.wrap_future(future))
     while not concurrent.futures.wait([future], _POLL_SECONDS).done:
+        if cancel_if() and future.cancel():
+            break
         if loop.is_closed() and not future.done():
             raise RuntimeError("the event loop was closed during the call")
     return future.result()

@@ -11,9 +11,11 @@ For an engine whose connector works only on the application's loop, see ``applic
 """
 
 import asyncio
+import concurrent.futures
+import contextlib
 import threading
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -94,10 +96,22 @@ class StorePool:
             finally:
                 callback_loop.reset(token)
         try:
-            return call_on(loop, _run_async(work, self._engine_for(loop)))
+            return self._call_on_application(loop, _run_async(work, self._engine_for(loop)))
         finally:
             if not application.is_required:  # as this call has shown
                 self._close_pool(loop)
+
+    def _call_on_application(
+        self, loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]
+    ) -> T:
+        application = application_loop_of(self.engine)
+        try:
+            return call_on(loop, coroutine, cancel_if=lambda: application.available() is not loop)
+        except concurrent.futures.CancelledError as error:
+            raise OutboxStoreError(
+                "the call to the database was interrupted, because the application's event loop "
+                "has stopped or is blocked by shutdown()"
+            ) from error
 
     def _engine_for(self, loop: asyncio.AbstractEventLoop | None) -> sa.Engine:
         if not self.is_separate:
@@ -114,8 +128,11 @@ class StorePool:
             return
         if not own.dialect.is_async:
             own.pool.dispose()
-        elif loop is None or loop is application_loop_of(own).available():
-            call_on(loop or self._thread.loop, close_connections(own.pool))
+        elif loop is None:
+            call_on(self._thread.loop, close_connections(own.pool))
+        elif loop is application_loop_of(own).available():
+            with contextlib.suppress(OutboxStoreError):
+                self._call_on_application(loop, close_connections(own.pool))
         elif not loop.is_closed():  # waiting would block it
             asyncio.run_coroutine_threadsafe(close_connections(own.pool), loop)
 
