@@ -114,6 +114,7 @@ from pragmatic_ddd_sqlalchemy import (
     outbox_table,
     watermark_table,
 )
+from pragmatic_ddd_sqlalchemy.connections.application_loop import application_loop_of
 from pragmatic_ddd_sqlalchemy.connections.event_loops import (
     LoopThread,
     close_connections,
@@ -590,7 +591,7 @@ class Application(Generic[EngineT]):
 
     def shutdown(self) -> None:
         """Send the queued events, wait for running subscribers and disconnect. Idempotent."""
-        with self._lock:
+        with application_loop_of(self.store.engine).waiting_for_threads(), self._lock:
             if self._inbox_purge is not None:
                 self._inbox_purge.shutdown()
             if self._runtime is not None:

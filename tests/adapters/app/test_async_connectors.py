@@ -1,7 +1,10 @@
 """Connectors and credential callbacks that belong to the application's event loop."""
 
 import asyncio
+import contextlib
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import asyncpg
 import pytest
@@ -105,3 +108,61 @@ def test_a_store_that_is_wired_by_hand_names_the_cause_and_the_remedy(url, kind)
             store.close()
 
     asyncio.run(main())
+
+
+def an_app_with_a_creator(url):
+    """Return an application whose creator works on any loop."""
+    dsn = url.set(drivername="postgresql").render_as_string(hide_password=False)
+    engine = create_async_engine(
+        "postgresql+asyncpg://", async_creator=lambda: asyncpg.connect(dsn), poolclass=sa.NullPool
+    )
+    return an_app(engine)
+
+
+def test_shutdown_on_the_applications_loop_does_not_wait_for_that_loop(url):
+    app, is_handling, is_blocked = an_app_with_a_creator(url), threading.Event(), threading.Event()
+
+    @app.subscriber("wait", event_type=Paid)
+    def wait(_):
+        is_handling.set()
+        is_blocked.wait(20)
+
+    async def main():
+        async with app:
+            async with app.session() as session, session.begin():
+                session.add(Order(id=1).pay(5))
+            assert await asyncio.to_thread(is_handling.wait, 20)
+            is_blocked.set()
+            time.sleep(0.2)  # noqa: ASYNC251  # the call that marks it as sent is now queued
+            started = time.monotonic()
+            app.shutdown()
+            return time.monotonic() - started
+
+    assert asyncio.run(main()) < 20
+    with contextlib.closing(app.store):
+        assert app.store.backlog().processing == 0
+
+
+def test_a_call_does_not_wait_for_a_loop_that_has_stopped():
+    is_connecting = asyncio.Event()
+
+    async def connect():
+        is_connecting.set()
+        await asyncio.Event().wait()
+
+    store = SqlAlchemyOutboxStore(
+        create_async_engine("postgresql+asyncpg://", async_creator=connect)
+    )
+
+    async def start_a_call():
+        store.use_running_loop()
+        call = threads.submit(store.backlog)
+        await is_connecting.wait()
+        return call
+
+    with ThreadPoolExecutor(1) as threads, asyncio.Runner() as runner:
+        call = runner.run(start_a_call())
+
+        with pytest.raises(OutboxStoreError, match="event loop has stopped"):
+            call.result(20)
+    store.close()
