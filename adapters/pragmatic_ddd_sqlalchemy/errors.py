@@ -168,7 +168,8 @@ def conflicts_translated() -> Iterator[None]:
     try:
         yield
     except (StaleDataError, ObjectDeletedError) as error:
-        raise ConcurrencyError(str(error)) from error
+        cause = "another transaction has changed or removed the aggregate; load it and try again"
+        raise ConcurrencyError(f"{cause}: {error}") from error
     except DBAPIError as error:
         if server_code(error) in _CONCURRENT_UPDATE:
             raise ConcurrencyError(f"{type(error.orig).__name__}: {error.orig}") from error

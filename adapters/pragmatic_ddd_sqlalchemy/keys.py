@@ -8,18 +8,22 @@ import uuid
 from typing import Any
 
 import sqlalchemy as sa
-from sqlalchemy.orm import Mapper
+from sqlalchemy.orm import Mapper, Session
+
+from pragmatic_ddd_sqlalchemy.tables import MYSQL
 
 
-def identity_of(mapper: Mapper[Any], aggregate_id: object) -> object:
+def identity_of(mapper: Mapper[Any], aggregate_id: object, session: Session) -> object:
     """Like ``key_values``, but pass on the other forms of key that ``Session.get`` accepts."""
     is_other_form = isinstance(aggregate_id, dict | list | sa.Row)
     if is_other_form or hasattr(aggregate_id, "__composite_values__"):
         return aggregate_id
-    return key_values(mapper, aggregate_id)
+    return key_values(mapper, aggregate_id, session)
 
 
-def key_values(mapper: Mapper[Any], aggregate_id: object) -> tuple[object, ...] | None:
+def key_values(
+    mapper: Mapper[Any], aggregate_id: object, session: Session
+) -> tuple[object, ...] | None:
     """Return the value of each primary key column, or ``None`` if no row can have this id.
 
     Raises:
@@ -33,16 +37,20 @@ def key_values(mapper: Mapper[Any], aggregate_id: object) -> tuple[object, ...] 
             f"aggregate_id must have one value for each of {names}, got {aggregate_id!r}"
         )
     try:
-        return tuple(map(key_value, columns, given))
+        return tuple(
+            key_value(one, value, session) for one, value in zip(columns, given, strict=True)
+        )
     except ValueError:
         return None
 
 
-def key_value(column: sa.ColumnElement[Any], value: object) -> object:
+def key_value(
+    column: sa.ColumnElement[Any], value: object, session: Session | sa.Connection
+) -> object:
     """Convert text for an integer or UUID column, and return any other value unchanged.
 
     Raises:
-        ValueError: The text is not an integer or a UUID, as the column requires.
+        ValueError: The text is not an integer or a UUID that the column can hold.
     """
     if not isinstance(value, str):
         return value
@@ -51,13 +59,38 @@ def key_value(column: sa.ColumnElement[Any], value: object) -> object:
         kind = kind.impl_instance
     try:
         if isinstance(kind, sa.Integer):
-            return int(value)
+            return _in_range(int(value), kind, column, session)
         if isinstance(kind, sa.Uuid):
             parsed = uuid.UUID(value)
             return parsed if kind.as_uuid else value
     except ValueError:
         raise ValueError(f"{value!r} is not a valid key for {column}, a {kind!r}") from None
     return value
+
+
+def _in_range(
+    number: int, kind: sa.Integer, column: sa.ColumnElement[Any], session: Session | sa.Connection
+) -> int:
+    """Raise ``ValueError`` for a number that the database would reject instead of not finding."""
+    bits = 64 if isinstance(kind, sa.BigInteger) else 32
+    bits = 16 if isinstance(kind, sa.SmallInteger) else bits
+    if _fits(number, bits):
+        return number
+    # Only PostgreSQL enforces the declared size, and MySQL compares numbers of any size.
+    bind = (
+        session
+        if isinstance(session, sa.Connection)
+        else session.get_bind(clause=sa.select(column))
+    )
+    dialect = bind.dialect
+    is_wide = isinstance(kind.dialect_impl(dialect), sa.BigInteger) or dialect.name == "sqlite"
+    if dialect.name in MYSQL or (is_wide and _fits(number, 64)):
+        return number
+    raise ValueError("out of range")
+
+
+def _fits(number: int, bits: int) -> bool:
+    return -(1 << bits - 1) <= number < 1 << bits - 1
 
 
 def _converts_values(kind: sa.TypeDecorator[Any]) -> bool:

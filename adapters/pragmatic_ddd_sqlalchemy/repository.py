@@ -85,7 +85,7 @@ class Repository(Generic[AggregateT]):
         self._write(aggregate)
 
     def find_by_id(self, aggregate_id: object) -> AggregateT | None:
-        key = identity_of(self._mapper, aggregate_id)
+        key = identity_of(self._mapper, aggregate_id, self.session)
         with _errors_translated():
             return None if key is None else self.session.get(self.aggregate_type, key)
 
@@ -101,7 +101,7 @@ class Repository(Generic[AggregateT]):
         return self.current_version(aggregate_id) is not None
 
     def current_version(self, aggregate_id: object) -> int | None:
-        key = key_values(self._mapper, aggregate_id)
+        key = key_values(self._mapper, aggregate_id, self.session)
         if key is None:
             return None
         ids = zip(self._mapper.primary_key, key, strict=True)

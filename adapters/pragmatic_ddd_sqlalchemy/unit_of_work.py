@@ -89,7 +89,7 @@ class SqlAlchemyUnitOfWork:
     def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
         self._check_open()
         check_class("aggregate_type", aggregate_type, AggregateRoot)
-        key = _key(aggregate_type, aggregate_id)
+        key = _key(aggregate_type, aggregate_id, self.session)
         try:
             found = self.session.get(aggregate_type, key)
         except Exception:
@@ -298,12 +298,12 @@ class SqlAlchemyUnitsOfWork:
         return SqlAlchemyUnitOfWork(self.sessions(expire_on_commit=False))
 
 
-def _key(aggregate_type: type[AggregateRoot], aggregate_id: object) -> object:
+def _key(aggregate_type: type[AggregateRoot], aggregate_id: object, session: Session) -> object:
     """Convert an event's ``aggregate_id``, which is text, for an integer or UUID primary key."""
     mapper: Mapper[Any] | None = getattr(aggregate_type, "__mapper__", None)
     if mapper is None:
         return aggregate_id
-    key = identity_of(mapper, aggregate_id)
+    key = identity_of(mapper, aggregate_id, session)
     if key is None:
         raise AggregateNotFoundError(aggregate_type.aggregate_name, aggregate_id)
     return key

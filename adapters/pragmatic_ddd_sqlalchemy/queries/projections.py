@@ -79,7 +79,8 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
         check_type("view", view, self.view_type)
         check_count("version", version)
         values = attrs.asdict(view, recurse=False) | {self.version_column: version}
-        aggregate_id = values[self._key.key] = key_value(self._key, values[self._key.key])
+        aggregate_id = key_value(self._key, values[self._key.key], self.session)
+        values[self._key.key] = aggregate_id
         with translated(), conflicts_translated():
             if self._version_of(aggregate_id) is None and self._insert(values):
                 return True
@@ -104,7 +105,7 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
 
     def _has_key(self, aggregate_id: object) -> sa.ColumnElement[bool]:
         try:
-            return self._key == key_value(self._key, aggregate_id)
+            return self._key == key_value(self._key, aggregate_id, self.session)
         except ValueError:
             return sa.false()
 

@@ -59,6 +59,7 @@ KEYS = {
     keyed_by("by_uuid_text", sa.Uuid(as_uuid=False)): str(uuid.UUID(int=7)),
     keyed_by("by_wrapped_uuid", WrappedUuid): uuid.UUID(int=7),
 }
+Narrow = keyed_by("by_narrow_integer", sa.Integer)
 Prefixed = keyed_by("by_prefixed", PrefixedNumber)
 
 
@@ -105,6 +106,25 @@ def test_text_that_cannot_be_a_key_is_not_found(keyed_shop):
                 work.get(kind, "7x")
             with pytest.raises(ValueError, match="'7x' is not a valid key"):
                 views.materialize(View("7x"), version=1)
+
+
+def test_a_number_that_the_column_cannot_hold_is_not_found(keyed_shop):
+    with SqlAlchemyUnitsOfWork(keyed_shop.sessions)() as work:
+        for text in (str(2**31), str(-(2**63) - 1), "9" * 30):
+            views = SqlAlchemyProjectionMaterializer(View, Narrow.__table__, work.session)
+            assert Repository(Narrow, work.session).find_by_id(text) is None
+            assert Repository(Narrow, work.session).current_version(text) is None
+            assert views.version_of(text) is None
+            with pytest.raises(AggregateNotFoundError):
+                work.get(Narrow, text)
+
+
+def test_sqlite_finds_a_number_that_exceeds_the_declared_type(shop):
+    Base.metadata.create_all(shop.engine)
+    with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
+        Repository(Narrow, work.session).save(Narrow(id=2**40))
+
+        assert work.get(Narrow, str(2**40)).id == 2**40
 
 
 def test_a_part_of_a_composite_key_may_be_text(any_shop):
