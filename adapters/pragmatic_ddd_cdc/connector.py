@@ -553,7 +553,7 @@ class CdcConnector:
         if missing := sorted(needed - found.keys()):
             yield Problem(
                 f"missing topics would hold up all events: {listed(missing)}",
-                "run `pragmatic-ddd topics create`",
+                "run `pragmatic-ddd topics create`; if they exist, grant this Kafka user Describe",
             )
 
     def _single_replicas(self) -> Iterator[Problem]:

@@ -167,6 +167,10 @@ class ReadBack:
             )
             return
         since = min(one.created_at for one in suspects) - _MAX_SKEW
+        _logger.warning(
+            "connector %s has passed %d events that were not seen on Kafka: reading again from %s",
+            *(self.reader.name, len(suspects), since.isoformat(timespec="seconds")),
+        )
         for partition, offset in self.reader.offsets_at(since, ends).items():
             self._positions[partition] = min(self._positions[partition], offset)
         self._suspects = suspects
@@ -183,7 +187,8 @@ class ReadBack:
             self._resent = resent[:_SAMPLE_SIZE]
             _logger.error(
                 "connector %s has skipped %d events, which will be sent again, after their "
-                "successors: %s; run `pragmatic-ddd doctor` to look for the cause",
+                "successors: %s; unless its offset or slot was changed by hand, or the database "
+                "was restored, run `pragmatic-ddd doctor` to look for the cause",
                 *(self.reader.name, len(resent), listed(resent)),
             )
             report_skipped(self.metrics, len(resent))

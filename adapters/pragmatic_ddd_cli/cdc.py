@@ -163,7 +163,7 @@ def remove(
     elif exists:
         print_line(f"connector {name} {'would be' if dry_run else 'was'} removed")
     else:
-        print_line(f"connector {name} does not exist")
+        print_line(f"connector {name} does not exist, and nothing is left to remove")
 
 
 @contextlib.contextmanager

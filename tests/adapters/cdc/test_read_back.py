@@ -144,6 +144,7 @@ def test_only_rows_on_kafka_are_confirmed_and_skipped_ones_are_stored_again(stag
     (error,) = errors(caplog)
     assert "has skipped 2 events" in error
     assert "2, 3" in error
+    assert "has passed 2 events" in caplog.records[0].getMessage()
     assert stage.store.purge(older_than=dt.timedelta()) == 2
     stage.send("2", "3")
     assert stage.rounds() == [2]
