@@ -33,7 +33,7 @@ def a_consumer(broker, *, check):
     else:
         user = {"username": "restricted", "password": "hush"}
         shop, settings = redis, {**user, "check_at_start": check}
-    events = shop.an_event_manager("unused", consumer_group="unused", **settings)
+    events = shop.an_event_manager("unused", consumer_group="unused-group", **settings)
     events.register_subscriber("stock", shop.OrderPaid, print)
     return events
 
