@@ -123,8 +123,14 @@ def _measure_backlogs(
 
 def _measure_read_back(deployment: "_Deployment", findings: Findings, *, quick: bool) -> None:
     count = 10_000 if quick else 30_000
-    for name, read_back in (("read_back", True), ("offset_only", False)):
-        rounds = [deployment.confirm(count, read_back=read_back) for _ in range(1 if quick else 3)]
+    shop = deployment.shops[0].with_settings({"cdc.read-back": "false"})
+    variants = {"read_back": deployment, "offset_only": attrs.evolve(deployment, shops=[shop])}
+    drains = {n: functools.partial(d.drain, count, _AGGREGATES) for n, d in variants.items()}
+    ratio = in_turn(drains, rounds=1 if quick else 3).ratio("read_back", "offset_only")
+    findings.ratio("scaling.read_back_vs_offset_only", ratio)
+    print(f"backlog rate with read-back, relative to the offset alone: {ratio}")
+    for name, variant in variants.items():
+        rounds = [variant.confirm(count) for _ in range(1 if quick else 3)]
         for key, seconds in zip(("relay", "database"), zip(*rounds, strict=True), strict=True):
             cost = statistics.median(seconds) / count * 1e6
             findings.figure(f"scaling.confirm_{key}_cpu_us.{name}", cost)
@@ -169,10 +175,10 @@ class _Deployment:
             _execute(app, "VACUUM /* benchmark */ outbox_message")
         return rate
 
-    def confirm(self, count: int, *, read_back: bool) -> tuple[float, float]:
+    def confirm(self, count: int) -> tuple[float, float]:
         """Return the CPU seconds of this process and of the database to confirm sent events."""
         (shop,), (app,) = self.shops, self.apps
-        confirming = shop.with_settings({"cdc.read-back": str(read_back)}).application()
+        confirming = shop.application()
         with self._sending([], 0), closing(confirming.store), closing(confirming.cdc) as connector:
             connector.confirm()  # connects, and starts at the end of the topic
             start = self.topic.size()
