@@ -29,7 +29,10 @@ Errors marked ``*`` are retryable::
         │   ├── UnknownIdSequenceError
         │   └── IdSequenceExhaustedError
         ├── OutboxStoreError *
-        │   └── CommitOutcomeUnknownError
+        │   ├── CommitOutcomeUnknownError
+        │   └── InboxUnavailableError *
+        ├── SourceUnavailableError *
+        ├── SourceFailedError
         ├── OutboxSchemaError
         ├── EventGapError *
         ├── UnplacedEventError
@@ -507,6 +510,28 @@ class CommitOutcomeUnknownError(OutboxStoreError):
     """
 
     retryable: ClassVar[bool] = False
+
+
+class InboxUnavailableError(OutboxStoreError):
+    """An inbox cannot use its database, whatever the event. The event waits and uses no attempt."""
+
+
+class SourceUnavailableError(InfrastructureError):
+    """A consumer cannot use its broker. It retries, and no message uses an attempt.
+
+    Attributes:
+        is_denied: Whether the broker refused the credentials or a permission.
+    """
+
+    retryable: ClassVar[bool] = True
+
+    def __init__(self, reason: str, *, is_denied: bool = False) -> None:
+        super().__init__(reason)
+        self.is_denied = is_denied
+
+
+class SourceFailedError(InfrastructureError):
+    """A consumer's client has failed permanently. Only a restart creates a new one."""
 
 
 class OutboxSchemaError(InfrastructureError):

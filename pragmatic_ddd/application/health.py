@@ -1,7 +1,7 @@
 """Liveness and readiness, of one component and of a process."""
 
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Self
 
 import attrs
@@ -75,3 +75,8 @@ def consumer_health(thread: threading.Thread | None, *, is_reconnecting: bool) -
     if is_reconnecting:
         return ComponentHealth.not_ready("reconnecting to the broker")
     return ComponentHealth.ready()
+
+
+def least_healthy(states: Iterable[ComponentHealth]) -> ComponentHealth:
+    """Return the worst of several states; of equally good ones, the first."""
+    return min(states, key=lambda one: (one.is_live, one.is_ready))

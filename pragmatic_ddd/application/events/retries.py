@@ -22,30 +22,12 @@ from attrs import validators
 
 from pragmatic_ddd.application.events.consumption import SubscribersFailedError, is_final
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
+from pragmatic_ddd.ports.consumer import Failure as Failure  # noqa: PLC0414  # released here
 
 MessageT = TypeVar("MessageT")
 
 _MAX_TRACKED_MESSAGES = 1000
 _MAX_LOGGED_CHARACTERS = 1000
-
-
-@attrs.define(eq=False)
-class Failure:
-    """The retry state of a message that failed.
-
-    Attributes:
-        error: The most recent error.
-        attempts: The number of failed attempts.
-        is_final: Whether the message is to be dead-lettered instead of retried.
-        not_before: The earliest time of the next attempt, on the monotonic clock.
-        pauses: The number of backoffs so far.
-    """
-
-    error: BaseException
-    attempts: int = 0
-    is_final: bool = False
-    not_before: float = 0.0
-    pauses: int = 0
 
 
 @attrs.define(eq=False, kw_only=True)

@@ -13,7 +13,7 @@ import contextlib
 import json
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
@@ -22,6 +22,9 @@ from pragmatic_ddd.application.json_members import members_of, starts_object
 from pragmatic_ddd.application.timestamp import TIMESTAMP
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports import message_headers
+from pragmatic_ddd.ports.consumer import EVERYBODY as EVERYBODY  # noqa: PLC0414  # released here
+from pragmatic_ddd.ports.consumer import Addressee as Addressee  # noqa: PLC0414
+from pragmatic_ddd.ports.consumer import ReceivedEvent as ReceivedEvent  # noqa: PLC0414
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 # CloudEvents 1.0
@@ -121,44 +124,6 @@ _ATTRIBUTE_OF_HEADER: Final = {
 }
 
 _headers_writer = json.JSONEncoder(ensure_ascii=False)  # json.dumps would make one each time
-
-
-def _optional_name(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
-    if value is not None and (not isinstance(value, str) or not value):
-        raise ValueError(f"{attribute.name} = {value!r}: must be a non-empty string or None")
-
-
-@attrs.frozen(kw_only=True)
-class Addressee:
-    """The intended recipients of a message.
-
-    Attributes:
-        subscriber: Deliver only to this subscriber and its dependents. ``None`` means all.
-        only_this: Skip the dependents of ``subscriber``.
-        consumer_group: Deliver only to this consumer group. ``None`` means all.
-    """
-
-    subscriber: str | None = attrs.field(default=None, validator=_optional_name)
-    only_this: bool = False
-    consumer_group: str | None = attrs.field(default=None, validator=_optional_name)
-
-
-EVERYBODY = Addressee()
-
-
-@attrs.frozen(kw_only=True)
-class ReceivedEvent:
-    """An event received from a broker, before its payload is deserialized.
-
-    Attributes:
-        message: The event in its stored form.
-        addressee: The intended recipients.
-        topic: The topic that it came from, or an empty string if unknown.
-    """
-
-    message: OutboxMessage
-    addressee: Addressee = EVERYBODY
-    topic: str = ""
 
 
 class _InvalidAttributeError(ValueError):

@@ -1,0 +1,213 @@
+"""The threads of a consumer: one reader and some handlers for each message source.
+
+::
+
+    source ──▶ reader thread ──▶ lanes ──▶ handler threads ──▶ processor
+       ▲                           ▲             │
+       │                           └── retry ────┤
+       └──────────────── acknowledge ────────────┘
+
+A shutdown stops handing out messages. The reader keeps the connection and its leases alive until
+the running handlers have finished, then releases the other messages and closes the source.
+"""
+
+import datetime as dt
+import itertools
+import logging
+import random
+import threading
+import time
+from collections.abc import Sequence
+from typing import Generic
+
+import attrs
+
+from pragmatic_ddd.application.consumer.lanes import Lanes
+from pragmatic_ddd.application.consumer.processing import ERROR_BACKOFF_SECONDS, MessageProcessor
+from pragmatic_ddd.application.health import ComponentHealth, consumer_health, least_healthy
+from pragmatic_ddd.application.threads import join_all, start_thread
+from pragmatic_ddd.errors import SourceFailedError, SourceUnavailableError
+from pragmatic_ddd.ports.consumer import IMessageSource, InboundMessage, RawT
+
+_MIN_RECONNECT_SECONDS = 0.2
+_MAX_RECONNECT_SECONDS = 2.0
+_REMINDER_SECONDS = 60.0
+_NOT_HELD_SECONDS = 0.1
+
+
+@attrs.define(eq=False, kw_only=True)
+class ConsumerEngine(Generic[RawT]):
+    """Consumes message sources until it is closed.
+
+    Attributes:
+        sources: The sources. Each has its own lanes and threads.
+        processor: Handles, retries and dead-letters their messages.
+        threads: The number of lanes of each source that are handled concurrently.
+        batch_size: The maximum number of messages per call to ``processor.handle_batch``.
+        close_timeout: The longest that one ``receive`` and ``close`` of a source take together.
+    """
+
+    sources: Sequence[IMessageSource[RawT]]
+    processor: MessageProcessor
+    threads: int = attrs.field(default=1, validator=attrs.validators.ge(1))
+    batch_size: int = attrs.field(default=1, validator=attrs.validators.ge(1))
+    close_timeout: dt.timedelta = dt.timedelta(seconds=10)
+    _runners: "list[_SourceRunner[RawT]]" = attrs.field(factory=list, init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        if self.batch_size > 1 and self.processor.handle_batch is None:
+            raise ValueError("batch_size above 1 requires a processor with handle_batch")
+
+    def start(self) -> None:
+        """Open the sources and start the threads. If that fails, close those that were opened."""
+        try:
+            self.processor.start()
+            for source in self.sources:
+                runner = _SourceRunner(source, self.processor, self.batch_size)
+                source.open(runner.lanes)
+                self._runners.append(runner)
+                runner.start(self.threads)
+        except BaseException:
+            self.close(within=dt.timedelta())
+            raise
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the threads and the messages, without a call to the broker."""
+        states = [runner.check_health() for runner in self._runners]
+        return least_healthy([self.processor.check_health(), *states])
+
+    def close(self, *, within: dt.timedelta) -> bool:
+        """Stop consuming, wait for running handlers, and close the sources. Idempotent.
+
+        If a handler calls this, it returns at once, and the sources close after that handler.
+
+        Args:
+            within: How long to wait for handlers. Unfinished messages are redelivered.
+
+        Returns:
+            Whether all handlers finished.
+        """
+        for runner in self._runners:
+            runner.lanes.close(time.monotonic() + within.total_seconds())
+            runner.source.wake()
+        if not any(threading.current_thread() in runner.handlers for runner in self._runners):
+            readers = [runner.reader for runner in self._runners if runner.reader is not None]
+            join_all(within + self.close_timeout, readers)
+        self.processor.stop()
+        return all(runner.lanes.is_idle for runner in self._runners)
+
+
+@attrs.define(eq=False)
+class _SourceRunner(Generic[RawT]):
+    """The lanes and threads of one source."""
+
+    source: IMessageSource[RawT]
+    processor: MessageProcessor
+    batch_size: int
+    lanes: Lanes[RawT] = attrs.field(factory=Lanes, init=False)
+    reader: threading.Thread | None = attrs.field(default=None, init=False)
+    handlers: list[threading.Thread] = attrs.field(factory=list, init=False)
+    _failures_in_a_row: int = attrs.field(default=0, init=False)
+    _reported: tuple[bool, float] | None = attrs.field(default=None, init=False)
+
+    @property
+    def _logger(self) -> logging.Logger:
+        return self.processor.logger
+
+    def start(self, threads: int) -> None:
+        for number in range(1, threads + 1):
+            self.handlers.append(start_thread(f"{self.source.name}, handler {number}", self._work))
+        self.reader = start_thread(f"{self.source.name}, reader", self._read)
+
+    def check_health(self) -> ComponentHealth:
+        is_failing = self._failures_in_a_row > 0
+        threads = (self.reader, *self.handlers)
+        return least_healthy(consumer_health(one, is_reconnecting=is_failing) for one in threads)
+
+    def _read(self) -> None:
+        while not self.lanes.has_ended:
+            try:
+                self.source.receive()
+            except SourceFailedError:
+                self._logger.exception("%s has stopped", self.source.name)
+                self.lanes.close(time.monotonic())
+            except BaseException as error:  # noqa: BLE001  # logged; the thread must survive
+                self._back_off(error)
+            else:
+                if self._failures_in_a_row:
+                    self._failures_in_a_row, self._reported = 0, None
+                    self._logger.info("%s has resumed receiving", self.source.name)
+        if not self.lanes.is_idle:
+            self._logger.error(
+                "%s: a handler is still running; its message will be redelivered", self.source.name
+            )
+        self._release(self.lanes.revoke())
+        try:
+            self.source.close()
+        except Exception:
+            self._logger.exception("%s could not be closed", self.source.name)
+
+    def _back_off(self, error: BaseException) -> None:
+        """Log an outage when it starts, when its severity changes, and then once a minute."""
+        name, now = self.source.name, time.monotonic()
+        if not isinstance(error, SourceUnavailableError):
+            self._logger.error("%s failed; retrying", name, exc_info=error)
+        elif not self._reported or self._reported[0] != error.is_denied or self._reported[1] < now:
+            self._reported = error.is_denied, now + _REMINDER_SECONDS
+            level = logging.ERROR if error.is_denied else logging.WARNING
+            self._logger.log(level, "%s cannot receive; retrying: %s", name, error)
+        doubled = _MIN_RECONNECT_SECONDS * 2 ** min(self._failures_in_a_row, 10)
+        self._failures_in_a_row += 1
+        jitter = random.uniform(0.5, 1.0)  # noqa: S311  # not a secret
+        self.lanes.wait_until(lambda: False, min(doubled, _MAX_RECONNECT_SECONDS) * jitter)
+
+    def _work(self) -> None:
+        while batch := self.lanes.take(self.batch_size):
+            try:
+                retry_at = self._attempt(batch)
+            except BaseException:
+                self._logger.exception("%s: unexpected error; retrying", batch[0].description)
+                retry_at = time.monotonic() + ERROR_BACKOFF_SECONDS
+            if retry_at is None:
+                self.lanes.finish(batch)
+            else:
+                self._release(self.lanes.postpone(batch, retry_at))
+            if not self.lanes.is_open:
+                self.source.wake()
+
+    def _attempt(self, batch: Sequence[InboundMessage[RawT]]) -> float | None:
+        """Return the time of the next attempt, or ``None`` if the messages were acknowledged."""
+        if not all(map(self._holds, batch)):
+            return time.monotonic() + _NOT_HELD_SECONDS
+        if len(batch) > 1:
+            retry_at = self.processor.attempt_batch(batch)
+        else:
+            retry_at = self.processor.attempt(batch[0], self.source.dead_letter, self._holds)
+        if retry_at is not None:
+            return retry_at
+        # The broker will deliver these again. A handler that always outlasts the broker's time
+        # limit would otherwise be repeated for ever.
+        lost = list(itertools.filterfalse(self._holds, batch))
+        try:
+            self.source.acknowledge(batch)
+        except SourceUnavailableError as error:
+            self._logger.warning(
+                "%s was handled, but could not be acknowledged; retrying: %s",
+                batch[0].description,
+                error,
+            )
+            self.processor.settle(batch, expected_again=batch)
+            return time.monotonic() + _MIN_RECONNECT_SECONDS
+        self.processor.settle(batch, expected_again=lost)
+        return None
+
+    def _holds(self, message: InboundMessage[RawT]) -> bool:
+        return not self.lanes.is_revoked(message) and self.source.holds(message)
+
+    def _release(self, messages: Sequence[InboundMessage[RawT]]) -> None:
+        if not messages:
+            return
+        try:
+            self.source.release(messages)
+        except Exception:
+            self._logger.exception("%s could not release its messages", self.source.name)
