@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
+from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath, StallReason
 from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
 
 _logger = logging.getLogger(__name__)
@@ -55,6 +55,11 @@ def report_discarded(metrics: IEventMetrics, event_type: str) -> None:
 def report_skipped(metrics: IEventMetrics, count: int) -> None:
     """Call ``skipped_by_connector`` if the class of ``metrics`` defines it."""
     _call_optional(metrics, "skipped_by_connector", count)
+
+
+def report_stall(metrics: IEventMetrics, group: str, reason: StallReason, seconds: float) -> None:
+    """Call ``consumer_stalled`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "consumer_stalled", group, reason, seconds)
 
 
 def _call_optional(metrics: IEventMetrics, name: str, *arguments: object) -> None:

@@ -10,6 +10,7 @@ A lane is a sequence of messages that are handled one at a time, in order: a par
 queue or an aggregate. All times are on the monotonic clock.
 """
 
+import time
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Generic, Protocol, TypeVar
@@ -69,6 +70,8 @@ class Failure:
         is_final: Whether the message is to be dead-lettered instead of retried.
         not_before: The earliest time of the next attempt, on the monotonic clock.
         pauses: The number of backoffs so far.
+        since: When it first failed.
+        outcomes: The outcomes of the subscribers that a retry does not call again, by code.
     """
 
     error: BaseException
@@ -76,6 +79,8 @@ class Failure:
     is_final: bool = False
     not_before: float = 0.0
     pauses: int = 0
+    since: float = attrs.field(factory=time.monotonic, init=False)
+    outcomes: dict[str, Any] = attrs.field(factory=dict, init=False, repr=False)
 
 
 @attrs.frozen(eq=False, kw_only=True)

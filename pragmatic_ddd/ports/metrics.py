@@ -15,6 +15,14 @@ class PublishPath(enum.StrEnum):
     DIRECT = "direct"
 
 
+class StallReason(enum.StrEnum):
+    """Why a consumer's messages are held up: the inbox's database, a retry, or a slow handler."""
+
+    DATABASE = "database"
+    RETRY = "retry"
+    SLOW_HANDLER = "slow_handler"
+
+
 class IEventMetrics(Protocol):
     """Receives metrics. Methods must be thread-safe and must never block or raise.
 
@@ -32,6 +40,8 @@ class IEventMetrics(Protocol):
       consumer, and that is configured to be discarded.
     - ``skipped_by_connector(count: int)`` counts messages that a change data capture connector
       passed without sending, and that were stored again.
+    - ``consumer_stalled(group: str, reason: StallReason, seconds: float)`` adds time during which
+      at least one message of a broker consumer was held up.
     """
 
     @abstractmethod

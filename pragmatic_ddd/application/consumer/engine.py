@@ -197,7 +197,7 @@ class _SourceRunner(Generic[RawT]):
                 error,
             )
             self.processor.settle(batch, expected_again=batch)
-            return time.monotonic() + _MIN_RECONNECT_SECONDS
+            return time.monotonic() + ERROR_BACKOFF_SECONDS
         self.processor.settle(batch, expected_again=lost)
         return None
 

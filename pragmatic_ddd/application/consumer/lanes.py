@@ -51,6 +51,7 @@ class Lanes(Generic[RawT]):
 
     @property
     def is_open(self) -> bool:
+        """Whether messages are still handed out."""
         return self._deadline is None
 
     @property
@@ -65,24 +66,29 @@ class Lanes(Generic[RawT]):
 
     @property
     def runnable(self) -> int:
+        """The number of messages in lanes that are not paused."""
         with self._work_changed:
             return self._size - sum(len(lane.waiting) for _, _, lane in self._paused)
 
     @property
     def busy_lanes(self) -> int:
+        """The number of lanes that are ready or running."""
         with self._work_changed:
             return len(self._lanes) - len(self._paused)
 
     def size(self, lane: Hashable) -> int:
+        """Return the number of waiting and running messages of a lane."""
         with self._work_changed:
             found = self._lanes.get(lane)
             return 0 if found is None else len(found.waiting) + found.running
 
     def is_running(self, lane: Hashable) -> bool:
+        """Return whether a message of the lane was taken and is not back yet."""
         with self._work_changed:
             return lane in self._lanes and self._lanes[lane].running > 0
 
     def add(self, messages: Iterable[InboundMessage[RawT]]) -> None:
+        """Append messages to their lanes."""
         with self._work_changed:
             for message in messages:
                 self._size += 1
@@ -94,6 +100,7 @@ class Lanes(Generic[RawT]):
                 self._work_changed.notify()
 
     def revoke(self, lanes: Collection[Hashable] | None = None) -> list[InboundMessage[RawT]]:
+        """Remove and return the waiting messages of these lanes, or of all lanes."""
         with self._work_changed:
             removed: list[InboundMessage[RawT]] = []
             for name in list(self._lanes if lanes is None else lanes):
@@ -112,6 +119,7 @@ class Lanes(Generic[RawT]):
             return removed
 
     def wait_until(self, condition: Callable[[], bool], timeout: float) -> bool:
+        """Wait for a condition, the timeout or ``has_ended``, and return the condition's value."""
         end = time.monotonic() + timeout
         with self._condition_met:
             self._conditions.append(condition)

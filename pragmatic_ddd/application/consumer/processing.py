@@ -4,19 +4,29 @@
 
     subscribers ── succeed ──────────────────────────────────────▶ acknowledge
        ├────── fail ──▶ retry after a backoff
+       ├────── inbox or broker unavailable ──▶ wait, without using an attempt
        └────── attempts exhausted ──▶ dead letter is confirmed ──▶ acknowledge
 
 Attempts are counted in memory, so the count restarts when a message moves to another process.
 """
 
+import contextvars
 import logging
+import threading
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import attrs
 
-from pragmatic_ddd.application.events.consumption import EventConsumption, is_final
+from pragmatic_ddd.application.consumer.monitor import ConsumerMonitor
+from pragmatic_ddd.application.events.consumption import (
+    EventConsumption,
+    Outcomes,
+    is_final,
+    is_outage,
+)
 from pragmatic_ddd.application.events.retries import (
     Redeliveries,
     report_dead_letter,
@@ -27,6 +37,7 @@ from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, InboundMessage, RawT
 
 ERROR_BACKOFF_SECONDS: Final = 1.0
+_MAX_REMEMBERED_MESSAGES = 1000
 
 DeadLetter = Callable[[InboundMessage[RawT], Failure], None]
 
@@ -49,18 +60,34 @@ class MessageProcessor:
     redeliveries: Redeliveries
     logger: logging.Logger
     handle_batch: Callable[[Sequence[InboundMessage[Any]]], None] | None = None
+    _monitor: ConsumerMonitor = attrs.field(init=False, repr=False)
+    # Settled messages that are expected again, by key. A dead-lettered one is stored as the value,
+    # and only that same delivery is skipped, because a redriven copy may have its key.
+    _settled: OrderedDict[str, InboundMessage[Any] | None] = attrs.field(
+        factory=OrderedDict, init=False, repr=False
+    )
+    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._monitor = ConsumerMonitor(
+            group=self.consumption.group,
+            redeliveries=self.redeliveries,
+            slow_after=self.consumption.slow_after,
+            metrics=self.consumption.metrics,
+            logger=self.logger,
+        )
 
     def start(self) -> None:
-        """Log that the group is being consumed."""
-        self.logger.debug("consuming as group %s", self.consumption.group)
+        """Start reporting stalls in the log and the metrics."""
+        self._monitor.start()
 
     def stop(self) -> None:
-        """Log that the group is no longer consumed."""
-        self.logger.debug("stopped consuming as group %s", self.consumption.group)
+        """Stop reporting. Idempotent."""
+        self._monitor.stop()
 
     def check_health(self) -> ComponentHealth:
-        """Return the state of the messages that are being handled."""
-        return ComponentHealth.ready()
+        """Return whether messages wait for the database, are being retried, or take long."""
+        return self._monitor.check_health()
 
     def attempt(
         self,
@@ -79,11 +106,11 @@ class MessageProcessor:
             The monotonic time of the next attempt. If it is ``None``, the caller acknowledges the
             message and calls ``settle``.
         """
-        try:
-            failure = self.redeliveries.given_up(message.key) or self._handle(message)
-        except SourceUnavailableError as error:
-            self.logger.warning("%s will be retried: %s", message.description, error)
-            return time.monotonic() + ERROR_BACKOFF_SECONDS
+        if self._settled and self._is_settled(message):
+            return None
+        failure = self.redeliveries.failure_of(message.key)
+        if failure is None or not failure.is_final:
+            failure = self._call(message, {} if failure is None else failure.outcomes)
         if failure is None:
             return None
         if not failure.is_final or (holds is not None and not holds(message)):
@@ -95,7 +122,8 @@ class MessageProcessor:
         if self.handle_batch is None:
             raise TypeError("attempt_batch requires handle_batch")
         try:
-            self.handle_batch(batch)
+            with self._monitor.watching(batch[0]):
+                contextvars.copy_context().run(self.handle_batch, batch)
         except BaseException:  # noqa: BLE001  # the single attempts report the cause
             self.logger.info("a batch of %s messages failed; retrying them singly", len(batch))
             return time.monotonic()
@@ -107,35 +135,68 @@ class MessageProcessor:
         *,
         expected_again: Sequence[InboundMessage[Any]] = (),
     ) -> None:
-        """Forget the attempts of messages that need no further one."""
-        del expected_again
+        """Forget the attempts of messages that were handled or dead-lettered.
+
+        Args:
+            messages: The messages.
+            expected_again: Those whose acknowledgement has failed or came too late. Their next
+                attempt in this process succeeds without calling a subscriber.
+        """
         for message in messages:
+            if message in expected_again:
+                was_dead_lettered = self.redeliveries.given_up(message.key) is not None
+                with self._lock:
+                    self._settled.setdefault(message.key, message if was_dead_lettered else None)
+                    if len(self._settled) > _MAX_REMEMBERED_MESSAGES:
+                        self._settled.popitem(last=False)
+            elif self._settled:
+                with self._lock:
+                    self._settled.pop(message.key, None)
             self.redeliveries.settled(message.key)
 
-    def _handle(self, message: InboundMessage[Any]) -> Failure | None:
-        key, is_last = message.key, message.is_last_attempt or message.rejection is not None
+    def _is_settled(self, message: InboundMessage[Any]) -> bool:
+        with self._lock:
+            if self._settled.get(message.key) not in (None, message):
+                del self._settled[message.key]
+            return message.key in self._settled
+
+    def _call(self, message: InboundMessage[Any], done: Outcomes) -> Failure | None:
+        """Call the subscribers in a context of their own, and return the failure, if any."""
+        if message.rejection is not None:
+            return self._record(message, message.rejection, done)
+        run = contextvars.copy_context().run
         try:
-            if message.rejection is not None:
-                raise message.rejection  # noqa: TRY301
-            with message.around_attempt():
+            with self._monitor.watching(message), message.around_attempt():
                 if self.handle_batch is not None:
-                    self.handle_batch([message])
+                    run(self.handle_batch, [message])
                 else:
-                    self.consumption.handle(
-                        message.event_type,
-                        message.read,
-                        key=key,
-                        final=is_last or self.redeliveries.is_last_try(key),
-                        where=message.description,
-                    )
-        except SourceUnavailableError:
-            raise
+                    deliver, where = self.consumption.deliver, message.description
+                    run(deliver, message.event_type, message.read, done=done, where=where)
         except BaseException as error:  # noqa: BLE001  # SystemExit must not stop the consumer
-            failure = self.redeliveries.failed(key, error, is_final=is_last or is_final(error))
-            if not failure.is_final:
-                report_failed_try(self.logger, message.description, failure, self.redeliveries)
-            return failure
+            return self._record(message, error, done)
         return None
+
+    def _record(
+        self, message: InboundMessage[Any], error: BaseException, done: Outcomes
+    ) -> Failure:
+        """Record, count and log a failed attempt."""
+        if isinstance(error, SourceUnavailableError) or is_outage(error):
+            failure = self.redeliveries.interrupted(
+                message.key, error, seconds=ERROR_BACKOFF_SECONDS
+            )
+            failure.outcomes = done
+            if is_outage(error):
+                self._monitor.report_outage(message, error)
+            else:
+                self.logger.warning("%s will be retried: %s", message.description, error)
+            return failure
+        is_last = message.is_last_attempt or error is message.rejection or is_final(error)
+        failure = self.redeliveries.failed(message.key, error, is_final=is_last)
+        failure.outcomes = done
+        self.consumption.count_failure(message.event_type, error, done=done, final=failure.is_final)
+        if not failure.is_final:
+            report_failed_try(self.logger, message.description, failure, self.redeliveries)
+        return failure
 
     def _dead_letter(
         self, message: InboundMessage[RawT], failure: Failure, write: DeadLetter[RawT]

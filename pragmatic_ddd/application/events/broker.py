@@ -21,8 +21,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import implements
-from pragmatic_ddd.application.events.consumption import Delay, EventConsumption
+from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.events.consumption import (
+    SLOW_HANDLER_THRESHOLD,
+    Delay,
+    EventConsumption,
+)
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.dispatch import Dispatcher
 from pragmatic_ddd.application.events.lifecycle import Lifecycle
@@ -206,18 +210,25 @@ class BrokerEventManager(BrokerPublisher):
 
     Decorate a subclass with ``@attrs.define(eq=False)`` and declare ``config``, ``serializer`` and
     ``topics`` in that order, so that they are its first arguments. Set ``config_prefix`` and
-    implement the abstract members. Pass received messages to the result of ``_consumption``. If
-    the client can pipeline sends, also implement ``publish_many``, using ``_topic_of``. If the
-    broker can store several messages in order or stop at the first failure, see ``IRunPublisher``.
+    implement the abstract members. To consume, implement ``IMessageSource`` and run it in a
+    ``ConsumerEngine``, whose processor takes the result of ``_consumption``. If the client can
+    pipeline sends, also implement ``publish_many``, using ``_topic_of``. If the broker can store
+    several messages in order or stop at the first failure, see ``IRunPublisher``.
 
     Attributes:
         config_prefix: The prefix of the adapter's settings, such as ``kafka``. Used in errors.
         delay_setting: The field of ``config`` that enables delayed delivery unless it is zero.
+        slow_handler_threshold: How long a handler may run before it is logged and reported.
     """
 
     config_prefix: ClassVar[str]
     delay_setting: ClassVar[str] = "delay"
 
+    slow_handler_threshold: dt.timedelta = attrs.field(
+        default=SLOW_HANDLER_THRESHOLD,
+        validator=[of_type(dt.timedelta), attrs.validators.gt(dt.timedelta())],
+        kw_only=True,
+    )
     _registry: SubscriberRegistry = attrs.field(factory=SubscriberRegistry, init=False)
     _lifecycle: Lifecycle = attrs.field(init=False)
     _names: dict[str, str] = attrs.field(factory=dict, init=False)
@@ -356,6 +367,7 @@ class BrokerEventManager(BrokerPublisher):
             serializer=self.serializer,
             metrics=self.metrics,
             delay=delay,
+            slow_after=self.slow_handler_threshold,
         )
 
     def _renew_lock(self) -> None:

@@ -2,15 +2,17 @@
 
 A message that has no subscriber here, or is addressed to another subscriber or group, is ignored.
 When a message is retried in the same process, subscribers that succeeded are not called again.
-The ``retries`` module decides whether and when to retry.
+The consumer engine decides whether and when to retry.
 """
 
+import contextvars
+import datetime as dt
 import functools
 import logging
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from typing import ClassVar, TypeAlias
+from typing import ClassVar, Final, TypeAlias
 
 import attrs
 
@@ -24,7 +26,12 @@ from pragmatic_ddd.application.events.wire_format import (
     ReceivedEvent,
 )
 from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.errors import EventDeserializationError, PragmaticError, UnplacedEventError
+from pragmatic_ddd.errors import (
+    EventDeserializationError,
+    InboxUnavailableError,
+    PragmaticError,
+    UnplacedEventError,
+)
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
@@ -32,7 +39,11 @@ from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
 _logger = logging.getLogger(__name__)
 
 Delay: TypeAlias = Callable[[ReceivedEvent, Subscriber], None]
+Outcomes: TypeAlias = dict[str, SubscriberOutcome]
 
+SLOW_HANDLER_THRESHOLD: Final = dt.timedelta(seconds=60)
+
+_UNKNOWN = "(unknown)"
 _MAX_IGNORED_TYPES = 1000
 _MAX_TRACKED_MESSAGES = 1000
 
@@ -74,6 +85,13 @@ def is_final(error: BaseException) -> bool:
     return isinstance(error, EventDeserializationError)
 
 
+def is_outage(error: BaseException) -> bool:
+    """Return whether a subscriber failed because its inbox could not use the database."""
+    if isinstance(error, SubscribersFailedError):
+        return any(isinstance(each.error, InboxUnavailableError) for each in error.failures)
+    return isinstance(error, InboxUnavailableError)
+
+
 def is_unplaced(error: BaseException | None, event_id: str) -> bool:
     """Return whether this event, not one fetched to fill a gap, lacks a sequence position."""
     return isinstance(error, UnplacedEventError) and error.message_id == event_id
@@ -93,6 +111,7 @@ class EventConsumption:
         delay: Stores a copy of an event on the broker for later delivery to one subscriber of
             this group. After it returns, that subscriber no longer needs the original. If
             ``None``, subscribers with ``DELAYED`` delivery are called immediately.
+        slow_after: How long a handler may run before the consumer engine reports it.
     """
 
     group: str
@@ -102,10 +121,8 @@ class EventConsumption:
     serializer: IEventSerializer
     metrics: IEventMetrics
     delay: Delay | None = None
-    # Final outcomes by message key and subscriber code. A retry skips these subscribers.
-    _done: OrderedDict[str, dict[str, SubscriberOutcome]] = attrs.field(
-        factory=OrderedDict, init=False
-    )
+    slow_after: dt.timedelta = SLOW_HANDLER_THRESHOLD
+    _done: OrderedDict[str, Outcomes] = attrs.field(factory=OrderedDict, init=False)  # by key
     _ignored_types: set[str] = attrs.field(factory=set, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
@@ -120,7 +137,8 @@ class EventConsumption:
     ) -> None:
         """Call those subscribers of an event that have not succeeded yet.
 
-        If this returns, the message may be acknowledged.
+        This is for an adapter that schedules its own retries, without the consumer engine. If it
+        returns, the message may be acknowledged.
 
         Args:
             event_type: The ``type`` attribute, or an empty string if the message has none.
@@ -136,6 +154,27 @@ class EventConsumption:
             UnknownEventTypeError: The event type or version is not registered.
             Exception: Any error from ``delay``. The message must be retried.
         """
+        done = self._final_outcomes(key)
+        try:
+            contextvars.copy_context().run(self.deliver, event_type, read, done=done, where=where)
+        except Exception as error:
+            is_last = final or is_final(error)
+            self.count_failure(event_type, error, done=done, final=is_last)
+            if is_last:  # call the failed subscribers again if the dead letter is redriven
+                for code in [code for code, each in done.items() if each.error is not None]:
+                    del done[code]
+            raise
+        with self._lock:
+            self._done.pop(key, None)
+
+    def deliver(
+        self, event_type: str, read: Callable[[], ReceivedEvent], *, done: Outcomes, where: str
+    ) -> None:
+        """Like ``handle``, but the caller provides the context and counts a failure.
+
+        ``done`` holds the outcomes of the subscribers that need not be called again for this
+        message, by code. It is updated.
+        """
         if not event_type:
             read = functools.cache(read)
             event_type = _type_in_envelope(read)
@@ -143,16 +182,38 @@ class EventConsumption:
         if name is None:
             self._log_ignored(event_type, where)
             return
-        try:
-            received = read()
-            if not self._is_addressed(received, name):
-                return
-            event = self._decode(received)
-        except Exception as error:
-            for code in self.registry.of(name):
-                self.metrics.consume_failed(name, code, final=final or is_final(error))
-            raise
-        self._dispatch(received, event, key=key, final=final)
+        received = read()
+        if not self._is_addressed(received, name):
+            return
+        event, addressee = self._decode(received), received.addressee
+        course = self.dispatcher.begin(
+            event, subscriber=addressee.subscriber, only_this=addressee.only_this
+        )
+        while ready := course.ready():
+            for each in ready:
+                if self._is_to_be_delayed(each, addressee):
+                    self._delay(received, each, done)
+                    continue  # not recorded: its dependents wait for the delayed copy
+                outcome = done.get(each.code) or self.dispatcher.run(each, event)
+                if outcome.error is None or is_unplaced(outcome.error, event.event_id):
+                    done[each.code] = outcome
+                course.record(outcome)
+        if failures := course.failures():
+            error = SubscribersFailedError(event.event_type, event.event_id, failures)
+            raise error from failures[0].error
+
+    def count_failure(
+        self, event_type: str, error: BaseException, *, done: Outcomes, final: bool
+    ) -> None:
+        """Count a failed attempt for each affected subscriber, and at least once if it is final."""
+        name = self.names.get(event_type or getattr(error, "event_type", ""))
+        if isinstance(error, SubscribersFailedError):
+            failed = (each.subscriber.code for each in error.failures)
+            codes = [code for code in failed if final or code not in done]
+        else:
+            codes = [code for code in self.registry.of(name or "") if code not in done]
+        for code in codes or [_UNKNOWN]:
+            self.metrics.consume_failed(name or _UNKNOWN, code, final=final)
 
     def _log_ignored(self, event_type: str, where: str) -> None:
         """Log once per event type that it is ignored.
@@ -207,43 +268,7 @@ class EventConsumption:
         )
         return with_origin(event, message)
 
-    def _dispatch(
-        self, received: ReceivedEvent, event: DomainEvent, *, key: str, final: bool
-    ) -> None:
-        addressee = received.addressee
-        course = self.dispatcher.begin(
-            event, subscriber=addressee.subscriber, only_this=addressee.only_this
-        )
-        done = self._final_outcomes(key)
-        while ready := course.ready():
-            for each in ready:
-                if self._is_to_be_delayed(each, addressee):
-                    self._delay(received, each, done)
-                    continue  # not recorded: its dependents wait for the delayed copy
-                outcome = done.get(each.code) or self._call(each, event, final=final)
-                if outcome.outcome is not Outcome.FAILED or _is_permanent_failure(outcome, event):
-                    done[each.code] = outcome
-                course.record(outcome)
-        if failures := course.failures():
-            error = SubscribersFailedError(event.event_type, event.event_id, failures)
-            if final or is_final(error):
-                for failure in failures:  # call them again if the dead letter is redriven
-                    done.pop(failure.subscriber.code, None)
-            raise error from failures[0].error
-        with self._lock:
-            self._done.pop(key, None)
-
-    def _call(
-        self, subscriber: Subscriber, event: DomainEvent, *, final: bool
-    ) -> SubscriberOutcome:
-        return self.dispatcher.call(
-            subscriber,
-            event,
-            final=final,
-            is_useless=lambda error: is_unplaced(error, event.event_id),
-        )
-
-    def _final_outcomes(self, key: str) -> dict[str, SubscriberOutcome]:
+    def _final_outcomes(self, key: str) -> Outcomes:
         """Return the outcomes of subscribers that need not be called again for this message."""
         with self._lock:
             done = self._done.setdefault(key, {})
@@ -258,22 +283,13 @@ class EventConsumption:
             and addressee.subscriber != subscriber.code
         )
 
-    def _delay(
-        self,
-        received: ReceivedEvent,
-        subscriber: Subscriber,
-        done: dict[str, SubscriberOutcome],
-    ) -> None:
+    def _delay(self, received: ReceivedEvent, subscriber: Subscriber, done: Outcomes) -> None:
         """Store a delayed copy that is addressed only to this subscriber of this group."""
         if self.delay is None or subscriber.code in done:
             return
         addressee = Addressee(subscriber=subscriber.code, consumer_group=self.group)
         self.delay(attrs.evolve(received, addressee=addressee), subscriber)
         done[subscriber.code] = SubscriberOutcome(subscriber, Outcome.SUCCEEDED)
-
-
-def _is_permanent_failure(outcome: SubscriberOutcome, event: DomainEvent) -> bool:
-    return is_unplaced(outcome.error, event.event_id)
 
 
 def _type_in_envelope(read: Callable[[], ReceivedEvent]) -> str:

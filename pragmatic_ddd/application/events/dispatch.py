@@ -9,6 +9,7 @@ the individual steps::
             course.record(dispatcher.call(subscriber, event))
 """
 
+import contextvars
 import enum
 import inspect
 import threading
@@ -129,6 +130,9 @@ class Dispatcher:
     ) -> list[SubscriberOutcome]:
         """Call all subscribers of an event in this thread, each at most once.
 
+        They share a copy of the current context, so the context variables that they set do not
+        reach the caller or the next event.
+
         Args:
             event: The event to dispatch.
             subscriber: The code of the subscriber to call, or ``None`` for all.
@@ -142,9 +146,10 @@ class Dispatcher:
             SubscriptionError: There is no such subscriber.
         """
         course = self.begin(event, subscriber=subscriber, only_this=only_this)
+        context = contextvars.copy_context()
         while ready := course.ready():
             for each in ready:
-                course.record(self.call(each, event, final=final))
+                course.record(context.run(self.call, each, event, final=final))
         return course.outcomes()
 
     def begin(
@@ -179,6 +184,14 @@ class Dispatcher:
             final: Whether this is the last attempt.
             is_useless: Returns whether an error is permanent, which makes this the last attempt.
         """
+        outcome = self.run(subscriber, event)
+        if outcome.error is not None:
+            is_last = final or (is_useless is not None and is_useless(outcome.error))
+            self.metrics.consume_failed(event.event_type, subscriber.code, final=is_last)
+        return outcome
+
+    def run(self, subscriber: Subscriber, event: DomainEvent) -> SubscriberOutcome:
+        """Like ``call``, but leave it to the caller to count a failure."""
         try:
             event = snapshot_of(event)  # changes must not reach other subscribers or a retry
             condition = subscriber.condition
@@ -187,8 +200,6 @@ class Dispatcher:
             handler: Callable[[DomainEvent], object] = subscriber.handler
             reject_unfinished(handler(event))
         except Exception as error:  # noqa: BLE001  # returned in the outcome
-            is_last = final or (is_useless is not None and is_useless(error))
-            self.metrics.consume_failed(event.event_type, subscriber.code, final=is_last)
             return SubscriberOutcome(subscriber, Outcome.FAILED, error)
         self.metrics.consumed(event.event_type, subscriber.code)
         return SubscriberOutcome(subscriber, Outcome.SUCCEEDED)

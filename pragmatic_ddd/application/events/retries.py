@@ -48,20 +48,27 @@ class Redeliveries:
 
     def is_waiting(self, message_id: str) -> bool:
         """Return whether a message is still in its backoff period."""
-        with self._lock:
-            failure = self._failures.get(message_id)
+        failure = self.failure_of(message_id)
         return failure is not None and time.monotonic() < failure.not_before
+
+    def failure_of(self, message_id: str) -> Failure | None:
+        """Return the retry state of a message that has failed."""
+        with self._lock:
+            return self._failures.get(message_id)
+
+    def failures(self) -> dict[str, Failure]:
+        """Return the retry state of every message that has failed, by id."""
+        with self._lock:
+            return dict(self._failures)
 
     def is_last_try(self, message_id: str) -> bool:
         """Return whether the next attempt is the message's last."""
-        with self._lock:
-            failure = self._failures.get(message_id)
+        failure = self.failure_of(message_id)
         return (0 if failure is None else failure.attempts) + 1 >= self.max_attempts
 
     def given_up(self, message_id: str) -> Failure | None:
         """Return the message's failure if its retries are exhausted, otherwise ``None``."""
-        with self._lock:
-            failure = self._failures.get(message_id)
+        failure = self.failure_of(message_id)
         return failure if failure is not None and failure.is_final else None
 
     def failed(self, message_id: str, error: BaseException, *, is_final: bool) -> Failure:
@@ -73,14 +80,17 @@ class Redeliveries:
             is_final: Whether to stop retrying even if attempts are left.
         """
         with self._lock:
-            failure = self._failures.setdefault(message_id, Failure(error))
-            failure.error = error
+            failure = self._track(message_id, error)
             failure.attempts += 1
             failure.is_final = is_final or failure.attempts >= self.max_attempts
             self._start_backoff(failure)
-            self._failures.move_to_end(message_id)
-            while len(self._failures) > _MAX_TRACKED_MESSAGES:
-                self._failures.popitem(last=False)
+            return failure
+
+    def interrupted(self, message_id: str, error: BaseException, *, seconds: float) -> Failure:
+        """Start a fixed pause without counting an attempt, because the message is not at fault."""
+        with self._lock:
+            failure = self._track(message_id, error)
+            failure.not_before = time.monotonic() + seconds
             return failure
 
     def postpone(self, failure: Failure) -> None:
@@ -92,6 +102,14 @@ class Redeliveries:
         """Forget a message that will not be delivered here again."""
         with self._lock:
             self._failures.pop(message_id, None)
+
+    def _track(self, message_id: str, error: BaseException) -> Failure:
+        failure = self._failures.setdefault(message_id, Failure(error))
+        failure.error = error
+        self._failures.move_to_end(message_id)
+        while len(self._failures) > _MAX_TRACKED_MESSAGES:
+            self._failures.popitem(last=False)
+        return failure
 
     def _start_backoff(self, failure: Failure) -> None:
         doubled = self.first_pause * 2 ** min(failure.pauses, 30)
@@ -190,7 +208,7 @@ def report_failed_try(
         where,
         failure.attempts,
         redeliveries.max_attempts,
-        _line(failure.error),
+        error_line(failure.error),
         exc_info=failure.error if failure.attempts == 1 else None,
     )
 
@@ -211,12 +229,12 @@ def report_dead_letter(
         where,
         "" if group is None else f" to {group}{DEAD_LETTER_SUFFIX}",
         failure.attempts,
-        _line(failure.error),
+        error_line(failure.error),
         exc_info=failure.error,
     )
 
 
-def _line(error: BaseException) -> str:
+def error_line(error: BaseException) -> str:
     """Format an error as one line of limited length."""
     name = type(error).__name__
     try:
