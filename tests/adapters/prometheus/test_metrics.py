@@ -138,7 +138,7 @@ def test_a_store_that_reports_no_age_adds_retries_but_no_latency(metrics):
     assert total(metrics, "commit_to_broker_seconds_count") == 0
 
 
-def test_instances_share_their_counters_and_keep_their_outboxes_apart():
+def test_instances_share_counters_but_have_separate_gauges_per_outbox():
     first, second = PrometheusMetrics(outbox="first"), PrometheusMetrics(outbox="second")
 
     for pending, metrics in enumerate([first, second], 1):

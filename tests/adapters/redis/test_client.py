@@ -32,14 +32,14 @@ def _lasts_no_longer_than(begun: float, timeouts: float) -> bool:
     return time.monotonic() - begun < timeouts * _TIMEOUT.total_seconds() + 0.5
 
 
-def test_answers_come_in_the_order_of_the_commands(reached: RedisConnections) -> None:
+def test_replies_are_in_command_order(reached: RedisConnections) -> None:
     answers = reached.exchange([("ECHO", "a"), ("NONSENSE",), ("ECHO", b"b"), ("ECHO", 7)])
 
     assert (answers[0], *answers[2:]) == (b"a", b"b", b"7")
     assert isinstance(answers[1], redis.ResponseError)
 
 
-def test_an_error_reply_to_one_question_is_raised(reached: RedisConnections) -> None:
+def test_execute_raises_an_error_reply(reached: RedisConnections) -> None:
     with pytest.raises(CommandError, match="unknown command"):
         reached.execute("NONSENSE")
 
@@ -57,7 +57,7 @@ def test_without_a_server_nothing_is_sent(reached: RedisConnections, gate: TcpGa
     assert reached.execute("PING") == b"PONG"
 
 
-def test_a_connection_that_was_cut_while_it_lay_idle_is_made_anew(
+def test_a_dropped_idle_connection_is_reopened_before_sending(
     reached: RedisConnections, gate: TcpGate
 ) -> None:
     """Before anything is sent: else a restart of the server would cost an unconfirmed event."""
@@ -69,7 +69,9 @@ def test_a_connection_that_was_cut_while_it_lay_idle_is_made_anew(
         assert news
 
 
-def test_a_silent_server_is_waited_for_once(reached: RedisConnections, gate: TcpGate) -> None:
+def test_an_unresponsive_server_costs_one_timeout_per_command(
+    reached: RedisConnections, gate: TcpGate
+) -> None:
     reached.execute("PING")
     with gate.silent():
         begun = time.monotonic()
@@ -83,7 +85,7 @@ def test_a_silent_server_is_waited_for_once(reached: RedisConnections, gate: Tcp
     assert reached.execute("PING") == b"PONG"
 
 
-def test_the_answers_before_the_end_of_a_connection_are_known(
+def test_replies_received_before_a_disconnect_are_attached_to_the_error(
     reached: RedisConnections, gate: TcpGate
 ) -> None:
     reached.execute("PING")
@@ -96,7 +98,7 @@ def test_the_answers_before_the_end_of_a_connection_are_known(
     assert caught.value.replies == (b"a", b"b")
 
 
-def test_a_late_answer_is_never_taken_for_another_one(
+def test_a_late_reply_is_not_returned_for_the_next_command(
     reached: RedisConnections, gate: TcpGate
 ) -> None:
     reached.execute("PING")
@@ -106,7 +108,7 @@ def test_a_late_answer_is_never_taken_for_another_one(
     assert reached.execute("ECHO", "next") == b"next"
 
 
-def test_a_long_question_may_wait_longer(reached: RedisConnections) -> None:
+def test_a_blocking_command_can_extend_its_deadline(reached: RedisConnections) -> None:
     further = dt.timedelta(milliseconds=500)
     until = reached.deadline(further)
 
@@ -115,7 +117,7 @@ def test_a_long_question_may_wait_longer(reached: RedisConnections) -> None:
     assert answer is None
 
 
-def test_after_the_end_nothing_is_sent(reached: RedisConnections) -> None:
+def test_a_closed_client_sends_nothing(reached: RedisConnections) -> None:
     reached.execute("PING")
     reached.close()
 
@@ -123,7 +125,7 @@ def test_after_the_end_nothing_is_sent(reached: RedisConnections) -> None:
         reached.execute("PING")
 
 
-def test_what_answers_in_another_protocol_is_no_connection() -> None:
+def test_a_non_redis_server_raises_not_sent_error() -> None:
     def answer_as_a_proxy(listener: socket.socket) -> None:
         with listener.accept()[0] as client:
             client.recv(4096)

@@ -18,7 +18,7 @@ def bound(**settings: str) -> RedisConfig:
     return RedisConfig.bind(MappingConfigurationSource(keys))
 
 
-def test_the_url_is_enough() -> None:
+def test_only_the_url_is_required() -> None:
     config = bound(url=_URL)
 
     assert config.address == "localhost:6379"
@@ -73,7 +73,7 @@ def test_every_setting_has_a_key() -> None:
     assert config.delay == dt.timedelta(seconds=5)
 
 
-def test_account_and_password_may_stand_in_the_url() -> None:
+def test_credentials_can_be_in_the_url() -> None:
     config = RedisConfig(url="redis://shop:s%40cret@localhost:6380/1")
 
     options = config.connection_options()
@@ -81,7 +81,7 @@ def test_account_and_password_may_stand_in_the_url() -> None:
     assert config.address == "localhost:6380/1"
 
 
-def test_a_socket_of_this_machine_has_a_path() -> None:
+def test_a_unix_socket_url_sets_the_path() -> None:
     config = RedisConfig(url="unix:///run/redis%20one.sock")
 
     assert config.connection_options() == {
@@ -104,7 +104,7 @@ def test_a_socket_of_this_machine_has_a_path() -> None:
         "redis://[::1",
     ],
 )
-def test_other_urls_are_refused_without_being_shown(url: str) -> None:
+def test_an_invalid_url_is_rejected_without_being_echoed(url: str) -> None:
     with pytest.raises(ValueError, match=r"'url': expected redis://host:port/database") as caught:
         RedisConfig(url=url)
     assert "socket_timeout" not in str(caught.value)
@@ -130,7 +130,7 @@ def test_other_urls_are_refused_without_being_shown(url: str) -> None:
         ({"url": "rediss://localhost", "tls_key_file": "own.key"}, "must be set together"),
     ],
 )
-def test_a_wrong_setting_is_refused_by_name(changes: dict[str, Any], rule: str) -> None:
+def test_an_invalid_setting_is_rejected_by_name(changes: dict[str, Any], rule: str) -> None:
     with pytest.raises(ValueError, match=rule):
         RedisConfig(**{"url": _URL, **changes})
 
@@ -150,7 +150,7 @@ def test_an_error_shows_no_password(settings: dict[str, str]) -> None:
     assert "s3cret" not in str(caught.value)
 
 
-def test_no_text_of_a_config_shows_a_password() -> None:
+def test_repr_and_address_hide_the_password() -> None:
     configs = [
         RedisConfig(url="redis://:s3cret@localhost"),
         RedisConfig(url=_URL, password="s3cret"),
@@ -165,7 +165,7 @@ def test_no_text_of_a_config_shows_a_password() -> None:
         ("consumer_group", "shop group"),
     ],
 )
-def test_a_wrong_value_is_named_without_a_source_too(name: str, value: object) -> None:
+def test_the_constructor_names_an_invalid_setting_and_its_value(name: str, value: object) -> None:
     settings: dict[str, Any] = {"url": _URL, name: value}
 
     with pytest.raises(ValueError, match=f"^{name} = {re.escape(repr(value))}"):

@@ -86,7 +86,7 @@ def _assert_order(client: "redis.Redis", record: str, count: int) -> int:
     return duplicates
 
 
-def test_members_share_the_streams_and_nothing_comes_twice(
+def test_members_share_the_streams_without_duplicates(
     client: "redis.Redis",
     topic: str,
     group: str,
@@ -166,7 +166,7 @@ def test_a_member_that_resumes_after_a_suspension_stops_reading(
     assert duplicates <= 2 * _PARTITIONS  # what was in hand when it was stopped, and at its end
 
 
-def test_an_event_that_ends_every_process_becomes_a_dead_letter(
+def test_an_event_that_crashes_every_consumer_is_dead_lettered(
     client: "redis.Redis", topic: str, group: str, record: str
 ) -> None:
     settings = {
@@ -202,7 +202,7 @@ def test_an_event_that_ends_every_process_becomes_a_dead_letter(
 
 
 @pytest.mark.slow
-def test_a_member_that_ends_well_hands_over_without_a_duplicate(
+def test_a_graceful_shutdown_hands_over_without_duplicates(
     client: "redis.Redis",
     topic: str,
     group: str,

@@ -59,7 +59,9 @@ def test_a_lost_connection_is_an_error_and_not_a_shorter_list(queue, gate):
     ("changes", "error", "copies"),
     [({"partitions": 2}, "does not read stream", 0), ({"replicas": 1}, "0 of 1 replicas", 1)],
 )
-def test_a_letter_stays_unless_its_copy_is_safe(client, topic, queue, *, changes, error, copies):
+def test_a_dead_letter_is_kept_unless_its_redrive_is_confirmed(
+    client, topic, queue, *, changes, error, copies
+):
     timeout = queue.config.send_timeout / 6
     queue = RedisDeadLetterQueue(attrs.evolve(queue.config, send_timeout=timeout, **changes))
     ids = ids_of(queue.read())

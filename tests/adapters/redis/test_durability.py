@@ -79,7 +79,7 @@ def test_a_server_that_evicts_streams_is_rejected(own: Service, own_client: "red
 
 
 @pytest.mark.parametrize("durability", ["memory", "append-only"])
-def test_a_server_of_a_cluster_is_refused(tmp_path: Path, durability: str) -> None:
+def test_redis_cluster_is_rejected(tmp_path: Path, durability: str) -> None:
     service = Service(ClusterServer(tmp_path, Port.free(2)))
     try:
         service.start()
@@ -89,7 +89,9 @@ def test_a_server_of_a_cluster_is_refused(tmp_path: Path, durability: str) -> No
         service.kill()
 
 
-def test_a_weaker_one_is_chosen_by_name(own: Service, own_client: "redis.Redis") -> None:
+def test_memory_durability_accepts_a_server_without_an_append_only_file(
+    own: Service, own_client: "redis.Redis"
+) -> None:
     own_client.config_set("appendonly", "no")
 
     with an_event_manager("shop", url=own.url, durability="memory") as manager:
@@ -98,7 +100,7 @@ def test_a_weaker_one_is_chosen_by_name(own: Service, own_client: "redis.Redis")
         assert manager.durability.name == "memory"
 
 
-def test_what_could_not_be_checked_at_the_start_is_checked_before_the_first_event(
+def test_a_check_missed_at_startup_runs_before_the_first_publish(
     own: Service,
 ) -> None:
     """No event is sent to a server that would lose it, and none loses an attempt."""
@@ -117,7 +119,7 @@ def test_what_could_not_be_checked_at_the_start_is_checked_before_the_first_even
             assert manager.publish_stored(a_stored_event()).text
 
 
-def test_a_server_that_comes_back_with_weaker_settings_is_given_nothing(own: Service) -> None:
+def test_publishing_stops_if_the_server_restarts_with_weaker_settings(own: Service) -> None:
     with an_event_manager("shop", url=own.url) as manager:
         assert manager.publish_stored(a_stored_event()).text
         own.kill()
@@ -142,14 +144,16 @@ def test_a_connection_is_checked_once(own: Service, own_client: "redis.Redis") -
         assert "cmdstat_info" not in own_client.info("commandstats")
 
 
-def test_a_start_may_insist_on_a_server() -> None:
+def test_check_at_start_fails_if_the_server_is_unreachable() -> None:
     manager = an_event_manager("shop", url="redis://127.0.0.1:1", check_at_start=True)
 
     with pytest.raises(RedisStartError, match=r"Redis at 127\.0\.0\.1:1"):
         manager.start()
 
 
-def test_replicas_are_waited_for(own: Service, own_client: "redis.Redis", tmp_path: Path) -> None:
+def test_publishing_waits_for_replicas(
+    own: Service, own_client: "redis.Redis", tmp_path: Path
+) -> None:
     topic = unique("events")
     with an_event_manager(topic, url=own.url, replicas=1, send_timeout=_SHORT) as manager:
         with pytest.raises(EventUnconfirmedError, match="0 of 1 replicas"):
@@ -169,7 +173,7 @@ def test_replicas_are_waited_for(own: Service, own_client: "redis.Redis", tmp_pa
                 assert len(entries(client, topic)) >= 11  # on the replica
 
 
-def test_a_replica_takes_nothing_and_nobody_is_to_blame(own: Service, tmp_path: Path) -> None:
+def test_a_read_only_replica_is_an_outage(own: Service, tmp_path: Path) -> None:
     with disposable("redis", tmp_path / "replica") as replica:
         (port,) = own.server.ports
         with a_client(replica.url) as client:
@@ -181,7 +185,7 @@ def test_a_replica_takes_nothing_and_nobody_is_to_blame(own: Service, tmp_path: 
             manager.publish_stored(a_stored_event())
 
 
-def test_a_full_server_burns_no_attempts(own: Service, own_client: "redis.Redis") -> None:
+def test_a_server_out_of_memory_is_an_outage(own: Service, own_client: "redis.Redis") -> None:
     with an_event_manager("shop", url=own.url) as manager:
         own_client.config_set("maxmemory", "1")
         own_client.config_set("maxmemory-policy", "noeviction")
@@ -191,7 +195,9 @@ def test_a_full_server_burns_no_attempts(own: Service, own_client: "redis.Redis"
         assert manager.publish_stored(a_stored_event()).text
 
 
-def test_synced_means_that_the_file_is_on_the_disk(own: Service, own_client: "redis.Redis") -> None:
+def test_synced_durability_requires_waitaof_and_survives_power_loss(
+    own: Service, own_client: "redis.Redis"
+) -> None:
     """On a server that has no WAITAOF yet the start says what it takes."""
     manager = an_event_manager("shop", url=own.url, durability="synced")
     info = own_client.info("server")

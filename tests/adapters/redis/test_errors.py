@@ -70,7 +70,7 @@ def a_config_for(port: int) -> RedisConfig:
 
 
 @pytest.mark.parametrize("reply", _REPLIES)
-def test_an_error_reply_becomes_an_error_of_the_port(reply: str) -> None:
+def test_an_error_reply_is_translated_to_a_publish_error(reply: str) -> None:
     with a_server_that_replies(f"-{reply}") as port:
         reached = connections(a_config_for(port))
         try:
@@ -87,7 +87,7 @@ def test_an_error_reply_becomes_an_error_of_the_port(reply: str) -> None:
     assert reply.split(maxsplit=1)[1].split(" ", maxsplit=1)[0] in error.reason
 
 
-def test_a_refusal_that_ends_the_connection_is_the_answer_to_all_that_was_sent() -> None:
+def test_an_authentication_error_is_the_result_of_every_pipelined_command() -> None:
     with a_server_that_replies("-NOAUTH Authentication required.") as port:
         reached = connections(a_config_for(port))
         try:
@@ -106,7 +106,7 @@ def test_a_refusal_that_ends_the_connection_is_the_answer_to_all_that_was_sent()
         (NoReplyError("no answer in time", []), EventUnconfirmedError, True),
     ],
 )
-def test_what_is_raised_becomes_an_error_of_the_port(
+def test_a_client_exception_is_translated_to_a_publish_error(
     raised: Exception, translation: type[EventPublishError], retryable: bool
 ) -> None:
     error = translated(raised, "event-1", "shop")
@@ -116,5 +116,5 @@ def test_what_is_raised_becomes_an_error_of_the_port(
     assert error.retryable is retryable
 
 
-def test_a_start_may_be_tried_again() -> None:
+def test_a_start_error_is_retryable() -> None:
     assert RedisStartError.retryable

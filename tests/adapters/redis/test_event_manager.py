@@ -85,7 +85,7 @@ def totals(calls: SubscriberCalls) -> list[int]:
     return list(dict.fromkeys(found))
 
 
-def test_a_killed_server_comes_back_and_everything_goes_on(
+def test_publishing_and_consuming_resume_after_a_server_crash(
     own: Service, calls: SubscriberCalls
 ) -> None:
     """Nothing that was confirmed is lost; what was in hand may come twice."""
@@ -105,7 +105,7 @@ def test_a_killed_server_comes_back_and_everything_goes_on(
     assert totals(calls) == list(range(60))
 
 
-def test_a_server_that_comes_back_empty_is_worked_with(
+def test_consuming_continues_after_the_server_loses_its_data(
     own: Service, calls: SubscriberCalls
 ) -> None:
     with a_consumer(own.url, calls) as manager, a_client(own.url) as client:
@@ -119,7 +119,7 @@ def test_a_server_that_comes_back_empty_is_worked_with(
     assert totals(calls) == [1, 2]
 
 
-def test_copies_that_are_held_back_outlive_the_server(own: Service, calls: SubscriberCalls) -> None:
+def test_delayed_copies_survive_a_server_crash(own: Service, calls: SubscriberCalls) -> None:
     manager = a_consumer(own.url, calls, delay=dt.timedelta(seconds=2))
     manager.register_subscriber(
         "later", OrderPaid, lambda event: calls.add("later", event), delivery=Delivery.DELAYED
@@ -134,7 +134,7 @@ def test_copies_that_are_held_back_outlive_the_server(own: Service, calls: Subsc
     assert [code for code, _ in calls.so_far()] == ["desk", "later"]
 
 
-def test_a_server_that_is_not_there_may_come_later(
+def test_the_manager_can_start_before_the_server(
     own: Service, calls: SubscriberCalls, caplog: pytest.LogCaptureFixture
 ) -> None:
     own.kill()
@@ -153,7 +153,7 @@ def test_subscribers_need_a_consumer_group(topic: str) -> None:
         manager.start()
 
 
-def test_a_group_that_begins_with_what_is_new_does_not_get_what_is_old(
+def test_a_group_that_starts_at_the_latest_entry_skips_older_events(
     client: "redis.Redis", topic: str, group: str, calls: SubscriberCalls
 ) -> None:
     with an_event_manager(topic) as publisher:
@@ -167,7 +167,7 @@ def test_a_group_that_begins_with_what_is_new_does_not_get_what_is_old(
     assert len(entries(client, topic)) == 2
 
 
-def test_a_take_over_that_failed_is_tried_again_before_anything_is_handled(
+def test_a_failed_takeover_is_retried_before_any_entry_is_handled(
     client: "redis.Redis",
     topic: str,
     group: str,
@@ -203,7 +203,7 @@ def _set_rights(client: "redis.Redis", account: str, *without: str) -> None:
     client.execute_command("ACL", "SETUSER", account, *rights)  # type: ignore[no-untyped-call]
 
 
-def test_an_entry_that_was_deleted_while_it_was_in_hand_is_reported_and_passed_over(
+def test_an_entry_deleted_while_unacknowledged_is_logged_and_skipped(
     client: "redis.Redis",
     gate: TcpGate,
     topic: str,
@@ -295,7 +295,7 @@ def test_a_manager_leaves_no_threads_and_no_leases_behind(
     assert list(client.scan_iter(f"pragmatic-ddd:{group}:*", count=1000)) == []
 
 
-def test_a_handler_that_never_ends_does_not_hold_up_the_end(
+def test_a_stuck_handler_does_not_block_shutdown(
     topic: str, group: str, calls: SubscriberCalls, caplog: pytest.LogCaptureFixture
 ) -> None:
     gate = threading.Event()

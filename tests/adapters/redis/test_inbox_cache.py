@@ -35,7 +35,7 @@ class TestContract(InboxCacheContract):
 
 
 @pytest.mark.service("redis")
-def test_namespaces_do_not_know_each_other() -> None:
+def test_namespaces_are_isolated() -> None:
     name = f"test-{secrets.token_hex(6)}"
     one, same, other = _cache(name), _cache(name), _cache(f"{name}:4")
     one.note("ship", "1")
@@ -47,7 +47,7 @@ def test_namespaces_do_not_know_each_other() -> None:
 
 
 @pytest.mark.service("redis")
-def test_what_was_noted_is_forgotten_after_a_time() -> None:
+def test_entries_expire() -> None:
     cache = _cache(f"test-{secrets.token_hex(6)}", keep=dt.timedelta(milliseconds=30))
     cache.note("ship", "1")
 
@@ -58,7 +58,7 @@ def test_what_was_noted_is_forgotten_after_a_time() -> None:
 
 
 @pytest.mark.service("redis")
-def test_a_forked_child_asks_over_a_connection_of_its_own() -> None:
+def test_the_cache_works_in_a_forked_child_and_its_parent() -> None:
     cache = _cache(f"test-{secrets.token_hex(6)}")
     cache.note("ship", "1")
     pid = os.fork()
@@ -77,7 +77,7 @@ def silent_server() -> Iterator[int]:
         yield server.getsockname()[1]
 
 
-def test_a_server_that_says_nothing_is_given_up_soon(silent_server: int) -> None:
+def test_an_unresponsive_server_times_out(silent_server: int) -> None:
     cache = RedisInboxCache.at(
         f"redis://:s3cret@127.0.0.1:{silent_server}/0",
         namespace="test",
@@ -96,7 +96,7 @@ def test_a_server_that_says_nothing_is_given_up_soon(silent_server: int) -> None
     cache.close()
 
 
-def test_an_inbox_behind_a_server_that_is_away_goes_on() -> None:
+def test_the_inbox_keeps_working_while_the_cache_is_unreachable() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     cache = RedisInboxCache.at(f"redis://127.0.0.1:{port}/0", namespace="test")
@@ -118,6 +118,6 @@ def test_an_inbox_behind_a_server_that_is_away_goes_on() -> None:
         ({"timeout": 5}, TypeError),
     ],
 )
-def test_what_makes_no_sense_is_refused(given: dict[str, object], error: type[Exception]) -> None:
+def test_invalid_arguments_are_rejected(given: dict[str, object], error: type[Exception]) -> None:
     with pytest.raises(error, match=next(iter(given))):
         RedisInboxCache.at("redis://127.0.0.1/0", **({"namespace": "test"} | given))  # type: ignore[arg-type]  # the point

@@ -14,7 +14,7 @@ def an_entry(fields: list[bytes]) -> StreamEntry:
     return StreamEntry(stream="shop", id=b"1-0", fields=named)
 
 
-def test_what_goes_out_comes_back() -> None:
+def test_a_message_round_trips() -> None:
     message = a_stored_event(
         aggregate_id="Größe 订单 \N{GRINNING FACE}",
         headers={"correlation-id": "c", "tenant": "Ö", "previousplace": "2.0"},
@@ -28,7 +28,7 @@ def test_what_goes_out_comes_back() -> None:
     assert entry.event_type == message.event_type
 
 
-def test_the_fields_are_those_of_the_documentation() -> None:
+def test_the_fields_match_the_documentation() -> None:
     fields = fields_of(a_stored_event(message_id="e-1"), EVERYBODY, source="/shop")
 
     assert dict(zip(fields[::2], fields[1::2], strict=True)) == {
@@ -46,12 +46,12 @@ def test_the_fields_are_those_of_the_documentation() -> None:
     }
 
 
-def test_half_a_surrogate_is_refused_by_name() -> None:
+def test_a_lone_surrogate_is_rejected_with_the_field_name() -> None:
     with pytest.raises(RejectedMessageError, match="subject"):
         fields_of(a_stored_event(aggregate_id="a\ud800"), EVERYBODY, source="/")
 
 
-def test_an_entry_that_is_no_event_says_which() -> None:
+def test_the_error_for_an_invalid_entry_names_its_id_and_stream() -> None:
     entry = StreamEntry(stream="shop", id=b"7-1", fields={b"color": b"\xff", b"ce_type": b"x\xff"})
 
     assert entry.event_type == "x\N{REPLACEMENT CHARACTER}"

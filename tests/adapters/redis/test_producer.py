@@ -46,7 +46,7 @@ def test_it_is_an_event_manager(events: RedisStreamsEventManager) -> None:
     assert manager.longest_call == dt.timedelta(seconds=9)
 
 
-def test_a_receipt_is_the_id_of_the_entry_and_its_stream(
+def test_a_receipt_contains_the_entry_id_and_stream(
     events: RedisStreamsEventManager, client: "redis.Redis", topic: str
 ) -> None:
     receipt = events.publish_stored(a_stored_event())
@@ -55,7 +55,7 @@ def test_a_receipt_is_the_id_of_the_entry_and_its_stream(
     assert receipt.text == f"{entry_id.decode()} on {topic}"
 
 
-def test_the_client_repeats_nothing_by_itself(
+def test_the_client_does_not_retry_after_a_lost_reply(
     behind_the_gate: RedisStreamsEventManager,
     gate: TcpGate,
     client: "redis.Redis",
@@ -68,7 +68,7 @@ def test_the_client_repeats_nothing_by_itself(
     assert len(entries(client, topic)) == 2
 
 
-def test_a_repeated_event_is_a_duplicate_under_the_same_id(
+def test_a_retried_event_is_a_duplicate_with_the_same_id(
     behind_the_gate: RedisStreamsEventManager,
     gate: TcpGate,
     client: "redis.Redis",
@@ -84,7 +84,7 @@ def test_a_repeated_event_is_a_duplicate_under_the_same_id(
     assert first == second
 
 
-def test_of_many_messages_those_that_were_answered_are_confirmed(
+def test_a_partly_acknowledged_batch_confirms_only_the_acknowledged_messages(
     behind_the_gate: RedisStreamsEventManager,
     gate: TcpGate,
     client: "redis.Redis",
@@ -99,7 +99,7 @@ def test_of_many_messages_those_that_were_answered_are_confirmed(
     assert len(entries(client, topic)) == 6
 
 
-def test_many_large_messages_are_sent_piece_by_piece(
+def test_a_batch_of_large_messages_is_sent_completely_and_in_order(
     events: RedisStreamsEventManager, client: "redis.Redis", topic: str
 ) -> None:
     payload = b'{"aggregate_id":"o","note":"' + b"x" * 300_000 + b'"}'
@@ -114,7 +114,7 @@ def test_many_large_messages_are_sent_piece_by_piece(
     assert ids == [message.message_id for message in messages]
 
 
-def test_one_message_that_cannot_be_written_keeps_none_of_the_others(
+def test_a_rejected_message_does_not_block_the_rest_of_its_batch(
     events: RedisStreamsEventManager, client: "redis.Redis", topic: str
 ) -> None:
     messages = [a_stored_event(aggregate_id=of) for of in ("a", "b\ud800", "c")]
@@ -125,7 +125,7 @@ def test_one_message_that_cannot_be_written_keeps_none_of_the_others(
     assert len(entries(client, topic)) == 2
 
 
-def test_a_stream_keeps_everything_unless_it_is_told_otherwise(
+def test_a_stream_is_not_trimmed_by_default(
     events: RedisStreamsEventManager, client: "redis.Redis", topic: str
 ) -> None:
     for number in range(20):
@@ -133,7 +133,7 @@ def test_a_stream_keeps_everything_unless_it_is_told_otherwise(
         assert client.xlen(topic) == (number + 1) * 50
 
 
-def test_a_longest_length_trims_the_stream(client: "redis.Redis", topic: str) -> None:
+def test_max_length_trims_the_stream(client: "redis.Redis", topic: str) -> None:
     with an_event_manager(topic, max_length=100) as manager:
         for _ in range(20):
             manager.publish_many([a_stored_event(aggregate_id=f"o-{n}") for n in range(50)])
@@ -153,7 +153,7 @@ def test_an_aggregate_is_always_in_the_same_partition(client: "redis.Redis", top
     assert client.exists(topic) == 0
 
 
-def test_a_key_that_is_no_stream_fails_that_event(
+def test_a_key_of_the_wrong_type_fails_the_event(
     events: RedisStreamsEventManager, client: "redis.Redis", topic: str
 ) -> None:
     client.set(topic, "no stream")
@@ -164,7 +164,7 @@ def test_a_key_that_is_no_stream_fails_that_event(
     assert type(caught.value) is EventPublishError
 
 
-def test_who_may_not_write_to_a_stream_is_told_so(topic: str) -> None:
+def test_a_missing_write_permission_fails_the_event(topic: str) -> None:
     host, port = server_address()
     with (
         an_event_manager(
@@ -176,7 +176,7 @@ def test_who_may_not_write_to_a_stream_is_told_so(topic: str) -> None:
     assert type(caught.value) is EventPublishError
 
 
-def test_a_wrong_password_is_nobodys_fault(topic: str) -> None:
+def test_a_wrong_password_is_an_outage(topic: str) -> None:
     host, port = server_address()
     with (
         an_event_manager(topic, url=f"redis://restricted:wrong@{host}:{port}") as manager,
@@ -186,7 +186,7 @@ def test_a_wrong_password_is_nobodys_fault(topic: str) -> None:
     assert "wrong" not in caught.value.reason.replace("wrong number", "")
 
 
-def test_the_source_is_who_sends(client: "redis.Redis", topic: str) -> None:
+def test_the_configured_source_is_sent_as_ce_source(client: "redis.Redis", topic: str) -> None:
     plain = an_event_manager(topic)
     manager = RedisStreamsEventManager(
         plain.config, plain.serializer, plain.topics, source="https://shop.example/orders"
@@ -198,7 +198,7 @@ def test_the_source_is_who_sends(client: "redis.Redis", topic: str) -> None:
     assert fields[b"ce_source"] == b"https://shop.example/orders"
 
 
-def test_an_event_for_one_subscriber_may_have_a_topic_of_its_own(
+def test_an_event_for_one_subscriber_uses_that_subscribers_topic(
     events: RedisStreamsEventManager, client: "redis.Redis"
 ) -> None:
     other = unique("other")

@@ -60,7 +60,7 @@ def expire(client: "redis.Redis", reader: StreamReader) -> None:
     assert client.delete(reader.lease.key) == 1
 
 
-def test_one_at_a_time_has_the_lease(reached: RedisConnections, topic: str, group: str) -> None:
+def test_only_one_reader_holds_the_lease(reached: RedisConnections, topic: str, group: str) -> None:
     first, second = (a_reader(reached, topic, group).lease for _ in range(2))
 
     assert first.acquire()
@@ -71,7 +71,7 @@ def test_one_at_a_time_has_the_lease(reached: RedisConnections, topic: str, grou
 
 
 @pytest.mark.parametrize("way", ["renewed", "released"])
-def test_a_lease_that_another_one_has_by_now_is_left_alone(
+def test_a_stale_owner_cannot_renew_or_release_the_lease(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str, way: str
 ) -> None:
     first, second = (a_reader(reached, topic, group) for _ in range(2))
@@ -92,7 +92,7 @@ def test_a_lease_that_another_one_has_by_now_is_left_alone(
     assert client.pttl(second.lease.key) <= 5000
 
 
-def test_a_renewal_lasts(
+def test_a_renewal_extends_the_lease(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     lease = a_reader(reached, topic, group).lease
@@ -107,7 +107,7 @@ def test_a_renewal_lasts(
     assert int(client.pttl(lease.key)) > 5000
 
 
-def test_entries_come_in_order_each_once(
+def test_entries_are_read_once_and_in_order(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     add(client, topic, *range(12))
@@ -118,7 +118,7 @@ def test_entries_come_in_order_each_once(
     assert read_numbers(reader) == []
 
 
-def test_who_has_lost_the_lease_is_given_nothing(
+def test_a_reader_that_lost_its_lease_reads_nothing(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     stale = a_taken_over_reader(reached, topic, group)
@@ -132,7 +132,7 @@ def test_who_has_lost_the_lease_is_given_nothing(
     assert read_numbers(reader) == [b"1", b"2"]
 
 
-def test_who_has_lost_the_lease_makes_no_dead_letter(
+def test_a_reader_that_lost_its_lease_cannot_dead_letter(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     add(client, topic, 1)
@@ -158,7 +158,7 @@ def test_who_has_lost_the_lease_makes_no_dead_letter(
     assert read_numbers(reader) == []
 
 
-def test_what_is_not_acknowledged_comes_first_for_the_next_one(
+def test_the_next_owner_reads_unacknowledged_entries_first(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     add(client, topic, 1, 2, 3)
@@ -181,7 +181,7 @@ def test_what_is_not_acknowledged_comes_first_for_the_next_one(
     assert read_numbers(reader) == [b"4"]
 
 
-def test_who_looks_again_is_not_given_an_entry_once_more(
+def test_rereading_does_not_increase_the_delivery_count(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     """Else trouble with Redis, in which a member looks again and again, would seem many deaths."""
@@ -200,7 +200,7 @@ def test_who_looks_again_is_not_given_an_entry_once_more(
     assert left.deliveries == 2
 
 
-def test_what_other_consumers_of_the_group_have_left_is_claimed(
+def test_pending_entries_of_other_consumers_are_claimed(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     """Such as a program in another language that has worked for the group before."""
@@ -215,7 +215,7 @@ def test_what_other_consumers_of_the_group_have_left_is_claimed(
     assert consumer["name"] == CONSUMER.encode()
 
 
-def test_a_group_may_begin_with_what_is_new(
+def test_a_group_can_start_at_the_latest_entry(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     add(client, topic, 1)
@@ -229,7 +229,7 @@ def test_a_group_may_begin_with_what_is_new(
     assert read_numbers(reader) == [b"2"]
 
 
-def test_a_deleted_group_is_made_again(
+def test_a_deleted_group_is_recreated(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     reader = a_taken_over_reader(reached, topic, group)
@@ -249,7 +249,7 @@ def test_a_deleted_group_is_made_again(
         pytest.param("stream", None, ["4"], id="stream-and-added-after-it-was-noticed"),
     ],
 )
-def test_a_group_that_begins_with_what_is_new_skips_nothing_when_it_is_made_again(
+def test_a_recreated_group_that_started_at_the_latest_entry_skips_nothing(
     client: "redis.Redis",
     reached: RedisConnections,
     topic: str,
@@ -282,7 +282,7 @@ def test_a_group_that_begins_with_what_is_new_skips_nothing_when_it_is_made_agai
     assert read_numbers(reader) == [number.encode() for number in comes]
 
 
-def test_a_group_that_is_made_again_begins_with_the_oldest_that_was_left(
+def test_a_recreated_group_starts_at_the_oldest_pending_entry(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     reader = a_reader(reached, topic, group)
@@ -299,7 +299,7 @@ def test_a_group_that_is_made_again_begins_with_the_oldest_that_was_left(
     assert read_numbers(reader) == [b"1", b"2"]
 
 
-def test_a_dead_letter_is_kept_though_its_group_was_deleted(
+def test_a_dead_letter_is_written_even_if_its_group_was_deleted(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     """It is all that is left of the event; without it the stream would wait for ever."""
@@ -315,7 +315,7 @@ def test_a_dead_letter_is_kept_though_its_group_was_deleted(
     assert letter[b"n"] == b"1"
 
 
-def test_an_entry_that_was_deleted_is_seen_to_be_missing(
+def test_a_deleted_pending_entry_is_detected(
     client: "redis.Redis",
     reached: RedisConnections,
     topic: str,
@@ -338,7 +338,7 @@ def test_an_entry_that_was_deleted_is_seen_to_be_missing(
     assert read_numbers(reader) == [b"2"]
 
 
-def test_waiting_ends_with_the_next_entry(
+def test_wait_returns_when_an_entry_is_available(
     client: "redis.Redis", reached: RedisConnections, topic: str, group: str
 ) -> None:
     add(client, topic, 1)

@@ -46,13 +46,13 @@ def url(tmp_path: Path, certificate: Path) -> Iterator[str]:
         assert len(entries(client, "shop")) <= 1
 
 
-def test_an_event_travels_over_tls(url: str, certificate: Path) -> None:
+def test_an_event_is_published_over_tls(url: str, certificate: Path) -> None:
     with an_event_manager("shop", url=url, tls_ca_file=str(certificate)) as manager:
         assert manager.publish(OrderPaid(aggregate_id="order-1")).text
         assert manager.longest_call == dt.timedelta(seconds=15)
 
 
-def test_a_client_may_show_a_certificate_of_its_own(url: str, certificate: Path) -> None:
+def test_a_client_certificate_can_be_configured(url: str, certificate: Path) -> None:
     own = {"tls_certificate_file": certificate, "tls_key_file": certificate.with_suffix(".key")}
     with an_event_manager(
         "shop",
@@ -63,7 +63,7 @@ def test_a_client_may_show_a_certificate_of_its_own(url: str, certificate: Path)
         assert manager.publish(OrderPaid(aggregate_id="order-1")).text
 
 
-def test_a_server_that_nobody_vouches_for_is_sent_nothing(url: str) -> None:
+def test_an_untrusted_server_certificate_is_rejected(url: str) -> None:
     with (
         an_event_manager("shop", url=url) as manager,
         pytest.raises(BrokerUnavailableError, match="CERTIFICATE_VERIFY_FAILED"),
@@ -71,7 +71,7 @@ def test_a_server_that_nobody_vouches_for_is_sent_nothing(url: str) -> None:
         manager.publish(OrderPaid(aggregate_id="order-1"))
 
 
-def test_a_server_that_is_somebody_else_is_sent_nothing(url: str, certificate: Path) -> None:
+def test_a_certificate_for_another_host_is_rejected(url: str, certificate: Path) -> None:
     other = url.replace("127.0.0.1", "localhost")
     with (
         an_event_manager("shop", url=other, tls_ca_file=str(certificate)) as manager,

@@ -9,7 +9,7 @@ from pragmatic_ddd_redis.topology import stream_of, streams_of
 
 
 @pytest.mark.parametrize("topic", ["shop-events", "shop.order:paid", "x" * 249, "a:b2", "7"])
-def test_a_topic_may_have_most_names(topic: str) -> None:
+def test_valid_topic_names_are_accepted(topic: str) -> None:
     assert checked_topic(topic) == topic
 
 
@@ -26,17 +26,17 @@ def test_a_topic_may_have_most_names(topic: str) -> None:
         ("shop:12", "partitions"),
     ],
 )
-def test_other_topics_are_refused(topic: str, rule: str) -> None:
+def test_invalid_topic_names_are_rejected(topic: str, rule: str) -> None:
     with pytest.raises(ValueError, match=rule):
         checked_topic(topic)
 
 
-def test_one_partition_is_the_topic_itself() -> None:
+def test_a_single_partition_uses_the_topic_as_its_stream_name() -> None:
     assert streams_of("shop", 1) == ["shop"]
     assert stream_of("shop", "order-1", 1) == "shop"
 
 
-def test_an_aggregate_is_where_other_languages_find_it() -> None:
+def test_the_partition_of_an_aggregate_is_a_stable_crc32() -> None:
     """CRC-32, modulo the number: these numbers must never change."""
     found = [stream_of("shop", of, 4) for of in ("order-1", "order-2", "Größe", "")]
 

@@ -179,28 +179,28 @@ def test_it_is_an_event_manager() -> None:
     assert manager.side_by_side == 1
 
 
-def test_a_stored_message_is_sent_as_it_is_to_its_topic() -> None:
+def test_a_stored_message_is_sent_unchanged_to_its_topic() -> None:
     with a_manager({"event.topic.shop.order.paid": "payments"}) as manager:
         assert manager.publish_stored(a_stored_event()) == Receipt("1")
 
     assert sent_by(manager) == [("payments", a_stored_event(), EVERYBODY)]
 
 
-def test_a_message_goes_to_the_topic_that_its_caller_names() -> None:
+def test_publish_to_overrides_the_configured_topic() -> None:
     with a_manager({"event.topic.shop.order.paid": "payments"}) as manager:
         assert manager.publish_to("public", a_stored_event()) == Receipt("1")
 
     assert sent_by(manager) == [("public", a_stored_event(), EVERYBODY)]
 
 
-def test_a_topic_that_the_broker_cannot_have_is_the_callers_mistake() -> None:
+def test_publish_to_raises_value_error_for_an_invalid_topic() -> None:
     with a_manager() as manager, pytest.raises(ValueError, match="topic 'public!': without '!'"):
         manager.publish_to("public!", a_stored_event())
 
     assert sent_by(manager) == []
 
 
-def test_what_is_published_to_a_topic_is_counted() -> None:
+def test_publish_to_is_counted_in_metrics() -> None:
     manager = a_manager()
     with pytest.raises(BrokerUnavailableError, match="'public'"):
         manager.publish_to("public", a_stored_event())
@@ -214,7 +214,7 @@ def test_what_is_published_to_a_topic_is_counted() -> None:
     assert metrics.count("publish_failed", path=PublishPath.DIRECT) == 1
 
 
-def test_an_event_that_is_about_nothing_is_not_published() -> None:
+def test_an_event_without_an_aggregate_id_is_rejected() -> None:
     """Such is one of another system's that no message has brought."""
 
     class OrderPaidElsewhere(IntegrationEvent, name="elsewhere.order-paid"):
@@ -250,7 +250,7 @@ def test_an_event_is_encoded_as_the_outbox_would() -> None:
     assert addressee is EVERYBODY
 
 
-def test_an_event_may_be_for_one_subscriber_with_a_topic_of_its_own() -> None:
+def test_an_event_for_one_subscriber_uses_that_subscribers_topic() -> None:
     settings = {"event.topic.default": "shop-events", "event.topic.subscriber.mail": "mails"}
 
     with a_manager(settings) as manager:
@@ -263,7 +263,7 @@ def test_an_event_may_be_for_one_subscriber_with_a_topic_of_its_own() -> None:
     assert addressee == Addressee(subscriber="mail", only_this=True)
 
 
-def test_events_are_published_in_order_up_to_the_first_that_fails() -> None:
+def test_publish_all_keeps_order_and_stops_at_the_first_failure() -> None:
     with a_manager({"event.topic.shop.order.paid": "payments"}) as manager:
         assert manager.publish_all([OrderPaid(aggregate_id="1"), OrderPaid(aggregate_id="2")]) == [
             Receipt("1"),
@@ -275,7 +275,7 @@ def test_events_are_published_in_order_up_to_the_first_that_fails() -> None:
     assert len(sent_by(manager)) == 2
 
 
-def test_direct_publishing_is_counted_and_that_of_the_outbox_is_not() -> None:
+def test_only_direct_publishing_is_counted_by_the_manager() -> None:
     with a_manager() as manager:
         manager.publish(OrderPaid(aggregate_id="1"))
         manager.publish_stored(a_stored_event())
@@ -297,14 +297,14 @@ def test_direct_publishing_is_counted_and_that_of_the_outbox_is_not() -> None:
     ("settings", "reason"),
     [({"event.topic.other": "x"}, "no topic"), ({"event.topic.default": "a!"}, "without '!'")],
 )
-def test_a_wrong_topic_kills_no_event(settings: dict[str, str], reason: str) -> None:
+def test_a_misconfigured_topic_is_a_retryable_error(settings: dict[str, str], reason: str) -> None:
     """A setting is wrong, not the event: it may be published once that is mended."""
     with a_manager(settings) as manager, pytest.raises(EventPublishError, match=reason) as caught:
         manager.publish_stored(a_stored_event())
     assert caught.value.retryable
 
 
-def test_before_the_start_and_after_the_shutdown_nothing_is_sent() -> None:
+def test_publishing_fails_before_start_and_after_shutdown() -> None:
     manager = a_manager()
     with pytest.raises(BrokerUnavailableError, match="not been started"):
         manager.publish_stored(a_stored_event())
@@ -323,7 +323,7 @@ def test_before_the_start_and_after_the_shutdown_nothing_is_sent() -> None:
         manager.start()
 
 
-def test_handlers_may_publish_while_it_is_being_started() -> None:
+def test_handlers_can_publish_during_startup() -> None:
     manager = a_manager()
     manager.while_connecting = lambda: manager.publish_stored(a_stored_event())
 
@@ -331,7 +331,7 @@ def test_handlers_may_publish_while_it_is_being_started() -> None:
         assert len(sent_by(manager)) == 1
 
 
-def test_a_start_that_fails_may_be_repeated() -> None:
+def test_a_failed_start_can_be_retried() -> None:
     manager = a_manager()
     manager.while_connecting = _no_broker
     with pytest.raises(InfrastructureError, match="no broker"):
@@ -344,7 +344,7 @@ def test_a_start_that_fails_may_be_repeated() -> None:
 
 
 @pytest.mark.parametrize("step", ["before_connecting", "while_connecting"])
-def test_what_is_shut_down_while_it_is_being_started_does_not_stay_connected(step: str) -> None:
+def test_a_shutdown_during_startup_closes_the_connection(step: str) -> None:
     manager = a_manager()
     setattr(manager, step, manager.shutdown)
 
@@ -399,7 +399,7 @@ def test_without_subscribers_nothing_is_consumed_and_no_group_is_needed() -> Non
         ({"event.topic.other": "x"}, "shop", "no topic for shop.order.paid"),
     ],
 )
-def test_what_cannot_be_consumed_is_refused_at_the_start(
+def test_an_invalid_consumer_configuration_is_rejected_at_startup(
     settings: dict[str, str], group: str | None, reason: str
 ) -> None:
     manager = a_manager(settings, consumer_group=group)
@@ -410,7 +410,7 @@ def test_what_cannot_be_consumed_is_refused_at_the_start(
     assert manager.client is None
 
 
-def test_a_subscriber_of_what_cannot_be_read_is_refused_at_the_start() -> None:
+def test_a_subscriber_of_an_unregistered_event_type_is_rejected_at_startup() -> None:
     registry = EventTypeRegistry(OrderPaid)
     manager = a_manager(serializer=OrjsonEventSerializer(registry))
     manager.register_subscriber("mail", OrderPaid, print)
@@ -425,7 +425,7 @@ def test_a_subscriber_of_what_cannot_be_read_is_refused_at_the_start() -> None:
         assert manager.client is not None
 
 
-def test_after_that_refusal_more_may_still_be_registered() -> None:
+def test_subscribers_can_be_registered_after_a_rejected_start() -> None:
     registry = EventTypeRegistry(OrderPaid)
     manager = a_manager(serializer=OrjsonEventSerializer(registry))
     manager.register_subscriber("stock", OrderPlaced, print)
@@ -440,7 +440,7 @@ def test_after_that_refusal_more_may_still_be_registered() -> None:
         assert manager.client is not None
 
 
-def test_a_serializer_that_cannot_tell_what_it_reads_is_trusted() -> None:
+def test_event_types_are_not_checked_if_the_serializer_cannot_list_them() -> None:
     manager = a_manager(serializer=Untold())
     manager.register_subscriber("stock", OrderPlaced, print)
 
@@ -448,7 +448,7 @@ def test_a_serializer_that_cannot_tell_what_it_reads_is_trusted() -> None:
         assert manager.client is not None
 
 
-def test_subscribers_are_registered_before_the_start() -> None:
+def test_subscribers_must_be_registered_before_start() -> None:
     manager = a_manager()
     manager.register_subscriber("first", OrderPaid, print)
     manager.register_subscriber("then", OrderPaid, print, depends_on=["first"])
@@ -459,7 +459,7 @@ def test_subscribers_are_registered_before_the_start() -> None:
         manager.register_subscriber("late", OrderPaid, print)
 
 
-def test_what_is_received_reaches_the_subscribers() -> None:
+def test_a_received_message_reaches_its_subscribers() -> None:
     manager = a_manager()
     called: list[OrderPaid] = []
     manager.register_subscriber("mail", OrderPaid, called.append)
@@ -478,7 +478,9 @@ def test_what_is_received_reaches_the_subscribers() -> None:
     assert called == [event]
 
 
-def test_a_forked_child_uses_nothing_of_its_parents(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_forked_child_does_not_use_or_close_the_parents_client(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     manager = a_manager()
     manager.start()
     monkeypatch.setattr(os, "getpid", lambda: 1)
@@ -494,7 +496,7 @@ def test_a_forked_child_uses_nothing_of_its_parents(monkeypatch: pytest.MonkeyPa
     assert manager.client.sent == []
 
 
-def test_what_could_not_be_started_may_be_started_in_a_child(
+def test_a_forked_child_can_start_a_manager_that_failed_to_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     manager = a_manager()
@@ -509,7 +511,7 @@ def test_what_could_not_be_started_may_be_started_in_a_child(
 
 
 @needs_fork
-def test_a_child_forked_while_it_is_being_started_is_not_stuck() -> None:
+def test_a_child_forked_during_startup_does_not_deadlock() -> None:
     manager = a_manager()
 
     def shuts_down_in_time() -> None:
@@ -524,13 +526,13 @@ def test_a_child_forked_while_it_is_being_started_is_not_stuck() -> None:
     assert exit_codes(children) == [0]
 
 
-def test_a_durability_says_what_sent_means() -> None:
+def test_a_durability_has_a_name_and_a_description() -> None:
     assert str(a_manager().durability) == "list: It is in a list."
     with pytest.raises(ValueError, match="name"):
         attrs.evolve(IN_A_LIST, name="")
 
 
-def test_a_sender_is_named_by_a_uri_reference() -> None:
+def test_the_source_must_be_a_uri_reference() -> None:
     manager = a_manager()
 
     assert manager.source == "/"

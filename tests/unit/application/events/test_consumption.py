@@ -125,7 +125,7 @@ def test_subscribers_are_called_in_the_order_of_their_dependencies(consumer: Con
     assert consumer.handle() == ["first", "then"]
 
 
-def test_a_former_name_reaches_the_subscribers(consumer: Consumer) -> None:
+def test_a_former_event_name_reaches_the_subscribers(consumer: Consumer) -> None:
     consumer.add("mail")
 
     consumer.consumption.handle(
@@ -135,7 +135,7 @@ def test_a_former_name_reaches_the_subscribers(consumer: Consumer) -> None:
     assert consumer.called == ["mail"]
 
 
-def test_what_has_succeeded_is_not_called_again_for_the_same_message(consumer: Consumer) -> None:
+def test_a_retry_skips_subscribers_that_already_succeeded(consumer: Consumer) -> None:
     consumer.add("steady")
     consumer.add("fails")
     consumer.add("after", "fails")
@@ -157,7 +157,7 @@ def test_what_has_succeeded_is_not_called_again_for_the_same_message(consumer: C
     assert consumer.handle() == ["steady", "fails", "after"]  # it was done with: it is new
 
 
-def test_another_message_is_another_matter(consumer: Consumer) -> None:
+def test_succeeded_subscribers_are_tracked_per_message(consumer: Consumer) -> None:
     consumer.add("steady")
     consumer.add("fails")
     consumer.fails["fails"] = ValueError("not yet")
@@ -170,7 +170,7 @@ def test_another_message_is_another_matter(consumer: Consumer) -> None:
     assert consumer.called == ["steady", "fails"]
 
 
-def test_only_so_many_unfinished_messages_are_remembered(
+def test_the_number_of_tracked_messages_is_limited(
     consumer: Consumer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consumption_module, "_MAX_TRACKED_MESSAGES", 2)
@@ -190,7 +190,9 @@ def test_only_so_many_unfinished_messages_are_remembered(
 
 
 @pytest.mark.parametrize("final", [False, True])
-def test_a_failure_is_counted_as_final_on_the_last_try(consumer: Consumer, *, final: bool) -> None:
+def test_a_failure_is_counted_as_final_on_the_last_attempt(
+    consumer: Consumer, *, final: bool
+) -> None:
     consumer.add("fails")
     consumer.fails["fails"] = ValueError()
 
@@ -200,7 +202,7 @@ def test_a_failure_is_counted_as_final_on_the_last_try(consumer: Consumer, *, fi
     assert consumer.metrics.count("consume_failed", subscriber="fails", final=final) == 1
 
 
-def test_what_cannot_be_read_fails_for_every_subscriber_and_for_good(consumer: Consumer) -> None:
+def test_an_unreadable_message_fails_permanently_for_every_subscriber(consumer: Consumer) -> None:
     consumer.add("mail")
     consumer.add("stock")
     error = EventDeserializationError("shop.order.paid", "", "invalid JSON")
@@ -215,7 +217,7 @@ def test_what_cannot_be_read_fails_for_every_subscriber_and_for_good(consumer: C
     assert consumer.called == []
 
 
-def test_an_event_that_no_inbox_can_place_is_not_tried_again(consumer: Consumer) -> None:
+def test_an_unplaced_event_error_is_not_retried(consumer: Consumer) -> None:
     received = consumer.received()
     consumer.add("counts")
     consumer.fails["counts"] = UnplacedEventError("counts", received.message.message_id, "unsaid")
@@ -229,7 +231,7 @@ def test_an_event_that_no_inbox_can_place_is_not_tried_again(consumer: Consumer)
     assert consumer.handle(received) == ["counts"]  # somebody has replayed it
 
 
-def test_an_event_that_one_inbox_cannot_place_is_tried_again_for_the_others(
+def test_an_unplaced_event_error_does_not_prevent_retries_of_other_subscribers(
     consumer: Consumer,
 ) -> None:
     received = consumer.received()
@@ -253,7 +255,7 @@ def test_an_event_that_one_inbox_cannot_place_is_tried_again_for_the_others(
     assert consumer.metrics.count("consume_failed", subscriber="counts", final=False) == 0
 
 
-def test_after_its_last_try_everybody_who_failed_is_called_when_it_is_replayed(
+def test_a_replay_after_the_last_attempt_calls_every_failed_subscriber(
     consumer: Consumer,
 ) -> None:
     received = consumer.received()
@@ -278,7 +280,7 @@ def test_after_its_last_try_everybody_who_failed_is_called_when_it_is_replayed(
         EventDeserializationError("shop.order.paid", "", "one of another system"),
     ],
 )
-def test_what_may_be_mended_elsewhere_is_tried_again(consumer: Consumer, error: Exception) -> None:
+def test_a_recoverable_subscriber_error_is_retried(consumer: Consumer, error: Exception) -> None:
     consumer.add("counts")
     consumer.fails["counts"] = error
 
@@ -289,7 +291,7 @@ def test_what_may_be_mended_elsewhere_is_tried_again(consumer: Consumer, error: 
     assert consumer.metrics.count("consume_failed", subscriber="counts", final=False) == 1
 
 
-def test_an_event_has_the_id_of_its_message_in_every_try(consumer: Consumer) -> None:
+def test_an_event_keeps_its_message_id_on_every_attempt(consumer: Consumer) -> None:
     """A body without one is read with a new one each time."""
     seen: list[OrderPaid] = []
     consumer.registry.register_subscriber("mail", OrderPaid, seen.append)
@@ -308,7 +310,7 @@ def test_an_event_has_the_id_of_its_message_in_every_try(consumer: Consumer) -> 
     assert [origin_of(event) for event in seen] == [message] * 2
 
 
-def test_an_id_that_no_event_can_have_makes_the_message_unreadable(consumer: Consumer) -> None:
+def test_an_invalid_message_id_makes_the_message_unreadable(consumer: Consumer) -> None:
     consumer.add("mail")
     received = consumer.received()
     odd = attrs.evolve(received, message=attrs.evolve(received.message, message_id="a\nb"))
@@ -320,7 +322,7 @@ def test_an_id_that_no_event_can_have_makes_the_message_unreadable(consumer: Con
     assert consumer.called == []
 
 
-def test_a_version_that_is_not_known_yet_may_come_again(consumer: Consumer) -> None:
+def test_an_unknown_event_version_is_retried(consumer: Consumer) -> None:
     consumer.add("mail")
     error = UnknownEventTypeError("shop.order.paid", 2)
 
@@ -333,7 +335,7 @@ def test_a_version_that_is_not_known_yet_may_come_again(consumer: Consumer) -> N
     assert consumer.metrics.count("consume_failed", final=False) == 1
 
 
-def test_what_nobody_wants_is_not_read_and_said_once(
+def test_an_event_without_subscribers_is_not_deserialized_and_is_logged_once(
     consumer: Consumer, caplog: pytest.LogCaptureFixture
 ) -> None:
     unread = _raise(AssertionError("it was read"))
@@ -364,7 +366,7 @@ def test_what_nobody_wants_is_not_read_and_said_once(
     ]
 
 
-def test_where_the_serializer_cannot_tell_nobody_is_alarmed(
+def test_an_unknown_type_is_logged_as_info_if_the_serializer_cannot_list_types(
     consumer: Consumer, caplog: pytest.LogCaptureFixture
 ) -> None:
     consumption = attrs.evolve(consumer.consumption, serializer=Blank())
@@ -375,7 +377,7 @@ def test_where_the_serializer_cannot_tell_nobody_is_alarmed(
     assert [record.levelname for record in caplog.records] == ["INFO"]
 
 
-def test_only_so_many_unwanted_names_are_told(
+def test_the_number_of_logged_ignored_types_is_limited(
     consumer: Consumer, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consumption_module, "_MAX_IGNORED_TYPES", 2)
@@ -401,7 +403,7 @@ def test_only_so_many_unwanted_names_are_told(
         (Addressee(subscriber="first", consumer_group="another"), []),
     ],
 )
-def test_it_reaches_whom_it_is_for(
+def test_only_the_addressed_subscribers_are_called(
     consumer: Consumer, addressee: Addressee, called: list[str]
 ) -> None:
     consumer.add("first")
@@ -435,7 +437,7 @@ def test_a_delayed_subscriber_and_its_followers_wait_for_the_copy() -> None:
     assert len(consumer.later) == 1
 
 
-def test_a_copy_is_ordered_once_however_often_the_original_comes() -> None:
+def test_a_delayed_copy_is_scheduled_once_despite_redeliveries() -> None:
     consumer = Consumer(delays=True)
     consumer.add("later", delivery=Delivery.DELAYED)
     consumer.add("fails")
@@ -448,7 +450,7 @@ def test_a_copy_is_ordered_once_however_often_the_original_comes() -> None:
     assert len(consumer.later) == 1
 
 
-def test_where_no_copy_can_be_ordered_the_message_comes_again() -> None:
+def test_a_message_is_retried_if_its_delayed_copy_cannot_be_scheduled() -> None:
     consumer = Consumer(delays=True)
     consumer.add("now")
     consumer.add("later", delivery=Delivery.DELAYED)

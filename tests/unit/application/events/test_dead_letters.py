@@ -38,7 +38,7 @@ def test_a_group_is_required():
         ({"topic": "shop-dead-letter"}, "redrive the original"),
     ],
 )
-def test_a_letter_whose_copy_would_be_wrong_has_a_problem(changes, problem):
+def test_a_dead_letter_that_cannot_be_redriven_reports_its_problem(changes, problem):
     assert problem in a_letter(**changes).problem
 
 

@@ -60,7 +60,7 @@ def test_predecessors_are_called_first(desk: Desk) -> None:
     assert desk.called == ["a", "b", "c", "d"]
 
 
-def test_a_failure_holds_back_everybody_who_depends_on_it(desk: Desk) -> None:
+def test_a_failure_blocks_all_dependent_subscribers(desk: Desk) -> None:
     desk.add("a", fails=LookupError("gone"))
     desk.add("b", "a")
     desk.add("c", "b", "x")
@@ -77,7 +77,7 @@ def test_a_failure_holds_back_everybody_who_depends_on_it(desk: Desk) -> None:
     assert desk.called == ["a", "x", "y"]
 
 
-def test_who_does_not_want_an_event_holds_back_nobody(desk: Desk) -> None:
+def test_a_subscriber_skipped_by_its_condition_does_not_block_dependents(desk: Desk) -> None:
     desk.add("large", condition=lambda event: event.total > 100)
     desk.add("after", "large")
 
@@ -96,11 +96,11 @@ def test_a_condition_that_raises_is_a_failure(desk: Desk) -> None:
     assert desk.called == []
 
 
-def test_nobody_is_called_for_an_event_without_subscribers(desk: Desk) -> None:
+def test_an_event_without_subscribers_has_no_outcomes(desk: Desk) -> None:
     assert desk.outcomes() == {}
 
 
-def test_one_subscriber_and_those_after_it(desk: Desk) -> None:
+def test_dispatch_to_one_subscriber_includes_its_dependents_unless_only_this(desk: Desk) -> None:
     desk.add("a")
     desk.add("b")
     desk.add("c", "a", "b")
@@ -134,7 +134,7 @@ def test_each_call_is_counted(desk: Desk) -> None:
     assert count("consume_failed") == 2
 
 
-def test_what_nobody_awaits_has_not_succeeded(desk: Desk) -> None:
+def test_a_handler_that_returns_an_awaitable_fails(desk: Desk) -> None:
     async def work() -> None: ...
 
     def future(_: OrderPaid) -> None:
@@ -152,7 +152,7 @@ def test_what_nobody_awaits_has_not_succeeded(desk: Desk) -> None:
     loop.close()
 
 
-def test_an_error_beyond_exception_is_not_held_back(desk: Desk) -> None:
+def test_keyboard_interrupt_propagates(desk: Desk) -> None:
     def stop(_: OrderPaid) -> None:
         raise KeyboardInterrupt
 
@@ -162,7 +162,7 @@ def test_an_error_beyond_exception_is_not_held_back(desk: Desk) -> None:
         desk.outcomes()
 
 
-def test_outcomes_are_summed_up_in_words(desk: Desk) -> None:
+def test_outcomes_are_summarized_as_text_and_as_a_cause(desk: Desk) -> None:
     desk.add("a", fails=LookupError("gone"))
     desk.add("b", "a")
     desk.add("c", fails=ValueError("odd"))
@@ -178,7 +178,7 @@ def test_outcomes_are_summed_up_in_words(desk: Desk) -> None:
     assert cause([]) is None
 
 
-def test_a_course_may_be_taken_by_several_threads(desk: Desk) -> None:
+def test_concurrent_dispatch_calls_each_subscriber_once(desk: Desk) -> None:
     for number in range(200):
         desk.add(f"r{number}")
         desk.add(f"s{number}", f"r{number}", *([f"s{number - 1}"] if number else []))

@@ -87,7 +87,7 @@ def test_an_invalid_time_is_logged(consume, caplog):
     assert "event e1 has an invalid time" in caplog.text
 
 
-def test_the_body_stands_in_for_a_missing_subject():
+def test_a_missing_subject_is_read_from_the_body():
     attributes = {**REQUIRED, "subject": ""}
 
     assert read(attributes, b'{"aggregate_id": "1"}').aggregate_id == "1"

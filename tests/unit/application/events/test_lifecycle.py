@@ -6,7 +6,7 @@ from pragmatic_ddd.application.events import Lifecycle
 from pragmatic_ddd.errors import InfrastructureError
 
 
-def test_it_works_from_the_start_to_the_shutdown() -> None:
+def test_it_is_usable_only_between_start_and_shutdown() -> None:
     lifecycle = Lifecycle("Manager")
     assert lifecycle.obstacle() == "Manager has not been started: call start()"
 
@@ -17,14 +17,14 @@ def test_it_works_from_the_start_to_the_shutdown() -> None:
     assert lifecycle.obstacle() == "Manager has been shut down"
 
 
-def test_a_second_call_does_nothing_more() -> None:
+def test_start_and_shutdown_are_idempotent() -> None:
     lifecycle = Lifecycle("Manager")
 
     assert [lifecycle.start(), lifecycle.start()] == [True, False]
     assert [lifecycle.shut_down(), lifecycle.shut_down()] == [True, False]
 
 
-def test_what_was_never_started_has_nothing_to_let_go_of() -> None:
+def test_shutdown_before_start_releases_nothing_and_prevents_a_start() -> None:
     lifecycle = Lifecycle("Manager")
 
     assert not lifecycle.shut_down()
@@ -32,7 +32,9 @@ def test_what_was_never_started_has_nothing_to_let_go_of() -> None:
         lifecycle.start()
 
 
-def test_a_forked_process_is_not_the_one_that_started(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_forked_child_cannot_use_or_shut_down_the_parents_lifecycle(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     lifecycle = Lifecycle("Manager")
     lifecycle.start()
     monkeypatch.setattr(os, "getpid", lambda: 1)

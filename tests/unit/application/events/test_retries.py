@@ -53,7 +53,7 @@ def test_one_line_names_the_event_the_subscriber_and_the_error(
     ]
 
 
-def test_the_traceback_is_with_the_first_and_the_last_try(
+def test_the_traceback_is_logged_on_the_first_and_last_attempt(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     error = ValueError("not yet")
@@ -77,7 +77,7 @@ def test_the_traceback_is_with_the_first_and_the_last_try(
         (ValueError("x" * 5000), f": ValueError: {'x' * 988}…"),
     ],
 )
-def test_whatever_the_error_says_it_is_reported(
+def test_any_error_message_can_be_logged(
     caplog: pytest.LogCaptureFixture, error: Exception, said: str
 ) -> None:
     report_dead_letter(LOGGER, WHERE, a_failure(error))
@@ -117,7 +117,7 @@ def test_a_message_that_has_not_failed_does_not_wait() -> None:
     assert not Redeliveries(max_attempts=1).is_waiting("m1")
 
 
-def test_a_message_is_given_up_after_its_last_try(clock: Clock) -> None:
+def test_retries_are_exhausted_after_the_last_attempt(clock: Clock) -> None:
     redeliveries = Redeliveries(max_attempts=2)
 
     assert not redeliveries.is_last_try("m1")
@@ -132,13 +132,13 @@ def test_a_message_is_given_up_after_its_last_try(clock: Clock) -> None:
     assert str(failure.error) == "second"
 
 
-def test_a_final_error_gives_a_message_up_at_once(clock: Clock) -> None:
+def test_a_final_error_exhausts_retries_immediately(clock: Clock) -> None:
     redeliveries = Redeliveries(max_attempts=10)
 
     assert redeliveries.failed("m1", ValueError(), is_final=True).is_final
 
 
-def test_a_postponed_message_waits_without_another_try(clock: Clock) -> None:
+def test_postponing_a_message_uses_no_attempt(clock: Clock) -> None:
     redeliveries = Redeliveries(max_attempts=1)
     failure = redeliveries.failed("m1", ValueError(), is_final=False)
     clock.now += 1.5
@@ -161,7 +161,7 @@ def test_a_settled_message_is_forgotten(clock: Clock) -> None:
     assert redeliveries.given_up("m1") is None
 
 
-def test_only_so_many_failures_are_remembered(clock: Clock) -> None:
+def test_the_number_of_tracked_failures_is_limited(clock: Clock) -> None:
     redeliveries = Redeliveries(max_attempts=2)
     for number in range(1500):
         redeliveries.failed(f"m{number}", ValueError(), is_final=False)

@@ -69,9 +69,7 @@ def test_an_event_without_subscribers_has_none() -> None:
         (("a", OrderPaid, Asynchronous()), "await"),
     ],
 )
-def test_what_could_never_be_called_is_refused(
-    arguments: tuple[Any, Any, Any], reason: str
-) -> None:
+def test_an_invalid_subscriber_is_rejected(arguments: tuple[Any, Any, Any], reason: str) -> None:
     registry = SubscriberRegistry()
 
     with pytest.raises(SubscriptionError, match=reason):
@@ -80,12 +78,12 @@ def test_what_could_never_be_called_is_refused(
     assert registry.subscribers() == {}
 
 
-def test_depends_on_is_not_a_single_text() -> None:
+def test_depends_on_rejects_a_string() -> None:
     with pytest.raises(SubscriptionError, match="sequence"):
         SubscriberRegistry().register_subscriber("a", OrderPaid, ignore, depends_on="bc")
 
 
-def test_a_refused_subscriber_leaves_nothing_behind() -> None:
+def test_a_rejected_subscriber_leaves_the_registry_unchanged() -> None:
     registry = SubscriberRegistry()
 
     with pytest.raises(SubscriptionError):
@@ -95,7 +93,7 @@ def test_a_refused_subscriber_leaves_nothing_behind() -> None:
     assert registry.dependencies() == {}
 
 
-def test_a_closed_registry_takes_nobody() -> None:
+def test_a_closed_registry_rejects_new_subscribers() -> None:
     registry = SubscriberRegistry()
     registry.close()
 
@@ -121,7 +119,7 @@ def an_order(**depends_on: list[str]) -> SubscriberOrderManager:
     return order
 
 
-def test_roots_depend_on_none() -> None:
+def test_roots_are_the_subscribers_without_dependencies() -> None:
     assert an_order(c=["a"], b=[], a=[]).roots() == ["b", "a"]
 
 
@@ -133,7 +131,7 @@ def test_successors_and_predecessors_are_direct() -> None:
     assert order.edges() == [("a", "b"), ("b", "c"), ("a", "c")]
 
 
-def test_followers_are_all_that_wait() -> None:
+def test_followers_are_the_transitive_dependents() -> None:
     order = an_order(a=[], b=["a"], c=["b"], d=["c", "a"], e=[])
 
     assert order.followers("a") == {"b", "c", "d"}
@@ -159,7 +157,7 @@ def test_a_dependency_may_be_named_twice_and_added_later() -> None:
         ({"a": ["b"], "b": ["c"], "c": ["d"], "x": []}, "d", ["x", "a"]),
     ],
 )
-def test_a_cycle_is_refused_by_whoever_would_close_it(
+def test_a_subscriber_that_would_create_a_cycle_is_rejected(
     registered: dict[str, list[str]], code: str, depends_on: list[str]
 ) -> None:
     order = an_order(**registered)
@@ -171,13 +169,13 @@ def test_a_cycle_is_refused_by_whoever_would_close_it(
     order.add(code, [])
 
 
-def test_a_diamond_is_no_cycle() -> None:
+def test_a_diamond_is_not_a_cycle() -> None:
     order = an_order(end=["left", "right"], left=["start"], right=["start"], start=[])
 
     assert order.roots() == ["start"]
 
 
-def test_a_code_is_added_once() -> None:
+def test_a_duplicate_code_is_rejected() -> None:
     order = an_order(a=[])
 
     with pytest.raises(SubscriptionError, match="already"):

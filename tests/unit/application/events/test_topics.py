@@ -22,7 +22,7 @@ def a_resolver(**topics: str) -> ConfigurableTopicResolver:
     return ConfigurableTopicResolver(MappingConfigurationSource(settings))
 
 
-def test_the_most_particular_topic_wins() -> None:
+def test_the_most_specific_topic_wins() -> None:
     resolver = a_resolver(
         default="everything", shop__order__paid="payments", subscriber__mail="mails"
     )
@@ -42,12 +42,12 @@ def test_without_a_topic_and_a_default_there_is_an_error() -> None:
 
 
 @pytest.mark.parametrize("topic", ["", "two words", "umläut", "tab\t", "x" * 250])
-def test_a_topic_that_no_broker_takes_is_refused(topic: str) -> None:
+def test_an_invalid_topic_is_rejected(topic: str) -> None:
     with pytest.raises(ConfigurationError, match=r"event\.topic\.default"):
         a_resolver(default=topic).resolve("shop.order.paid")
 
 
-def test_a_topic_that_this_broker_does_not_take_is_refused_with_its_reason() -> None:
+def test_a_topic_that_breaks_a_broker_rule_is_rejected_with_the_reason() -> None:
     def without_dots(topic: str) -> None:
         if "." in topic:
             raise ValueError("no dots")
@@ -63,7 +63,7 @@ def test_a_topic_that_this_broker_does_not_take_is_refused_with_its_reason() -> 
             resolver.check([OrderPaid, OrderShipped])
 
 
-def test_all_wrong_topics_are_named_when_the_application_is_wired() -> None:
+def test_check_reports_all_invalid_topics() -> None:
     resolver = a_resolver(shop__order__paid="two words")
 
     with pytest.raises(ConfigurationError) as refusal:
@@ -73,7 +73,7 @@ def test_all_wrong_topics_are_named_when_the_application_is_wired() -> None:
     a_resolver(default="all").check([OrderPaid, OrderShipped])
 
 
-def test_the_answer_stays_the_same() -> None:
+def test_a_resolved_topic_is_cached() -> None:
     settings = {"event.topic.default": "first"}
     resolver = ConfigurableTopicResolver(MappingConfigurationSource(settings))
     assert resolver.resolve("shop.order.paid") == "first"
@@ -83,7 +83,7 @@ def test_the_answer_stays_the_same() -> None:
     assert resolver.resolve("shop.order.paid") == "first"
 
 
-def test_what_is_no_text_is_no_topic() -> None:
+def test_a_non_string_topic_is_rejected() -> None:
     topics = ConfigurableTopicResolver(MappingConfigurationSource({"event.topic.default": 5}))
 
     with pytest.raises(ConfigurationError, match=r"^event\.topic\.default = 5: a topic must be"):

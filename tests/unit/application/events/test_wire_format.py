@@ -76,7 +76,7 @@ def a_stored_event(**changes: Any) -> OutboxMessage:  # noqa: ANN401
 @OFTEN
 @given(messages, addressees)
 @example(a_stored_event(aggregate_version=0), EVERYBODY)
-def test_what_goes_out_comes_back(message: OutboxMessage, addressee: Addressee) -> None:
+def test_a_message_round_trips(message: OutboxMessage, addressee: Addressee) -> None:
     attributes = attributes_of(message, addressee)
 
     received = received_event(attributes, message.payload, where=WHERE, topic="shop")
@@ -88,7 +88,7 @@ def test_what_goes_out_comes_back(message: OutboxMessage, addressee: Addressee) 
 
 @OFTEN
 @given(messages, addressees)
-def test_every_attribute_is_text_that_every_broker_carries(
+def test_every_attribute_is_a_known_non_empty_string(
     message: OutboxMessage, addressee: Addressee
 ) -> None:
     attributes = attributes_of(message, addressee)
@@ -100,7 +100,9 @@ def test_every_attribute_is_text_that_every_broker_carries(
 
 @OFTEN
 @given(st.dictionaries(st.sampled_from(ATTRIBUTES), st.text(max_size=20)), st.binary(max_size=20))
-def test_hostile_attributes_raise_no_other_error(attributes: dict[str, str], body: bytes) -> None:
+def test_malformed_attributes_raise_only_deserialization_errors(
+    attributes: dict[str, str], body: bytes
+) -> None:
     whole = {**attributes_of(a_stored_event()), **attributes}
 
     with contextlib.suppress(EventDeserializationError):
@@ -129,7 +131,7 @@ def test_the_attributes_of_an_event() -> None:
     }
 
 
-def test_what_is_not_known_is_left_out() -> None:
+def test_attributes_without_a_value_are_omitted() -> None:
     message = a_stored_event(aggregate_type="", aggregate_version=None)
 
     assert set(attributes_of(message)) == {
@@ -144,14 +146,14 @@ def test_what_is_not_known_is_left_out() -> None:
     }
 
 
-def test_a_named_header_without_a_value_travels_with_the_others() -> None:
+def test_an_empty_named_header_is_sent_in_the_headers_attribute() -> None:
     attributes = attributes_of(a_stored_event(headers={"traceparent": ""}))
 
     assert "traceparent" not in attributes
     assert json.loads(attributes["headers"]) == {"traceparent": ""}
 
 
-def test_an_attribute_counts_more_than_a_header_of_its_name() -> None:
+def test_an_attribute_overrides_a_header_of_the_same_name() -> None:
     attributes = {
         **attributes_of(a_stored_event(headers={"operation-code": "pay"})),
         "headers": '{"operation-code": "other"}',
@@ -168,7 +170,7 @@ class OrderPaid(DomainEvent, name="wire.order.paid"):
 
 @OFTEN
 @given(st.builds(OrderPaid, aggregate_id=st.just("order-{1}") | st.just('"occurred_at": {')))
-def test_an_id_that_looks_like_json_brings_no_wrong_time(event: OrderPaid) -> None:
+def test_an_id_that_looks_like_json_does_not_corrupt_the_time(event: OrderPaid) -> None:
     message = EventEncoding(serializer=OrjsonEventSerializer(EventTypeRegistry(OrderPaid))).encode(
         event, aggregate_type="wire.order"
     )
@@ -222,7 +224,9 @@ _TIME = "2026-01-02T03:04:05Z"
         ('{"order":"order-1"}', {"occurred-at": _TIME}),
     ],
 )
-def test_a_time_that_the_body_does_not_say_is_a_header(body: str, headers: dict[str, str]) -> None:
+def test_a_time_missing_from_the_body_is_kept_as_a_header(
+    body: str, headers: dict[str, str]
+) -> None:
     attributes = {**attributes_of(a_stored_event()), "time": _TIME}
 
     message = received_event(attributes, body.encode(), where=WHERE).message
@@ -233,7 +237,7 @@ def test_a_time_that_the_body_does_not_say_is_a_header(body: str, headers: dict[
 
 @pytest.mark.parametrize("name", ["specversion", "id", "type", "subject"])
 @pytest.mark.parametrize("value", [None, ""])
-def test_without_what_is_needed_it_is_no_event(name: str, value: str | None) -> None:
+def test_a_missing_required_attribute_is_rejected(name: str, value: str | None) -> None:
     attributes = attributes_of(a_stored_event())
     if value is None:
         del attributes[name]
@@ -272,7 +276,7 @@ def test_without_what_is_needed_it_is_no_event(name: str, value: str | None) -> 
         ("headers", '{"\\ud800": "a"}', "unpaired surrogate"),
     ],
 )
-def test_an_attribute_that_makes_no_sense_makes_the_message_unreadable(
+def test_an_invalid_attribute_makes_the_message_unreadable(
     name: str, value: str, reason: str
 ) -> None:
     attributes = {**attributes_of(a_stored_event()), name: value}
@@ -285,14 +289,14 @@ def test_an_attribute_that_makes_no_sense_makes_the_message_unreadable(
 
 
 @pytest.mark.parametrize("body", [b"", b"a\0b"])
-def test_a_body_that_is_none_makes_the_message_unreadable(body: bytes) -> None:
+def test_an_invalid_body_makes_the_message_unreadable(body: bytes) -> None:
     with pytest.raises(EventDeserializationError, match="payload") as caught:
         received_event(attributes_of(a_stored_event()), body, where=WHERE)
     assert caught.value.field == ""
     assert WHERE in caught.value.reason
 
 
-def test_what_another_sender_may_leave_out_has_a_meaning() -> None:
+def test_optional_attributes_have_defaults() -> None:
     attributes = {"specversion": "1.0", "id": "1", "type": "stock.counted", "subject": "bin-7"}
 
     received = received_event({**attributes, "source": "/stock", "zone": "b"}, b"{}", where=WHERE)
@@ -316,13 +320,13 @@ def test_what_another_sender_may_leave_out_has_a_meaning() -> None:
         "application/a+json",
     ],
 )
-def test_json_has_several_names(content_type: str) -> None:
+def test_all_json_content_types_are_accepted(content_type: str) -> None:
     attributes = {**attributes_of(a_stored_event()), "datacontenttype": content_type}
 
     assert received_event(attributes, b"{}", where=WHERE).message.payload == b"{}"
 
 
-def test_what_is_for_everybody_says_so_in_either_way() -> None:
+def test_an_empty_subscriber_attribute_addresses_all_subscribers() -> None:
     attributes = {**attributes_of(a_stored_event()), "onlythis": "false", "subscriber": ""}
 
     assert received_event(attributes, b"{}", where=WHERE).addressee is EVERYBODY
@@ -339,13 +343,13 @@ def test_a_source_is_a_uri_reference(source: str) -> None:
 
 
 @pytest.mark.parametrize("source", ["", "the shop", "shop\n", "größe", None, 1])
-def test_what_is_no_uri_reference_is_no_source(source: Any) -> None:  # noqa: ANN401
+def test_a_source_that_is_not_a_uri_reference_is_rejected(source: Any) -> None:  # noqa: ANN401
     with pytest.raises(ValueError, match="a URI reference"):
         Sender(source)
 
 
 @pytest.mark.parametrize("name", ["subscriber", "consumer_group"])
 @pytest.mark.parametrize("value", ["", 7])
-def test_an_addressee_has_a_name(name: str, value: Any) -> None:  # noqa: ANN401
+def test_an_invalid_addressee_name_is_rejected(name: str, value: Any) -> None:  # noqa: ANN401
     with pytest.raises(ValueError, match=f"{name} = {value!r}"):
         Addressee(**{name: value})
