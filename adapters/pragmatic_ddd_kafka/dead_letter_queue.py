@@ -36,13 +36,13 @@ from pragmatic_ddd_kafka.client import (
     reader_properties,
 )
 from pragmatic_ddd_kafka.config import KafkaConfig
-from pragmatic_ddd_kafka.dead_letters import ORIGINAL_TOPIC
+from pragmatic_ddd_kafka.dead_letter_writer import ORIGINAL_TOPIC
 from pragmatic_ddd_kafka.messages import (
     CONTENT_TYPE,
     PREFIX,
-    Delivery,
     OutgoingRecord,
     ReceivedRecord,
+    RecordLocation,
     header_of,
 )
 from pragmatic_ddd_kafka.producer import KafkaProducer
@@ -172,7 +172,7 @@ class KafkaDeadLetterQueue:
         results = producer.send_many([self._copy(*stored) for stored in batch])
         return [
             None
-            if isinstance(result, Delivery)
+            if isinstance(result, RecordLocation)
             else self._error(f"cannot redrive {letter.id} to {letter.topic}", result)
             for (letter, _), result in zip(batch, results, strict=True)
         ]
@@ -202,7 +202,7 @@ class KafkaDeadLetterQueue:
             for partition, resolved in ids.items()
         ]
         for result in producer.send_many(markers):
-            if not isinstance(result, Delivery):
+            if not isinstance(result, RecordLocation):
                 raise self._error(f"cannot write a marker to {self._topic}", result) from result
 
     def _error(self, what: str, cause: object) -> InfrastructureError:

@@ -36,14 +36,14 @@ from pragmatic_ddd_kafka.client import (
 from pragmatic_ddd_kafka.config import KafkaConfig, warn_of_unused
 from pragmatic_ddd_kafka.consumer import KafkaConsumer, RecordHandler
 from pragmatic_ddd_kafka.dead_letter_queue import KafkaDeadLetterQueue
-from pragmatic_ddd_kafka.dead_letters import DeadLetters
+from pragmatic_ddd_kafka.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
 from pragmatic_ddd_kafka.diagnosis import diagnose
 from pragmatic_ddd_kafka.errors import RejectedMessageError, SendError, translated
 from pragmatic_ddd_kafka.messages import (
-    Delivery,
     OutgoingRecord,
     ReceivedRecord,
+    RecordLocation,
     event_type_of,
     outgoing,
     received,
@@ -246,7 +246,7 @@ class KafkaEventManager(ConfiguredEventManager):
 
         retries = RetryingHandler(
             handle=handle,
-            dead_letter=DeadLetters(producer=producer, group=group).send,
+            dead_letter=DeadLetterWriter(producer=producer, group=group).send,
             redeliveries=redeliveries,
             key=lambda record: record.identity,
             describe=lambda record: f"record {record.where}",
@@ -257,9 +257,9 @@ class KafkaEventManager(ConfiguredEventManager):
 
 
 def _receipt_or_error(
-    result: Delivery | SendError, message: OutboxMessage, topic: str
+    result: RecordLocation | SendError, message: OutboxMessage, topic: str
 ) -> Receipt | EventPublishError:
-    if isinstance(result, Delivery):
+    if isinstance(result, RecordLocation):
         return Receipt(str(result))
     error = translated(result, message.message_id, topic)
     error.__cause__ = result

@@ -67,7 +67,7 @@ class OutgoingRecord:
 
 
 @attrs.frozen
-class Delivery:
+class RecordLocation:
     """The location of a stored record. The offset is ``None`` for a deduplicated resend."""
 
     topic: str

@@ -32,11 +32,11 @@ from pragmatic_ddd_kafka.errors import (
     send_error,
     start_error,
 )
-from pragmatic_ddd_kafka.messages import Delivery, OutgoingRecord
+from pragmatic_ddd_kafka.messages import OutgoingRecord, RecordLocation
 
 _logger = logging.getLogger(__name__)
 
-Result = Delivery | KafkaError
+Result = RecordLocation | KafkaError
 
 _POLL_SECONDS = 0.5
 REPORT_SECONDS = 1.0  # the time allowed for delivery reports after a timeout or a purge
@@ -84,7 +84,7 @@ class Confirmations:
         return self._results.get(index)
 
     def _report(self, index: int, error: KafkaError | None, message: Message) -> None:
-        self.note(index, Delivery.of(message) if error is None else error)
+        self.note(index, RecordLocation.of(message) if error is None else error)
 
 
 @attrs.define(eq=False)
@@ -114,7 +114,7 @@ class ProducerConnection:
 
     def send_all(
         self, records: Sequence[OutgoingRecord], *, until: float
-    ) -> list[Delivery | SendError]:
+    ) -> list[RecordLocation | SendError]:
         """Send records once and return their results. None is left in the client.
 
         Args:
@@ -162,8 +162,10 @@ class ProducerConnection:
             self._is_broken = True
             _logger.error("%s returned no delivery reports and will be replaced", self.name)
 
-    def _read(self, result: Result | None, connection_error: str | None) -> Delivery | SendError:
-        if isinstance(result, Delivery):
+    def _read(
+        self, result: Result | None, connection_error: str | None
+    ) -> RecordLocation | SendError:
+        if isinstance(result, RecordLocation):
             self._errors.recovered()
             return result
         if result is None:
@@ -231,14 +233,14 @@ class KafkaProducer:
             self._connection = self._connected(self._connection, self.properties, "sends")
             self._state = _State.RUNNING
 
-    def send(self, record: OutgoingRecord) -> Delivery:
+    def send(self, record: OutgoingRecord) -> RecordLocation:
         """Send one record and wait for its confirmation, or raise a ``SendError``."""
         (result,) = self.send_many([record])
-        if isinstance(result, Delivery):
+        if isinstance(result, RecordLocation):
             return result
         raise result
 
-    def send_many(self, records: Sequence[OutgoingRecord]) -> list[Delivery | SendError]:
+    def send_many(self, records: Sequence[OutgoingRecord]) -> list[RecordLocation | SendError]:
         """Send records of different aggregates, and return a location or an error for each."""
         until = time.monotonic() + self.send_timeout.total_seconds() + REPORT_SECONDS
         try:
@@ -275,10 +277,10 @@ class KafkaProducer:
     def _send_again_alone(
         self,
         records: Sequence[OutgoingRecord],
-        results: list[Delivery | SendError],
+        results: list[RecordLocation | SendError],
         *,
         until: float,
-    ) -> list[Delivery | SendError]:
+    ) -> list[RecordLocation | SendError]:
         """Replace each batch rejection with the result of sending that record alone."""
         rejected = [
             index for index, result in enumerate(results) if isinstance(result, RejectedBatchError)
@@ -290,7 +292,7 @@ class KafkaProducer:
 
     def _send_alone(
         self, records: Sequence[OutgoingRecord], *, until: float
-    ) -> Sequence[Delivery | SendError]:
+    ) -> Sequence[RecordLocation | SendError]:
         if not records:
             return ()
         if time.monotonic() >= until:

@@ -15,7 +15,7 @@ from pragmatic_ddd_kafka.errors import (
     SendError,
     UnreachableError,
 )
-from pragmatic_ddd_kafka.messages import Delivery, OutgoingRecord
+from pragmatic_ddd_kafka.messages import OutgoingRecord, RecordLocation
 from pragmatic_ddd_kafka.producer import KafkaProducer, longest_send
 from tests import servers
 from tests.adapters.kafka.shop import (
@@ -60,7 +60,7 @@ def records(topic: str, count: int, size: int = 20) -> list[OutgoingRecord]:
     ]
 
 
-def kinds(answers: list[Delivery | SendError]) -> Counter[str]:
+def kinds(answers: list[RecordLocation | SendError]) -> Counter[str]:
     return Counter(type(answer).__name__ for answer in answers)
 
 
@@ -100,7 +100,7 @@ def test_many_records_are_under_way_at_once(
 
     answers = producer.send_many(sent)
 
-    assert kinds(answers) == {"Delivery": 500}
+    assert kinds(answers) == {"RecordLocation": 500}
     assert sorted(values(topics.read(topic))) == sorted(record.value or b"" for record in sent)
 
 
@@ -139,10 +139,10 @@ def test_an_oversized_batch_fails_only_oversized_records(
     answers = producer.send_many(sent)
 
     assert isinstance(answers[40], RejectedMessageError)
-    assert kinds(answers) == {"Delivery": 99, type(answers[40]).__name__: 1}
+    assert kinds(answers) == {"RecordLocation": 99, type(answers[40]).__name__: 1}
     assert len(topics.read(topic)) == 99
     again = producer.send_many(records(topic, 10))
-    assert kinds(again) == {"Delivery": 10}
+    assert kinds(again) == {"RecordLocation": 10}
 
 
 def test_a_topic_that_does_not_exist_is_refused_until_it_does(
@@ -155,7 +155,7 @@ def test_a_topic_that_does_not_exist_is_refused_until_it_does(
     topics.create(topic)
 
     def is_sent() -> bool:
-        return kinds(producer.send_many([a_record(topic)])) == {"Delivery": 1}
+        return kinds(producer.send_many([a_record(topic)])) == {"RecordLocation": 1}
 
     wait_until(is_sent)
 
@@ -168,7 +168,7 @@ def test_a_record_that_is_refused_keeps_none_of_the_others(
     answers = producer.send_many(sent)
 
     assert isinstance(answers[3], RejectedTopicError)
-    assert kinds(answers) == {"Delivery": 5, "RejectedTopicError": 1}
+    assert kinds(answers) == {"RecordLocation": 5, "RejectedTopicError": 1}
 
 
 def of_user(name: str, password: str) -> KafkaProducer:
@@ -230,7 +230,7 @@ def test_a_full_queue_is_no_message_s_fault(topic: str) -> None:
     answers = producer.send_many(records(topic, 50))
 
     producer.close(within=SECOND)
-    assert set(kinds(answers)) == {"Delivery", "UnreachableError"}
+    assert set(kinds(answers)) == {"RecordLocation", "UnreachableError"}
     assert any("_QUEUE_FULL" in str(answer) for answer in answers)
 
 
@@ -277,7 +277,7 @@ def test_before_the_start_and_after_the_end_nothing_is_sent(topic: str, topics: 
 def test_an_end_beside_a_call_waits_for_it() -> None:
     producer = a_producer(bootstrap_servers="127.0.0.1:1", send_timeout=SECOND)
     producer.start()
-    answers: list[Delivery | SendError] = []
+    answers: list[RecordLocation | SendError] = []
     call = threading.Thread(target=lambda: answers.extend(producer.send_many(records("t", 3))))
     call.start()
     wait_until(lambda: producer._in_flight)
@@ -291,7 +291,7 @@ def test_an_end_beside_a_call_waits_for_it() -> None:
 def test_an_end_that_does_not_wait_gives_up_what_is_under_way() -> None:
     producer = a_producer(bootstrap_servers="127.0.0.1:1", send_timeout=30 * SECOND)
     producer.start()
-    answers: list[Delivery | SendError] = []
+    answers: list[RecordLocation | SendError] = []
     call = threading.Thread(target=lambda: answers.extend(producer.send_many(records("t", 3))))
     call.start()
     wait_until(lambda: producer._in_flight)

@@ -5,10 +5,10 @@ import time
 
 from confluent_kafka import KafkaError
 
-from pragmatic_ddd_kafka.messages import Delivery
+from pragmatic_ddd_kafka.messages import RecordLocation
 from pragmatic_ddd_kafka.producer import Confirmations
 
-HERE = Delivery("events", 0, 7)
+HERE = RecordLocation("events", 0, 7)
 
 
 def test_a_call_waits_for_the_last_answer() -> None:
@@ -41,4 +41,4 @@ def test_nothing_is_waited_for_in_an_empty_call() -> None:
 
 def test_a_receipt_says_where_a_record_lies() -> None:
     assert str(HERE) == "events/0@7"
-    assert str(Delivery("events", 0, None)) == "events/0"
+    assert str(RecordLocation("events", 0, None)) == "events/0"

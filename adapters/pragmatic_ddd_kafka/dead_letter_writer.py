@@ -13,7 +13,7 @@ import attrs
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd_kafka.errors import RejectedMessageError
-from pragmatic_ddd_kafka.messages import Delivery, OutgoingRecord, ReceivedRecord
+from pragmatic_ddd_kafka.messages import OutgoingRecord, ReceivedRecord, RecordLocation
 from pragmatic_ddd_kafka.producer import KafkaProducer
 from pragmatic_ddd_kafka.topology import dead_letter_topic
 
@@ -27,7 +27,7 @@ _COMPRESSION: Final = ("compression.type", "compression.codec")  # aliases
 
 
 @attrs.frozen(kw_only=True)
-class DeadLetters:
+class DeadLetterWriter:
     """Sends dead letters."""
 
     producer: KafkaProducer
@@ -51,7 +51,7 @@ class DeadLetters:
             short.topic,
         )
 
-    def _send_compressed(self, letter: OutgoingRecord) -> Delivery:
+    def _send_compressed(self, letter: OutgoingRecord) -> RecordLocation:
         """Kafka limits the compressed size, so a record can far exceed its topic's limit."""
         properties = self.producer.properties | dict.fromkeys(_COMPRESSION, "gzip")
         producer = attrs.evolve(self.producer, properties=properties)
