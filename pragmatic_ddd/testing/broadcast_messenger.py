@@ -21,6 +21,7 @@ import pytest
 
 from pragmatic_ddd.domain import uuid7_text
 from pragmatic_ddd.ports import AggregateMessageEnvelope, IBroadcastMessenger, Receipt
+from pragmatic_ddd.testing._suite import ContractSuite
 
 
 def an_envelope(aggregate_id: str = "order-1", *, version: int = 1) -> AggregateMessageEnvelope:
@@ -39,7 +40,7 @@ def an_envelope(aggregate_id: str = "order-1", *, version: int = 1) -> Aggregate
     )
 
 
-class BroadcastMessengerContract:
+class BroadcastMessengerContract(ContractSuite):
     """Tests that messages arrive intact, in order and on the right topic.
 
     Provide ``messenger`` and ``received``. If topics outlive a test, also override the
@@ -51,7 +52,7 @@ class BroadcastMessengerContract:
         """Return the names of two empty topics."""
         return "shop-orders", "shop-payments"
 
-    def test_a_message_arrives_as_it_was_sent(
+    def test_message_arrives_unchanged(
         self,
         messenger: IBroadcastMessenger,
         destinations: tuple[str, str],
@@ -91,7 +92,7 @@ class BroadcastMessengerContract:
         assert received(destinations[1], 1) == [payments]
         assert received(destinations[0], 1) == [orders]
 
-    def test_what_is_sent_again_has_the_same_id(
+    def test_resent_message_keeps_its_id(
         self,
         messenger: IBroadcastMessenger,
         destinations: tuple[str, str],
@@ -103,6 +104,6 @@ class BroadcastMessengerContract:
 
         assert {each.message_id for each in received(destinations[0], 1)} == {envelope.message_id}
 
-    def test_a_topic_has_a_name(self, messenger: IBroadcastMessenger) -> None:
+    def test_blank_topic_is_rejected(self, messenger: IBroadcastMessenger) -> None:
         with pytest.raises(ValueError, match="topic"):
             messenger.send(" ", an_envelope())

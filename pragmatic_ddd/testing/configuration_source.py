@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from pragmatic_ddd.ports.configuration import IConfigurationSource
+from pragmatic_ddd.testing._suite import ContractSuite
 
 SETTINGS = {
     "shop.name": "Ada's, wholesale",
@@ -21,7 +22,7 @@ SETTINGS = {
 }
 
 
-class ConfigurationSourceContract:
+class ConfigurationSourceContract(ContractSuite):
     """Tests that exactly the configured keys are found. Provide the ``source`` fixture."""
 
     @pytest.fixture
@@ -29,31 +30,31 @@ class ConfigurationSourceContract:
     def source(self) -> IConfigurationSource:
         """Return a source with ``SETTINGS`` as strings and no other keys under ``shop``."""
 
-    def test_what_is_set_comes_back(self, source: IConfigurationSource) -> None:
+    def test_get_returns_the_configured_values(self, source: IConfigurationSource) -> None:
         assert {key: source.get(key) for key in SETTINGS} == SETTINGS
 
     @pytest.mark.parametrize(
         "key", ["shop", "shop.outbox", "shop.nam", "shop.name.first", "name", "shop.outbox.name"]
     )
-    def test_what_is_not_set_is_none(self, source: IConfigurationSource, key: str) -> None:
+    def test_get_returns_none_for_an_unknown_key(
+        self, source: IConfigurationSource, key: str
+    ) -> None:
         assert source.get(key) is None
 
-    def test_threads_may_ask_at_once(self, source: IConfigurationSource) -> None:
+    def test_get_is_thread_safe(self, source: IConfigurationSource) -> None:
         asked = list(SETTINGS) * 20
 
         with ThreadPoolExecutor(4) as pool:
             assert list(pool.map(source.get, asked)) == [SETTINGS[key] for key in asked]
 
-    def test_the_keys_that_it_lists_are_those_that_are_set(
-        self, source: IConfigurationSource
-    ) -> None:
+    def test_keys_lists_exactly_the_configured_keys(self, source: IConfigurationSource) -> None:
         keys = getattr(source, "keys", None)
         if keys is None:
             pytest.skip("this source does not implement keys()")
 
         assert sorted(keys()) == sorted(SETTINGS)
 
-    def test_it_says_where_a_setting_stands(self, source: IConfigurationSource) -> None:
+    def test_origin_returns_a_description_for_each_key(self, source: IConfigurationSource) -> None:
         origin = getattr(source, "origin", None)
         if origin is None:
             pytest.skip("this source does not implement origin()")

@@ -29,6 +29,7 @@ from pragmatic_ddd.errors import (
     UnknownEventTypeError,
 )
 from pragmatic_ddd.ports import Delivery, IEventManager, OutboxMessage, Receipt
+from pragmatic_ddd.testing._suite import ContractSuite
 
 __all__ = [
     "CONTRACT_EVENTS",
@@ -89,7 +90,7 @@ def a_parcel(number: int = 0) -> ParcelSent:
     return ParcelSent(aggregate_id="p-1", number=number)
 
 
-class EventManagerBinding:
+class EventManagerBinding(ContractSuite):
     """Shared settings and helpers. ``EventManagerContract`` documents the attributes."""
 
     works_in_process: ClassVar[bool] = True
@@ -168,7 +169,7 @@ class EventPublishingContract(EventManagerBinding):
 
         assert [event for _, event in self._wait(calls, 20)] == events
 
-    def test_several_events_are_each_confirmed(
+    def test_publish_all_confirms_each_event(
         self, manager: IEventManager, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "stock")
@@ -200,7 +201,7 @@ class EventPublishingContract(EventManagerBinding):
         manager.shutdown()
         assert [code for code, _ in calls.so_far()] == ["sent"]
 
-    def test_an_event_may_be_published_for_one_subscriber(
+    def test_addressed_event_reaches_the_subscriber_and_its_dependents(
         self, manager: IEventManager, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "pick")
@@ -214,7 +215,7 @@ class EventPublishingContract(EventManagerBinding):
         manager.shutdown()
         assert [code for code, _ in calls.so_far()] == ["pick", "ship"]
 
-    def test_an_event_may_be_published_for_one_subscriber_only(
+    def test_only_this_skips_the_dependents_of_the_addressed_subscriber(
         self, manager: IEventManager, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "pick")
@@ -234,7 +235,7 @@ class EventPublishingContract(EventManagerBinding):
         with pytest.raises(SubscriptionError):
             manager.publish(a_parcel(), subscriber="nobody")
 
-    def test_a_failed_root_subscriber_fails_the_publishing(
+    def test_publish_fails_if_a_root_subscriber_fails(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         self._only_in_process("publishing succeeds regardless of the consumers")
@@ -251,7 +252,7 @@ class EventPublishingContract(EventManagerBinding):
         manager.shutdown()
         assert calls.so_far() == []
 
-    def test_a_failed_subscriber_keeps_no_other_from_being_called(
+    def test_failed_subscriber_does_not_block_independent_subscribers(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         self._only_in_process("consumers fail asynchronously")
@@ -264,7 +265,7 @@ class EventPublishingContract(EventManagerBinding):
 
         assert [code for code, _ in calls.so_far()] == ["mail"]
 
-    def test_a_message_of_an_unknown_event_may_succeed_later(
+    def test_unknown_event_type_or_version_raises_unknown_event_type_error(
         self, manager: IEventManager, stored: Stored
     ) -> None:
         self._only_in_process("a broker accepts unknown event types")
@@ -275,7 +276,7 @@ class EventPublishingContract(EventManagerBinding):
         with pytest.raises(UnknownEventTypeError):
             manager.publish_stored(attrs.evolve(stored(a_parcel()), event_version=99))
 
-    def test_a_payload_that_cannot_be_read_is_final(
+    def test_undecodable_payload_raises_deserialization_error(
         self, manager: IEventManager, stored: Stored
     ) -> None:
         self._only_in_process("a broker does not read payloads")
@@ -294,7 +295,7 @@ class EventPublishingContract(EventManagerBinding):
 class EventSubscribingContract(EventManagerBinding):
     """Tests subscriber conditions, dependencies and invalid registrations."""
 
-    def test_a_condition_decides_for_each_event(
+    def test_condition_is_evaluated_for_each_event(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         manager.register_subscriber(
@@ -313,7 +314,7 @@ class EventSubscribingContract(EventManagerBinding):
         numbers = [event.number for _, event in calls.so_far() if isinstance(event, ParcelSent)]
         assert numbers == [1, 3]
 
-    def test_a_successor_is_called_after_its_predecessors(
+    def test_subscriber_is_called_after_its_dependencies(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "ship", depends_on=["pay", "pick"])
@@ -325,7 +326,7 @@ class EventSubscribingContract(EventManagerBinding):
 
         assert [code for code, _ in self._wait(calls, 3)] == ["pick", "pay", "ship"]
 
-    def test_a_successor_of_one_that_did_not_want_the_event_is_called(
+    def test_subscriber_is_called_if_its_dependency_filtered_out_the_event(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         manager.register_subscriber(
@@ -353,7 +354,7 @@ class EventSubscribingContract(EventManagerBinding):
 
         assert [code for code, _ in self._wait(calls, 1)] == ["later"]
 
-    def test_a_code_is_taken_once_for_an_event(
+    def test_subscriber_code_must_be_unique_per_event_type(
         self, manager: IEventManager, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "stock")
@@ -362,7 +363,7 @@ class EventSubscribingContract(EventManagerBinding):
         with pytest.raises(SubscriptionError, match="stock"):
             self._subscribe(manager, calls, "stock")
 
-    def test_subscribers_that_would_wait_for_each_other_are_refused(
+    def test_circular_dependencies_are_rejected(
         self, manager: IEventManager, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "a", depends_on=["b"])
@@ -374,7 +375,7 @@ class EventSubscribingContract(EventManagerBinding):
 
         assert [one.code for one in manager.subscribers()[ParcelSent.event_type]] == ["a", "b"]
 
-    def test_a_subscriber_that_waits_for_nobody_known_stops_the_start(
+    def test_start_fails_if_a_dependency_is_not_registered(
         self, manager: IEventManager, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "ship", depends_on=["pick"])
@@ -385,7 +386,7 @@ class EventSubscribingContract(EventManagerBinding):
         self._subscribe(manager, calls, "pick")
         manager.start()
 
-    def test_nobody_can_subscribe_after_the_start(
+    def test_subscribing_after_start_is_rejected(
         self, manager: IEventManager, calls: SubscriberCalls
     ) -> None:
         manager.start()
@@ -393,7 +394,7 @@ class EventSubscribingContract(EventManagerBinding):
         with pytest.raises(SubscriptionError, match="started"):
             self._subscribe(manager, calls, "late")
 
-    def test_a_coroutine_function_is_no_handler(self, manager: IEventManager) -> None:
+    def test_coroutine_function_is_rejected_as_a_handler(self, manager: IEventManager) -> None:
         async def handle(event: ParcelSent) -> None: ...
 
         with pytest.raises(SubscriptionError, match=r"async|await"):
@@ -415,7 +416,7 @@ class EventSubscribingContract(EventManagerBinding):
 class EventManagerLifeContract(EventManagerBinding):
     """Tests startup and shutdown."""
 
-    def test_nothing_is_published_before_the_start_or_after_the_shutdown(
+    def test_publish_fails_before_start_and_after_shutdown(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "stock")
@@ -427,7 +428,7 @@ class EventManagerLifeContract(EventManagerBinding):
         self._assert_cannot_publish(manager, stored)
         assert calls.so_far() == []
 
-    def test_starting_and_shutting_down_twice_does_nothing_more(
+    def test_start_and_shutdown_are_idempotent_and_restart_fails(
         self, manager: IEventManager, stored: Stored
     ) -> None:
         manager.start()
@@ -440,7 +441,7 @@ class EventManagerLifeContract(EventManagerBinding):
         with pytest.raises(InfrastructureError):
             manager.start()
 
-    def test_shutdown_waits_for_what_was_taken_on(
+    def test_shutdown_waits_for_accepted_events(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         self._only_in_process("the broker keeps what consumers have not handled")
@@ -454,7 +455,7 @@ class EventManagerLifeContract(EventManagerBinding):
 
         assert len(calls.so_far()) == 100
 
-    def test_its_bounds_are_bounds(self, manager: IEventManager) -> None:
+    def test_call_timeout_and_concurrency_are_positive(self, manager: IEventManager) -> None:
         assert manager.longest_call > dt.timedelta()
         assert manager.side_by_side >= 1
 

@@ -20,6 +20,7 @@ from pragmatic_ddd.errors import (
     UnknownIdSequenceError,
 )
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment, IIdSegmentAllocator
+from pragmatic_ddd.testing._suite import ContractSuite
 
 SEQUENCE = "test.sequence"
 OTHER_SEQUENCE = "test.other sequence"
@@ -27,7 +28,7 @@ NEARLY_ENDED = "test.nearly ended"
 FIRST_IDS = {SEQUENCE: 1, OTHER_SEQUENCE: 500, NEARLY_ENDED: MAX_ID - 1}
 
 
-class IdSegmentAllocatorContract:
+class IdSegmentAllocatorContract(ContractSuite):
     """Tests that ids are never repeated or skipped. Provide the ``allocator`` fixture."""
 
     @pytest.fixture
@@ -35,13 +36,11 @@ class IdSegmentAllocatorContract:
     def allocator(self) -> IIdSegmentAllocator:
         """Return an allocator with a new sequence for each entry of ``FIRST_IDS``."""
 
-    def test_a_sequence_begins_where_it_was_told_to(self, allocator: IIdSegmentAllocator) -> None:
+    def test_sequence_starts_at_its_first_id(self, allocator: IIdSegmentAllocator) -> None:
         assert allocator.allocate(SEQUENCE, size=10) == IdSegment(SEQUENCE, 1, 10)
         assert allocator.allocate(OTHER_SEQUENCE, size=1) == IdSegment(OTHER_SEQUENCE, 500, 500)
 
-    def test_segments_follow_each_other_whatever_their_sizes(
-        self, allocator: IIdSegmentAllocator
-    ) -> None:
+    def test_segments_of_any_size_are_contiguous(self, allocator: IIdSegmentAllocator) -> None:
         sizes = [1, 7, 1000, 2, 10**12, 1]
 
         segments = [allocator.allocate(SEQUENCE, size=size) for size in sizes]
@@ -49,12 +48,12 @@ class IdSegmentAllocatorContract:
         assert [each.size for each in segments] == sizes
         assert _gaps_and_overlaps(segments, first=1) == []
 
-    def test_sequences_do_not_know_each_other(self, allocator: IIdSegmentAllocator) -> None:
+    def test_sequences_are_independent(self, allocator: IIdSegmentAllocator) -> None:
         allocator.allocate(SEQUENCE, size=100)
 
         assert allocator.allocate(OTHER_SEQUENCE, size=1).first == 500
 
-    def test_threads_get_segments_that_neither_meet_nor_leave_anything_out(
+    def test_concurrent_segments_have_no_gaps_or_overlaps(
         self, allocator: IIdSegmentAllocator
     ) -> None:
         def allocate_some(number: int) -> list[IdSegment]:
@@ -66,37 +65,41 @@ class IdSegmentAllocatorContract:
         assert len(segments) == 40
         assert _gaps_and_overlaps(segments, first=1) == []
 
-    def test_an_unknown_sequence_is_named(self, allocator: IIdSegmentAllocator) -> None:
+    def test_error_names_an_unknown_sequence(self, allocator: IIdSegmentAllocator) -> None:
         with pytest.raises(UnknownIdSequenceError, match=r"'test\.sequense'") as caught:
             allocator.allocate("test.sequense", size=1)
 
         assert not caught.value.retryable
 
     @pytest.mark.parametrize("name", [SEQUENCE.upper(), f"{SEQUENCE} ", f" {SEQUENCE}"])
-    def test_a_name_is_taken_literally(self, allocator: IIdSegmentAllocator, name: str) -> None:
+    def test_sequence_names_are_compared_exactly(
+        self, allocator: IIdSegmentAllocator, name: str
+    ) -> None:
         with pytest.raises(UnknownIdSequenceError):
             allocator.allocate(name, size=1)
 
     @pytest.mark.parametrize("size", [0, -1])
-    def test_a_size_below_one_is_refused(self, allocator: IIdSegmentAllocator, size: int) -> None:
+    def test_size_below_one_is_rejected(self, allocator: IIdSegmentAllocator, size: int) -> None:
         with pytest.raises(ValueError, match=rf"size = {size}: (must be )?at least 1"):
             allocator.allocate(SEQUENCE, size=size)
 
         assert allocator.allocate(SEQUENCE, size=1).first == 1
 
     @pytest.mark.parametrize("size", [1.0, "10", None, True])
-    def test_a_size_that_is_no_whole_number_is_refused(
+    def test_non_integer_size_is_rejected(
         self, allocator: IIdSegmentAllocator, size: object
     ) -> None:
         with pytest.raises(TypeError, match="size = "):
             allocator.allocate(SEQUENCE, size=size)  # type: ignore[arg-type]  # deliberately invalid
 
     @pytest.mark.parametrize("name", ["", "  "])
-    def test_a_blank_name_is_refused(self, allocator: IIdSegmentAllocator, name: str) -> None:
+    def test_blank_sequence_name_is_rejected(
+        self, allocator: IIdSegmentAllocator, name: str
+    ) -> None:
         with pytest.raises(ValueError, match="sequence = "):
             allocator.allocate(name, size=1)
 
-    def test_a_sequence_has_an_end(self, allocator: IIdSegmentAllocator) -> None:
+    def test_allocating_beyond_the_maximum_id_fails(self, allocator: IIdSegmentAllocator) -> None:
         with pytest.raises(IdSequenceExhaustedError, match=NEARLY_ENDED) as caught:
             allocator.allocate(NEARLY_ENDED, size=3)
         last_two = allocator.allocate(NEARLY_ENDED, size=2)
@@ -106,7 +109,7 @@ class IdSegmentAllocatorContract:
         assert not caught.value.retryable
         assert (last_two.first, last_two.last) == (MAX_ID - 1, MAX_ID)
 
-    def test_nobody_waits_for_a_caller_who_has_nothing_open(
+    def test_would_wait_for_caller_is_false_outside_a_transaction(
         self, allocator: IIdSegmentAllocator
     ) -> None:
         assert allocator.would_wait_for_caller() is False

@@ -19,6 +19,7 @@ import pytest
 
 from pragmatic_ddd.ports.event_place import BEFORE_ALL, EventPlace
 from pragmatic_ddd.ports.inbox import Arrival, Handling, IInbox
+from pragmatic_ddd.testing._suite import ContractSuite
 
 SUBSCRIBER = "contract.subscriber"
 _TIMEOUT_SECONDS = 30
@@ -71,7 +72,7 @@ class HandlerFailedError(Exception):
     """Simulates a failure inside a handler."""
 
 
-class InboxContract:
+class InboxContract(ContractSuite):
     """Tests that each event takes effect exactly once. Provide the ``ground`` fixture.
 
     Attributes:
@@ -86,13 +87,13 @@ class InboxContract:
     def ground(self) -> IInboxUnderTest:
         """Return an empty inbox and storage for effects."""
 
-    def test_an_event_is_handled_and_its_effect_is_there(self, ground: IInboxUnderTest) -> None:
+    def test_effect_of_a_handled_event_is_committed(self, ground: IInboxUnderTest) -> None:
         result = ground.inbox().handle(an_arrival(), lambda work: ground.write(work, "shipped"))
 
         assert result is Handling.HANDLED
         assert ground.effects() == ["shipped"]
 
-    def test_an_event_that_comes_again_is_dropped(self, ground: IInboxUnderTest) -> None:
+    def test_duplicate_event_is_dropped(self, ground: IInboxUnderTest) -> None:
         results = [
             ground.inbox().handle(an_arrival(), lambda work: ground.write(work, "shipped"))
             for _ in range(3)
@@ -101,12 +102,12 @@ class InboxContract:
         assert results == [Handling.HANDLED, Handling.REPEATED, Handling.REPEATED]
         assert ground.effects() == ["shipped"]
 
-    def test_a_handler_is_not_called_for_what_was_handled(self, ground: IInboxUnderTest) -> None:
+    def test_handler_is_not_called_for_a_duplicate(self, ground: IInboxUnderTest) -> None:
         ground.inbox().handle(an_arrival(), _do_nothing)
 
         ground.inbox().handle(an_arrival(), _must_not_be_called)
 
-    def test_each_subscriber_has_a_memory_of_its_own(self, ground: IInboxUnderTest) -> None:
+    def test_duplicates_are_tracked_per_subscriber(self, ground: IInboxUnderTest) -> None:
         names = ["ship", "Ship", "ship.", "sh\u00edp"]
         for name in names:
             result = ground.inbox().handle(an_arrival(subscriber=name), _writer(ground, name))
@@ -114,11 +115,11 @@ class InboxContract:
 
         assert ground.effects() == names
 
-    def test_events_are_told_apart_by_their_exact_ids(self, ground: IInboxUnderTest) -> None:
+    def test_event_ids_are_compared_exactly(self, ground: IInboxUnderTest) -> None:
         for of in ["a", "A", "\u00e1", "a\u0301", "a."]:
             assert ground.inbox().handle(an_arrival(of=of), _do_nothing) is Handling.HANDLED
 
-    def test_a_handler_that_fails_leaves_neither_effect_nor_mark(
+    def test_failed_handler_rolls_back_its_effect_and_the_inbox_record(
         self, ground: IInboxUnderTest
     ) -> None:
         def fail(work: object) -> None:
@@ -133,7 +134,7 @@ class InboxContract:
         assert result is Handling.HANDLED
         assert ground.effects() == ["whole"]
 
-    def test_a_handler_that_is_interrupted_leaves_neither_effect_nor_mark(
+    def test_interrupted_handler_rolls_back_its_effect_and_the_inbox_record(
         self, ground: IInboxUnderTest
     ) -> None:
         def be_interrupted(work: object) -> None:
@@ -146,7 +147,9 @@ class InboxContract:
         assert ground.effects() == []
         assert ground.inbox().handle(an_arrival(), _do_nothing) is Handling.HANDLED
 
-    def test_of_two_deliveries_at_once_one_is_handled(self, ground: IInboxUnderTest) -> None:
+    def test_only_one_of_two_concurrent_deliveries_is_handled(
+        self, ground: IInboxUnderTest
+    ) -> None:
         is_inside, may_end, calls = threading.Event(), threading.Event(), []
 
         def handle(work: object) -> None:
@@ -166,7 +169,7 @@ class InboxContract:
         assert len(calls) == 1
         assert ground.effects() == ["shipped"]
 
-    def test_of_two_deliveries_at_once_the_second_is_handled_if_the_first_fails(
+    def test_concurrent_duplicate_is_handled_if_the_first_delivery_fails(
         self, ground: IInboxUnderTest
     ) -> None:
         is_inside, may_end = threading.Event(), threading.Event()
@@ -190,9 +193,7 @@ class InboxContract:
             assert second.result(_TIMEOUT_SECONDS) is Handling.HANDLED
         assert ground.effects() == ["whole"]
 
-    def test_many_deliveries_by_many_threads_have_each_effect_once(
-        self, ground: IInboxUnderTest
-    ) -> None:
+    def test_concurrent_deliveries_apply_each_effect_once(self, ground: IInboxUnderTest) -> None:
         names = [f"e{n}" for n in range(12)]
 
         def deliver_all(shift: int) -> list[object]:
@@ -209,7 +210,7 @@ class InboxContract:
         assert results.count(Handling.REPEATED) == 3 * len(names)
         assert sorted(ground.effects()) == sorted(names)
 
-    def test_an_event_does_not_wait_for_another_one(self, ground: IInboxUnderTest) -> None:
+    def test_different_events_are_handled_concurrently(self, ground: IInboxUnderTest) -> None:
         if not self.handlers_overlap:
             pytest.skip("this inbox does not run handlers concurrently")
         both_are_inside = threading.Barrier(2)

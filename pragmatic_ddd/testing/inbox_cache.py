@@ -12,9 +12,10 @@ from abc import abstractmethod
 import pytest
 
 from pragmatic_ddd.ports.inbox import IInboxCache
+from pragmatic_ddd.testing._suite import ContractSuite
 
 
-class InboxCacheContract:
+class InboxCacheContract(ContractSuite):
     """Tests that the cache reports only recorded events. Provide the ``cache`` fixture."""
 
     @pytest.fixture
@@ -22,10 +23,10 @@ class InboxCacheContract:
     def cache(self) -> IInboxCache:
         """Return an empty cache."""
 
-    def test_it_knows_nothing_at_first(self, cache: IInboxCache) -> None:
+    def test_empty_cache_reports_no_event(self, cache: IInboxCache) -> None:
         assert not cache.is_known("ship", "1")
 
-    def test_it_knows_what_it_was_told(self, cache: IInboxCache) -> None:
+    def test_recorded_event_is_reported(self, cache: IInboxCache) -> None:
         for _ in range(2):
             cache.note("ship", "1")
 
@@ -35,19 +36,19 @@ class InboxCacheContract:
         ("subscriber", "message_id"),
         [("ship", "2"), ("bill", "1"), ("Ship", "1"), ("ship:1", ""), ("shi", "p1"), ("", "ship1")],
     )
-    def test_it_does_not_take_one_event_for_another(
+    def test_other_subscribers_and_message_ids_are_not_reported(
         self, cache: IInboxCache, subscriber: str, message_id: str
     ) -> None:
         cache.note("ship", "1")
 
         assert not cache.is_known(subscriber, message_id)
 
-    def test_separators_in_names_confuse_nobody(self, cache: IInboxCache) -> None:
+    def test_separators_in_names_do_not_cause_key_collisions(self, cache: IInboxCache) -> None:
         cache.note("a:b", "c")
 
         assert not cache.is_known("a", "b:c")
 
-    def test_it_takes_every_character(self, cache: IInboxCache) -> None:
+    def test_keys_may_contain_unicode_and_special_characters(self, cache: IInboxCache) -> None:
         cache.note("mañana 🚚 {x}*", "ид 1")
 
         assert cache.is_known("mañana 🚚 {x}*", "ид 1")

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from pragmatic_ddd.ports import Backlog, IEventMetrics, PublishPath
+from pragmatic_ddd.testing._suite import ContractSuite
 
 _NAMES = ["shop.order.paid", "", "a" * 300, "naïve \N{GRINNING FACE} name", 'quo"te\\\n']
 _CALLS: dict[str, Callable[[IEventMetrics, str], list[None]]] = {
@@ -39,7 +40,7 @@ _CALLS: dict[str, Callable[[IEventMetrics, str], list[None]]] = {
 }
 
 
-class MetricsContract:
+class MetricsContract(ContractSuite):
     """Tests that recording never raises and is thread-safe. Provide the ``metrics`` fixture."""
 
     @pytest.mark.parametrize("name", _NAMES)
@@ -51,7 +52,7 @@ class MetricsContract:
 
         assert set(results) == {None}
 
-    def test_many_threads_may_count_at_once(self, metrics: IEventMetrics) -> None:
+    def test_recording_is_thread_safe(self, metrics: IEventMetrics) -> None:
         def count_everything(number: int) -> None:
             for call in _CALLS.values():
                 call(metrics, f"event.{number}")

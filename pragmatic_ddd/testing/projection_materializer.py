@@ -20,6 +20,7 @@ import attrs
 import pytest
 
 from pragmatic_ddd.ports.projections import IProjectionMaterializer
+from pragmatic_ddd.testing._suite import ContractSuite
 
 
 @attrs.frozen
@@ -35,7 +36,7 @@ class ListedOrder:
     text: str
 
 
-class ProjectionMaterializerContract:
+class ProjectionMaterializerContract(ContractSuite):
     """Tests that the highest version always wins. Provide ``materializer`` and ``text_of``."""
 
     @pytest.fixture
@@ -48,7 +49,7 @@ class ProjectionMaterializerContract:
     def text_of(self) -> Callable[[str], str | None]:
         """Return a function that reads the text of an order's view, or ``None`` if it is absent."""
 
-    def test_the_latest_version_stays_in_whatever_order_they_come(
+    def test_highest_version_wins_in_any_arrival_order(
         self,
         materializer: IProjectionMaterializer[ListedOrder],
         text_of: Callable[[str], str | None],
@@ -60,7 +61,7 @@ class ProjectionMaterializerContract:
 
             assert text_of(order_id) == "of 3"
 
-    def test_it_says_whether_a_view_was_written(
+    def test_materialize_returns_whether_the_view_was_written(
         self, materializer: IProjectionMaterializer[ListedOrder]
     ) -> None:
         written = [
@@ -70,7 +71,7 @@ class ProjectionMaterializerContract:
 
         assert written == [True, False, False, True, False]
 
-    def test_the_first_view_of_a_version_is_the_one(
+    def test_view_is_not_overwritten_by_the_same_version(
         self,
         materializer: IProjectionMaterializer[ListedOrder],
         text_of: Callable[[str], str | None],
@@ -80,7 +81,7 @@ class ProjectionMaterializerContract:
 
         assert text_of("o1") == "first"
 
-    def test_a_removed_view_is_gone_and_no_other(
+    def test_remove_deletes_only_the_given_view(
         self,
         materializer: IProjectionMaterializer[ListedOrder],
         text_of: Callable[[str], str | None],
@@ -91,7 +92,7 @@ class ProjectionMaterializerContract:
         assert [materializer.remove("o1"), materializer.remove("o1")] == [True, False]
         assert (text_of("o1"), text_of("o2")) == (None, "two")
 
-    def test_a_view_that_says_that_its_aggregate_is_gone_outlasts_late_ones(
+    def test_tombstone_is_not_overwritten_by_an_older_version(
         self,
         materializer: IProjectionMaterializer[ListedOrder],
         text_of: Callable[[str], str | None],
@@ -101,7 +102,7 @@ class ProjectionMaterializerContract:
         assert not materializer.materialize(ListedOrder("o1", "paid"), version=2)
         assert text_of("o1") == ""
 
-    def test_a_version_below_one_is_refused(
+    def test_version_below_one_is_rejected(
         self,
         materializer: IProjectionMaterializer[ListedOrder],
         text_of: Callable[[str], str | None],
@@ -111,7 +112,7 @@ class ProjectionMaterializerContract:
 
         assert text_of("o1") is None
 
-    def test_what_is_no_view_is_refused(
+    def test_view_of_the_wrong_type_is_rejected(
         self, materializer: IProjectionMaterializer[ListedOrder]
     ) -> None:
         with pytest.raises(TypeError):

@@ -23,6 +23,7 @@ from typing import Protocol
 import pytest
 
 from pragmatic_ddd.ports.projections import IReadModelResynchronizer, IReadModelVersionResolver
+from pragmatic_ddd.testing._suite import ContractSuite
 
 
 class IUnheardAggregates(Protocol):
@@ -37,7 +38,7 @@ class IUnheardAggregates(Protocol):
         """Delete an existing aggregate."""
 
 
-class ReadModelResynchronizerContract:
+class ReadModelResynchronizerContract(ContractSuite):
     """Tests that a resynchronized view matches the current state of its aggregate.
 
     Provide ``resynchronizer``, ``views``, ``aggregates`` and ``write_view``.
@@ -63,7 +64,7 @@ class ReadModelResynchronizerContract:
     def write_view(self) -> Callable[[str, int], object]:
         """Return a function that writes a view at any version, as a restore or a bug might."""
 
-    def test_a_view_that_is_missing_is_written(
+    def test_missing_view_is_created(
         self,
         resynchronizer: IReadModelResynchronizer,
         views: IReadModelVersionResolver,
@@ -75,7 +76,7 @@ class ReadModelResynchronizerContract:
 
         assert views.version_of("o1") == version
 
-    def test_a_view_that_is_behind_is_brought_up(
+    def test_stale_view_is_updated(
         self,
         resynchronizer: IReadModelResynchronizer,
         views: IReadModelVersionResolver,
@@ -89,7 +90,7 @@ class ReadModelResynchronizerContract:
 
         assert (views.version_of("o1"), second - first) == (second, 1)
 
-    def test_a_view_that_is_ahead_is_taken_back(
+    def test_view_ahead_of_its_aggregate_is_reset(
         self,
         resynchronizer: IReadModelResynchronizer,
         views: IReadModelVersionResolver,
@@ -103,7 +104,7 @@ class ReadModelResynchronizerContract:
 
         assert views.version_of("o1") == version
 
-    def test_a_view_of_what_is_gone_is_removed(
+    def test_view_of_a_deleted_aggregate_is_removed(
         self,
         resynchronizer: IReadModelResynchronizer,
         views: IReadModelVersionResolver,
@@ -117,14 +118,14 @@ class ReadModelResynchronizerContract:
 
         assert views.version_of("o1") is None
 
-    def test_where_there_is_neither_nothing_happens(
+    def test_no_view_is_created_for_an_unknown_aggregate(
         self, resynchronizer: IReadModelResynchronizer, views: IReadModelVersionResolver
     ) -> None:
         resynchronizer.resynchronize("o1")
 
         assert views.version_of("o1") is None
 
-    def test_a_view_that_is_in_step_stays(
+    def test_up_to_date_view_is_unchanged(
         self,
         resynchronizer: IReadModelResynchronizer,
         views: IReadModelVersionResolver,

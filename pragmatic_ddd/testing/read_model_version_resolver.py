@@ -19,9 +19,10 @@ from collections.abc import Callable
 import pytest
 
 from pragmatic_ddd.ports.projections import IReadModelVersionResolver
+from pragmatic_ddd.testing._suite import ContractSuite
 
 
-class ReadModelVersionResolverContract:
+class ReadModelVersionResolverContract(ContractSuite):
     """Tests version lookups. Provide ``views``, ``write_view`` and ``remove_view``."""
 
     @pytest.fixture
@@ -39,9 +40,7 @@ class ReadModelVersionResolverContract:
     def remove_view(self) -> Callable[[str], object]:
         """Return a function that removes a view, given an aggregate id."""
 
-    def test_where_there_is_no_view_there_is_no_version(
-        self, views: IReadModelVersionResolver
-    ) -> None:
+    def test_missing_view_has_no_version(self, views: IReadModelVersionResolver) -> None:
         assert views.version_of("o1") is None
 
     def test_the_version_is_that_of_the_latest_view(
@@ -54,7 +53,7 @@ class ReadModelVersionResolverContract:
 
         assert seen == [1, 2, 7]
 
-    def test_each_view_has_a_version_of_its_own(
+    def test_versions_are_tracked_per_view(
         self, views: IReadModelVersionResolver, write_view: Callable[[str, int], object]
     ) -> None:
         write_view("o1", 3)

@@ -14,12 +14,13 @@ from threading import Barrier
 import pytest
 
 from pragmatic_ddd.ports.projections import IReconcileDedup
+from pragmatic_ddd.testing._suite import ContractSuite
 
 _CALLERS = 8
 _TIMEOUT_SECONDS = 30.0
 
 
-class ReconcileDedupContract:
+class ReconcileDedupContract(ContractSuite):
     """Tests that only one caller may reconcile each view. Provide the ``dedup`` fixture."""
 
     @pytest.fixture
@@ -27,7 +28,9 @@ class ReconcileDedupContract:
     def dedup(self) -> IReconcileDedup:
         """Return an empty instance whose window is longer than a minute."""
 
-    def test_of_callers_at_the_same_time_one_hears_yes(self, dedup: IReconcileDedup) -> None:
+    def test_begin_returns_true_for_only_one_concurrent_caller(
+        self, dedup: IReconcileDedup
+    ) -> None:
         start = Barrier(_CALLERS)
 
         def ask(_: int) -> bool:
@@ -39,16 +42,16 @@ class ReconcileDedupContract:
 
         assert sorted(results) == [False] * (_CALLERS - 1) + [True]
 
-    def test_who_comes_later_hears_no(self, dedup: IReconcileDedup) -> None:
+    def test_repeated_begin_returns_false(self, dedup: IReconcileDedup) -> None:
         assert [dedup.begin("orders", "o1") for _ in range(3)] == [True, False, False]
 
-    def test_each_view_of_each_read_model_is_by_itself(self, dedup: IReconcileDedup) -> None:
+    def test_views_are_tracked_per_read_model_and_id(self, dedup: IReconcileDedup) -> None:
         asked = [("orders", "o1"), ("orders", "o2"), ("invoices", "o1"), ("orders", 1)]
 
         assert [dedup.begin(*each) for each in asked] == [True] * len(asked)
         assert [dedup.begin(*each) for each in asked] == [False] * len(asked)
 
-    def test_what_was_forgotten_begins_again_and_no_other(self, dedup: IReconcileDedup) -> None:
+    def test_forget_resets_only_the_given_view(self, dedup: IReconcileDedup) -> None:
         for read_model in ("orders", "invoices"):
             dedup.begin(read_model, "o1")
 
@@ -58,7 +61,7 @@ class ReconcileDedupContract:
         assert not dedup.begin("orders", "o1")
         assert not dedup.begin("invoices", "o1")
 
-    def test_what_was_never_begun_may_be_forgotten(self, dedup: IReconcileDedup) -> None:
+    def test_forget_ignores_an_unknown_view(self, dedup: IReconcileDedup) -> None:
         dedup.forget("orders", "o1")
 
         assert dedup.begin("orders", "o1")

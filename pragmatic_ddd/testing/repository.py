@@ -19,6 +19,7 @@ import pytest
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import ConcurrencyError, OutboxStoreError, UnitOfWorkError
 from pragmatic_ddd.ports import IRepository
+from pragmatic_ddd.testing._suite import ContractSuite
 
 T = TypeVar("T")
 __all__ = ["InTransaction", "RepositoryContract", "Wallet"]
@@ -76,7 +77,7 @@ def found_wallet(in_transaction: InTransaction, wallet_id: str) -> Wallet:
     return found
 
 
-class RepositoryContract:
+class RepositoryContract(ContractSuite):
     """Tests reads, writes, rollbacks and optimistic locking. Provide ``in_transaction``.
 
     Attributes:
@@ -96,14 +97,14 @@ class RepositoryContract:
         assert (found.coins, found.version, found.is_new) == (3, 1, False)
         assert (wallet.version, wallet.is_new) == (1, False)
 
-    def test_what_is_not_there_is_none(self, in_transaction: InTransaction) -> None:
+    def test_unknown_id_is_not_found(self, in_transaction: InTransaction) -> None:
         def look(wallets: Wallets) -> tuple[object, bool, int | None]:
             one = "nobody's"
             return wallets.find_by_id(one), wallets.exists_by_id(one), wallets.current_version(one)
 
         assert in_transaction(look) == (None, False, None)
 
-    def test_save_inserts_what_is_new_and_updates_what_is_not(
+    def test_save_inserts_a_new_aggregate_and_updates_a_stored_one(
         self, in_transaction: InTransaction
     ) -> None:
         wallet = self._stored(in_transaction)
@@ -113,7 +114,9 @@ class RepositoryContract:
         found = found_wallet(in_transaction, "w1")
         assert (found.coins, found.version, wallet.version) == (5, 2, 2)
 
-    def test_what_was_loaded_and_changed_can_be_saved(self, in_transaction: InTransaction) -> None:
+    def test_update_stores_the_changes_to_a_loaded_aggregate(
+        self, in_transaction: InTransaction
+    ) -> None:
         self._stored(in_transaction)
 
         def spend(wallets: Wallets) -> None:
@@ -127,7 +130,7 @@ class RepositoryContract:
         found = found_wallet(in_transaction, "w1")
         assert (found.coins, found.version) == (2, 2)
 
-    def test_an_update_raises_the_version_also_when_nothing_changed(
+    def test_update_without_changes_increments_the_version(
         self, in_transaction: InTransaction
     ) -> None:
         wallet = self._stored(in_transaction)
@@ -136,7 +139,7 @@ class RepositoryContract:
         assert wallet.version == 2
         assert in_transaction(lambda wallets: wallets.current_version("w1")) == 2
 
-    def test_two_saves_in_one_transaction_are_two_versions(
+    def test_each_save_in_a_transaction_increments_the_version(
         self, in_transaction: InTransaction
     ) -> None:
         wallet = self.wallet_type(id="w1", coins=3)
@@ -150,7 +153,7 @@ class RepositoryContract:
         assert in_transaction(save_twice) == 2
         assert (found_wallet(in_transaction, "w1").coins, wallet.version) == (4, 2)
 
-    def test_a_transaction_sees_what_it_has_written(self, in_transaction: InTransaction) -> None:
+    def test_transaction_reads_its_own_writes(self, in_transaction: InTransaction) -> None:
         def write_and_look(wallets: Wallets) -> list[tuple[bool, bool]]:
             wallet = self.wallet_type(id="w1")
             wallets.insert(wallet)
@@ -199,7 +202,7 @@ class RepositoryContract:
         ]
         assert found_wallet(in_transaction, "kept").coins == 3
 
-    def test_an_id_is_inserted_once(self, in_transaction: InTransaction) -> None:
+    def test_inserting_a_duplicate_id_fails(self, in_transaction: InTransaction) -> None:
         self._stored(in_transaction)
 
         with pytest.raises((ConcurrencyError, OutboxStoreError)):
@@ -207,9 +210,7 @@ class RepositoryContract:
 
         assert found_wallet(in_transaction, "w1").coins == 3
 
-    def test_a_removed_aggregate_is_gone_and_its_id_is_free(
-        self, in_transaction: InTransaction
-    ) -> None:
+    def test_id_of_a_removed_aggregate_can_be_reused(self, in_transaction: InTransaction) -> None:
         in_transaction(remove_wallet(self._stored(in_transaction)))
         assert not in_transaction(lambda wallets: wallets.exists_by_id("w1"))
 
@@ -219,7 +220,7 @@ class RepositoryContract:
             found_wallet(in_transaction, "w1").version,
         ) == (9, 1)
 
-    def test_what_is_new_is_neither_updated_nor_removed(
+    def test_new_aggregate_cannot_be_updated_or_removed(
         self, in_transaction: InTransaction
     ) -> None:
         for write in (update_wallet, remove_wallet):
@@ -228,7 +229,7 @@ class RepositoryContract:
 
         assert not in_transaction(lambda wallets: wallets.exists_by_id("w1"))
 
-    def test_what_is_stored_is_not_inserted_again(self, in_transaction: InTransaction) -> None:
+    def test_stored_aggregate_cannot_be_inserted_again(self, in_transaction: InTransaction) -> None:
         wallet = self._stored(in_transaction)
 
         with pytest.raises(UnitOfWorkError, match="stored"):
@@ -236,16 +237,14 @@ class RepositoryContract:
 
         assert in_transaction(lambda wallets: wallets.current_version("w1")) == 1
 
-    def test_what_is_no_aggregate_of_its_type_is_refused(
-        self, in_transaction: InTransaction
-    ) -> None:
+    def test_object_of_another_type_is_rejected(self, in_transaction: InTransaction) -> None:
         wrong: list[object] = ["w1", _Purse(id="p1")]
         for one in wrong:
             for write in (insert_wallet, save_wallet, update_wallet, remove_wallet):
                 with pytest.raises(TypeError, match=r"aggregate = .*: (expected|give) a "):
                     in_transaction(write(one))  # type: ignore[arg-type]  # deliberately invalid
 
-    def test_who_loaded_an_older_version_writes_nothing(
+    def test_writing_a_stale_version_raises_concurrency_error(
         self, in_transaction: InTransaction
     ) -> None:
         self._stored(in_transaction)
@@ -262,7 +261,7 @@ class RepositoryContract:
         found = found_wallet(in_transaction, "w1")
         assert (found.coins, found.version) == (1, 2)
 
-    def test_what_others_removed_is_neither_updated_nor_removed(
+    def test_writing_a_concurrently_removed_aggregate_raises_concurrency_error(
         self, in_transaction: InTransaction
     ) -> None:
         self._stored(in_transaction)
@@ -275,7 +274,7 @@ class RepositoryContract:
 
         assert not in_transaction(lambda wallets: wallets.exists_by_id("w1"))
 
-    def test_of_many_who_save_the_same_version_one_wins(
+    def test_only_one_concurrent_save_of_a_version_succeeds(
         self, in_transaction: InTransaction
     ) -> None:
         self._stored(in_transaction)

@@ -28,6 +28,7 @@ from pragmatic_ddd.errors import (
     UnknownEventTypeError,
 )
 from pragmatic_ddd.ports import IEventSerializer, IEventTypeCatalogue
+from pragmatic_ddd.testing._suite import ContractSuite
 
 __all__ = [
     "CONTRACT_EVENTS",
@@ -295,7 +296,7 @@ def _parts(value: object) -> list[object]:
     return [getattr(value, field.name) for field in fields]
 
 
-class EventSerializerContract:
+class EventSerializerContract(ContractSuite):
     """Tests that values round-trip exactly or are rejected. Provide the ``serializer`` fixture.
 
     Attributes:
@@ -305,7 +306,7 @@ class EventSerializerContract:
     keeps_field_paths: ClassVar[bool] = True
 
     @pytest.mark.parametrize(("field", "value"), ROUND_TRIPS)
-    def test_a_value_comes_back_equal_and_of_its_type(
+    def test_value_and_its_type_round_trip(
         self, serializer: IEventSerializer, field: str, value: object
     ) -> None:
         event = self._event(field, value)
@@ -326,7 +327,7 @@ class EventSerializerContract:
         assert isinstance(json.loads(payload, parse_constant=_reject_constant), dict)
 
     @pytest.mark.parametrize(("field", "value", "path"), REFUSALS)
-    def test_a_value_that_would_not_come_back_is_refused(
+    def test_value_that_cannot_round_trip_is_rejected(
         self, serializer: IEventSerializer, field: str, value: object, path: str
     ) -> None:
         event = self._event(field, value)
@@ -338,7 +339,7 @@ class EventSerializerContract:
         if self.keeps_field_paths:
             assert caught.value.field.startswith(path)
 
-    def test_what_every_event_carries_comes_back(self, serializer: IEventSerializer) -> None:
+    def test_common_event_fields_round_trip(self, serializer: IEventSerializer) -> None:
         event = ContractSigned(aggregate_id="c-1", signer="Ada", operation_code="sign", pages=3)
 
         placed = event.placed_at(7, 2)
@@ -353,7 +354,7 @@ class EventSerializerContract:
 
         assert serializer.serialize(event) == serializer.serialize(same)
 
-    def test_an_event_can_be_written_without_being_registered(
+    def test_unregistered_event_can_be_serialized_but_not_deserialized(
         self, serializer: IEventSerializer
     ) -> None:
         payload = serializer.serialize(NeverRegistered(aggregate_id="1", text="x"))
@@ -363,7 +364,9 @@ class EventSerializerContract:
             self._read(serializer, payload, "contract.never_registered")
         assert unknown.value.event_type == "contract.never_registered"
 
-    def test_it_knows_what_it_can_read_if_it_can_tell(self, serializer: IEventSerializer) -> None:
+    def test_catalogue_contains_only_registered_event_types(
+        self, serializer: IEventSerializer
+    ) -> None:
         if not isinstance(serializer, IEventTypeCatalogue):
             pytest.skip("this serializer does not implement IEventTypeCatalogue")
         for event_type in (ContractSigned, ValuesRecorded):
@@ -371,31 +374,33 @@ class EventSerializerContract:
                 assert serializer.knows(name)
         assert not serializer.knows(NeverRegistered.event_type)
 
-    def test_a_newer_version_is_not_known_yet(self, serializer: IEventSerializer) -> None:
+    def test_newer_version_raises_unknown_event_type_error(
+        self, serializer: IEventSerializer
+    ) -> None:
         payload = serializer.serialize(self._signed())
 
         with pytest.raises(UnknownEventTypeError) as unknown:
             self._read(serializer, payload, "contract.signed", 3)
         assert unknown.value.event_version == 3
 
-    def test_a_former_name_is_understood(self, serializer: IEventSerializer) -> None:
+    def test_event_is_deserialized_by_its_alias(self, serializer: IEventSerializer) -> None:
         event = self._signed()
 
         assert self._read(serializer, serializer.serialize(event), "contract.accepted", 2) == event
 
-    def test_an_older_version_is_brought_up_to_date(self, serializer: IEventSerializer) -> None:
+    def test_older_version_is_upcast(self, serializer: IEventSerializer) -> None:
         event = self._signed()
         older = self._altered(serializer, event, lambda raw: raw.update(by=raw.pop("signer")))
 
         assert self._read(serializer, older, "contract.signed", 1) == event
 
-    def test_an_older_payload_that_is_not_of_that_version_is_refused(
+    def test_payload_that_does_not_match_its_version_is_rejected(
         self, serializer: IEventSerializer
     ) -> None:
         with pytest.raises(EventDeserializationError):
             self._read(serializer, serializer.serialize(self._signed()), "contract.signed", 1)
 
-    def test_fields_that_are_not_known_are_passed_over(self, serializer: IEventSerializer) -> None:
+    def test_unknown_fields_are_ignored(self, serializer: IEventSerializer) -> None:
         event = self._signed()
         newer = self._altered(serializer, event, lambda raw: raw.update(colour="red"))
 
@@ -407,7 +412,7 @@ class EventSerializerContract:
 
         assert self._read(serializer, older, "contract.signed", 2) == event
 
-    def test_a_missing_field_without_a_default_is_named(self, serializer: IEventSerializer) -> None:
+    def test_error_names_a_missing_required_field(self, serializer: IEventSerializer) -> None:
         broken = self._altered(serializer, self._signed(), lambda raw: raw.pop("signer"))
 
         with pytest.raises(EventDeserializationError) as caught:
@@ -417,7 +422,7 @@ class EventSerializerContract:
     @pytest.mark.parametrize(
         "payload", [b"", b"{", b"[]", b"null", b'"x"', b"{}", b"\xff\xfe", b'{"aggregate_id": 1}']
     )
-    def test_what_is_not_the_event_is_refused(
+    def test_malformed_payload_is_rejected(
         self, serializer: IEventSerializer, payload: bytes
     ) -> None:
         with pytest.raises(EventDeserializationError) as caught:
@@ -447,7 +452,7 @@ class EventSerializerContract:
             ("payment", {"number": "1"}),
         ],
     )
-    def test_a_value_of_the_wrong_shape_is_refused(
+    def test_invalid_field_value_is_rejected(
         self, serializer: IEventSerializer, field: str, raw: object
     ) -> None:
         event = self._event("truth", True)  # noqa: FBT003  # the value of that field

@@ -35,6 +35,7 @@ from pragmatic_ddd.errors import (
     UnitOfWorkError,
 )
 from pragmatic_ddd.ports import IUnitOfWork, OutboxMessage
+from pragmatic_ddd.testing._suite import ContractSuite
 
 UnitsOfWork = Callable[[], IUnitOfWork]
 StoredMessages = Callable[[], Sequence[OutboxMessage]]
@@ -119,7 +120,7 @@ def refuse(account: Account) -> None:
     raise AccountClosedError(account.id)
 
 
-class UnitOfWorkContract:
+class UnitOfWorkContract(ContractSuite):
     """Tests commits, rollbacks, rules, dry runs and removal.
 
     Provide the ``units_of_work`` and ``stored_messages`` fixtures. Set a flag to false to skip the
@@ -147,7 +148,7 @@ class UnitOfWorkContract:
         assert message.event_type == "contract.account.opened"
         assert self._balance(units_of_work, "a1") == 0
 
-    def test_committed_events_leave_their_aggregate(self, units_of_work: UnitsOfWork) -> None:
+    def test_commit_clears_the_events_of_the_aggregate(self, units_of_work: UnitsOfWork) -> None:
         account = self._new_account("a1")
         with units_of_work() as work:
             work.add(account)
@@ -170,7 +171,7 @@ class UnitOfWorkContract:
         assert positions == [(1, 0), (2, 0), (2, 1), (3, 0)]
         assert self._balance(units_of_work, "a1") == 18
 
-    def test_an_event_without_a_change_raises_the_version_too(
+    def test_event_without_a_state_change_increments_the_version(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -181,7 +182,7 @@ class UnitOfWorkContract:
 
         assert [one.aggregate_version for one in stored_messages()] == [1, 2, 3]
 
-    def test_a_change_without_an_event_is_stored_of_a_loaded_aggregate_that_is_added(
+    def test_adding_a_loaded_aggregate_stores_a_change_without_an_event(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -206,7 +207,7 @@ class UnitOfWorkContract:
 
         assert self._balance(units_of_work, "a1") == 20
 
-    def test_an_unknown_aggregate_is_an_error_after_which_the_work_goes_on(
+    def test_unit_of_work_is_usable_after_aggregate_not_found(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         with units_of_work() as work:
@@ -221,7 +222,7 @@ class UnitOfWorkContract:
         )
         assert len(stored_messages()) == 1
 
-    def test_what_is_no_aggregate_is_refused_and_the_work_goes_on(
+    def test_unit_of_work_is_usable_after_rejecting_a_non_aggregate(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -253,7 +254,7 @@ class UnitOfWorkContract:
 
             assert work.get(self.account_type, "a1") is account
 
-    def test_an_aggregate_that_was_added_is_found_before_it_is_stored(
+    def test_added_aggregate_is_found_before_the_commit(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         account = self._new_account("a1")
@@ -266,7 +267,7 @@ class UnitOfWorkContract:
         assert stored_messages() == []
 
     @pytest.mark.parametrize("removes", [False, True])
-    def test_who_comes_second_is_told_and_stores_or_removes_nothing(
+    def test_conflicting_commit_raises_concurrency_error_and_changes_nothing(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages, *, removes: bool
     ) -> None:
         if not self.units_overlap:
@@ -299,7 +300,7 @@ class UnitOfWorkContract:
         with units_of_work() as work, pytest.raises(AggregateNotFoundError):
             work.get(self.account_type, "a2")
 
-    def test_an_exception_rolls_back_and_is_not_hidden(
+    def test_exception_rolls_back_and_propagates(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -355,7 +356,7 @@ class UnitOfWorkContract:
         [message] = stored_messages()
         assert (message.aggregate_id, message.aggregate_version) == ("a1", 1)
 
-    def test_an_event_that_cannot_be_written_keeps_its_change_from_being_stored(
+    def test_unserializable_event_rolls_back_the_state_change(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._skip_unless_encoding()
@@ -372,7 +373,7 @@ class UnitOfWorkContract:
         assert self._balance(units_of_work, "a1") == 0
 
     @pytest.mark.parametrize(("ending", "stored"), [("commit", 1), ("rollback", 0)])
-    def test_a_commit_after_the_end_is_refused(
+    def test_commit_after_commit_or_rollback_is_rejected(
         self,
         units_of_work: UnitsOfWork,
         stored_messages: StoredMessages,
@@ -387,9 +388,7 @@ class UnitOfWorkContract:
 
         assert len(stored_messages()) == stored
 
-    def test_a_commit_after_the_end_of_the_block_is_refused(
-        self, units_of_work: UnitsOfWork
-    ) -> None:
+    def test_commit_after_the_with_block_is_rejected(self, units_of_work: UnitsOfWork) -> None:
         with units_of_work() as work:
             pass
         with pytest.raises(UnitOfWorkError):
@@ -406,7 +405,7 @@ class UnitOfWorkContract:
         assert len(stored_messages()) == 1
         assert self._balance(units_of_work, "a1") == 0
 
-    def test_registered_work_is_done_checked_and_stored(
+    def test_commit_runs_registered_logic_and_rules_and_stores_the_result(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -419,7 +418,7 @@ class UnitOfWorkContract:
         assert [one.aggregate_version for one in stored_messages()] == [1, 2]
         assert self._balance(units_of_work, "a1") == 4
 
-    def test_a_registered_aggregate_that_is_new_is_stored_without_logic_or_rules(
+    def test_new_aggregate_registered_without_logic_or_rules_is_stored(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         with units_of_work() as work:
@@ -443,7 +442,7 @@ class UnitOfWorkContract:
         assert positions == [(1, 0), (2, 0), (2, 1)]
         assert self._balance(units_of_work, "a1") == 8
 
-    def test_all_broken_rules_of_all_aggregates_keep_everything_from_being_stored(
+    def test_commit_reports_the_broken_rules_of_all_aggregates_and_stores_nothing(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -463,7 +462,7 @@ class UnitOfWorkContract:
         assert len(stored_messages()) == 1
         assert self._balance(units_of_work, "a1") == 0
 
-    def test_rules_that_stop_at_the_first_raise_that_one(self, units_of_work: UnitsOfWork) -> None:
+    def test_fail_fast_raises_the_first_broken_rule(self, units_of_work: UnitsOfWork) -> None:
         with units_of_work() as work:
             work.register(
                 self._new_account("a1"),
@@ -473,7 +472,7 @@ class UnitOfWorkContract:
             with pytest.raises(BrokenRuleError, match=r"-3 is below zero"):
                 work.commit()
 
-    def test_of_what_was_noted_and_a_rule_that_stops_at_the_first_the_first_of_all_is_raised(
+    def test_fail_fast_raises_a_broken_rule_that_was_recorded_earlier(
         self, units_of_work: UnitsOfWork
     ) -> None:
         stops = EntityRule(*ACCOUNT_RULES, fail_fast=True)
@@ -483,7 +482,7 @@ class UnitOfWorkContract:
             with pytest.raises(BrokenRuleError, match="the balance must be even"):
                 work.commit()
 
-    def test_rules_that_stop_at_the_first_and_hold_keep_nothing_from_being_told(
+    def test_satisfied_fail_fast_rule_does_not_hide_other_broken_rules(
         self, units_of_work: UnitsOfWork
     ) -> None:
         with units_of_work() as work:
@@ -495,7 +494,7 @@ class UnitOfWorkContract:
 
         assert len(caught.value.errors) == 2
 
-    def test_a_broken_rule_that_an_aggregate_has_noted_is_refused_once(
+    def test_recorded_broken_rule_fails_only_the_first_commit(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         account = self._new_account("a1")
@@ -511,7 +510,7 @@ class UnitOfWorkContract:
             work.commit()
         assert len(stored_messages()) == 1
 
-    def test_a_broken_rule_is_refused_that_was_noted_by_what_is_not_registered(
+    def test_broken_rule_of_an_unregistered_aggregate_fails_the_commit(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         account = self._new_account("a1")
@@ -536,7 +535,7 @@ class UnitOfWorkContract:
         assert len(stored_messages()) == 1
         assert self._balance(units_of_work, "a1") == 0
 
-    def test_logic_that_refuses_keeps_everything_from_being_stored(
+    def test_domain_error_in_logic_rolls_back_all_aggregates(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -551,7 +550,7 @@ class UnitOfWorkContract:
         assert len(stored_messages()) == 1
         assert self._balance(units_of_work, "a1") == 0
 
-    def test_what_logic_has_noted_before_it_refuses_is_forgotten(
+    def test_domain_error_in_logic_clears_recorded_broken_rules(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         account = self._new_account("a1")
@@ -568,7 +567,7 @@ class UnitOfWorkContract:
 
     @pytest.mark.parametrize("ending", ["commit", "try_commit"])
     @pytest.mark.parametrize("nested", ["commit", "try_commit", "register"])
-    def test_logic_that_ends_the_unit_of_work_or_registers_more_is_refused(
+    def test_logic_cannot_commit_or_register(
         self,
         units_of_work: UnitsOfWork,
         stored_messages: StoredMessages,
@@ -591,7 +590,7 @@ class UnitOfWorkContract:
         assert self._balance(units_of_work, "a1") == 0
         assert len(stored_messages()) == 1
 
-    def test_what_cannot_be_registered_is_refused_and_the_work_goes_on(
+    def test_unit_of_work_is_usable_after_invalid_register_arguments(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         wrong: Any = "a1"
@@ -629,7 +628,7 @@ class UnitOfWorkContract:
         assert len(stored_messages()) == 1
         assert self._balance(units_of_work, "a1") == 0
 
-    def test_a_dry_run_that_finds_nothing_stores_nothing_either(
+    def test_successful_dry_run_stores_nothing(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -644,9 +643,7 @@ class UnitOfWorkContract:
         assert len(stored_messages()) == 1
         assert self._balance(units_of_work, "a1") == 0
 
-    def test_a_dry_run_leaves_a_loaded_aggregate_as_it_was(
-        self, units_of_work: UnitsOfWork
-    ) -> None:
+    def test_dry_run_leaves_a_loaded_aggregate_unchanged(self, units_of_work: UnitsOfWork) -> None:
         self._open_account(units_of_work, "a1")
         with units_of_work() as work:
             account = work.get(self.account_type, "a1")
@@ -658,7 +655,7 @@ class UnitOfWorkContract:
             assert account.broken_rules == ()
 
     @pytest.mark.parametrize("added", [False, True])
-    def test_a_dry_run_leaves_a_new_aggregate_as_it_was_and_it_can_be_stored(
+    def test_dry_run_leaves_a_new_aggregate_unchanged_and_storable(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages, *, added: bool
     ) -> None:
         account = self._new_account("a1")
@@ -678,7 +675,7 @@ class UnitOfWorkContract:
         assert len(stored_messages()) == 2
         assert self._balance(units_of_work, "a1") == 4
 
-    def test_a_dry_run_of_an_aggregate_that_is_registered_twice_adds_up(
+    def test_dry_run_applies_all_logic_registered_for_an_aggregate(
         self, units_of_work: UnitsOfWork
     ) -> None:
         account = self._new_account("a1")
@@ -690,7 +687,7 @@ class UnitOfWorkContract:
         assert [error.parameters for error in result.broken_rules] == [{"balance": -2}]
         assert account.balance == 0
 
-    def test_a_dry_run_reports_what_logic_refuses(self, units_of_work: UnitsOfWork) -> None:
+    def test_dry_run_reports_a_domain_error_from_logic(self, units_of_work: UnitsOfWork) -> None:
         with units_of_work() as work:
             work.register(self._new_account("a1"), logic=refuse)
             result = work.try_commit()
@@ -700,7 +697,7 @@ class UnitOfWorkContract:
         with pytest.raises(AccountClosedError):
             result.raise_if_refused()
 
-    def test_a_mistake_of_logic_is_no_answer_of_a_dry_run(
+    def test_dry_run_propagates_an_unexpected_exception(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -714,7 +711,7 @@ class UnitOfWorkContract:
             assert (account.balance, len(account.triggered_events)) == (0, 0)
         assert len(stored_messages()) == 1
 
-    def test_a_commit_after_a_dry_run_is_refused(
+    def test_commit_after_a_dry_run_is_rejected(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         with units_of_work() as work:
@@ -729,14 +726,14 @@ class UnitOfWorkContract:
 
         assert stored_messages() == []
 
-    def test_a_dry_run_after_a_commit_is_refused(self, units_of_work: UnitsOfWork) -> None:
+    def test_dry_run_after_a_commit_is_rejected(self, units_of_work: UnitsOfWork) -> None:
         with units_of_work() as work:
             work.register(self._new_account("a1"))
             work.commit()
             with pytest.raises(UnitOfWorkError):
                 work.try_commit()
 
-    def test_a_removed_aggregate_is_gone_and_its_events_are_stored_with_a_version_of_their_own(
+    def test_remove_deletes_the_aggregate_and_stores_its_events_with_a_new_version(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -752,7 +749,7 @@ class UnitOfWorkContract:
         with units_of_work() as work, pytest.raises(AggregateNotFoundError):
             work.get(self.account_type, "a1")
 
-    def test_an_aggregate_is_removed_without_an_event_too_and_not_before_the_commit(
+    def test_remove_without_an_event_takes_effect_on_commit(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         self._open_account(units_of_work, "a1")
@@ -767,7 +764,7 @@ class UnitOfWorkContract:
         with units_of_work() as work, pytest.raises(AggregateNotFoundError):
             work.get(self.account_type, "a1")
 
-    def test_what_is_new_cannot_be_removed_and_the_work_goes_on(
+    def test_unit_of_work_is_usable_after_an_invalid_remove(
         self, units_of_work: UnitsOfWork, stored_messages: StoredMessages
     ) -> None:
         account = self._new_account("a1")

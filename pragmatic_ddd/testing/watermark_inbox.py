@@ -29,13 +29,13 @@ _TIMEOUT_SECONDS = 30
 class WatermarkInboxContract(InboxContract):
     """Adds ordering and gap detection tests to ``InboxContract``. Provide ``ground``."""
 
-    def test_events_are_handled_in_their_order(self, ground: IInboxUnderTest) -> None:
+    def test_consecutive_events_are_handled(self, ground: IInboxUnderTest) -> None:
         history = _history(4)
 
         assert [_handle(ground, one) for one in history] == [Handling.HANDLED] * 4
         assert ground.effects() == ["1.0", "2.0", "3.0", "4.0"]
 
-    def test_what_comes_after_a_later_event_is_dropped(self, ground: IInboxUnderTest) -> None:
+    def test_events_at_or_below_the_watermark_are_dropped(self, ground: IInboxUnderTest) -> None:
         history = _history(3)
         for one in history:
             _handle(ground, one)
@@ -43,7 +43,7 @@ class WatermarkInboxContract(InboxContract):
         assert [_handle(ground, one) for one in history] == [Handling.REPEATED] * 3
         assert len(ground.effects()) == 3
 
-    def test_an_event_before_which_one_is_missing_is_a_gap(self, ground: IInboxUnderTest) -> None:
+    def test_missing_predecessor_is_reported_as_a_gap(self, ground: IInboxUnderTest) -> None:
         first, _, third = _history(3)
         _handle(ground, first)
 
@@ -52,9 +52,7 @@ class WatermarkInboxContract(InboxContract):
         assert result == EventGap(arrival=third, last=a_place(1))
         assert ground.effects() == ["1.0"]
 
-    def test_what_has_met_a_gap_is_handled_once_that_is_filled(
-        self, ground: IInboxUnderTest
-    ) -> None:
+    def test_event_is_handled_after_its_gap_is_filled(self, ground: IInboxUnderTest) -> None:
         first, second, third = _history(3)
         _handle(ground, first)
         _handle(ground, third)
@@ -63,18 +61,18 @@ class WatermarkInboxContract(InboxContract):
         assert _handle(ground, third) is Handling.HANDLED
         assert ground.effects() == ["1.0", "2.0", "3.0"]
 
-    def test_the_first_event_of_all_may_be_missing(self, ground: IInboxUnderTest) -> None:
+    def test_missing_first_event_is_reported_as_a_gap(self, ground: IInboxUnderTest) -> None:
         _, second = _history(2)
 
         assert _handle(ground, second) == EventGap(arrival=second, last=None)
         assert ground.effects() == []
 
-    def test_versions_without_events_are_no_gap(self, ground: IInboxUnderTest) -> None:
+    def test_versions_without_events_are_not_a_gap(self, ground: IInboxUnderTest) -> None:
         _handle(ground, an_arrival(2))
 
         assert _handle(ground, an_arrival(7, previous=a_place(2))) is Handling.HANDLED
 
-    def test_events_of_one_version_follow_each_other(self, ground: IInboxUnderTest) -> None:
+    def test_events_of_one_version_are_ordered_by_index(self, ground: IInboxUnderTest) -> None:
         _handle(ground, an_arrival(1))
 
         third = _handle(ground, an_arrival(2, index=1, previous=a_place(2)))
@@ -84,7 +82,7 @@ class WatermarkInboxContract(InboxContract):
         assert second is Handling.HANDLED
 
     @pytest.mark.parametrize("handled", [0, 1])
-    def test_past_a_gap_an_event_is_handled_and_what_was_missing_is_dropped(
+    def test_past_gap_handles_the_event_and_drops_the_missing_events(
         self, ground: IInboxUnderTest, handled: int
     ) -> None:
         history = _history(3)
@@ -95,14 +93,14 @@ class WatermarkInboxContract(InboxContract):
         assert [_handle(ground, one) for one in history] == [Handling.REPEATED] * 3
         assert ground.effects()[-1] == "3.0"
 
-    def test_past_a_gap_nothing_is_handled_twice(self, ground: IInboxUnderTest) -> None:
+    def test_past_gap_still_drops_duplicates(self, ground: IInboxUnderTest) -> None:
         for one in _history(2):
             _handle(ground, one)
 
         assert _handle(ground, _history(2)[0], past_gap=True) is Handling.REPEATED
 
     @pytest.mark.parametrize("handled", [[], [1]])
-    def test_where_nobody_says_what_was_before_there_is_no_gap(
+    def test_event_with_an_unknown_predecessor_is_not_a_gap(
         self, ground: IInboxUnderTest, handled: list[int]
     ) -> None:
         for version in handled:
@@ -111,12 +109,12 @@ class WatermarkInboxContract(InboxContract):
         assert _handle(ground, an_arrival(5, previous=None)) is Handling.HANDLED
         assert _handle(ground, an_arrival(4, previous=None)) is Handling.REPEATED
 
-    def test_what_is_behind_the_last_place_is_not_missing(self, ground: IInboxUnderTest) -> None:
+    def test_predecessor_below_the_watermark_is_not_a_gap(self, ground: IInboxUnderTest) -> None:
         _handle(ground, an_arrival(3, previous=None))
 
         assert _handle(ground, an_arrival(4, previous=a_place(2))) is Handling.HANDLED
 
-    def test_a_failed_handler_does_not_move_the_place(self, ground: IInboxUnderTest) -> None:
+    def test_failed_handler_does_not_advance_the_watermark(self, ground: IInboxUnderTest) -> None:
         first, second = _history(2)
         _handle(ground, first)
 
@@ -130,7 +128,9 @@ class WatermarkInboxContract(InboxContract):
         assert _handle(ground, second) is Handling.HANDLED
         assert ground.effects() == ["1.0", "2.0"]
 
-    def test_aggregates_do_not_know_each_other(self, ground: IInboxUnderTest) -> None:
+    def test_watermarks_are_tracked_per_aggregate_and_subscriber(
+        self, ground: IInboxUnderTest
+    ) -> None:
         for one in _history(3):
             _handle(ground, one)
 
@@ -139,7 +139,7 @@ class WatermarkInboxContract(InboxContract):
         assert _handle(ground, an_arrival(aggregate_type="Contract.order")) is Handling.HANDLED
         assert _handle(ground, an_arrival(subscriber="another")) is Handling.HANDLED
 
-    def test_an_id_that_is_used_again_begins_anew(self, ground: IInboxUnderTest) -> None:
+    def test_reused_aggregate_id_starts_a_new_sequence(self, ground: IInboxUnderTest) -> None:
         old = _history(5)
         for one in old:
             _handle(ground, one)
@@ -150,7 +150,7 @@ class WatermarkInboxContract(InboxContract):
         assert [_handle(ground, one) for one in old] == [Handling.REPEATED] * 5
         assert len(ground.effects()) == 6
 
-    def test_the_end_of_the_old_aggregate_is_missing_to_the_new_one(
+    def test_missing_last_event_of_the_previous_epoch_is_a_gap(
         self, ground: IInboxUnderTest
     ) -> None:
         for one in _history(4):
@@ -159,7 +159,7 @@ class WatermarkInboxContract(InboxContract):
 
         assert _handle(ground, new) == EventGap(arrival=new, last=a_place(4))
 
-    def test_an_event_without_a_place_is_refused(self, ground: IInboxUnderTest) -> None:
+    def test_event_without_a_sequence_position_is_rejected(self, ground: IInboxUnderTest) -> None:
         unplaced = attrs.evolve(
             an_arrival(),
             aggregate_type="",  # as if it were published without an outbox
@@ -175,7 +175,7 @@ class WatermarkInboxContract(InboxContract):
         assert ground.effects() == []
 
     @pytest.mark.parametrize("handled", [0, 1])
-    def test_an_event_never_passes_the_one_before_it(
+    def test_event_never_overtakes_its_in_flight_predecessor(
         self, ground: IInboxUnderTest, handled: int
     ) -> None:
         """While an event is being handled, its successor must wait or be retried."""
@@ -209,9 +209,7 @@ class WatermarkInboxContract(InboxContract):
             assert _handle(ground, after) is Handling.HANDLED
         assert ground.effects() == [str(one.place) for one in history]
 
-    def test_threads_that_deliver_a_history_again_and_again_keep_its_order(
-        self, ground: IInboxUnderTest
-    ) -> None:
+    def test_concurrent_redeliveries_preserve_the_order(self, ground: IInboxUnderTest) -> None:
         history = _history(10)
 
         def deliver(_: int) -> None:

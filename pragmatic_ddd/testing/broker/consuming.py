@@ -28,7 +28,7 @@ _TOLERANCE = dt.timedelta(milliseconds=100)
 class BrokerConsumingContract(BrokerBinding):
     """Tests consumer groups and the handling of failing, unreadable and foreign messages."""
 
-    def test_an_event_is_tried_again_until_it_succeeds(
+    def test_failed_event_is_retried_until_it_succeeds(
         self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
     ) -> None:
         desk = ParcelDesk()
@@ -46,7 +46,7 @@ class BrokerConsumingContract(BrokerBinding):
         assert failed == [(_SENT, "desk", False)] * (self.attempts - 1)
         assert not broker.dead_letters()
 
-    def test_who_has_succeeded_is_not_called_again_because_another_one_failed(
+    def test_retry_skips_subscribers_that_already_succeeded(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         desk = ParcelDesk()
@@ -63,7 +63,7 @@ class BrokerConsumingContract(BrokerBinding):
         manager.shutdown()
         assert [code for code, _ in calls.so_far()] == ["steady", "after"]
 
-    def test_an_event_that_keeps_failing_becomes_a_dead_letter(
+    def test_event_is_dead_lettered_after_max_attempts(
         self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
     ) -> None:
         desk = ParcelDesk()
@@ -87,7 +87,7 @@ class BrokerConsumingContract(BrokerBinding):
         finals = [labels[-1] for labels in metrics.so_far("consume_failed")]
         assert finals == [False] * (self.attempts - 1) + [True]
 
-    def test_an_event_that_cannot_be_read_is_a_dead_letter_at_once(
+    def test_undecodable_event_is_dead_lettered_without_retries(
         self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
     ) -> None:
         desk = ParcelDesk()
@@ -103,7 +103,7 @@ class BrokerConsumingContract(BrokerBinding):
         assert letter.body == b"no JSON"
         assert metrics.so_far("consume_failed") == [(_SENT, "desk", True)]
 
-    def test_an_event_of_a_newer_version_is_tried_again(
+    def test_event_with_a_newer_version_is_retried(
         self, broker: IBrokerUnderTest, stored: Stored, metrics: ToldMetrics
     ) -> None:
         """During a deployment, another consumer may already support the new version."""
@@ -120,7 +120,7 @@ class BrokerConsumingContract(BrokerBinding):
         finals = [labels[-1] for labels in metrics.so_far("consume_failed")]
         assert finals == [False] * (self.attempts - 1) + [True]
 
-    def test_what_nobody_subscribes_to_is_passed_over(
+    def test_event_without_subscribers_is_ignored(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         desk = ParcelDesk()
@@ -136,7 +136,7 @@ class BrokerConsumingContract(BrokerBinding):
         assert desk.numbers_tried("p-1") == [1]
         assert not broker.dead_letters()
 
-    def test_what_is_no_event_is_passed_over(
+    def test_message_without_event_attributes_is_ignored(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         desk = ParcelDesk()
@@ -150,7 +150,7 @@ class BrokerConsumingContract(BrokerBinding):
         desk.done.wait_for(1, self._seconds)
         assert not broker.dead_letters()
 
-    def test_what_claims_to_be_an_event_and_is_none_is_a_dead_letter(
+    def test_message_with_incomplete_event_attributes_is_dead_lettered(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         desk = ParcelDesk()
@@ -177,7 +177,9 @@ class BrokerConsumingContract(BrokerBinding):
         (_, first), (_, second) = desk.done.wait_for(2, self._seconds)
         assert first.event_id == second.event_id
 
-    def test_each_group_has_every_event(self, broker: IBrokerUnderTest, stored: Stored) -> None:
+    def test_each_group_receives_every_event(
+        self, broker: IBrokerUnderTest, stored: Stored
+    ) -> None:
         desks = [ParcelDesk(), ParcelDesk()]
         ours, others = broker.manager(), broker.manager(group=f"{broker.group}-other")
         for consumer, desk in zip((ours, others), desks, strict=True):
@@ -191,7 +193,9 @@ class BrokerConsumingContract(BrokerBinding):
             desk.done.wait_for(5, self._seconds)
             assert desk.numbers_done("p-1") == [0, 1, 2, 3, 4]
 
-    def test_a_group_shares_the_events(self, broker: IBrokerUnderTest, stored: Stored) -> None:
+    def test_consumers_in_a_group_share_the_events(
+        self, broker: IBrokerUnderTest, stored: Stored
+    ) -> None:
         desks = [ParcelDesk(), ParcelDesk()]
         consumers = [broker.manager(), broker.manager()]
         for consumer, desk in zip(consumers, desks, strict=True):
@@ -209,7 +213,7 @@ class BrokerConsumingContract(BrokerBinding):
         # A rebalance may deliver some events to both consumers, but not most of them.
         assert len(set.intersection(*handled())) < 30
 
-    def test_what_was_published_before_the_group_came_is_there_for_it(
+    def test_new_group_receives_earlier_events(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         if not self.keeps_for_new_groups:
@@ -231,7 +235,7 @@ class BrokerConsumingContract(BrokerBinding):
 class BrokerSubscribingContract(BrokerBinding):
     """Tests delayed delivery, messages for one subscriber, conditions and publishing handlers."""
 
-    def test_a_delayed_subscriber_is_called_later_and_blocks_nobody(
+    def test_delayed_subscriber_runs_later_without_blocking_other_events(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         delay = self._delay()
@@ -267,7 +271,7 @@ class BrokerSubscribingContract(BrokerBinding):
                 return
         pytest.fail(f"the delayed subscriber blocked the next event: {list(moments)}")
 
-    def test_a_delayed_subscriber_is_tried_again_and_nobody_else_is(
+    def test_delayed_subscriber_is_retried_without_repeating_other_subscribers(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         self._delay()
@@ -285,7 +289,7 @@ class BrokerSubscribingContract(BrokerBinding):
         manager.shutdown()
         assert [code for code, _ in calls.so_far()] == ["at once", "then"]
 
-    def test_a_delayed_copy_is_for_its_own_group(
+    def test_delayed_copy_is_handled_only_by_its_own_group(
         self, broker: IBrokerUnderTest, stored: Stored, calls: SubscriberCalls
     ) -> None:
         self._delay()
@@ -305,7 +309,7 @@ class BrokerSubscribingContract(BrokerBinding):
             consumer.shutdown()
         assert sorted(code for code, _ in calls.so_far()) == ["others", "ours"]
 
-    def test_what_is_meant_for_a_subscriber_elsewhere_is_passed_over(
+    def test_event_addressed_to_an_unknown_subscriber_is_ignored(
         self, manager: IEventManager, calls: SubscriberCalls
     ) -> None:
         self._subscribe(manager, calls, "pick")
@@ -332,7 +336,7 @@ class BrokerSubscribingContract(BrokerBinding):
         ((_, event),) = self._wait(calls, 1)
         assert event.aggregate_id == "p-1"
 
-    def test_a_condition_that_raises_an_error_is_a_failure(
+    def test_condition_that_raises_is_retried(
         self, manager: IEventManager, stored: Stored, calls: SubscriberCalls
     ) -> None:
         asked: list[int] = []
@@ -390,7 +394,7 @@ class BrokerOrderContract(BrokerBinding):
                 assert desk.numbers_done(of) == list(range(15))
         assert not desk.overlaps
 
-    def test_no_event_overtakes_one_that_fails(
+    def test_no_event_overtakes_a_failing_event(
         self, manager: IEventManager, stored: Stored
     ) -> None:
         desk = self._desk(manager)
@@ -408,7 +412,7 @@ class BrokerOrderContract(BrokerBinding):
         assert desk.numbers_tried("p-2") == [0, 1, 2, 2, 3]
         assert not desk.overlaps
 
-    def test_the_others_go_on_behind_a_dead_letter(
+    def test_later_events_are_handled_after_a_dead_letter(
         self, manager: IEventManager, stored: Stored
     ) -> None:
         desk = self._desk(manager)
@@ -421,7 +425,7 @@ class BrokerOrderContract(BrokerBinding):
         desk.done.wait_for(3, self._seconds)
         assert desk.numbers_tried("p-1") == [0] + [1] * self.attempts + [2, 3]
 
-    def test_order_survives_members_that_come_and_go(
+    def test_order_is_preserved_when_consumers_join_and_leave(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         self._require_handover()
@@ -454,7 +458,7 @@ class BrokerOrderContract(BrokerBinding):
             assert first_times(desk.numbers_done(of)) == list(range(30))
         assert not desk.overlaps
 
-    def test_an_event_that_fails_is_not_overtaken_in_another_member(
+    def test_failing_event_is_not_overtaken_by_another_consumer(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         desk = ParcelDesk()

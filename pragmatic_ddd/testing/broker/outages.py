@@ -34,7 +34,7 @@ _POLL_SECONDS = 0.1
 class BrokerOutageContract(BrokerBinding):
     """Tests that calls time out during an outage and that recovery is automatic."""
 
-    def test_publishing_fails_in_time_while_the_broker_is_away(
+    def test_publish_fails_in_time_while_the_broker_is_down(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         self._require_outage()
@@ -46,7 +46,7 @@ class BrokerOutageContract(BrokerBinding):
 
         self._publish_until_confirmed(manager, stored, a_parcel(2))
 
-    def test_publishing_fails_in_time_while_the_broker_is_silent(
+    def test_publish_fails_in_time_while_the_broker_is_unresponsive(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         self._require_silence()
@@ -58,19 +58,19 @@ class BrokerOutageContract(BrokerBinding):
 
         self._publish_until_confirmed(manager, stored, a_parcel(2))
 
-    def test_many_messages_fail_in_time_while_the_broker_is_away(
+    def test_publish_many_fails_in_time_while_the_broker_is_down(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         self._require_outage()
         self._many_fail_in_time(manager, stored, broker.outage)
 
-    def test_many_messages_fail_in_time_while_the_broker_is_silent(
+    def test_publish_many_fails_in_time_while_the_broker_is_unresponsive(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         self._require_silence()
         self._many_fail_in_time(manager, stored, broker.silence)
 
-    def test_consuming_goes_on_by_itself_when_the_broker_is_back(
+    def test_consumer_resumes_automatically_after_an_outage(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         self._require_outage()
@@ -91,7 +91,7 @@ class BrokerOutageContract(BrokerBinding):
             lambda: desk.numbers_done("p-1"),
         )
 
-    def test_what_was_in_hand_in_an_outage_is_settled_after_it(
+    def test_outage_during_a_handler_loses_and_reorders_no_event(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         """An event may be handled twice if its acknowledgement is lost in the outage."""
@@ -114,7 +114,7 @@ class BrokerOutageContract(BrokerBinding):
         done = [event for _, event in slow.done.so_far()]
         assert list(dict.fromkeys(done)) == [first, second]
 
-    def test_an_outage_burns_no_attempts(
+    def test_outage_does_not_use_outbox_attempts(
         self,
         broker: IBrokerUnderTest,
         manager: IEventManager,
@@ -142,7 +142,7 @@ class BrokerOutageContract(BrokerBinding):
 
         self._wait_until(is_sent, lambda: outbox.store.find(message.message_id))
 
-    def test_one_that_cannot_start_may_be_started_again(
+    def test_start_can_be_retried_after_an_outage(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         """Starting during an outage may succeed or fail, but the manager must work afterwards."""
@@ -157,7 +157,7 @@ class BrokerOutageContract(BrokerBinding):
 
         desk.done.wait_for(1, self._seconds)
 
-    def test_a_shutdown_ends_while_the_broker_is_away(
+    def test_shutdown_completes_while_the_broker_is_down(
         self, broker: IBrokerUnderTest, manager: IEventManager, stored: Stored
     ) -> None:
         self._require_outage()
@@ -241,7 +241,7 @@ class BrokerOutageContract(BrokerBinding):
 class BrokerLifeContract(BrokerBinding):
     """Tests that a shutdown loses no events and that another consumer takes over."""
 
-    def test_a_shutdown_waits_for_the_handler_at_work_and_leaves_the_rest(
+    def test_shutdown_waits_for_the_running_handler_and_releases_other_events(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         slow, desk = SlowDesk(), ParcelDesk()
@@ -264,7 +264,7 @@ class BrokerLifeContract(BrokerBinding):
         desk.done.wait_for(len(rest), self._seconds)
         assert desk.numbers_tried("p-1") == rest
 
-    def test_what_a_shutdown_could_not_wait_for_comes_again(
+    def test_event_is_redelivered_after_the_shutdown_timeout(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         self._require_handover()

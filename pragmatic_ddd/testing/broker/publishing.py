@@ -33,7 +33,7 @@ from pragmatic_ddd.testing.event_manager import ParcelSent, a_parcel
 class BrokerPublishingContract(BrokerBinding):
     """Tests that confirmed messages are stored intact and that failures are classified."""
 
-    def test_a_confirmed_message_lies_on_its_topic_as_it_was_stored(
+    def test_confirmed_message_keeps_its_payload_and_attributes(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         manager.start()
@@ -60,7 +60,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert {name: found.attributes.get(name) for name in expected} == expected
         assert found.attributes["source"]
 
-    def test_any_text_arrives_as_it_was(
+    def test_unicode_and_special_characters_arrive_unchanged(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         manager.start()
@@ -79,7 +79,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert found.attributes["correlationid"] == "ü %41"
         assert "Zürich 订单" in found.attributes["headers"]
 
-    def test_an_addressed_copy_says_whom_it_is_for(
+    def test_addressed_message_names_its_subscriber(
         self, manager: IEventManager, broker: IBrokerUnderTest
     ) -> None:
         manager.start()
@@ -91,7 +91,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert (first.attributes["subscriber"], first.attributes["onlythis"]) == ("stock", "true")
         assert not {"subscriber", "onlythis", "consumergroup"} & set(second.attributes)
 
-    def test_the_receipt_is_kept_with_the_row(
+    def test_receipt_is_stored_in_the_outbox_row(
         self, manager: IEventManager, stored: Stored, outbox: ContractOutbox
     ) -> None:
         manager.start()
@@ -104,7 +104,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert [entry.status for entry in entries if entry] == [OutboxStatus.SENT] * 3
         assert len({entry.receipt for entry in entries if entry and entry.receipt}) == 3
 
-    def test_every_try_is_the_same_message(
+    def test_republishing_sends_an_identical_message(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         manager.start()
@@ -129,7 +129,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert [labels[0] for labels in metrics.so_far("published")] == [ParcelSent.event_type]
         assert len(metrics.so_far("publish_failed")) == 1
 
-    def test_many_messages_are_each_confirmed(
+    def test_publish_many_confirms_each_message(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         publisher = self._pipelined(manager)
@@ -143,7 +143,7 @@ class BrokerPublishingContract(BrokerBinding):
         sent = {message.message_id for message in messages}
         assert {found.attributes["id"] for found in broker.messages()} == sent
 
-    def test_one_that_is_refused_keeps_none_of_the_others(
+    def test_rejected_message_does_not_fail_the_rest_of_the_batch(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         publisher = self._pipelined(manager)
@@ -160,7 +160,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert rejected.event_id == messages[2].message_id
         assert len(broker.messages()) == 4
 
-    def test_runs_are_stored_in_order_and_as_single_messages_are(
+    def test_runs_are_stored_in_order_and_in_the_single_message_format(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         publisher = self._started_run_publisher(manager)
@@ -215,7 +215,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert isinstance(result, BrokerUnavailableError)
         assert not broker.messages()
 
-    def test_a_body_that_is_too_large_is_refused_for_good(
+    def test_oversized_body_is_rejected_permanently(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         body = self._too_large()
@@ -229,7 +229,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert manager.publish_stored(stored(a_parcel())).text
         assert len(broker.messages()) == 1
 
-    def test_the_largest_body_is_taken(
+    def test_body_at_the_size_limit_is_accepted(
         self, manager: IEventManager, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         body = self._too_large()[:-1]
@@ -240,7 +240,7 @@ class BrokerPublishingContract(BrokerBinding):
         (found,) = broker.messages()
         assert len(found.body) == self.largest_body_bytes
 
-    def test_a_topic_that_no_broker_can_have_kills_no_event(
+    def test_invalid_topic_name_is_a_retryable_error(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         """The configuration is at fault, so the event can be published once it is fixed."""
@@ -255,7 +255,9 @@ class BrokerPublishingContract(BrokerBinding):
         assert caught.value.retryable
         assert not isinstance(caught.value, BrokerUnavailableError)
 
-    def test_an_empty_topic_kills_no_event(self, broker: IBrokerUnderTest, stored: Stored) -> None:
+    def test_empty_topic_name_is_a_retryable_error(
+        self, broker: IBrokerUnderTest, stored: Stored
+    ) -> None:
         manager = broker.manager(topic="")
         manager.start()
 
@@ -265,7 +267,7 @@ class BrokerPublishingContract(BrokerBinding):
         assert caught.value.retryable
         assert not isinstance(caught.value, BrokerUnavailableError)
 
-    def test_a_topic_that_does_not_exist_is_an_error_or_comes_into_being(
+    def test_missing_topic_is_created_or_is_a_retryable_error(
         self, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         topic = f"{broker.topic}-missing"
@@ -304,7 +306,7 @@ class BrokerPublishingContract(BrokerBinding):
 class BrokerRefusingContract(BrokerBinding):
     """Tests that a missing write permission is retryable, since the event itself is valid."""
 
-    def test_who_may_not_write_is_told_so(
+    def test_missing_write_permission_is_a_retryable_error(
         self, unauthorised: IEventManager | None, broker: IBrokerUnderTest, stored: Stored
     ) -> None:
         manager = self._unauthorised(unauthorised)
@@ -319,7 +321,7 @@ class BrokerRefusingContract(BrokerBinding):
         assert caught.value.event_id == message.message_id
         assert not broker.messages()
 
-    def test_an_event_waits_for_a_right_that_is_missing(
+    def test_event_stays_pending_while_write_permission_is_missing(
         self,
         unauthorised: IEventManager | None,
         manager: IEventManager,

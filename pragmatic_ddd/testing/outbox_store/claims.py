@@ -31,7 +31,7 @@ class ClaimingContract(OutboxStoreBinding):
         assert store.claim([], lease=A_MINUTE) == []
         assert store.claim([1, 2**40], lease=A_MINUTE) == []
 
-    def test_the_oldest_due_is_claimed_first(self, store: IOutboxStore) -> None:
+    def test_oldest_due_message_is_claimed_first(self, store: IOutboxStore) -> None:
         for name in ("m1", "m2", "m3"):
             store.store([a_message(name, of=name)])
             self.pass_time(store, dt.timedelta(seconds=1))
@@ -46,7 +46,9 @@ class ClaimingContract(OutboxStoreBinding):
         assert claim_all(store) == []
         assert store.claim([stored.id], lease=A_MINUTE) == []
 
-    def test_unclaimed_is_what_a_claim_might_still_take(self, store: IOutboxStore) -> None:
+    def test_unclaimed_returns_the_pending_rows_that_have_not_failed(
+        self, store: IOutboxStore
+    ) -> None:
         waiting, taken, sent, tried, dead = stored = store.store(
             [a_message(name, of=name) for name in ("waiting", "taken", "sent", "tried", "dead")]
         )
@@ -75,7 +77,7 @@ class ClaimingContract(OutboxStoreBinding):
         self.pass_time(store, A_MINUTE)
         assert [each.id for each in claim_all(store)] == [claimed.id]
 
-    def test_each_claim_has_a_token_of_its_own(self, store: IOutboxStore) -> None:
+    def test_each_claim_has_a_unique_token(self, store: IOutboxStore) -> None:
         stored = store.store([a_message(of="1"), a_message(of="2")])
 
         tokens = {
@@ -86,16 +88,16 @@ class ClaimingContract(OutboxStoreBinding):
 
         assert len(tokens) == 2
 
-    def test_messages_are_claimed_by_id_with_all_older_ones_or_not_at_all(
-        self, store: IOutboxStore
-    ) -> None:
+    def test_claim_by_id_requires_all_unsent_predecessors(self, store: IOutboxStore) -> None:
         first, second, third = store.store([a_message(name) for name in ("m1", "m2", "m3")])
 
         assert store.claim([second.id, third.id], lease=A_MINUTE) == []
         claimed = store.claim([third.id, first.id], lease=A_MINUTE)
         assert message_ids(claimed) == ["m1"]
 
-    def test_what_has_failed_or_ended_is_not_claimed_by_id(self, store: IOutboxStore) -> None:
+    def test_claim_by_id_ignores_failed_sent_and_skipped_messages(
+        self, store: IOutboxStore
+    ) -> None:
         stored = store.store([a_message(of=str(number)) for number in range(4)])
         sent, dead, skipped, tried = claim_all(store)
         store.mark_sent(delivered(sent))
@@ -105,7 +107,7 @@ class ClaimingContract(OutboxStoreBinding):
 
         assert store.claim([each.id for each in stored], lease=A_MINUTE) == []
 
-    def test_what_was_given_back_is_claimed_by_id(self, store: IOutboxStore) -> None:
+    def test_released_message_can_be_claimed_by_id(self, store: IOutboxStore) -> None:
         (stored,) = store.store([a_message()])
         store.release(claim_all(store))
 
@@ -127,7 +129,9 @@ class ClaimingContract(OutboxStoreBinding):
         rest = [each.id for each in claim_all(store)]
         assert sorted(claimed + rest) == [each.id for each in stored]
 
-    def test_concurrent_claimers_overtake_nothing(self, store: IOutboxStore) -> None:
+    def test_concurrent_claimers_preserve_the_order_of_each_aggregate(
+        self, store: IOutboxStore
+    ) -> None:
         self._needs_concurrency()
         expected = {str(key): [f"{key}-{number}" for number in range(40)] for key in range(5)}
         for number in range(40):
@@ -157,7 +161,9 @@ class ClaimingContract(OutboxStoreBinding):
 class LapsingContract(OutboxStoreBinding):
     """Tests how rows are taken over after their lease expires."""
 
-    def test_lapsed_leases_count_an_attempt_and_come_together(self, store: IOutboxStore) -> None:
+    def test_expired_leases_count_an_attempt_and_are_claimed_in_one_batch(
+        self, store: IOutboxStore
+    ) -> None:
         store.store([a_message("m1", of="1"), a_message("m2", of="2")])
         claim_all(store)
         self.pass_time(store, A_MINUTE)
@@ -171,7 +177,7 @@ class LapsingContract(OutboxStoreBinding):
         assert (new[0].taken_over, new[0].attempts) == (False, 0)
         assert none == []
 
-    def test_what_lapses_again_comes_alone(self, store: IOutboxStore) -> None:
+    def test_message_whose_lease_expires_twice_is_claimed_alone(self, store: IOutboxStore) -> None:
         store.store([a_message(f"m{number}", of=str(number)) for number in range(3)])
         for _ in range(2):
             claim_all(store)
@@ -185,7 +191,9 @@ class LapsingContract(OutboxStoreBinding):
         assert message_ids(batches[3]) == ["m3"]
         assert batches[4] == []
 
-    def test_what_has_failed_before_it_lapses_comes_alone(self, store: IOutboxStore) -> None:
+    def test_expired_message_with_an_earlier_failure_is_claimed_alone(
+        self, store: IOutboxStore
+    ) -> None:
         store.store([a_message(f"m{number}", of=str(number)) for number in range(3)])
         store.retry_later(failed(claim_all(store)[1], retry_in=dt.timedelta()))
         claim_all(store)
@@ -195,7 +203,7 @@ class LapsingContract(OutboxStoreBinding):
 
         assert sorted(message_ids(batch) for batch in batches) == [[], ["m0", "m2"], ["m1"]]
 
-    def test_a_lapsed_message_goes_before_its_successors(self, store: IOutboxStore) -> None:
+    def test_expired_message_is_claimed_before_its_successors(self, store: IOutboxStore) -> None:
         store.store([a_message(f"m{number}") for number in range(4)])
         store.claim_pending(batch_size=2, lease=A_MINUTE)
         self.pass_time(store, A_MINUTE)
@@ -206,7 +214,7 @@ class LapsingContract(OutboxStoreBinding):
             store.mark_sent(delivered(*batch))
         assert claimed == [["m0"], ["m1"], ["m2", "m3"]]
 
-    def test_a_lapsed_message_does_not_come_with_an_older_one_that_was_replayed(
+    def test_expired_message_is_not_claimed_with_a_replayed_predecessor(
         self, store: IOutboxStore
     ) -> None:
         store.store([a_message("m1")])
@@ -224,7 +232,7 @@ class LapsingContract(OutboxStoreBinding):
         assert expired.message.message_id == "m2"
         assert expired.taken_over
 
-    def test_a_message_that_kills_its_process_counts_up(self, store: IOutboxStore) -> None:
+    def test_each_lease_expiry_counts_an_attempt(self, store: IOutboxStore) -> None:
         store.store([a_message()])
         attempts = []
         for _ in range(3):
@@ -237,7 +245,7 @@ class LapsingContract(OutboxStoreBinding):
 class OrderingContract(OutboxStoreBinding):
     """Tests that an unsent row blocks its successors unless the same call claims it."""
 
-    def test_messages_of_one_aggregate_come_in_order(self, store: IOutboxStore) -> None:
+    def test_messages_of_one_aggregate_are_claimed_in_order(self, store: IOutboxStore) -> None:
         names = [f"m{number}" for number in range(30)]
         for name in names:
             store.store([a_message(name, of="hot"), a_message(of="other")])
@@ -247,12 +255,14 @@ class OrderingContract(OutboxStoreBinding):
         assert len(claimed) == 60
         assert [name for name in message_ids(claimed) if name in names] == names
 
-    def test_a_batch_takes_the_older_part_of_an_aggregate(self, store: IOutboxStore) -> None:
+    def test_limited_batch_contains_the_oldest_messages_of_an_aggregate(
+        self, store: IOutboxStore
+    ) -> None:
         store.store([a_message(f"m{number}") for number in range(5)])
 
         assert message_ids(store.claim_pending(batch_size=2, lease=A_MINUTE)) == ["m0", "m1"]
 
-    def test_a_claimed_message_hides_its_successors(self, store: IOutboxStore) -> None:
+    def test_claimed_message_blocks_its_successors(self, store: IOutboxStore) -> None:
         first, second = store.store([a_message("m1"), a_message("m2")])
         (claimed,) = store.claim([first.id], lease=A_MINUTE)
 
@@ -261,7 +271,7 @@ class OrderingContract(OutboxStoreBinding):
         store.mark_sent(delivered(claimed))
         assert message_ids(claim_all(store)) == ["m2"]
 
-    def test_what_is_confirmed_holds_back_no_successor(self, store: IOutboxStore) -> None:
+    def test_confirmed_claim_does_not_block_its_successors(self, store: IOutboxStore) -> None:
         store.store([a_message(f"m{number}") for number in range(4)])
         first = store.claim_pending(batch_size=2, lease=A_MINUTE)
 
@@ -277,7 +287,7 @@ class OrderingContract(OutboxStoreBinding):
         assert store.mark_sent(delivered(*second)) == 1
         assert message_ids(claim_all(store)) == ["m3"]
 
-    def test_what_is_confirmed_frees_the_successors_of_nothing_else(
+    def test_confirmed_token_unblocks_only_the_successors_of_its_own_claim(
         self, store: IOutboxStore
     ) -> None:
         names = ("confirmed", "owned", "tried", "dead")
@@ -296,7 +306,7 @@ class OrderingContract(OutboxStoreBinding):
 
         assert {one.message.aggregate_id for one in claimed} == {"confirmed"}
 
-    def test_what_is_confirmed_is_not_taken_again_though_its_lease_is_over(
+    def test_confirmed_claim_is_not_reclaimed_after_its_lease_expires(
         self, store: IOutboxStore
     ) -> None:
         store.store([a_message("m1"), a_message("m2")])
@@ -310,7 +320,7 @@ class OrderingContract(OutboxStoreBinding):
         assert message_ids(claimed) == ["m2"]
         assert message_ids(claim_all(store)) == ["m1"]
 
-    def test_a_reserved_message_hides_its_successors(self, store: IOutboxStore) -> None:
+    def test_reserved_message_blocks_its_successors(self, store: IOutboxStore) -> None:
         if not self.reserves:
             pytest.skip("this store does not claim rows on insert")
         (first,) = store.store([a_message("m1")], reservation=a_reservation())
@@ -321,9 +331,7 @@ class OrderingContract(OutboxStoreBinding):
         self.pass_time(store, A_MINUTE)
         assert [each.id for each in claim_all(store)] == [first.id]
 
-    def test_a_message_waiting_for_its_retry_hides_its_successors(
-        self, store: IOutboxStore
-    ) -> None:
+    def test_message_in_backoff_blocks_its_successors(self, store: IOutboxStore) -> None:
         first, second = store.store([a_message("m1"), a_message("m2")])
         store.retry_later(failed(*store.claim([first.id], lease=A_MINUTE), counted=False))
 
@@ -332,9 +340,7 @@ class OrderingContract(OutboxStoreBinding):
         self.pass_time(store, A_MINUTE)
         assert message_ids(store.claim_pending(batch_size=1, lease=A_MINUTE)) == ["m1"]
 
-    def test_a_message_that_failed_is_not_taken_together_with_its_successor(
-        self, store: IOutboxStore
-    ) -> None:
+    def test_retried_message_is_not_claimed_with_its_successor(self, store: IOutboxStore) -> None:
         store.store([a_message("m1"), a_message("m2"), a_message("m3", of="2")])
         first, second, third = claim_all(store)
         store.retry_later(failed(first))
@@ -349,7 +355,7 @@ class OrderingContract(OutboxStoreBinding):
         store.mark_sent(delivered(again))
         assert message_ids(claim_all(store)) == ["m2"]
 
-    def test_what_failed_and_what_waits_behind_it_are_claimed_in_order(
+    def test_retried_message_and_its_successors_are_claimed_in_order(
         self, store: IOutboxStore
     ) -> None:
         stored = store.store([a_message(f"m{number}") for number in range(4)])

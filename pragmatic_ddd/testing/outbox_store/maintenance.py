@@ -26,7 +26,7 @@ _ROUNDING = dt.timedelta(milliseconds=1)  # some databases compute times in floa
 class TidyingContract(OutboxStoreBinding):
     """Tests rescheduling of rows behind a dead letter and after the clock moves backwards."""
 
-    def test_newcomers_behind_a_dead_letter_are_parked(self, store: IOutboxStore) -> None:
+    def test_new_rows_blocked_by_a_dead_letter_are_postponed(self, store: IOutboxStore) -> None:
         store.store([a_message("m1")])
         store.mark_failed(failed(*claim_all(store)))
         store.store([a_message("m2", version=2), a_message("m3", of="2")])
@@ -38,7 +38,9 @@ class TidyingContract(OutboxStoreBinding):
         entry = row(store, "m2")
         assert entry.due_at <= entry.created_at + dt.timedelta(hours=1) + _TOLERANCE
 
-    def test_a_clock_that_steps_back_strands_nothing(self, store: IOutboxStore) -> None:
+    def test_rows_are_rescheduled_after_a_large_backward_clock_step(
+        self, store: IOutboxStore
+    ) -> None:
         stored = store.store([a_message("m1"), a_message("m2"), a_message("m3", of="2")])
         (owned,) = store.claim([stored[2].id], lease=A_MINUTE)
         self.pass_time(store, -_DAY)
@@ -52,7 +54,7 @@ class TidyingContract(OutboxStoreBinding):
         taken = [each for _ in range(3) for each in claim_all(store) if each.id == owned.id]
         assert len(taken) == 1
 
-    def test_a_clock_that_steps_back_a_little_strands_nothing_either(
+    def test_rows_are_rescheduled_after_a_small_backward_clock_step(
         self, store: IOutboxStore
     ) -> None:
         store.store([a_message("new"), a_message("next")])
@@ -67,7 +69,7 @@ class TidyingContract(OutboxStoreBinding):
         assert sorted(message_ids(claim_all(store))) == ["new", "next", "tried"]
         assert store.mark_sent(delivered(owned)) == 1
 
-    def test_the_owner_of_a_row_keeps_its_lease_though_the_clock_steps_back_a_little(
+    def test_lease_keeps_its_duration_after_a_small_backward_clock_step(
         self, store: IOutboxStore
     ) -> None:
         store.store([a_message(of="1")], reservation=a_reservation())
@@ -82,9 +84,7 @@ class TidyingContract(OutboxStoreBinding):
         taken = [each.message.aggregate_id for _ in range(3) for each in claim_all(store)]
         assert sorted(taken) == ["1", "2"]
 
-    def test_what_waits_grows_old_again_after_a_clock_that_stepped_back(
-        self, store: IOutboxStore
-    ) -> None:
+    def test_backlog_age_grows_again_after_a_backward_clock_step(self, store: IOutboxStore) -> None:
         store.store([a_message()])
         self.pass_time(store, -_HALF_AN_HOUR)
         assert store.backlog().oldest_unsent_age == dt.timedelta()
@@ -94,7 +94,7 @@ class TidyingContract(OutboxStoreBinding):
 
         assert A_MINUTE <= store.backlog().oldest_unsent_age < A_MINUTE + _TOLERANCE
 
-    def test_what_is_parked_or_waits_for_its_retry_stays_where_it_is(
+    def test_postponed_rows_and_rows_in_backoff_are_not_rescheduled(
         self, store: IOutboxStore
     ) -> None:
         store.store([a_message("dead"), a_message("tried", of="2")])
@@ -109,7 +109,7 @@ class TidyingContract(OutboxStoreBinding):
         assert store.tidy() == 0
         assert [row(store, name) for name in ("parked", "tried")] == before
 
-    def test_a_retry_put_off_by_a_clock_that_was_a_day_ahead_is_due_again(
+    def test_retry_scheduled_while_the_clock_was_ahead_becomes_due(
         self, store: IOutboxStore
     ) -> None:
         store.store([a_message("tried")])
@@ -123,7 +123,7 @@ class TidyingContract(OutboxStoreBinding):
 
         assert message_ids(claim_all(store)) == ["tried"]
 
-    def test_a_live_lease_survives_a_clock_that_steps_back(self, store: IOutboxStore) -> None:
+    def test_active_lease_survives_a_backward_clock_step(self, store: IOutboxStore) -> None:
         store.store([a_message()])
         (claimed,) = claim_all(store)
         self.pass_time(store, -_DAY)
@@ -157,7 +157,9 @@ class DeadLetterContract(OutboxStoreBinding):
         assert store.replay(["m1"]) == 0
         assert store.list_failed() == []
 
-    def test_what_a_dead_letter_blocked_follows_it_in_order(self, store: IOutboxStore) -> None:
+    def test_replayed_dead_letter_and_its_successors_are_claimed_in_order(
+        self, store: IOutboxStore
+    ) -> None:
         stored = store.store([a_message(f"m{number}") for number in range(5)])
         store.mark_failed(failed(*store.claim([stored[0].id], lease=A_MINUTE)))
         store.store([a_message("m5", version=2)])
@@ -207,7 +209,7 @@ class DeadLetterContract(OutboxStoreBinding):
 
         assert [row(store, name) for name in names[:3]] == before
 
-    def test_one_text_is_not_taken_for_many_ids(self, store: IOutboxStore) -> None:
+    def test_single_string_is_rejected_as_a_list_of_ids(self, store: IOutboxStore) -> None:
         store.store([a_message("m")])
         store.mark_failed(failed(*claim_all(store)))
 
@@ -218,7 +220,7 @@ class DeadLetterContract(OutboxStoreBinding):
 
         assert row(store, "m").status is OutboxStatus.FAILED
 
-    def test_ids_that_are_no_text_are_refused(self, store: IOutboxStore) -> None:
+    def test_non_string_message_ids_are_rejected(self, store: IOutboxStore) -> None:
         store.store([a_message("m")])
         store.mark_failed(failed(*claim_all(store)))
         ids: Any = ["m", 1]
@@ -232,7 +234,7 @@ class DeadLetterContract(OutboxStoreBinding):
 
         assert row(store, "m").status is OutboxStatus.FAILED
 
-    def test_who_skips_says_so_and_why(self, store: IOutboxStore) -> None:
+    def test_skip_requires_an_operator_and_a_reason(self, store: IOutboxStore) -> None:
         store.store([a_message("m")])
         store.mark_failed(failed(*claim_all(store)))
         nobody: Any = None
@@ -248,7 +250,7 @@ class DeadLetterContract(OutboxStoreBinding):
 
         assert row(store, "m").status is OutboxStatus.FAILED
 
-    def test_a_list_of_no_dead_letters_is_not_asked_for(self, store: IOutboxStore) -> None:
+    def test_list_failed_rejects_invalid_arguments(self, store: IOutboxStore) -> None:
         store.store([a_message("m")])
         store.mark_failed(failed(*claim_all(store)))
         text: Any = "5"
@@ -274,7 +276,7 @@ class OperatingContract(OutboxStoreBinding):
         assert store.find("m1") is None
         assert store.tidy() == 0
 
-    def test_the_backlog_counts_what_is_not_yet_sent(self, store: IOutboxStore) -> None:
+    def test_backlog_counts_unsent_messages(self, store: IOutboxStore) -> None:
         store.store([a_message(of=str(number)) for number in range(6)])
         sent, dead, *_ = store.claim_pending(batch_size=4, lease=A_MINUTE)
         store.mark_sent(delivered(sent))
@@ -288,14 +290,14 @@ class OperatingContract(OutboxStoreBinding):
         age = backlog.oldest_unsent_age
         assert dt.timedelta(hours=2) <= age < dt.timedelta(hours=2) + _TOLERANCE
 
-    def test_a_dead_letter_does_not_make_the_backlog_old(self, store: IOutboxStore) -> None:
+    def test_backlog_age_ignores_dead_letters(self, store: IOutboxStore) -> None:
         store.store([a_message()])
         store.mark_failed(failed(*claim_all(store)))
         self.pass_time(store, _DAY)
 
         assert store.backlog().oldest_unsent_age == dt.timedelta()
 
-    def test_the_next_due_time_is_the_first_that_is_yet_to_come(self, store: IOutboxStore) -> None:
+    def test_next_due_in_returns_the_earliest_future_due_time(self, store: IOutboxStore) -> None:
         store.store([a_message(of="1"), a_message(of="2"), a_message(of="3")])
         assert store.next_due_in() is None
         first, second, _ = claim_all(store, lease=dt.timedelta(minutes=3))
@@ -307,7 +309,7 @@ class OperatingContract(OutboxStoreBinding):
         assert due_in is not None
         assert A_MINUTE - _TOLERANCE < due_in <= A_MINUTE + _ROUNDING
 
-    def test_a_reserved_row_is_due_when_its_grace_is_over(self, store: IOutboxStore) -> None:
+    def test_reserved_row_is_due_after_its_grace_period(self, store: IOutboxStore) -> None:
         (stored,) = store.store([a_message()], reservation=a_reservation())
 
         due_in = store.next_due_in()
@@ -318,7 +320,7 @@ class OperatingContract(OutboxStoreBinding):
             assert due_in is not None
             assert A_MINUTE - _TOLERANCE < due_in <= A_MINUTE + _ROUNDING
 
-    def test_a_purge_of_nothing_is_not_asked_for(self, store: IOutboxStore) -> None:
+    def test_purge_rejects_invalid_arguments(self, store: IOutboxStore) -> None:
         store.store([a_message("m")])
         store.mark_sent(delivered(*claim_all(store)))
         number: Any = 7
@@ -330,7 +332,7 @@ class OperatingContract(OutboxStoreBinding):
 
         assert row(store, "m").status is OutboxStatus.SENT
 
-    def test_what_ended_long_ago_is_purged(self, store: IOutboxStore) -> None:
+    def test_purge_deletes_only_old_sent_and_skipped_rows(self, store: IOutboxStore) -> None:
         store.store([a_message(f"m{number}", of=str(number)) for number in range(5)])
         sent, skipped, dead, processing = store.claim_pending(batch_size=4, lease=A_MINUTE)
         store.mark_sent(delivered(sent))
@@ -356,7 +358,7 @@ class OperatingContract(OutboxStoreBinding):
 
         assert purged == [3, 3, 1, 0]
 
-    def test_an_id_is_not_given_twice(self, store: IOutboxStore) -> None:
+    def test_row_ids_are_not_reused_after_a_purge(self, store: IOutboxStore) -> None:
         (first,) = store.store([a_message()])
         store.mark_sent(delivered(*claim_all(store)))
         store.purge(older_than=dt.timedelta())

@@ -61,11 +61,11 @@ class StoringContract(OutboxStoreBinding):
         ids = [each.id for each in stored]
         assert ids == sorted(set(ids))
 
-    def test_nothing_stored_is_nothing_returned(self, store: IOutboxStore) -> None:
+    def test_storing_no_messages_returns_an_empty_list(self, store: IOutboxStore) -> None:
         assert store.store([]) == []
         assert store.store([], reservation=a_reservation()) == []
 
-    def test_every_field_comes_back(self, store: IOutboxStore) -> None:
+    def test_every_message_field_round_trips(self, store: IOutboxStore) -> None:
         message = a_message(of="A/1 ä", version=2**40, headers={"traceparent": "00-1", "x": "ü😀"})
         store.store([message])
 
@@ -73,26 +73,26 @@ class StoringContract(OutboxStoreBinding):
         assert claimed.message == message
         assert row(store, message.message_id).message == message
 
-    def test_the_bytes_of_the_payload_come_back(self, store: IOutboxStore) -> None:
+    def test_payload_bytes_are_preserved_exactly(self, store: IOutboxStore) -> None:
         for number, text in enumerate(_AWKWARD_PAYLOADS):
             store.store([a_message(f"m{number}", of=str(number), payload=text.encode())])
 
             assert row(store, f"m{number}").message.payload == text.encode()
 
-    def test_every_unicode_character_comes_back(self, store: IOutboxStore) -> None:
+    def test_unicode_payload_round_trips(self, store: IOutboxStore) -> None:
         text = "".join(chr(code) for code in _SAMPLE if code not in _SURROGATES)
         store.store([a_message("m1", payload=text.encode())])
 
         assert row(store, "m1").message.payload.decode() == text
 
     @pytest.mark.parametrize("size", [65_535, 65_536, 1_000_000])
-    def test_a_large_payload_comes_back_whole(self, store: IOutboxStore, size: int) -> None:
+    def test_large_payload_is_not_truncated(self, store: IOutboxStore, size: int) -> None:
         payload = ("😀" * (size // 4) + "x" * (size % 4)).encode()
         store.store([a_message("m1", payload=payload)])
 
         assert row(store, "m1").message.payload == payload
 
-    def test_a_message_is_stored_once(self, store: IOutboxStore) -> None:
+    def test_duplicate_message_id_fails_the_whole_call(self, store: IOutboxStore) -> None:
         store.store([a_message("m1", of="1")])
 
         with pytest.raises(OutboxStoreError):
@@ -112,7 +112,7 @@ class StoringContract(OutboxStoreBinding):
 
         assert row(store, "m1").status == row(store, "m2").status == OutboxStatus.PENDING
 
-    def test_a_rolled_back_transaction_has_stored_nothing(self, store: IOutboxStore) -> None:
+    def test_rollback_discards_stored_messages(self, store: IOutboxStore) -> None:
         transactions = self.transactions(store)
 
         def work() -> None:
@@ -142,13 +142,13 @@ class StoringContract(OutboxStoreBinding):
 
         assert store.find("m1") is None
 
-    def test_a_row_without_a_reservation_has_no_owner_and_is_due(self, store: IOutboxStore) -> None:
+    def test_row_without_a_reservation_is_unclaimed_and_due(self, store: IOutboxStore) -> None:
         (stored,) = store.store([a_message("m1")])
 
         assert stored.claim is None
         assert [each.id for each in claim_all(store)] == [stored.id]
 
-    def test_a_reserved_row_is_born_owned(self, store: IOutboxStore) -> None:
+    def test_reserved_row_is_claimed_on_insert(self, store: IOutboxStore) -> None:
         self._needs_reservations()
         reservation = a_reservation()
         before = time.monotonic()
@@ -164,12 +164,14 @@ class StoringContract(OutboxStoreBinding):
         assert store.claim([first.id, second.id], lease=A_MINUTE) == []
         assert store.mark_sent(delivered(first.claim, second.claim)) == 2
 
-    def test_a_row_without_a_version_has_no_owner(self, store: IOutboxStore) -> None:
+    def test_row_without_a_version_is_not_claimed_on_insert(self, store: IOutboxStore) -> None:
         (stored,) = store.store([a_message(version=None)], reservation=a_reservation())
 
         assert stored.claim is None
 
-    def test_a_row_behind_an_unsent_one_has_no_owner(self, store: IOutboxStore) -> None:
+    def test_row_with_an_unsent_predecessor_is_not_claimed_on_insert(
+        self, store: IOutboxStore
+    ) -> None:
         self._needs_reservations()
         (first,) = store.store([a_message("m1", version=1)], reservation=a_reservation())
         (second, other) = store.store(
@@ -182,7 +184,7 @@ class StoringContract(OutboxStoreBinding):
         store.mark_sent(delivered(first.claim))
         assert [each.id for each in store.claim([second.id], lease=A_MINUTE)] == [second.id]
 
-    def test_a_row_behind_a_sent_one_is_born_owned(self, store: IOutboxStore) -> None:
+    def test_row_with_a_sent_predecessor_is_claimed_on_insert(self, store: IOutboxStore) -> None:
         self._needs_reservations()
         (first,) = store.store([a_message("m1")], reservation=a_reservation())
         assert first.claim is not None
@@ -192,9 +194,7 @@ class StoringContract(OutboxStoreBinding):
 
         assert second.claim is not None
 
-    def test_a_transaction_may_own_what_it_stores_in_several_calls(
-        self, store: IOutboxStore
-    ) -> None:
+    def test_reservation_covers_several_calls_in_one_transaction(self, store: IOutboxStore) -> None:
         self._needs_reservations()
         reservation = a_reservation()
 
@@ -207,7 +207,7 @@ class StoringContract(OutboxStoreBinding):
 
         assert self.transactions(store).execute(work) == [True, True]
 
-    def test_nothing_is_owned_behind_a_row_without_owner_of_the_same_call(
+    def test_unclaimed_row_prevents_claim_on_insert_for_successors_in_the_same_call(
         self, store: IOutboxStore
     ) -> None:
         stored = store.store(
@@ -217,7 +217,9 @@ class StoringContract(OutboxStoreBinding):
 
         assert [each.claim for each in stored] == [None, None]
 
-    def test_a_reserved_row_is_anyones_when_its_grace_is_over(self, store: IOutboxStore) -> None:
+    def test_reserved_row_can_be_taken_over_after_its_grace_period(
+        self, store: IOutboxStore
+    ) -> None:
         self._needs_reservations()
         (stored,) = store.store([a_message("m1")], reservation=a_reservation())
         assert stored.claim is not None
@@ -236,7 +238,7 @@ class StoringContract(OutboxStoreBinding):
 class SettlingContract(OutboxStoreBinding):
     """Tests recording results, including fencing: only the current claim can update a row."""
 
-    def test_a_confirmed_message_is_sent(self, store: IOutboxStore) -> None:
+    def test_mark_sent_records_the_status_receipt_and_time(self, store: IOutboxStore) -> None:
         store.store([a_message("m1")])
 
         assert store.mark_sent(delivered(*claim_all(store), receipt="at 42")) == 1
@@ -249,7 +251,7 @@ class SettlingContract(OutboxStoreBinding):
         self.pass_time(store, A_MINUTE)
         assert claim_all(store) == []
 
-    def test_repeating_a_mark_changes_nothing(self, store: IOutboxStore) -> None:
+    def test_mark_sent_is_idempotent(self, store: IOutboxStore) -> None:
         store.store([a_message("m1")])
         (claimed,) = claim_all(store)
         store.mark_sent(delivered(claimed, receipt="first"))
@@ -260,7 +262,7 @@ class SettlingContract(OutboxStoreBinding):
         assert row(store, "m1") == before
 
     @every_verb
-    def test_a_stale_owner_changes_nothing(self, store: IOutboxStore, verb: Verb) -> None:
+    def test_stale_claim_cannot_update_the_row(self, store: IOutboxStore, verb: Verb) -> None:
         store.store([a_message("m1")])
         (stale,) = claim_all(store)
         self.pass_time(store, A_MINUTE)
@@ -273,7 +275,7 @@ class SettlingContract(OutboxStoreBinding):
         assert store.mark_sent(delivered(claimed)) == 1
 
     @every_verb
-    def test_who_gave_a_message_back_changes_nothing(self, store: IOutboxStore, verb: Verb) -> None:
+    def test_released_claim_cannot_update_the_row(self, store: IOutboxStore, verb: Verb) -> None:
         store.store([a_message("m1")])
         (claimed,) = claim_all(store)
         store.release([claimed])
@@ -307,7 +309,7 @@ class SettlingContract(OutboxStoreBinding):
         assert row(store, "m1") == before
 
     @every_verb
-    def test_an_owner_out_of_its_lease_may_settle_until_somebody_takes_over(
+    def test_expired_claim_can_update_the_row_until_it_is_taken_over(
         self, store: IOutboxStore, verb: Verb
     ) -> None:
         store.store([a_message("m1")])
@@ -317,7 +319,9 @@ class SettlingContract(OutboxStoreBinding):
         assert verb(store, claimed) == 1
 
     @every_verb
-    def test_what_was_lost_does_not_keep_the_rest(self, store: IOutboxStore, verb: Verb) -> None:
+    def test_lost_claim_does_not_prevent_other_updates_in_the_batch(
+        self, store: IOutboxStore, verb: Verb
+    ) -> None:
         store.store([a_message("m1", of="1"), a_message("m2", of="2")])
         lost, kept = claim_all(store)
         store.release([lost])
@@ -332,19 +336,21 @@ class SettlingContract(OutboxStoreBinding):
             assert store.mark_failed(failed(lost, kept)) == 1
         assert row(store, "m1").failures == 0
 
-    def test_settling_nothing_is_nothing(self, store: IOutboxStore) -> None:
+    def test_recording_no_results_updates_no_rows(self, store: IOutboxStore) -> None:
         assert store.mark_sent([]) == 0
         assert store.release([]) == 0
         assert store.retry_later([]) == 0
         assert store.mark_failed([]) == 0
 
-    def test_messages_of_several_claims_are_settled_together(self, store: IOutboxStore) -> None:
+    def test_mark_sent_accepts_messages_of_several_claims(self, store: IOutboxStore) -> None:
         stored = store.store([a_message(of=str(number)) for number in range(5)])
         claimed = [each for message in stored for each in store.claim([message.id], lease=A_MINUTE)]
 
         assert store.mark_sent(delivered(*claimed)) == 5
 
-    def test_a_released_message_is_due_at_once_and_untried(self, store: IOutboxStore) -> None:
+    def test_released_message_is_due_immediately_and_uses_no_attempt(
+        self, store: IOutboxStore
+    ) -> None:
         store.store([a_message("m1")])
 
         assert store.release(claim_all(store)) == 1
@@ -354,7 +360,7 @@ class SettlingContract(OutboxStoreBinding):
         assert message_ids(claim_all(store)) == ["m1"]
 
     @pytest.mark.parametrize("counted", [True, False])
-    def test_a_failed_message_is_due_after_its_pause(
+    def test_failed_message_is_due_after_its_backoff(
         self, store: IOutboxStore, *, counted: bool
     ) -> None:
         store.store([a_message("m1")])
@@ -399,9 +405,7 @@ class SettlingContract(OutboxStoreBinding):
         ["x" * 1_000_000, "a\0b\ud800c", "😀" * 300_000, "\0" * 10_000],
         ids=["long", "surrogate", "emoji", "nul"],
     )
-    def test_no_error_text_keeps_a_result_from_being_recorded(
-        self, store: IOutboxStore, error: str
-    ) -> None:
+    def test_failure_is_recorded_with_any_error_text(self, store: IOutboxStore, error: str) -> None:
         store.store([a_message("m1", of="1"), a_message("m2", of="2")])
         later, dead = claim_all(store)
 
@@ -413,7 +417,7 @@ class SettlingContract(OutboxStoreBinding):
             assert text is not None
             assert text[0] == error[0] or error[0] == "\0"
 
-    def test_no_receipt_keeps_a_message_from_being_marked(self, store: IOutboxStore) -> None:
+    def test_mark_sent_accepts_any_receipt_text(self, store: IOutboxStore) -> None:
         store.store([a_message("m1")])
 
         assert store.mark_sent(delivered(*claim_all(store), receipt="r\0\ud800" + "x" * 9999)) == 1
