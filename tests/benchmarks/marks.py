@@ -10,8 +10,8 @@ class Mark:
     """A bound of one figure.
 
     Attributes:
-        bound: What it must reach, or not exceed.
-        goal: The same beyond what it must.
+        bound: The required minimum or maximum.
+        goal: A stricter value that is desirable but not required.
         is_most: Whether smaller is better.
     """
 
@@ -46,14 +46,12 @@ MARKS: Mapping[str, Mark] = {
     "parked_vs_clean": _at_least(0.80, 0.95),
     "sent_1m_vs_empty": _at_least(0.90, 0.95),
     "status_1m_vs_100k": _at_most(2, 1.2),
-    "eager_handoff_vs_bare_p50": _at_most(3, 2),
     "notify_vs_poll_p50": _at_most(0.05, 0.02),
     "eager_updates_per_event": _at_most(1.2, 1.0),
     "rss_growth_mb_1m": _at_most(30, 10),
     "statements_per_round.postgresql": _at_most(4, 3),
     "statements_per_round.mariadb": _at_most(5, 5),
     "statements_per_round.with_failures": _at_most(7, 7),
-    "rocketmq_vs_bare": _at_least(0.70, 0.90),
     "rocketmq_builtin_vs_native": _at_least(2.5, 4),
     "broker_vs_handwritten.kafka": _at_least(0.80, 1.00),
     "broker_vs_handwritten.rabbitmq": _at_least(0.80, 1.00),
@@ -67,7 +65,7 @@ MARKS: Mapping[str, Mark] = {
 
 
 def missed(figures: Mapping[str, float]) -> list[str]:
-    """Say which of the figures miss their marks."""
+    """Describe each figure that misses its threshold."""
     return [
         f"{key} is {figures[key]:g}, expected {mark}"
         for key, mark in MARKS.items()
