@@ -11,7 +11,7 @@ from tests.benchmarks.measurement import Contender, Measured, Ratio, in_turn, pe
 from tests.benchmarks.table import show
 
 
-def test_each_contender_starts_a_round_in_its_turn() -> None:
+def test_contenders_run_in_rotating_order() -> None:
     asked: list[str] = []
 
     def contender(name: str) -> Contender:
@@ -26,7 +26,7 @@ def test_each_contender_starts_a_round_in_its_turn() -> None:
     assert asked == [*"abc", *"bca", *"cab", *"abc"]
 
 
-def test_what_a_contender_returns_is_kept_by_round() -> None:
+def test_results_are_recorded_per_round() -> None:
     answers: Iterator[float] = iter([1.0, 10.0, 20.0, 2.0])
 
     measured = in_turn({"one": lambda: next(answers), "other": lambda: next(answers)}, rounds=2)
@@ -64,16 +64,16 @@ def test_findings_are_nested_at_the_dots_of_their_keys() -> None:
     ("key", "met", "not_met"),
     [("relay_vs_handwritten.postgresql", 0.7, 0.69), ("store_overhead.postgresql", 1.65, 1.66)],
 )
-def test_a_mark_is_met_up_to_its_bound(key: str, met: float, not_met: float) -> None:
+def test_threshold_is_inclusive(key: str, met: float, not_met: float) -> None:
     assert missed({key: met}) == []
     assert len(missed({key: not_met})) == 1
 
 
-def test_a_figure_without_a_mark_misses_none() -> None:
+def test_figure_without_a_threshold_is_never_missed() -> None:
     assert missed({"relay_vs_handwritten_in_order.postgresql": 0.0}) == []
 
 
-def test_the_table_shows_what_misses_its_mark() -> None:
+def test_table_shows_missed_thresholds() -> None:
     console = Console(record=True, width=120, quiet=False)
     findings = _of_a_count("statements_per_round.postgresql", 9)
     findings.rate("events_per_second", 1234.5)

@@ -25,10 +25,10 @@ class Block:
     """A block of Python.
 
     Attributes:
-        line: Where its first line stands in the page, from 1.
+        line: The number of its first line in the page, from 1.
         source: The code.
         is_run: Whether it is run at all.
-        is_hidden: Whether it stands in a comment, so that readers do not see it.
+        is_hidden: Whether it is inside a comment, so that readers do not see it.
         service: What it needs to run, if anything.
         prints: What it must print, if the page says so.
     """
@@ -79,7 +79,7 @@ def run(page: Path, services: frozenset[str]) -> None:
     """Run a page.
 
     Raises:
-        AssertionError: A block printed something else than the page says.
+        AssertionError: A block printed something other than the documented output.
     """
     module = sys.modules["page"] = ModuleType("page")  # type hints are looked up in it
     for block in python_blocks(page):

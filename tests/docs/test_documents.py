@@ -55,7 +55,7 @@ def _cases() -> list[object]:
 
 
 @pytest.mark.parametrize(("page", "services"), _cases())
-def test_the_code_of_a_page_runs_and_prints_what_it_says(
+def test_page_code_runs_and_prints_the_documented_output(
     page: Path, services: list[str], tmp_path: Path
 ) -> None:
     library = servers.rocketmq_library()
@@ -102,14 +102,14 @@ def _new_groups(page: Path, services: list[str]) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("page", _PAGES_WITH_CODE, ids=lambda page: str(page.relative_to(_ROOT)))
-def test_what_a_reader_runs_stands_on_the_page(page: Path) -> None:
+def test_visible_code_does_not_depend_on_hidden_blocks(page: Path) -> None:
     is_hidden = [block.is_hidden for block in python_blocks(page) if block.is_run]
 
     assert is_hidden == sorted(is_hidden), "hidden blocks must come after all visible blocks"
 
 
 @pytest.mark.timeout(300)  # mypy with a cold cache
-def test_the_code_of_the_pages_has_the_types_that_it_needs(tmp_path: Path) -> None:
+def test_page_code_passes_mypy(tmp_path: Path) -> None:
     pytest.importorskip("mypy")
     programs = _write_programs(_PAGES_WITH_CODE, tmp_path)
 
@@ -178,7 +178,7 @@ def test_the_readmes_link_to_each_other_and_to_the_same_pages() -> None:
 
 
 @pytest.mark.parametrize("page", _PAGES, ids=lambda page: str(page.relative_to(_ROOT)))
-def test_a_page_links_to_what_is_there(page: Path) -> None:
+def test_relative_links_resolve(page: Path) -> None:
     missing = [link for link in _relative_links(page) if not (page.parent / link).exists()]
 
     assert missing == []

@@ -50,7 +50,7 @@ def test_every_target_is_documented_in_contributing() -> None:
     assert _targets() - _named(page) - {"help", "setup"} == set()
 
 
-def test_a_target_is_found_wherever_code_names_it() -> None:
+def test_targets_are_found_in_inline_code_and_console_blocks() -> None:
     text = """
 ```python
 make = "six"

@@ -108,7 +108,7 @@ def test_a_test_that_exists_is_found(name: str, tmp_path: Path) -> None:
         "pragmatic_ddd/testing/a.py::test_of_a_contract",
     ],
 )
-def test_a_misspelt_test_is_named_with_its_page_and_line(name: str, tmp_path: Path) -> None:
+def test_unknown_test_is_reported_with_its_page_and_line(name: str, tmp_path: Path) -> None:
     page = _a_page(tmp_path, name)
 
     assert _problems(page, tmp_path) == [f"docs/page.md:3: there is no {name}"]

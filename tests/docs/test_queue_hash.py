@@ -10,7 +10,7 @@ _PAGE = Path(__file__).parents[2] / "docs/reference/wire-format.md"
 _ROW = re.compile(r"^\| `(.+)` \| (-?\d+) \| (\d+) \| (\d+) \| (\d+) \|$", re.MULTILINE)
 
 
-def test_the_documented_code_and_both_adapters_give_the_documented_queues():
+def test_documented_queue_hash_matches_both_adapters():
     section = _PAGE.read_text(encoding="utf-8").partition("### The RocketMQ queue")[2]
     documented = {}
     exec(section.split("```")[1].removeprefix("python"), documented)
