@@ -24,7 +24,7 @@ from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import ConsumerDeadLetter
 from pragmatic_ddd_rabbitmq.client import Connector
 from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
-from pragmatic_ddd_rabbitmq.dead_letters import (
+from pragmatic_ddd_rabbitmq.dead_letter_writer import (
     DROPPED_HEADERS,
     ORIGINAL_EXCHANGE,
     ORIGINAL_QUEUE,

@@ -10,7 +10,9 @@ from collections.abc import Callable
 import attrs
 
 from pragmatic_ddd.application.events import ReceivedEvent
+from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.subscribers import Subscriber
+from pragmatic_ddd_rabbitmq.errors import NotConfirmedError, NotConnectedError, UndeliverableError
 from pragmatic_ddd_rabbitmq.messages import OutgoingMessage, outgoing
 
 
@@ -29,7 +31,13 @@ class DelayedCopies:
     source: str
 
     def send(self, received: ReceivedEvent, _: Subscriber) -> None:
-        """Send a copy and wait for its confirmation, or raise a ``SendError``."""
-        self.publish(
-            outgoing(received.message, self.exchange, received.addressee, source=self.source)
-        )
+        """Send a copy and wait for its confirmation, or raise ``SourceUnavailableError``.
+
+        Raises:
+            RejectedMessageError: The copy is invalid, which counts as a failed attempt.
+        """
+        copy = outgoing(received.message, self.exchange, received.addressee, source=self.source)
+        try:
+            self.publish(copy)
+        except (NotConnectedError, NotConfirmedError, UndeliverableError) as error:
+            raise SourceUnavailableError(f"could not send its delayed copy: {error}") from error

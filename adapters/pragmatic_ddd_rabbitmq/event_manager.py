@@ -9,10 +9,11 @@ from typing import ClassVar
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.consumer.engine import ConsumerEngine
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
-from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, EventRejectedError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -20,12 +21,18 @@ from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd_rabbitmq.client import Connector
 from pragmatic_ddd_rabbitmq.config import PROFILES, RabbitMqConfig
 from pragmatic_ddd_rabbitmq.confirms import Confirmation
-from pragmatic_ddd_rabbitmq.consumer import GroupConsumer
+from pragmatic_ddd_rabbitmq.consumer import QueueSource, engine_of
 from pragmatic_ddd_rabbitmq.dead_letter_queue import RabbitMqDeadLetterQueue
+from pragmatic_ddd_rabbitmq.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rabbitmq.delayed_delivery import DelayedCopies
 from pragmatic_ddd_rabbitmq.diagnosis import diagnose
 from pragmatic_ddd_rabbitmq.errors import NotConnectedError, SendError, UnroutableError, translated
-from pragmatic_ddd_rabbitmq.messages import OutgoingMessage, checked_exchange, outgoing
+from pragmatic_ddd_rabbitmq.messages import (
+    OutgoingMessage,
+    ReceivedMessage,
+    checked_exchange,
+    outgoing,
+)
 from pragmatic_ddd_rabbitmq.producer import ConfirmingPublisher, longest_call
 from pragmatic_ddd_rabbitmq.topology import (
     NAME_CLASH_FIX,
@@ -65,7 +72,8 @@ class RabbitMqEventManager(ConfiguredEventManager):
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     topics: ITopicResolver = attrs.field(validator=implements(ITopicResolver))
     _publisher: ConfirmingPublisher | None = attrs.field(default=None, init=False)
-    _consumer: GroupConsumer | None = attrs.field(default=None, init=False)
+    _source: QueueSource | None = attrs.field(default=None, init=False)
+    _engine: ConsumerEngine[ReceivedMessage] | None = attrs.field(default=None, init=False)
     _own_exchanges: frozenset[str] = attrs.field(factory=frozenset, init=False)
     _expected: frozenset[str] = attrs.field(factory=frozenset, init=False)
     _unroutable: UnroutableEvents = attrs.field(init=False)
@@ -112,10 +120,9 @@ class RabbitMqEventManager(ConfiguredEventManager):
 
     def check_health(self) -> ComponentHealth:
         """Return the state of the consumers, without a call to the broker."""
-        consumer = self._consumer
-        if consumer is None:
+        if self._engine is None or self._source is None:
             return ComponentHealth.not_live("no consumer is running")
-        return consumer.check_health()
+        return least_healthy([self._engine.check_health(), self._source.check_health()])
 
     def dead_letter_queue(self) -> RabbitMqDeadLetterQueue:
         """Return the group's dead letters, or raise ``ConfigurationError`` without a group."""
@@ -163,8 +170,8 @@ class RabbitMqEventManager(ConfiguredEventManager):
 
     def _disconnect(self) -> None:
         """Let handlers finish, and publish while they do; then disconnect."""
-        if self._consumer is not None:
-            self._consumer.close(within=self.config.shutdown_timeout)
+        if self._engine is not None:
+            self._engine.close(within=self.config.shutdown_timeout)
         if self._publisher is not None:
             self._publisher.close(within=self.longest_call)
 
@@ -236,15 +243,13 @@ class RabbitMqEventManager(ConfiguredEventManager):
             copies = DelayedCopies(
                 exchange=topology.delayed, publish=publisher.publish_one, source=self.source
             )
-        consumer = GroupConsumer(
-            config=self.config,
-            topology=topology,
-            connector=connector,
-            publisher=publisher,
-            consumption=self._consumption(group, delay=copies.send if copies else None),
+        letters = DeadLetterWriter(exchange=topology.dead_letter, publish=publisher.publish_one)
+        source = QueueSource(
+            config=self.config, topology=topology, connector=connector, dead_letters=letters
         )
-        consumer.start()
-        self._consumer = consumer
+        engine = engine_of(source, self._consumption(group, delay=copies.send if copies else None))
+        engine.start()
+        self._source, self._engine = source, engine
 
     def _bindings(self) -> list[Binding]:
         """Return the bindings for the names and aliases of the subscribed events."""

@@ -127,7 +127,6 @@ class ReceivedMessage:
         queue: The queue that delivered it.
         session: The number of the connection on which ``delivery_tag`` is valid.
         delivery_tag: Its sequence number on the channel.
-        is_first: Whether it was the first message on that connection.
         exchange: The exchange that it was published to.
         routing_key: The routing key that it was published with.
         body: The body.
@@ -141,7 +140,6 @@ class ReceivedMessage:
     queue: str
     session: int
     delivery_tag: int
-    is_first: bool = False
     exchange: str = ""
     routing_key: str = ""
     body: bytes = attrs.field(repr=False)
@@ -193,7 +191,7 @@ class ReceivedMessage:
         return f"message {name} from queue {self.queue} (delivery tag {self.delivery_tag})"
 
 
-def received(message: Any, *, queue: str, session: int, is_first: bool) -> ReceivedMessage:  # noqa: ANN401
+def received(message: Any, *, queue: str, session: int) -> ReceivedMessage:  # noqa: ANN401
     """Convert a py-amqp message."""
     properties = message.properties
     headers = {
@@ -206,7 +204,6 @@ def received(message: Any, *, queue: str, session: int, is_first: bool) -> Recei
         queue=queue,
         session=session,
         delivery_tag=message.delivery_info["delivery_tag"],
-        is_first=is_first,
         exchange=message.delivery_info["exchange"],
         routing_key=message.delivery_info["routing_key"],
         body=body if isinstance(body, bytes) else str(body).encode(),

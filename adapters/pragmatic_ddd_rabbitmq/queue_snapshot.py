@@ -178,7 +178,7 @@ class QueueSnapshot:
             self._link.transport.wait(_POLL_SECONDS)
 
     def _hold(self, delivery: Any) -> None:  # noqa: ANN401
-        message = received(delivery, queue=self._queue, session=0, is_first=False)
+        message = received(delivery, queue=self._queue, session=0)
         position = self._bodies.seek(0, os.SEEK_END)
         size = self._bodies.write(message.body)
         self.messages.append(

@@ -290,7 +290,7 @@ def test_an_event_in_hand_at_the_shutdown_is_finished_and_the_rest_goes_to_the_n
 
     shutting_down = threading.Thread(target=leaving.shutdown)
     shutting_down.start()
-    wait_until(lambda: leaving._consumer is not None and _is_closed(leaving))
+    wait_until(lambda: _is_closed(leaving))
     assert not second.begun
     gate.set()
     shutting_down.join(10)
@@ -301,8 +301,8 @@ def test_an_event_in_hand_at_the_shutdown_is_finished_and_the_rest_goes_to_the_n
 
 
 def _is_closed(events: RabbitMqEventManager) -> bool:
-    assert events._consumer is not None
-    return events._consumer._consumer._lanes._is_closed
+    assert events._source is not None
+    return not events._source._lanes.is_open
 
 
 def test_a_handler_that_does_not_end_keeps_no_shutdown(

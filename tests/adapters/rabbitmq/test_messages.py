@@ -35,7 +35,7 @@ def came(message: OutgoingMessage, **changes: Any) -> ReceivedMessage:  # noqa: 
         "exchange": message.exchange,
         "routing_key": message.routing_key,
     }
-    return received(theirs, queue="warehouse", session=2, is_first=False)
+    return received(theirs, queue="warehouse", session=2)
 
 
 def test_an_event_comes_as_it_went() -> None:

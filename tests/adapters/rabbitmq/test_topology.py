@@ -11,8 +11,8 @@ import pytest
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq import RabbitMqEventManager, RabbitMqStartError, TopologyMode
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
-from pragmatic_ddd_rabbitmq.consumer import GroupPreparation
 from pragmatic_ddd_rabbitmq.errors import LinkLostError
+from pragmatic_ddd_rabbitmq.preparation import GroupPreparation
 from pragmatic_ddd_rabbitmq.topology import Binding, GroupTopology
 from tests import servers
 from tests.adapters.rabbitmq.shop import (

@@ -36,7 +36,7 @@ _SMALLEST_BUDGET_BYTES: Final = 1500  # the smallest frame is 4 KiB
 
 
 @attrs.frozen(kw_only=True)
-class DeadLetters:
+class DeadLetterWriter:
     """Publishes dead letters.
 
     Attributes:
