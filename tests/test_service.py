@@ -12,7 +12,7 @@ from tests.services.redis import Redis
 from tests.services.service import Service, ServiceState
 
 
-def test_a_service_whose_port_another_process_has_is_taken(
+def test_a_service_is_reported_as_taken_if_another_process_has_its_port(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Port.kept() as port:

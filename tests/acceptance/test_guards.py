@@ -10,17 +10,17 @@ GUARDS = Guard.all()
 README = ROOT / "tests" / "acceptance" / "README.md"
 
 
-def test_every_promise_has_a_guard() -> None:
+def test_every_guarantee_has_a_guard() -> None:
     assert {guard.promise for guard in GUARDS} == set(PROMISES)
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: f"{guard.promise} {guard.guard}")
-def test_a_guard_stands_once_in_the_code(guard: Guard) -> None:
+def test_each_guard_occurs_exactly_once_in_the_code(guard: Guard) -> None:
     assert guard.occurrences() == 1, f"{LIST.name} does not match {guard.file}: {guard.text!r}"
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: f"{guard.promise} {guard.guard}")
-def test_what_is_left_without_a_guard_is_still_python(guard: Guard) -> None:
+def test_the_code_still_parses_without_a_guard(guard: Guard) -> None:
     assert ast.parse(guard.taken_out(ROOT)).body
 
 

@@ -16,7 +16,7 @@ def _in_its_own_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("tests.acceptance.once.run.FOLDER", tmp_path)
 
 
-def test_each_event_says_which_one_was_before_it() -> None:
+def test_each_event_carries_the_position_of_its_predecessor() -> None:
     history = [one for one in messages(200, seed=1) if one.aggregate_id == "a2"]
 
     places = [f"{one.aggregate_version}.{one.event_index}" for one in history]
@@ -24,7 +24,7 @@ def test_each_event_says_which_one_was_before_it() -> None:
     assert len(set(places)) == 50
 
 
-def test_a_fifth_comes_again_and_a_twentieth_too_soon() -> None:
+def test_the_delivery_plan_has_20_percent_duplicates_and_5_percent_out_of_order() -> None:
     history = messages(10_000, seed=1)
 
     plan = deliveries(history, seed=1)
@@ -37,7 +37,7 @@ def test_a_fifth_comes_again_and_a_twentieth_too_soon() -> None:
     assert count_early(first_of_each, history) == 500
 
 
-def test_effects_out_of_order_are_seen() -> None:
+def test_out_of_order_effects_are_counted() -> None:
     assert out_of_order([("a", 1), ("b", 1), ("a", 3), ("a", 2), ("a", 4), ("b", 1)]) == 1
 
 
@@ -48,13 +48,13 @@ def test_effects_out_of_order_are_seen() -> None:
         *(pytest.param(one, marks=pytest.mark.slow) for one in ("message_table", "state")),
     ],
 )
-def test_an_inbox_has_each_effect_once_and_in_order(inbox: str) -> None:
+def test_an_inbox_applies_each_event_once_and_in_order(inbox: str) -> None:
     figures = run(inbox, "sqlite", _SMALL)
 
     assert broken_rules(inbox, figures, _SMALL) == []
 
 
-def test_without_an_inbox_it_shows() -> None:
+def test_duplicates_and_reordering_are_detected_without_an_inbox() -> None:
     figures = run("nothing", "sqlite", _SMALL)
 
     assert figures["applied"] > figures["expected"]

@@ -71,7 +71,7 @@ def stage(tmp_path: Path) -> Stage:
     return Stage.new("sqlite", folder=tmp_path, broker_port=0, config=OutboxRelayConfig())
 
 
-def test_a_later_event_before_an_earlier_one_is_overtaking_once_for_each_that_comes_late() -> None:
+def test_each_overtaken_event_is_counted_once() -> None:
     arrived = [
         a_copy("e1", version=1, at=1.0),
         a_copy("e3", version=3, at=2.0),
@@ -85,7 +85,7 @@ def test_a_later_event_before_an_earlier_one_is_overtaking_once_for_each_that_co
     assert (seen.received, seen.duplicates, seen.overtaken) == (5, 0, 2)
 
 
-def test_a_further_copy_overtakes_nothing() -> None:
+def test_a_duplicate_does_not_count_as_overtaking() -> None:
     arrived = [
         a_copy("e1", at=1.0),
         a_copy("e2", version=2, at=2.0),
@@ -97,7 +97,7 @@ def test_a_further_copy_overtakes_nothing() -> None:
     assert (seen.received, seen.duplicates, seen.overtaken) == (2, 1, 0)
 
 
-def test_a_copy_without_an_excuse_is_told() -> None:
+def test_an_unexplained_duplicate_is_reported() -> None:
     first, second = a_copy("e1", at=1.0), a_copy("e1", sender=ANOTHER, at=2.0)
     notes = [a_note("claimed", "e1", at=0.5, until=60.0)]
 
@@ -105,14 +105,14 @@ def test_a_copy_without_an_excuse_is_told() -> None:
     assert unexcused([first, second], notes, killed=[RELAY]) == [second], "its lease still runs"
 
 
-def test_a_copy_after_an_unknown_outcome_is_excused_but_not_one_more() -> None:
+def test_an_unknown_outcome_excuses_exactly_one_duplicate() -> None:
     copies = [a_copy("e1", sender=sender, at=at) for at, sender in enumerate((RELAY, ANOTHER, 13))]
 
     assert unexcused(copies, [a_note("unconfirmed", "e1", at=0.5)], killed=()) == copies[2:]
     assert unexcused(copies, [a_note("unconfirmed", "e2", at=0.5)], killed=()) == copies[1:]
 
 
-def test_an_unknown_outcome_excuses_no_copy_after_a_confirmed_one() -> None:
+def test_an_unknown_outcome_excuses_no_duplicate_of_a_confirmed_send() -> None:
     first, second, third = (a_copy("e1", at=at) for at in (1.0, 2.0, 3.0))
 
     assert unexcused([first, second], [a_note("unconfirmed", "e1", at=2.5)], killed=()) == [second]
@@ -121,13 +121,13 @@ def test_an_unknown_outcome_excuses_no_copy_after_a_confirmed_one() -> None:
     ]
 
 
-def test_a_copy_that_comes_after_its_sender_lost_patience_is_excused() -> None:
+def test_a_duplicate_after_a_send_timeout_is_excused() -> None:
     copies = [a_copy("e1", at=2.0), a_copy("e1", at=3.0)]
 
     assert unexcused(copies, [a_note("unconfirmed", "e1", at=1.0)], killed=()) == []
 
 
-def test_a_copy_is_excused_when_the_first_sender_died_and_its_lease_is_over() -> None:
+def test_a_duplicate_is_excused_if_the_first_sender_died_and_its_lease_expired() -> None:
     notes = [a_note("claimed", "e1", at=0.5, until=2.0)]
 
     first, second = a_copy("e1", at=1.0), a_copy("e1", sender=ANOTHER, at=2.5)
@@ -148,22 +148,22 @@ def a_recovery(*unsent: UnsentRow, notes: Sequence[Note] = (), **replayed_at: fl
     )
 
 
-def test_recovery_begins_when_somebody_could_take_the_row() -> None:
+def test_recovery_time_starts_when_the_row_becomes_claimable() -> None:
     assert a_recovery(UnsentRow("e1", "a", 9.0, is_owned=False)) == 5.0
     assert a_recovery(UnsentRow("e1", "a", 10.5, is_owned=True)) == 4.5
 
 
-def test_a_row_that_is_due_later_than_any_lease_has_no_excuse() -> None:
+def test_recovery_time_is_not_excused_beyond_the_longest_lease() -> None:
     assert a_recovery(UnsentRow("e1", "a", 14.0, is_owned=True)) == 4.0
 
 
-def test_what_is_dead_in_another_aggregate_delays_no_recovery() -> None:
+def test_a_dead_letter_of_another_aggregate_does_not_excuse_a_slow_recovery() -> None:
     row = UnsentRow("e1", "a", 9.0, is_owned=False)
 
     assert (a_recovery(row, a=14.0), a_recovery(row, b=14.0)) == (1.0, 5.0)
 
 
-def test_a_refusal_ends_a_recovery_and_delays_those_behind_it() -> None:
+def test_a_rejected_send_ends_its_recovery_and_delays_its_successors() -> None:
     refused, behind, other = (
         UnsentRow(name, of, 9.0, is_owned=False)
         for name, of in (("e1", "a"), ("e2", "a"), ("e3", "b"))
@@ -188,12 +188,12 @@ def test_a_refusal_ends_a_recovery_and_delays_those_behind_it() -> None:
         {"stale_owner": {"writes_refused": 0}},
     ],
 )
-def test_a_figure_that_breaks_a_promise_is_told(figures: dict[str, Any]) -> None:
+def test_a_figure_that_violates_a_guarantee_is_reported(figures: dict[str, Any]) -> None:
     assert len(broken_rules(figures)) == 1
     assert late_recoveries(figures) == []
 
 
-def test_a_late_recovery_is_told_apart_from_a_broken_promise() -> None:
+def test_a_late_recovery_is_reported_separately_from_a_violated_guarantee() -> None:
     on_time = {"recovery_max_s": 1.2, "recovery_s": 1.2, "recovery_allowed_s": 1.2, "problems": 0}
     late_one = {**on_time, "recovery_max_s": 1.3, "recovery_s": 1.4}
     report = {
@@ -219,33 +219,33 @@ def test_a_recovery_is_late_when_it_took_longer_than_allowed(
     assert KillRun(task=task, recovery_seconds=seconds).is_late == (seconds > ALLOWED_SECONDS)
 
 
-def test_what_was_late_without_trouble_has_waited_without_need() -> None:
+def test_a_late_event_without_a_failure_is_reported() -> None:
     made = [a_journey("on time", 0.0, 9.9), a_journey("late", 0.0, 10.1)]
 
     assert late(made) == ["late"]
 
 
 @pytest.mark.parametrize("trouble", ["refused", "unconfirmed", "left_to_relay"])
-def test_the_trouble_of_its_own_aggregate_excuses_what_is_late(trouble: str) -> None:
+def test_a_failure_in_the_same_aggregate_excuses_a_late_event(trouble: str) -> None:
     elder, late_one = a_journey("elder", 0.0, 15.0), a_journey("late", 1.0, 15.1)
 
     assert late([elder, late_one], a_note(trouble, "elder", at=0.5)) == []
 
 
-def test_what_is_late_is_excused_no_longer_than_grace_after_the_trouble() -> None:
+def test_a_failure_excuses_a_late_event_only_for_the_grace_period() -> None:
     elder = a_journey("elder", 0.0, 3.0)
     in_time, late_one = a_journey("in time", 1.0, 12.9), a_journey("late", 1.0, 13.1)
 
     assert late([elder, in_time, late_one], a_note("refused", "elder", at=0.5)) == ["late"]
 
 
-def test_trouble_of_another_aggregate_excuses_nothing() -> None:
+def test_a_failure_in_another_aggregate_does_not_excuse_a_late_event() -> None:
     made = [a_journey("elder", 0.0, 15.0, of="b"), a_journey("late", 0.0, 15.1)]
 
     assert late(made, a_note("refused", "elder", at=0.5)) == ["late"]
 
 
-def test_trouble_that_was_over_or_of_a_younger_one_excuses_nothing() -> None:
+def test_a_resolved_failure_or_that_of_a_successor_does_not_excuse_a_late_event() -> None:
     over, late_one = a_journey("over", 0.0, 0.9), a_journey("late", 1.0, 15.0)
     younger = a_journey("younger", 1.5, 17.0)
     notes = [a_note("refused", "over", at=0.5), a_note("left_to_relay", "younger", at=1.5)]
@@ -293,7 +293,7 @@ def test_an_event_without_its_change_is_a_phantom(stage: Stage, tmp_path: Path) 
         assert judge(stage, tmp_path / "none").phantoms == 2, "one too many, and one too few"
 
 
-def test_a_journey_begins_with_the_row_and_ends_with_the_first_copy(
+def test_latency_is_measured_from_the_insert_to_the_first_delivery(
     stage: Stage, tmp_path: Path
 ) -> None:
     journal = tmp_path / "journal.jsonl"
@@ -317,7 +317,7 @@ def a_process(*command: str) -> Child:
     return Child(command[0], os.posix_spawnp(command[0], command, os.environ))
 
 
-def test_a_crew_tells_who_failed_and_who_was_not_done_in_time(tmp_path: Path) -> None:
+def test_failed_and_timed_out_processes_are_reported(tmp_path: Path) -> None:
     crew = Crew(tmp_path / "log")
     well, failing, endless = a_process("true"), a_process("false"), a_process("sleep", "60")
 

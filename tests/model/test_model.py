@@ -20,7 +20,7 @@ Repeatable = Callable[[type[OutboxMachine]], int]
 
 
 @pytest.mark.timeout(_PATIENCE_SECONDS)
-def test_the_outbox_in_memory_keeps_its_promises(repeatable: Repeatable) -> None:
+def test_the_in_memory_outbox_matches_the_model(repeatable: Repeatable) -> None:
     class InMemory(OutboxMachine):
         def outbox(self, clock: WorldClock) -> MemoryOutbox:
             return MemoryOutbox(clock)
@@ -30,9 +30,7 @@ def test_the_outbox_in_memory_keeps_its_promises(repeatable: Repeatable) -> None
 
 @pytest.mark.timeout(_PATIENCE_SECONDS)
 @pytest.mark.slow
-def test_the_outbox_in_a_sqlite_file_keeps_its_promises(
-    repeatable: Repeatable, tmp_path: Path
-) -> None:
+def test_the_sqlite_outbox_matches_the_model(repeatable: Repeatable, tmp_path: Path) -> None:
     file = SqliteFile(tmp_path / "outbox.db")
 
     class InSqlite(OutboxMachine):

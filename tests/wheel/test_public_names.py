@@ -20,7 +20,7 @@ _PACKAGES = sorted(
 
 
 @pytest.mark.parametrize("name", _PACKAGES)
-def test_a_package_lists_what_it_offers(name: str) -> None:
+def test_a_package_lists_its_public_names_in_all(name: str) -> None:
     package = importlib.import_module(name)
 
     listed = getattr(package, "__all__", [])

@@ -100,7 +100,7 @@ def test_the_import_rules_know_every_adapter(pyproject: dict[str, Any]) -> None:
     assert independence["modules"] == [one for one in _ADAPTERS if one not in other_layers]
 
 
-def test_the_extra_all_has_every_other_extra_that_fits_in(pyproject: dict[str, Any]) -> None:
+def test_the_extra_all_includes_every_compatible_extra(pyproject: dict[str, Any]) -> None:
     extras = pyproject["project"]["optional-dependencies"]
     in_the_place_of_another = {"rocketmq-grpc"}
 

@@ -30,7 +30,7 @@ def _fill(database: OutboxDatabase, *, sent: int, unsent: int) -> None:
     store.mark_failed(failed(*claimed[20:]))
 
 
-def test_a_backlog_without_any_relay_is_seen_in_one_statement(database: OutboxDatabase) -> None:
+def test_the_backlog_is_measured_with_one_statement(database: OutboxDatabase) -> None:
     _fill(database, sent=10, unsent=1000)
     store = database.store()
 
@@ -42,7 +42,7 @@ def test_a_backlog_without_any_relay_is_seen_in_one_statement(database: OutboxDa
     assert _TWO_HOURS <= backlog.oldest_unsent_age < _TWO_HOURS + dt.timedelta(minutes=1)
 
 
-def test_the_age_is_nothing_when_nothing_waits(database: OutboxDatabase) -> None:
+def test_the_backlog_age_is_zero_when_nothing_is_unsent(database: OutboxDatabase) -> None:
     store = database.store()
     store.store([a_message()])
     store.mark_sent(delivered(*store.claim_pending(batch_size=1, lease=A_MINUTE)))

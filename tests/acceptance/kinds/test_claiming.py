@@ -89,7 +89,7 @@ def test_claims_and_inserts_do_not_deadlock(server: OutboxDatabase) -> None:
     assert len(conflicts) <= stored / 100, conflicts[:3]
 
 
-def test_writers_that_have_read_first_find_no_database_locked(tmp_path: Path) -> None:
+def test_read_then_write_transactions_get_no_database_locked_error(tmp_path: Path) -> None:
     with outbox_database(sqlite_engine(tmp_path)) as database:
         counter = sa.Table("counter", sa.MetaData(), sa.Column("value", sa.Integer))
         counter.create(database.engine)
@@ -129,7 +129,7 @@ def test_a_second_claimer_gets_other_rows_while_the_first_is_claiming(
 
 @pytest.mark.service("postgresql")
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
-def test_relays_need_no_isolation_level_of_the_application(level: str) -> None:
+def test_relays_work_under_any_isolation_level_of_the_application(level: str) -> None:
     with outbox_database(postgresql_engine(level)) as database:
         delivered_ids, stored = _traffic(
             database, writers=2, relays=3, commits=80, write=_store_three
@@ -156,7 +156,7 @@ def test_relays_need_no_isolation_level_of_the_application(level: str) -> None:
         ("sqlite://", False, (3, 35, 0), True),
     ],
 )
-def test_a_server_that_cannot_run_the_statements_is_known_by_its_version(
+def test_server_support_is_decided_by_version(
     url: str, *, is_mariadb: bool, version: tuple[int, ...], serves: bool
 ) -> None:
     dialect = sa.make_url(url).get_dialect()()
@@ -171,7 +171,7 @@ def test_a_server_that_cannot_run_the_statements_is_known_by_its_version(
 
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("dialect", ["mysql", "mariadb"])
-def test_either_name_of_the_dialect_serves_on_mariadb(dialect: str) -> None:
+def test_the_mysql_and_mariadb_dialects_both_work_on_mariadb(dialect: str) -> None:
     with outbox_database(mariadb_engine(dialect=dialect)) as database:
         store = database.store()
         store.store([a_message(of=str(number)) for number in range(3)])
@@ -182,7 +182,9 @@ def test_either_name_of_the_dialect_serves_on_mariadb(dialect: str) -> None:
         assert store.purge(older_than=A_MINUTE, batch_size=2) == 2
 
 
-def test_an_error_of_the_database_is_never_an_empty_batch(database: OutboxDatabase) -> None:
+def test_a_database_error_is_raised_instead_of_returning_an_empty_batch(
+    database: OutboxDatabase,
+) -> None:
     store = database.store()
     store.store([a_message()])
     database.table.drop(database.engine)

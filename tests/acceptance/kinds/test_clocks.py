@@ -47,7 +47,7 @@ def test_the_outbox_reads_no_wall_clock(package: object) -> None:
     assert [reading for file in files for reading in _wall_clock_readings(file)] == []
 
 
-def test_a_clock_that_differs_by_hours_takes_no_live_lease(virtual: VirtualTime) -> None:
+def test_clock_skew_does_not_expire_a_live_lease(virtual: VirtualTime) -> None:
     """A host's monotonic clock may stand anywhere; the row's lease is the database's."""
     config = OutboxRelayConfig(lease=seconds(30), grace=seconds(30), batch_size=10)
     store, owner = virtual.store(), ScriptedPublisher()
@@ -77,7 +77,7 @@ def test_a_clock_that_differs_by_hours_takes_no_live_lease(virtual: VirtualTime)
     assert claimed == [0, 0]
 
 
-def test_a_database_clock_that_steps_back_an_hour_delays_nothing_for_an_hour(
+def test_maintenance_reschedules_rows_after_the_database_clock_steps_back(
     database: OutboxDatabase,
 ) -> None:
     store = database.store()
@@ -98,5 +98,5 @@ def test_a_database_clock_that_steps_back_an_hour_delays_nothing_for_an_hour(
     assert relay.run_once().sent == 1
 
 
-def test_a_sleep_of_nothing_or_less_ends_at_once() -> None:
+def test_a_negative_sleep_returns_immediately() -> None:
     assert WakeUp().sleep(-3600.0) is False

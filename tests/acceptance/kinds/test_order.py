@@ -88,7 +88,7 @@ def test_two_relays_send_the_commits_of_one_aggregate_in_order(
 
 
 @pytest.mark.parametrize("ends", ["commit", "rollback"])
-def test_a_row_that_appears_behind_a_higher_id_is_sent_and_a_gap_stalls_nothing(
+def test_a_late_commit_with_a_lower_id_is_sent_and_an_id_gap_blocks_nothing(
     server: OutboxDatabase, ends: str
 ) -> None:
     virtual = VirtualTime(server)

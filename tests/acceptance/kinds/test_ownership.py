@@ -62,7 +62,7 @@ def gate() -> Iterator[threading.Event]:
     gate.set()
 
 
-def test_a_relay_leaves_alone_what_the_eager_publisher_is_sending(
+def test_a_relay_does_not_claim_a_row_that_the_eager_publisher_is_sending(
     virtual: VirtualTime, gate: threading.Event
 ) -> None:
     store, metrics = virtual.store(), CountingMetrics()

@@ -133,7 +133,7 @@ class WatchedStore(StoreInVirtualTime):
         return super().purge(older_than=older_than, batch_size=batch_size)
 
 
-def test_a_relay_that_never_catches_up_still_cleans_every_minute(virtual: VirtualTime) -> None:
+def test_a_relay_that_never_catches_up_still_purges_regularly(virtual: VirtualTime) -> None:
     """Ten minutes in which each send takes 5 s and two new events are stored meanwhile."""
     store = WatchedStore(virtual.database.engine, virtual.database.table, time=virtual)
     publisher = ScriptedPublisher(longest_call=seconds(6))

@@ -39,7 +39,7 @@ def test_a_value_is_written_by_its_fields_and_read_back() -> None:
 
 @given(EVENTS)
 @settings(max_examples=15, deadline=None, derandomize=True)
-def test_something_of_everything_comes_back_through_text(event: Everything) -> None:
+def test_every_supported_type_round_trips_through_json_text(event: Everything) -> None:
     codec = CODECS.codec(Everything)
 
     back = codec.from_json(json.loads(json.dumps(codec.to_json(event))))
@@ -47,7 +47,7 @@ def test_something_of_everything_comes_back_through_text(event: Everything) -> N
     assert exact(back) == exact(event)
 
 
-def test_a_class_of_your_own_has_the_text_that_you_give_it() -> None:
+def test_a_custom_class_uses_its_text_format() -> None:
     codec = ValueCodecs(text_formats={Sku: TextFormat(lambda sku: sku.code, Sku)}).codec(Sku)
 
     assert codec.to_json(Sku("a")) == "a"
@@ -62,7 +62,7 @@ def test_a_class_of_your_own_has_the_text_that_you_give_it() -> None:
         (Money(Decimal(1), "\ud800"), r"currency: '\\ud800' contains a lone surrogate"),
     ],
 )
-def test_what_cannot_be_written_is_refused_by_its_field(value: Money, message: str) -> None:
+def test_a_write_error_names_the_field(value: Money, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         MONEY.to_json(value)
     with pytest.raises(ValueError, match=r"\[1\]"):
@@ -77,12 +77,12 @@ def test_what_cannot_be_written_is_refused_by_its_field(value: Money, message: s
         ([], r"^expected Money, got list \[\]$"),
     ],
 )
-def test_what_cannot_be_read_is_refused_by_its_field(raw: object, message: str) -> None:
+def test_a_read_error_names_the_field(raw: object, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         MONEY.from_json(raw)
 
 
-def test_a_type_that_would_not_come_back_is_refused_when_it_is_asked_for() -> None:
+def test_requesting_a_codec_for_an_unsupported_type_fails() -> None:
     with pytest.raises(TypeError, match=r"^tuple\[type, \.\.\.\]\[\]: .* is not a supported type"):
         CODECS.codec(tuple[type, ...])
     with pytest.raises(TypeError, match="is an entity: use its id"):

@@ -65,7 +65,7 @@ def test_a_class_is_found_by_its_name_and_its_former_names() -> None:
     ("name", "version"),
     [("shop.order.paid", 4), ("OrderPaid", 1), ("", 1), ("builtins.eval", 1), ("os.system", 1)],
 )
-def test_what_is_not_registered_is_not_known(name: str, version: int) -> None:
+def test_an_unregistered_name_or_version_is_unknown(name: str, version: int) -> None:
     with pytest.raises(UnknownEventTypeError) as unknown:
         a_registry(OrderPaid).find(name, version)
 
@@ -76,7 +76,9 @@ def test_what_is_not_registered_is_not_known(name: str, version: int) -> None:
     ("first", "second"),
     [(OrderPaid, OrderPayed), (OrderPayed, OrderPaid)],
 )
-def test_a_name_stands_for_one_class(first: type[DomainEvent], second: type[DomainEvent]) -> None:
+def test_two_classes_cannot_share_a_name(
+    first: type[DomainEvent], second: type[DomainEvent]
+) -> None:
     with pytest.raises(EventTypeError):
         a_registry(first, second)
 
@@ -88,7 +90,7 @@ def test_a_name_stands_for_one_class(first: type[DomainEvent], second: type[Doma
 
 
 @pytest.mark.parametrize("event_type", [OrderEvent, DomainEvent, str, "shop.order.paid", None])
-def test_what_is_never_raised_is_not_registered(event_type: type[DomainEvent]) -> None:
+def test_only_named_event_classes_can_be_registered(event_type: type[DomainEvent]) -> None:
     with pytest.raises(EventTypeError):
         EventTypeRegistry().register(event_type)
 
@@ -159,7 +161,7 @@ class Deep:
         (Deep, "value.parts"),
     ],
 )
-def test_a_field_that_would_not_come_back_is_refused_early(annotation: type, path: str) -> None:
+def test_an_unsupported_field_type_is_rejected_early(annotation: type, path: str) -> None:
     class Wrong(DomainEvent, name="test.wrong"):
         value: annotation  # type: ignore[valid-type]  # made for each case
 
@@ -172,7 +174,7 @@ def test_a_field_that_would_not_come_back_is_refused_early(annotation: type, pat
     assert refusal.value.field.startswith(path)
 
 
-def test_an_annotation_that_names_nothing_is_refused() -> None:
+def test_an_unresolvable_annotation_is_rejected() -> None:
     class Wrong(DomainEvent, name="test.wrong"):
         value: "NoSuchClass"  # type: ignore[name-defined]  # noqa: F821  # intentional
 
@@ -180,7 +182,7 @@ def test_an_annotation_that_names_nothing_is_refused() -> None:
         EventTypeRegistry().register(Wrong)
 
 
-def test_a_refused_class_leaves_nothing_behind() -> None:
+def test_a_rejected_class_leaves_the_registry_unchanged() -> None:
     class Wrong(DomainEvent, name="test.wrong"):
         value: Base
 
@@ -191,7 +193,7 @@ def test_a_refused_class_leaves_nothing_behind() -> None:
     registry.register(OrderShipped)
 
 
-def test_an_old_payload_takes_every_step() -> None:
+def test_an_old_payload_passes_through_every_upcaster() -> None:
     registry = a_registry(OrderPaid)
     registry.register_upcaster(OrderPaid, 2, to_3)
     registry.register_upcaster(OrderPaid, 1, to_2)
@@ -209,7 +211,7 @@ def test_an_old_payload_takes_every_step() -> None:
     )
 
 
-def test_missing_steps_are_found_when_the_application_is_wired() -> None:
+def test_missing_upcasters_are_reported_when_the_serializer_is_created() -> None:
     registry = a_registry(OrderPaid)
     registry.register_upcaster(OrderPaid, 2, to_3)
 
@@ -217,7 +219,7 @@ def test_missing_steps_are_found_when_the_application_is_wired() -> None:
         OrjsonEventSerializer(registry)
 
 
-def test_a_step_that_is_missing_later_makes_the_payload_unreadable() -> None:
+def test_a_missing_upcaster_of_a_class_registered_later_makes_the_payload_unreadable() -> None:
     registry = EventTypeRegistry()
     serializer = OrjsonEventSerializer(registry)
     registry.register(OrderPaid)
@@ -229,12 +231,14 @@ def test_a_step_that_is_missing_later_makes_the_payload_unreadable() -> None:
 @pytest.mark.parametrize(
     ("event_type", "version"), [(OrderPaid, 0), (OrderPaid, 3), (OrderShipped, 1)]
 )
-def test_a_step_starts_from_an_older_version(event_type: type[DomainEvent], version: int) -> None:
+def test_an_upcaster_must_start_from_an_older_version(
+    event_type: type[DomainEvent], version: int
+) -> None:
     with pytest.raises(EventTypeError):
         a_registry(OrderPaid, OrderShipped).register_upcaster(event_type, version, to_2)
 
 
-def test_a_step_belongs_to_a_registered_class_and_exists_once() -> None:
+def test_an_upcaster_needs_a_registered_class_and_must_be_unique() -> None:
     registry = a_registry(OrderPaid)
     registry.register_upcaster(OrderPaid, 1, to_2)
 
@@ -252,7 +256,7 @@ def test_a_step_belongs_to_a_registered_class_and_exists_once() -> None:
         (lambda raw: [raw], "list"),
     ],
 )
-def test_a_step_that_fails_makes_the_payload_unreadable(step: Upcaster, reason: str) -> None:
+def test_a_failing_upcaster_makes_the_payload_unreadable(step: Upcaster, reason: str) -> None:
     registry = a_registry(OrderPaid)
     registry.register_upcaster(OrderPaid, 1, step)
     registry.register_upcaster(OrderPaid, 2, to_3)
@@ -280,7 +284,7 @@ class ShipmentBooked(DomainEvent, name="shop.shipment.booked"):
     by_shipment: dict[Ulid, int]
 
 
-def test_a_class_of_your_own_has_a_text() -> None:
+def test_a_custom_class_uses_its_text_format() -> None:
     codecs = ValueCodecs(text_formats={Ulid: TextFormat(lambda ulid: ulid.text, Ulid)})
     registry = EventTypeRegistry(codecs=codecs)
     registry.register(ShipmentBooked)

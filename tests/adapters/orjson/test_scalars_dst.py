@@ -32,7 +32,7 @@ def moments(kind: type[dt.datetime]) -> list[dt.datetime]:
 
 
 @pytest.mark.parametrize("at", [*moments(dt.datetime), *moments(LibraryDateTime)])
-def test_a_moment_comes_back_with_its_clock_and_its_offset(at: dt.datetime) -> None:
+def test_a_datetime_keeps_its_local_time_and_offset(at: dt.datetime) -> None:
     serializer = OrjsonEventSerializer(EventTypeRegistry(Rang))
 
     payload = serializer.serialize(Rang(aggregate_id="bell", at=at))

@@ -99,7 +99,7 @@ def back(serializer: OrjsonEventSerializer, payload: bytes) -> Kinds:
         ("bare", [1, "x"], [1, "x"]),
     ],
 )
-def test_further_types_come_back(
+def test_additional_types_round_trip(
     serializer: OrjsonEventSerializer, field: str, value: object, raw: object
 ) -> None:
     arguments: dict[str, Any] = {field: value}
@@ -130,7 +130,7 @@ def test_further_types_come_back(
         ("bare", [{1}], "bare[0]"),
     ],
 )
-def test_what_would_not_come_back_is_refused(
+def test_a_value_that_would_not_round_trip_is_rejected(
     serializer: OrjsonEventSerializer, field: str, value: object, path: str
 ) -> None:
     arguments: dict[str, Any] = {field: value}
@@ -140,7 +140,9 @@ def test_what_would_not_come_back_is_refused(
     assert refusal.value.field == path
 
 
-def test_a_class_that_refuses_its_values_is_named(serializer: OrjsonEventSerializer) -> None:
+def test_a_validation_error_of_a_nested_class_names_the_field(
+    serializer: OrjsonEventSerializer,
+) -> None:
     payload = serializer.serialize(Kinds(aggregate_id="1", percentage=Percentage(5)))
 
     with pytest.raises(EventDeserializationError) as refusal:
@@ -150,14 +152,16 @@ def test_a_class_that_refuses_its_values_is_named(serializer: OrjsonEventSeriali
     assert "500" in refusal.value.reason
 
 
-def test_an_event_that_refuses_its_values_is_refused(serializer: OrjsonEventSerializer) -> None:
+def test_a_validation_error_of_the_event_makes_the_payload_unreadable(
+    serializer: OrjsonEventSerializer,
+) -> None:
     payload = serializer.serialize(Kinds(aggregate_id="1"))
 
     with pytest.raises(EventDeserializationError, match="aggregate_id"):
         back(serializer, payload.replace(b'"aggregate_id":"1"', b'"aggregate_id":""'))
 
 
-def test_a_library_s_own_datetime_is_written_if_nothing_is_lost(
+def test_a_datetime_subclass_is_written_unless_precision_would_be_lost(
     serializer: OrjsonEventSerializer,
 ) -> None:
     class Frozen(dt.datetime):
@@ -183,7 +187,7 @@ def test_a_library_s_own_datetime_is_written_if_nothing_is_lost(
     assert refusal.value.field == "moment"
 
 
-def test_a_driver_s_own_uuid_is_written(serializer: OrjsonEventSerializer) -> None:
+def test_a_uuid_subclass_is_written(serializer: OrjsonEventSerializer) -> None:
     class DriverUuid(uuid.UUID):
         pass
 
@@ -194,7 +198,7 @@ def test_a_driver_s_own_uuid_is_written(serializer: OrjsonEventSerializer) -> No
     assert event.key == key
 
 
-def test_what_is_nested_too_deeply_is_refused(serializer: OrjsonEventSerializer) -> None:
+def test_excessive_nesting_is_rejected(serializer: OrjsonEventSerializer) -> None:
     for depth in (300, 5000):
         chain = None
         for _ in range(depth):
@@ -210,7 +214,7 @@ def test_what_is_nested_too_deeply_is_refused(serializer: OrjsonEventSerializer)
         back(serializer, payload.replace(b'"chain":null', deep))
 
 
-def test_a_number_of_many_digits_is_refused_or_comes_back(
+def test_a_huge_integer_round_trips_or_is_rejected(
     serializer: OrjsonEventSerializer,
 ) -> None:
     event = Kinds(aggregate_id="1", customer=CustomerId(10**4000))
@@ -221,7 +225,7 @@ def test_a_number_of_many_digits_is_refused_or_comes_back(
     assert refusal.value.field == "customer"
 
 
-def test_threads_may_meet_a_class_at_the_same_time() -> None:
+def test_the_first_serialization_of_a_class_is_thread_safe() -> None:
     for _ in range(20):
         serializer = OrjsonEventSerializer(EventTypeRegistry())
         event = Kinds(aggregate_id="1", chain=Chain(Chain()), boxes=Box(Box(1)))
@@ -242,7 +246,7 @@ def test_threads_may_meet_a_class_at_the_same_time() -> None:
         assert payloads == [expected] * 4
 
 
-def test_who_is_interrupted_while_a_class_is_met_first_leaves_nothing_half_done(
+def test_an_interrupted_first_serialization_leaves_no_partial_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def interrupt(_: ValueCodecs, __: object) -> None:
@@ -259,7 +263,7 @@ def test_who_is_interrupted_while_a_class_is_met_first_leaves_nothing_half_done(
     assert serializer.serialize(event) == expected
 
 
-def test_an_event_of_a_module_with_postponed_annotations_comes_back() -> None:
+def test_an_event_of_a_module_with_postponed_annotations_round_trips() -> None:
     serializer = OrjsonEventSerializer(EventTypeRegistry(postponed.OrderPlaced))
     line = postponed.Line("book", postponed.Money(Decimal("1.10")))
     event = postponed.OrderPlaced(
@@ -303,7 +307,9 @@ class Loosely(DomainEvent, name="test.loosely"):
         ("members", frozenset([Loose("a"), Loose("b"), Loose("a")])),
     ],
 )
-def test_what_would_become_one_is_refused(field: str, value: object) -> None:
+def test_distinct_items_with_the_same_serialized_form_are_rejected(
+    field: str, value: object
+) -> None:
     codecs = ValueCodecs(text_formats={Loose: TextFormat(lambda loose: loose.text, Loose)})
     serializer = OrjsonEventSerializer(EventTypeRegistry(Loosely, codecs=codecs))
     arguments: dict[str, Any] = {field: value}
@@ -318,7 +324,7 @@ class Priced(DomainEvent, name="test.priced"):
     price: Decimal
 
 
-def test_a_decimal_keeps_its_digits_whatever_the_context_says() -> None:
+def test_a_decimal_keeps_its_digits_in_any_decimal_context() -> None:
     serializer = OrjsonEventSerializer(EventTypeRegistry(Priced))
     price = Decimal("-1234567890.12345678901234567890E-7")
     event = Priced(aggregate_id="1", price=price)

@@ -41,7 +41,7 @@ def read(payload: bytes) -> DomainEvent:
 
 @given(EVENTS)
 @OFTEN
-def test_an_event_comes_back_as_it_was(event: Everything) -> None:
+def test_an_event_round_trips(event: Everything) -> None:
     payload = SERIALIZER.serialize(event)
     back = read(payload)
 
@@ -62,7 +62,7 @@ def test_the_payload_is_strict_json(event: Everything) -> None:
 
 @given(EVENTS, st.data())
 @OFTEN
-def test_a_broken_payload_is_refused_or_still_an_event(
+def test_a_corrupted_payload_is_rejected_or_yields_a_valid_event(
     event: Everything, data: st.DataObject
 ) -> None:
     raw = json.loads(SERIALIZER.serialize(event))
@@ -80,14 +80,14 @@ def test_a_broken_payload_is_refused_or_still_an_event(
 
 @given(st.binary(max_size=60) | unicode_text().map(str.encode))
 @OFTEN
-def test_garbage_is_refused(payload: bytes) -> None:
+def test_garbage_is_rejected(payload: bytes) -> None:
     with pytest.raises(EventDeserializationError):
         read(payload)
 
 
 @given(EVENTS, st.data())
 @OFTEN
-def test_what_is_written_reads_back_whatever_its_type(
+def test_a_value_of_any_type_round_trips_or_is_rejected(
     event: Everything, data: st.DataObject
 ) -> None:
     """A value of a wrong type is rejected or round-trips unchanged; it is never coerced."""
@@ -112,7 +112,7 @@ MOMENTS = a_serializer(Moment)
 
 @given(st.datetimes(timezones=st.timezones()))
 @OFTEN
-def test_a_moment_in_a_zone_comes_back_as_the_same_instant(at: dt.datetime) -> None:
+def test_a_datetime_with_a_zone_round_trips_as_the_same_instant(at: dt.datetime) -> None:
     event = Moment(aggregate_id="1", at=at)
 
     back = MOMENTS.deserialize(MOMENTS.serialize(event), event_type="test.moment", event_version=1)
@@ -122,7 +122,7 @@ def test_a_moment_in_a_zone_comes_back_as_the_same_instant(at: dt.datetime) -> N
     assert back.at.utcoffset() == at.utcoffset()
 
 
-def test_python_finds_no_moment_of_another_zone_equal_to_one_that_its_clocks_show_twice() -> None:
+def test_an_ambiguous_local_time_compares_equal_only_in_utc() -> None:
     """PEP 495: the instant is preserved, but must be converted to UTC for comparison."""
     berlin = zoneinfo.ZoneInfo("Europe/Berlin")
     event = Moment(aggregate_id="1", at=dt.datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=berlin))

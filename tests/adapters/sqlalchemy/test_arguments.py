@@ -47,7 +47,7 @@ class Unmapped(AggregateRoot, name="test.unmapped"):
         ("eager", lambda _: ScriptedPublisher(), "expected an IEagerPath"),
     ],
 )
-def test_a_wrong_part_of_the_outbox_is_named_when_it_is_made(
+def test_an_invalid_outbox_argument_is_named_at_construction(
     shop: Shop, name: str, wrong: Callable[[Shop], object], problem: str
 ) -> None:
     make: Callable[..., object] = SqlAlchemyOutbox
@@ -59,7 +59,7 @@ def test_a_wrong_part_of_the_outbox_is_named_when_it_is_made(
     assert len(str(refused.value)) < _LONGEST_MESSAGE
 
 
-def test_a_wrong_serializer_is_named_before_the_first_commit(shop: Shop) -> None:
+def test_an_invalid_serializer_is_rejected_before_the_first_commit(shop: Shop) -> None:
     registry: Any = shop.outbox.encoding.serializer
 
     with pytest.raises(TypeError, match=r"^serializer = <EventTypeRegistry object>: "):
@@ -77,7 +77,7 @@ def test_a_wrong_serializer_is_named_before_the_first_commit(shop: Shop) -> None
         ({"horizon": 7200}, "^horizon = 7200: expected a timedelta$"),
     ],
 )
-def test_a_wrong_part_of_the_store_is_named(
+def test_an_invalid_store_argument_is_named(
     shop: Shop, settings: dict[str, Any], problem: str
 ) -> None:
     with pytest.raises(TypeError, match=problem):
@@ -95,14 +95,14 @@ def test_a_wrong_part_of_the_store_is_named(
         ),
     ],
 )
-def test_a_wrong_argument_is_named(
+def test_an_invalid_argument_is_named(
     shop: Shop, call: Callable[[Shop, Any], object], problem: str
 ) -> None:
     with pytest.raises(TypeError, match=problem):
         call(shop, 30)
 
 
-def test_a_file_is_not_opened_with_a_timeout_that_is_none(tmp_path: Path) -> None:
+def test_busy_timeout_must_be_a_timedelta(tmp_path: Path) -> None:
     seconds: Any = 30
 
     with pytest.raises(TypeError, match="busy_timeout = 30: expected a timedelta"):
@@ -118,19 +118,19 @@ def test_a_file_is_not_opened_with_a_timeout_that_is_none(tmp_path: Path) -> Non
         lambda _: None,
     ],
 )
-def test_units_of_work_are_made_of_a_sessionmaker(shop: Shop, wrong: Callable[[Shop], Any]) -> None:
+def test_units_of_work_require_a_sessionmaker(shop: Shop, wrong: Callable[[Shop], Any]) -> None:
     with pytest.raises(TypeError, match=r"^sessions = .*: expected a sessionmaker$"):
         SqlAlchemyUnitsOfWork(wrong(shop))
 
 
-def test_a_unit_of_work_is_made_of_a_session(shop: Shop) -> None:
+def test_a_unit_of_work_requires_a_session(shop: Shop) -> None:
     engine: Any = shop.engine
 
     with pytest.raises(TypeError, match=r"^session = <Engine object>: expected a Session$"):
         SqlAlchemyUnitOfWork(engine)
 
 
-def test_an_aggregate_that_is_not_mapped_is_no_failure_of_the_database(shop: Shop) -> None:
+def test_an_unmapped_aggregate_raises_type_error(shop: Shop) -> None:
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         with pytest.raises(TypeError, match=r"^aggregate_type: <class Unmapped> is not mapped$"):
             work.get(Unmapped, "a1")
@@ -139,7 +139,7 @@ def test_an_aggregate_that_is_not_mapped_is_no_failure_of_the_database(shop: Sho
 
 
 @pytest.mark.parametrize("wrong", [lambda shop: shop.outbox.store, lambda shop: shop.outbox])
-def test_what_is_attached_or_recorded_in_is_shown_in_short(
+def test_the_error_for_an_invalid_session_argument_is_short(
     shop: Shop, wrong: Callable[[Shop], Any]
 ) -> None:
     for call in (shop.outbox.attach, shop.outbox.recorder):
@@ -156,7 +156,7 @@ def test_what_is_attached_or_recorded_in_is_shown_in_short(
         lambda store: store.replay(["m"]),
     ],
 )
-def test_a_forgotten_table_is_told_with_what_creates_it(
+def test_the_error_for_a_missing_table_says_how_to_create_it(
     outbox: OutboxDatabase, call: Callable[[SqlAlchemyOutboxStore], object]
 ) -> None:
     store = SqlAlchemyOutboxStore(outbox.engine, outbox_table(sa.MetaData(), name="forgotten"))

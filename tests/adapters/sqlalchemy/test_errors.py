@@ -47,9 +47,7 @@ MYSQL = {
         (_wrapped(exc.OperationalError, Exception(f"no such column: {_TABLE}.id")), False),
     ],
 )
-def test_only_where_the_outbox_table_is_missing_is_told_how_to_create_it(
-    error: Exception, *, is_told: bool
-) -> None:
+def test_only_a_missing_outbox_table_gets_the_ddl_hint(error: Exception, *, is_told: bool) -> None:
     with pytest.raises(OutboxStoreError) as told, translated(table=outbox_message):
         raise error
     with pytest.raises(OutboxStoreError) as untold, translated():
@@ -87,7 +85,7 @@ def test_every_error_has_one_translation(
 
 
 @pytest.mark.parametrize("error", [StaleDataError("0 rows"), SERIALIZATION, MYSQL[1020]])
-def test_a_lost_race_is_a_concurrency_error(error: Exception) -> None:
+def test_a_write_conflict_is_a_concurrency_error(error: Exception) -> None:
     with pytest.raises(ConcurrencyError) as lost, translated(), conflicts_translated():
         raise error
 
@@ -95,17 +93,17 @@ def test_a_lost_race_is_a_concurrency_error(error: Exception) -> None:
 
 
 @pytest.mark.parametrize("error", [DEADLOCK, UNIQUE, MYSQL[1205]])
-def test_what_is_no_lost_race_stays_a_store_error(error: Exception) -> None:
+def test_other_database_errors_stay_store_errors(error: Exception) -> None:
     with pytest.raises(OutboxStoreError), translated(), conflicts_translated():
         raise error
 
 
-def test_what_is_not_sqlalchemys_passes() -> None:
+def test_errors_from_outside_sqlalchemy_propagate_unchanged() -> None:
     with pytest.raises(KeyError), translated():
         raise KeyError
 
 
-def test_conflicts_and_read_only_servers_are_known() -> None:
+def test_conflicts_and_read_only_errors_are_recognized() -> None:
     conflicts = [DEADLOCK, SERIALIZATION, MYSQL[1020], MYSQL[1205], MYSQL[1213]]
     read_only = [READ_ONLY, MYSQL[1290], MYSQL[1792], MYSQL[1836]]
 

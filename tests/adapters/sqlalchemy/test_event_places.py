@@ -103,7 +103,7 @@ def _created(engine: sa.Engine) -> Iterator[Ground]:
             _places_metadata.drop_all(engine)
 
 
-def test_each_event_says_which_one_was_before_it(ground: Ground) -> None:
+def test_each_event_carries_the_position_of_its_predecessor(ground: Ground) -> None:
     ground.place("o1")
     ground.pay(times=2)
     with ground.sessions.begin() as session:
@@ -118,7 +118,7 @@ def test_each_event_says_which_one_was_before_it(ground: Ground) -> None:
     ]
 
 
-def test_orders_do_not_know_each_other(ground: Ground) -> None:
+def test_positions_are_tracked_per_aggregate(ground: Ground) -> None:
     ground.place("o1", "o2")
     with ground.sessions.begin() as session:
         for order_id in ("o2", "o1"):
@@ -128,7 +128,7 @@ def test_orders_do_not_know_each_other(ground: Ground) -> None:
     assert [previous for _, previous, _ in ground.chain()] == ["0.0", "0.0", "1.0", "1.0", "2.0"]
 
 
-def test_what_is_rolled_back_moves_no_place(ground: Ground) -> None:
+def test_a_rollback_does_not_advance_the_position(ground: Ground) -> None:
     ground.place("o1")
     with ground.sessions() as session:
         session.get_one(Order, "o1").pay()
@@ -143,7 +143,7 @@ def test_what_is_rolled_back_moves_no_place(ground: Ground) -> None:
     assert ground.chain() == [("1.0", "0.0", None), ("2.0", "1.0", None)]
 
 
-def test_an_id_that_is_used_again_begins_an_epoch(ground: Ground) -> None:
+def test_a_reused_id_starts_a_new_epoch(ground: Ground) -> None:
     ground.place("o1")
     ground.pay()
     ground.delete()
@@ -175,7 +175,7 @@ def test_an_id_may_be_used_again_in_the_transaction_that_deletes_it(ground: Grou
     assert ground.chain() == [("1.0", "0.0", None), ("2.0", "1.0", None), ("1.0", "2.0", "1")]
 
 
-def test_an_aggregate_that_had_events_before_its_places_were_kept_says_so_later(
+def test_an_existing_aggregate_has_a_previous_position_from_its_second_tracked_event(
     ground: Ground,
 ) -> None:
     kept, ground.sessions = ground.sessions, ground.new_sessions(None)
@@ -193,7 +193,7 @@ def test_an_aggregate_that_had_events_before_its_places_were_kept_says_so_later(
     ]
 
 
-def test_who_has_not_opted_in_pays_nothing(ground: Ground) -> None:
+def test_aggregates_that_did_not_opt_in_cause_no_statements(ground: Ground) -> None:
     with statements_of(ground.engine) as statements, ground.sessions.begin() as session:
         counter, note = Counter(id="c1"), Note(id="n1", text="")
         for one in (counter, note):
@@ -204,7 +204,7 @@ def test_who_has_not_opted_in_pays_nothing(ground: Ground) -> None:
     assert not [one for one in statements if places.name in one]
 
 
-def test_what_is_recorded_has_no_place(ground: Ground) -> None:
+def test_a_recorded_event_has_no_position(ground: Ground) -> None:
     ground.place("o1")
     with ground.sessions.begin() as session:
         recorder = ground.outbox.recorder(session)
@@ -221,7 +221,7 @@ def test_what_is_recorded_has_no_place(ground: Ground) -> None:
 
 
 @pytest.mark.parametrize("orders", [1, 30])
-def test_a_commit_takes_a_fixed_number_of_statements_more(ground: Ground, orders: int) -> None:
+def test_a_commit_needs_a_constant_number_of_extra_statements(ground: Ground, orders: int) -> None:
     order_ids = [f"o{n}" for n in range(orders)]
     ground.place(*order_ids)
 
@@ -235,7 +235,7 @@ def test_a_commit_takes_a_fixed_number_of_statements_more(ground: Ground, orders
     assert len(ground.chain()) == 3 * orders
 
 
-def test_a_place_that_cannot_be_kept_keeps_the_change_from_being_committed(ground: Ground) -> None:
+def test_a_failure_to_store_the_position_fails_the_commit(ground: Ground) -> None:
     ground.place("o1")
     _places_metadata.drop_all(ground.engine)
 
@@ -268,7 +268,9 @@ def _engines() -> list[Any]:
 
 
 @pytest.mark.parametrize("engine_in", _engines())
-def test_many_at_once_keep_the_chain_of_each(engine_in: Any, tmp_path: Path) -> None:  # noqa: ANN401
+def test_concurrent_writers_keep_each_aggregates_positions_consecutive(
+    engine_in: Any, tmp_path: Path
+) -> None:  # noqa: ANN401
     """Those that lose a race, to a version check or to a lock, try again."""
     with _created(engine_in(tmp_path)) as ground:
         ground.place("hot")
@@ -298,13 +300,13 @@ def _repeated(work: Any) -> None:  # noqa: ANN401  # a function
 
 
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "mariadb", "sqlite"])
-def test_a_migration_is_given_the_table(dialect: str) -> None:
+def test_the_ddl_creates_the_table(dialect: str) -> None:
     [table] = event_places_ddl(dialect)
 
     assert table.startswith("CREATE TABLE event_places")
 
 
 @pytest.mark.parametrize("wrong", [Happened, "test.order", Order(id="1", lines=[])])
-def test_what_is_no_class_of_aggregates_is_refused(wrong: Any) -> None:  # noqa: ANN401  # the point
+def test_only_aggregate_classes_are_accepted(wrong: Any) -> None:  # noqa: ANN401  # the point
     with pytest.raises(TypeError, match="aggregate_types"):
         EventPlaces([wrong])

@@ -36,7 +36,7 @@ def test_in_a_session_it_waits_for_the_commit(any_shop: Shop) -> None:
     assert any_shop.eager.announced_types == ["test.happened"]
 
 
-def test_in_a_session_it_goes_with_a_rollback_and_with_a_close(shop: Shop) -> None:
+def test_in_a_session_a_rollback_or_close_discards_the_event(shop: Shop) -> None:
     with shop.sessions() as session:
         recorder = shop.outbox.recorder(session)
         recorder.record("test.job", "j1", happened())
@@ -50,7 +50,7 @@ def test_in_a_session_it_goes_with_a_rollback_and_with_a_close(shop: Shop) -> No
     assert shop.eager.reserved == []
 
 
-def test_in_a_session_it_goes_with_a_savepoint(any_shop: Shop) -> None:
+def test_in_a_session_a_savepoint_rollback_discards_the_event(any_shop: Shop) -> None:
     with any_shop.sessions() as session:
         recorder = any_shop.outbox.recorder(session)
         savepoint = session.begin_nested()
@@ -63,7 +63,7 @@ def test_in_a_session_it_goes_with_a_savepoint(any_shop: Shop) -> None:
     assert any_shop.places() == [("happened", "j2", None, 0)]
 
 
-def test_it_stands_beside_the_events_of_aggregates(shop: Shop) -> None:
+def test_recorded_events_are_stored_together_with_aggregate_events(shop: Shop) -> None:
     with shop.sessions.begin() as session:
         shop.outbox.recorder(session).record("test.job", "j1", happened())
         session.add(Order.place("o1"))
@@ -72,7 +72,7 @@ def test_it_stands_beside_the_events_of_aggregates(shop: Shop) -> None:
     assert shop.owners() == [True, False]
 
 
-def test_a_version_that_the_event_carries_is_not_believed(shop: Shop) -> None:
+def test_the_version_of_a_recorded_event_is_ignored(shop: Shop) -> None:
     with shop.sessions.begin() as session:
         shop.outbox.recorder(session).record("test.job", "j1", happened().placed_at(7, 3))
     with shop.engine.begin() as connection:
@@ -81,7 +81,7 @@ def test_a_version_that_the_event_carries_is_not_believed(shop: Shop) -> None:
     assert [place[2:] for place in shop.places()] == [(None, 0), (None, 0)]
 
 
-def test_on_a_connection_it_inserts_at_once(any_shop: Shop) -> None:
+def test_on_a_connection_it_inserts_immediately(any_shop: Shop) -> None:
     with any_shop.engine.connect() as connection:
         any_shop.outbox.recorder(connection).record("test.job", "j1", happened())
         connection.commit()
@@ -91,7 +91,7 @@ def test_on_a_connection_it_inserts_at_once(any_shop: Shop) -> None:
     assert any_shop.eager.announced == []
 
 
-def test_on_a_connection_it_goes_with_the_rollback(any_shop: Shop) -> None:
+def test_on_a_connection_a_rollback_discards_the_event(any_shop: Shop) -> None:
     with any_shop.engine.connect() as connection:
         any_shop.outbox.recorder(connection).record("test.job", "j1", happened())
         connection.rollback()
@@ -102,7 +102,7 @@ def test_on_a_connection_it_goes_with_the_rollback(any_shop: Shop) -> None:
     assert any_shop.rows() == []
 
 
-def test_an_event_of_something_else_is_refused(shop: Shop) -> None:
+def test_an_event_of_another_aggregate_is_rejected(shop: Shop) -> None:
     with shop.sessions() as session:
         with pytest.raises(ForeignEventError, match="'j2'"):
             shop.outbox.recorder(session).record("test.job", "j2", happened("j1"))
@@ -111,7 +111,7 @@ def test_an_event_of_something_else_is_refused(shop: Shop) -> None:
     assert shop.rows() == []
 
 
-def test_an_event_that_cannot_be_written_is_refused_when_it_is_recorded(shop: Shop) -> None:
+def test_an_event_that_cannot_be_written_is_rejected_when_it_is_recorded(shop: Shop) -> None:
     with shop.sessions() as session:
         with pytest.raises(EventSerializationError):
             shop.outbox.recorder(session).record(
@@ -122,7 +122,7 @@ def test_an_event_that_cannot_be_written_is_refused_when_it_is_recorded(shop: Sh
     assert shop.rows() == []
 
 
-def test_an_event_recorded_twice_is_refused(shop: Shop) -> None:
+def test_an_event_recorded_twice_is_rejected(shop: Shop) -> None:
     event = happened()
     with shop.engine.connect() as connection:
         recorder = shop.outbox.recorder(connection)
@@ -149,14 +149,14 @@ def test_after_the_commit_it_records_into_the_next_transaction(shop: Shop) -> No
     assert shop.rows() == ["order.placed", "happened"]
 
 
-def test_a_session_of_another_sessionmaker_is_refused(shop: Shop) -> None:
+def test_a_session_of_another_sessionmaker_is_rejected(shop: Shop) -> None:
     with Session(shop.engine) as session, pytest.raises(UnitOfWorkError, match="not attached"):
         shop.outbox.recorder(session)
     with shop.sessions() as session, pytest.raises(UnitOfWorkError, match="not attached"):
         shop.new_outbox().recorder(session)
 
 
-def test_an_engine_or_an_async_connection_is_no_transaction(shop: Shop) -> None:
+def test_an_engine_or_an_async_connection_is_rejected(shop: Shop) -> None:
     async def ask() -> None:
         engine = create_async_engine(f"sqlite+aiosqlite:///{shop.engine.url.database}")
         async with engine.connect() as connection:
@@ -170,7 +170,7 @@ def test_an_engine_or_an_async_connection_is_no_transaction(shop: Shop) -> None:
 
 
 @pytest.mark.service("postgresql")
-def test_a_connection_in_autocommit_is_refused() -> None:
+def test_a_connection_in_autocommit_is_rejected() -> None:
     from tests.adapters.sqlalchemy.shop import shop_on
 
     with shop_on("postgresql") as shop:
@@ -183,7 +183,7 @@ def test_a_connection_in_autocommit_is_refused() -> None:
         assert shop.rows() == []
 
 
-def test_another_database_is_refused_though_it_has_such_a_table(tmp_path: Path) -> None:
+def test_another_database_is_rejected_though_it_has_such_a_table(tmp_path: Path) -> None:
     elsewhere = create_sqlite_engine(tmp_path / "elsewhere.db")
     metadata.create_all(elsewhere)
     with sqlite_shop(tmp_path) as shop, elsewhere.connect() as connection:
@@ -193,7 +193,7 @@ def test_another_database_is_refused_though_it_has_such_a_table(tmp_path: Path) 
     elsewhere.dispose()
 
 
-def test_an_engine_whose_savepoints_commit_is_refused(tmp_path: Path) -> None:
+def test_an_unsafe_sqlite_engine_is_rejected(tmp_path: Path) -> None:
     with sqlite_shop(tmp_path) as shop:
         unprepared = sa.create_engine(shop.engine.url)
         with unprepared.connect() as connection, connection.begin_nested():
@@ -205,7 +205,7 @@ def test_an_engine_whose_savepoints_commit_is_refused(tmp_path: Path) -> None:
         assert shop.rows() == []
 
 
-def test_another_engine_to_the_same_database_is_welcome(tmp_path: Path) -> None:
+def test_another_engine_to_the_same_database_is_accepted(tmp_path: Path) -> None:
     with sqlite_shop(tmp_path) as shop:
         another = create_sqlite_engine(shop.engine.url.database or "")
         with another.begin() as connection:

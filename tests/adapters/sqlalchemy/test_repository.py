@@ -67,7 +67,7 @@ def test_without_an_outbox_an_aggregate_is_stored_and_its_events_stay_on_it(shop
     assert (len(order.triggered_events), shop.rows()) == (1, [])
 
 
-def test_a_lost_race_leaves_no_event(any_shop: Shop) -> None:
+def test_a_version_conflict_leaves_no_event(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions(expire_on_commit=False) as session:
         late = session.get_one(Order, "o1")
@@ -84,7 +84,9 @@ def test_a_lost_race_leaves_no_event(any_shop: Shop) -> None:
     assert any_shop.places()[1:] == [("order.paid", "o1", 2, 0)]
 
 
-def test_a_lost_race_to_remove_leaves_aggregate_and_no_event(any_shop: Shop) -> None:
+def test_a_version_conflict_on_remove_keeps_the_aggregate_and_stores_no_event(
+    any_shop: Shop,
+) -> None:
     any_shop.place("o1")
     with any_shop.sessions(expire_on_commit=False) as session:
         late = session.get_one(Order, "o1")
@@ -100,7 +102,7 @@ def test_a_lost_race_to_remove_leaves_aggregate_and_no_event(any_shop: Shop) -> 
     assert len(any_shop.rows()) == 2
 
 
-def test_a_row_that_another_transaction_changes_meanwhile_is_a_lost_race(any_shop: Shop) -> None:
+def test_a_concurrent_update_is_a_concurrency_error(any_shop: Shop) -> None:
     if any_shop.engine.dialect.name == "sqlite":
         pytest.skip("this database has one writer: the second transaction waits for the first")
     any_shop.place("o1")
@@ -129,7 +131,7 @@ def test_the_current_version_is_the_stored_one_not_the_loaded_one(any_shop: Shop
         assert (loaded.version, orders.current_version("o1")) == (1, 2)
 
 
-def test_an_id_that_the_database_gives_is_there_after_an_insert(any_shop: Shop) -> None:
+def test_a_generated_id_is_available_after_an_insert(any_shop: Shop) -> None:
     with SqlAlchemyUnitsOfWork(any_shop.sessions)() as work:
         ticket = Ticket(title="late")
         ticket.open()
@@ -141,7 +143,7 @@ def test_an_id_that_the_database_gives_is_there_after_an_insert(any_shop: Shop) 
     assert [place[1] for place in any_shop.places()] == [str(ticket.id)]
 
 
-def test_a_key_of_two_columns_is_a_tuple(shop: Shop) -> None:
+def test_a_composite_key_is_a_tuple(shop: Shop) -> None:
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         bookings = Repository(Booking, work.session)
         bookings.save(Booking(hotel="ritz", number=7))  # type: ignore[call-arg]  # its id is made of them
@@ -156,7 +158,7 @@ def test_a_key_of_two_columns_is_a_tuple(shop: Shop) -> None:
                 ask("ritz")
 
 
-def test_a_class_of_a_hierarchy_has_its_own_aggregates_only(shop: Shop) -> None:
+def test_a_subclass_repository_finds_only_that_subclass(shop: Shop) -> None:
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         Repository(Vehicle, work.session).save(Vehicle(id="v1"))
         lorries = Repository(Lorry, work.session)
@@ -167,7 +169,7 @@ def test_a_class_of_a_hierarchy_has_its_own_aggregates_only(shop: Shop) -> None:
         assert lorries.find_by_id("v1") is None
 
 
-def test_an_aggregate_of_another_session_is_refused(shop: Shop) -> None:
+def test_an_aggregate_of_another_session_is_rejected(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions() as other, shop.sessions() as session:
         order = other.get_one(Order, "o1")
@@ -176,7 +178,7 @@ def test_an_aggregate_of_another_session_is_refused(shop: Shop) -> None:
                 write(order)
 
 
-def test_a_second_instance_of_an_aggregate_is_refused(shop: Shop) -> None:
+def test_a_second_instance_of_an_aggregate_is_rejected(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions() as session:
         second = session.get_one(Order, "o1")
@@ -188,7 +190,7 @@ def test_a_second_instance_of_an_aggregate_is_refused(shop: Shop) -> None:
             orders.save(second)
 
 
-def test_an_aggregate_that_nobody_has_loaded_is_refused(shop: Shop) -> None:
+def test_updating_an_aggregate_that_was_never_loaded_is_rejected(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions() as session:
         invented = Order(id="o1", lines=[], version=1)
@@ -208,7 +210,7 @@ def test_an_aggregate_that_was_expired_elsewhere_is_read_again(shop: Shop) -> No
     assert shop.orders() == {"o1": (False, 2)}
 
 
-def test_a_database_that_is_gone_is_an_outbox_store_error(shop: Shop) -> None:
+def test_a_database_failure_is_an_outbox_store_error(shop: Shop) -> None:
     def refuse(*_: object) -> None:
         raise sa.exc.OperationalError("BEGIN", None, ConnectionRefusedError())
 
@@ -232,13 +234,15 @@ def test_a_database_that_is_gone_is_an_outbox_store_error(shop: Shop) -> None:
         (Note, "aggregate_type: <class Note> is mapped without a version: set the mapper's"),
     ],
 )
-def test_a_class_that_cannot_be_kept_is_refused(shop: Shop, wrong: object, complaint: str) -> None:
+def test_an_unsupported_aggregate_class_is_rejected(
+    shop: Shop, wrong: object, complaint: str
+) -> None:
     make: Callable[..., object] = Repository
     with shop.sessions() as session, pytest.raises(TypeError, match=f"^{complaint}"):
         make(wrong, session)
 
 
-def test_a_class_that_is_not_mapped_and_no_session_are_refused(shop: Shop) -> None:
+def test_an_unmapped_class_or_an_invalid_session_is_rejected(shop: Shop) -> None:
     class Unmapped(Order):
         pass
 

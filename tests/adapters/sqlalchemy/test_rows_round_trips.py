@@ -74,7 +74,7 @@ def _sent(database: OutboxDatabase, count: int) -> dict[str, OutboxMessage]:
 
 @given(st.lists(EVENTS, min_size=5, max_size=8))
 @BATCHES
-def test_generated_events_come_back_from_each_database(
+def test_generated_events_round_trip_on_each_database(
     lasting_outbox: OutboxDatabase,  # noqa: F811
     events: list[Everything],
 ) -> None:
@@ -140,7 +140,7 @@ def _check_awkward(sent: dict[str, OutboxMessage]) -> None:
         assert shape(back) == shape(event.placed_at(version, 0))
 
 
-def test_every_awkward_value_comes_back_by_the_relay_s_way(
+def test_edge_case_values_round_trip_through_the_relay(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
     lasting_outbox.clear()
@@ -149,7 +149,7 @@ def test_every_awkward_value_comes_back_by_the_relay_s_way(
     _check_awkward(_sent(lasting_outbox, len(AWKWARD)))
 
 
-def test_every_awkward_value_comes_back_by_the_eager_way(
+def test_edge_case_values_round_trip_through_the_eager_path(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
     lasting_outbox.clear()
@@ -167,7 +167,7 @@ def test_every_awkward_value_comes_back_by_the_eager_way(
     _check_awkward({one.message.message_id: one.message for one in claimed})
 
 
-def test_every_awkward_value_comes_back_from_a_session(
+def test_edge_case_values_round_trip_through_a_session(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
     lasting_outbox.clear()

@@ -73,7 +73,7 @@ def _keys() -> st.SearchStrategy[str]:
     return texts.filter(lambda text: not text.endswith(" "))
 
 
-def test_ids_that_look_alike_are_told_apart_by_every_statement(
+def test_every_statement_distinguishes_similar_ids(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
     _check_told_apart(lasting_outbox, ODD)
@@ -81,7 +81,7 @@ def test_ids_that_look_alike_are_told_apart_by_every_statement(
 
 @given(st.lists(_keys(), min_size=20, max_size=40, unique=True))
 @GENERATED
-def test_generated_ids_are_told_apart_by_every_statement(
+def test_every_statement_distinguishes_generated_ids(
     lasting_outbox: OutboxDatabase,  # noqa: F811
     texts: list[str],
 ) -> None:
@@ -122,7 +122,7 @@ def _check_told_apart(database: OutboxDatabase, texts: Sequence[str]) -> None:
     assert store.backlog().failed == 0
 
 
-def test_an_id_that_is_only_nearly_the_one_of_a_row_finds_nothing(
+def test_only_an_exact_id_matches_a_row(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
     lasting_outbox.clear()
@@ -211,13 +211,13 @@ def test_no_error_or_receipt_stops_a_result_from_being_written(
 
 
 @pytest.mark.service("mariadb")
-def test_a_lax_server_keeps_no_less_of_errors_and_receipts() -> None:
+def test_errors_and_receipts_are_stored_without_strict_sql_mode() -> None:
     with outbox_database(lax_mariadb_engine()) as database:
         _check_errors_and_receipts(database)
 
 
 @pytest.mark.service("mariadb")
-def test_an_id_that_is_too_long_does_not_name_the_message_that_it_begins_with() -> None:
+def test_an_overlong_id_does_not_match_its_prefix() -> None:
     longest = "x" * MAX_KEY_LENGTH
     with outbox_database(lax_mariadb_engine()) as database:
         store = database.store()

@@ -47,7 +47,7 @@ def new_york(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("new_york")
-def test_a_moment_in_tokyo_stays_one_in_a_process_in_new_york(
+def test_times_do_not_depend_on_the_time_zone_of_the_process(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
     lasting_outbox.clear()
@@ -108,7 +108,7 @@ def _check_ages(database: OutboxDatabase) -> None:
 
 @pytest.mark.service("postgresql")
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/New_York", "Asia/Kathmandu"])
-def test_the_session_s_zone_means_nothing_on_postgresql(zone: str) -> None:
+def test_the_session_time_zone_has_no_effect_on_postgresql(zone: str) -> None:
     engine = postgresql_engine()
     set_on_connect(engine, f"SET TIME ZONE '{zone}'")
     engine.dispose()
@@ -119,7 +119,9 @@ def test_the_session_s_zone_means_nothing_on_postgresql(zone: str) -> None:
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("zone", ["+09:00", "-05:00", "+05:45"])
 @pytest.mark.parametrize("rounding", ["usual", "other"])
-def test_the_session_s_zone_and_rounding_mean_nothing_on_mariadb(zone: str, rounding: str) -> None:
+def test_the_session_time_zone_and_rounding_mode_have_no_effect_on_mariadb(
+    zone: str, rounding: str
+) -> None:
     other = "TIME_TRUNCATE_FRACTIONAL" if is_mysql() else "TIME_ROUND_FRACTIONAL"
     mode = other if rounding == "other" else ""
     engine = mariadb_engine()

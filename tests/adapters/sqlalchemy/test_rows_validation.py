@@ -57,7 +57,7 @@ def test_an_invalid_event_fails_the_commit_and_the_session_stays_usable(
     assert any_shop.rows() == [*before, "order.paid"]
 
 
-def test_a_recorded_event_is_refused_at_once_and_the_transaction_goes_on(
+def test_an_invalid_recorded_event_is_rejected_immediately_and_the_transaction_stays_usable(
     any_shop: Shop,  # noqa: F811
 ) -> None:
     with any_shop.sessions.begin() as session:
@@ -71,7 +71,7 @@ def test_a_recorded_event_is_refused_at_once_and_the_transaction_goes_on(
     assert any_shop.rows() == ["contract.values.recorded"]
 
 
-def test_a_payload_over_the_limit_is_refused_before_anything_is_sent(
+def test_a_payload_over_the_limit_is_rejected_before_anything_is_sent(
     any_shop: Shop,  # noqa: F811
 ) -> None:
     encoding = EventEncoding(serializer=OrjsonEventSerializer(EventTypeRegistry()))
@@ -133,7 +133,7 @@ def _check_refused(database: OutboxDatabase) -> None:
         assert store.backlog().pending == 0
 
 
-def test_what_a_column_would_change_is_refused_with_its_name(
+def test_a_value_that_a_column_would_alter_is_rejected_by_name(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
     lasting_outbox.clear()
@@ -141,12 +141,12 @@ def test_what_a_column_would_change_is_refused_with_its_name(
 
 
 @pytest.mark.service("mariadb")
-def test_what_a_column_would_change_is_refused_where_the_server_would_change_it() -> None:
+def test_a_value_that_a_column_would_alter_is_rejected_without_strict_sql_mode() -> None:
     with outbox_database(lax_mariadb_engine()) as database:
         _check_refused(database)
 
 
-def test_what_just_fits_is_kept(lasting_outbox: OutboxDatabase) -> None:  # noqa: F811
+def test_values_at_the_column_limits_round_trip(lasting_outbox: OutboxDatabase) -> None:  # noqa: F811
     lasting_outbox.clear()
     store = lasting_outbox.store()
     key = "\N{GRINNING FACE}" * 200
@@ -177,7 +177,7 @@ class _Schema(int, enum.Enum):
 
 
 @pytest.mark.parametrize("beside", [0, 1])
-def test_a_number_of_a_class_of_its_own_is_stored_as_the_number_that_it_is(
+def test_an_int_subclass_is_stored_as_its_integer_value(
     lasting_outbox: OutboxDatabase,  # noqa: F811
     beside: int,
 ) -> None:
@@ -197,7 +197,7 @@ def test_a_number_of_a_class_of_its_own_is_stored_as_the_number_that_it_is(
 
 
 @pytest.mark.parametrize("token", ["", "t" * 65, "a\0b", _SURROGATE, "space "])
-def test_a_claim_token_that_a_column_would_change_is_refused(
+def test_a_claim_token_that_a_column_would_change_is_rejected(
     lasting_outbox: OutboxDatabase,  # noqa: F811
     token: str,
 ) -> None:
@@ -210,7 +210,7 @@ def test_a_claim_token_that_a_column_would_change_is_refused(
     assert store.backlog().pending == 0
 
 
-def test_the_claim_token_of_nobody_is_nobodys(
+def test_the_reserved_claim_token_is_rejected(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
     lasting_outbox.clear()

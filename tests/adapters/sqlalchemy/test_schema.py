@@ -58,7 +58,7 @@ def _problems(database: OutboxDatabase, *changes: str) -> list[str]:
 
 
 @pytest.mark.service("postgresql")
-def test_everything_that_is_wrong_is_named_at_once(postgresql: OutboxDatabase) -> None:
+def test_all_schema_problems_are_reported_together(postgresql: OutboxDatabase) -> None:
     problems = _problems(
         postgresql,
         "ALTER TABLE {t} ALTER COLUMN id SET CACHE 20",
@@ -92,7 +92,7 @@ def test_everything_that_is_wrong_is_named_at_once(postgresql: OutboxDatabase) -
 
 
 @pytest.mark.service("postgresql")
-def test_what_is_wider_than_needed_is_accepted(postgresql: OutboxDatabase) -> None:
+def test_wider_columns_are_accepted(postgresql: OutboxDatabase) -> None:
     with postgresql.engine.begin() as connection:
         for change in (
             "ALTER COLUMN attempts TYPE bigint",
@@ -123,7 +123,7 @@ def test_a_missing_table_is_named() -> None:
 
 
 @pytest.mark.service("mariadb")
-def test_mariadb_with_the_defaults_of_an_old_server_is_refused(mariadb: OutboxDatabase) -> None:
+def test_mariadb_with_the_defaults_of_an_old_server_is_rejected(mariadb: OutboxDatabase) -> None:
     problems = _problems(
         mariadb,
         "ALTER TABLE {t} MODIFY payload TEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL",
@@ -151,7 +151,7 @@ def test_mariadb_with_the_defaults_of_an_old_server_is_refused(mariadb: OutboxDa
 
 
 @pytest.mark.service("mariadb")
-def test_a_table_without_transactions_is_refused(mariadb: OutboxDatabase) -> None:
+def test_a_table_without_transactions_is_rejected(mariadb: OutboxDatabase) -> None:
     too_long = "DROP KEY {t}_unsent, DROP KEY {t}_hindered"
     problems = _problems(mariadb, f"ALTER TABLE {{t}} {too_long}, ENGINE = MyISAM")
 
@@ -159,7 +159,7 @@ def test_a_table_without_transactions_is_refused(mariadb: OutboxDatabase) -> Non
 
 
 @pytest.mark.service("mariadb")
-def test_a_connection_that_cannot_say_everything_is_refused(mariadb: OutboxDatabase) -> None:
+def test_a_latin1_connection_is_rejected(mariadb: OutboxDatabase) -> None:
     url = sa.make_url(servers.mariadb_url()).update_query_dict({"charset": "latin1"})
     engine = sa.create_engine(url)
 
@@ -168,7 +168,7 @@ def test_a_connection_that_cannot_say_everything_is_refused(mariadb: OutboxDatab
     engine.dispose()
 
 
-def test_on_sqlite_looking_waits_for_no_writer(tmp_path: Path) -> None:
+def test_on_sqlite_validation_does_not_wait_for_a_writer(tmp_path: Path) -> None:
     engine = create_sqlite_engine(tmp_path / "outbox.db", busy_timeout=dt.timedelta())
     with outbox_database(engine) as database:
         with engine.begin():
@@ -179,7 +179,7 @@ def test_on_sqlite_looking_waits_for_no_writer(tmp_path: Path) -> None:
         assert database.store().find("m1") is None
 
 
-def test_sqlite_without_autoincrement_is_refused(tmp_path: Path) -> None:
+def test_sqlite_without_autoincrement_is_rejected(tmp_path: Path) -> None:
     with outbox_database(sqlite_engine(tmp_path)) as database:
         name = database.table.name
         with database.engine.begin() as connection:
@@ -248,5 +248,7 @@ or (`failures` > 0) or (`claim_token` is not null)))"""
         ("", False),
     ],
 )
-def test_a_condition_is_known_in_each_databases_words(written: str, *, same: bool) -> None:
+def test_an_index_condition_is_recognized_in_each_databases_syntax(
+    written: str, *, same: bool
+) -> None:
     assert same_expression(written, BLOCKING) is same

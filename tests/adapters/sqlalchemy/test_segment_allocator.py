@@ -36,7 +36,7 @@ from tests.script import needs_fork
 _LONG = dt.timedelta(seconds=40)
 
 
-def test_a_sequence_that_is_there_stays_as_it_is(
+def test_creating_an_existing_sequence_changes_nothing(
     any_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
 ) -> None:
     any_allocator.allocate("test", size=41)
@@ -46,7 +46,7 @@ def test_a_sequence_that_is_there_stays_as_it_is(
     assert any_allocator.allocate("test", size=1).first == 42
 
 
-def test_many_may_create_the_same_sequence_at_once(
+def test_a_sequence_can_be_created_concurrently(
     any_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
 ) -> None:
     with ThreadPoolExecutor(8) as pool:
@@ -56,7 +56,7 @@ def test_many_may_create_the_same_sequence_at_once(
 
 
 @pytest.mark.parametrize("any_allocator", EVERY_DATABASE[1:], indirect=True)
-def test_who_is_too_late_to_create_a_sequence_finds_it_created(
+def test_losing_the_race_to_create_a_sequence_is_not_an_error(
     any_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
 ) -> None:
     engine, row = any_allocator.engine, {"sequence": "new", "last_id": 6}
@@ -102,7 +102,7 @@ def test_a_forked_child_leaves_the_connections_of_its_parent_alone(
         ("new", "1", "first = '1': expected an int"),
     ],
 )
-def test_what_cannot_be_created_is_refused(
+def test_an_invalid_sequence_is_rejected(
     sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
     sequence: str,
     first: int,
@@ -113,7 +113,7 @@ def test_what_cannot_be_created_is_refused(
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE)
-def test_a_missing_table_is_named_with_what_creates_it(database: str, tmp_path: Path) -> None:
+def test_the_error_for_a_missing_table_says_how_to_create_it(database: str, tmp_path: Path) -> None:
     engine = engine_of(database, tmp_path)
     allocator = SqlAlchemySegmentAllocator(engine)
 
@@ -125,7 +125,7 @@ def test_a_missing_table_is_named_with_what_creates_it(database: str, tmp_path: 
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE)
-def test_what_is_printed_is_what_is_needed(database: str, tmp_path: Path) -> None:
+def test_the_ddl_creates_a_working_table(database: str, tmp_path: Path) -> None:
     engine = engine_of(database, tmp_path)
     table = id_segment_table(sa.MetaData(), f"printed_{secrets.token_hex(6)}")
     with engine.begin() as connection:
@@ -154,12 +154,12 @@ def test_the_table_has_one_row_for_each_sequence() -> None:
 @pytest.mark.parametrize(
     "engine", [create_memory_engine(), sa.create_engine("sqlite:///unsafe.db")]
 )
-def test_an_engine_that_another_thread_cannot_use_is_refused(engine: sa.Engine) -> None:
+def test_an_engine_that_another_thread_cannot_use_is_rejected(engine: sa.Engine) -> None:
     with pytest.raises(ConfigurationError):
         SqlAlchemySegmentAllocator(engine)
 
 
-def test_what_is_reserved_stays_reserved_when_the_caller_rolls_back(
+def test_a_reserved_segment_survives_the_callers_rollback(
     any_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
 ) -> None:
     ids = SegmentIdGenerator(allocator=any_allocator, sequence="test", segment_size=4)
@@ -184,7 +184,7 @@ def test_on_a_server_a_segment_may_end_inside_a_unit_of_work(
 
 
 class TestOnSqliteInsideAUnitOfWork:
-    def test_a_segment_that_ends_is_a_clear_error_at_once(
+    def test_an_exhausted_segment_fails_immediately_inside_a_write_transaction(
         self,
         sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
     ) -> None:
@@ -205,7 +205,7 @@ class TestOnSqliteInsideAUnitOfWork:
         assert refusal.value.retryable
         assert [*taken, ids.next_id()] == [1, 2, 3, 4], "the segment came when the lock was free"
 
-    def test_who_reserves_what_it_needs_before_is_served(
+    def test_ids_reserved_in_advance_are_available_inside_a_write_transaction(
         self,
         sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
     ) -> None:
@@ -215,7 +215,7 @@ class TestOnSqliteInsideAUnitOfWork:
         with sqlite_allocator.engine.begin():
             assert [ids.next_id() for _ in range(50)] == list(range(1, 51))
 
-    def test_who_only_reads_may_wait(
+    def test_a_read_only_transaction_can_wait_for_a_segment(
         self,
         sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
     ) -> None:
@@ -241,7 +241,7 @@ class TestOnSqliteInsideAUnitOfWork:
 
         assert taken == [1]
 
-    def test_reserving_and_creating_are_refused_too(
+    def test_allocate_and_create_are_rejected_inside_a_write_transaction(
         self,
         sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
     ) -> None:
@@ -251,7 +251,7 @@ class TestOnSqliteInsideAUnitOfWork:
             with pytest.raises(IdAllocationError, match="would deadlock"):
                 sqlite_allocator.create("new")
 
-    def test_a_writer_that_this_process_does_not_see_ends_the_patience(
+    def test_waiting_for_an_external_writer_times_out(
         self,
         sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
     ) -> None:
@@ -283,7 +283,7 @@ def _invalidate(connection: sa.Connection) -> None:
 
 
 @pytest.mark.parametrize("end", [_commit, _roll_back, _close, _invalidate])
-def test_who_has_ended_its_transaction_may_wait_again(
+def test_a_caller_can_wait_again_after_its_transaction_ends(
     sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
     end: Callable[[sa.Connection], None],
 ) -> None:
@@ -298,7 +298,7 @@ def test_who_has_ended_its_transaction_may_wait_again(
 
 
 @pytest.mark.filterwarnings("ignore:The garbage collector is trying to clean up")
-def test_a_connection_that_nobody_has_closed_holds_nobody_up(
+def test_a_garbage_collected_connection_does_not_block_allocation(
     sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
 ) -> None:
     connection = sqlite_allocator.engine.connect()
@@ -312,7 +312,7 @@ def test_a_connection_that_nobody_has_closed_holds_nobody_up(
     assert sqlite_allocator.allocate("test", size=1).first == 1
 
 
-def test_many_allocators_of_an_engine_listen_to_it_once(
+def test_allocators_of_one_engine_share_their_listeners(
     sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
 ) -> None:
     engine = sqlite_allocator.engine
@@ -336,7 +336,7 @@ def _listeners(engine: sa.Engine) -> list[int]:
     return [len(list(event)) for event in events]
 
 
-def test_a_row_that_somebody_else_has_raised_meanwhile_is_not_reserved_twice(
+def test_a_concurrently_updated_row_is_not_reserved_twice(
     sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
 ) -> None:
     """As it would be on a database that does not lock what is read for an update."""

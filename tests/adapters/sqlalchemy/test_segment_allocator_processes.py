@@ -138,7 +138,7 @@ def test_four_processes_of_eight_threads_get_each_id_once_and_leave_none_out(
 
 
 @needs_fork
-def test_children_forked_by_a_parent_with_ids_at_hand_do_not_repeat_them(
+def test_forked_children_do_not_repeat_the_ids_reserved_by_their_parent(
     allocator: SqlAlchemySegmentAllocator, tmp_path: Path
 ) -> None:
     reports = _reports(

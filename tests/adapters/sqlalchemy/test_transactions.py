@@ -62,7 +62,7 @@ def test_inner_work_joins_the_outer_transaction(
     assert _count(transactions) == 0
 
 
-def test_an_inner_failure_leaves_only_the_rollback(
+def test_an_inner_failure_forces_a_rollback(
     transactions: SqlAlchemyTransactionOperations,
 ) -> None:
     def inner() -> None:
@@ -81,14 +81,16 @@ def test_an_inner_failure_leaves_only_the_rollback(
     assert _count(transactions) == 1
 
 
-def test_there_is_no_connection_outside(transactions: SqlAlchemyTransactionOperations) -> None:
+def test_there_is_no_connection_outside_execute(
+    transactions: SqlAlchemyTransactionOperations,
+) -> None:
     assert not transactions.is_active
     assert transactions.execute(lambda: transactions.is_active)
     with pytest.raises(UnitOfWorkError, match="inside execute"):
         _ = transactions.connection
 
 
-def test_each_thread_has_its_own(transactions: SqlAlchemyTransactionOperations) -> None:
+def test_each_thread_has_its_own_transaction(transactions: SqlAlchemyTransactionOperations) -> None:
     seen: list[bool] = []
 
     def look_from_another_thread() -> None:
@@ -101,7 +103,9 @@ def test_each_thread_has_its_own(transactions: SqlAlchemyTransactionOperations) 
     assert seen == [False]
 
 
-def test_every_connection_goes_back(transactions: SqlAlchemyTransactionOperations) -> None:
+def test_every_connection_is_returned_to_the_pool(
+    transactions: SqlAlchemyTransactionOperations,
+) -> None:
     def fail() -> None:
         raise WorkError
 
@@ -132,7 +136,7 @@ def test_a_rollback_that_fails_hides_nothing_and_pools_no_broken_connection(
     assert not transactions.is_active
 
 
-def test_a_database_that_is_away_is_a_store_error(unreachable_engine) -> None:
+def test_an_unreachable_database_is_a_store_error(unreachable_engine) -> None:
     transactions = SqlAlchemyTransactionOperations(unreachable_engine)
 
     with pytest.raises(OutboxStoreError, match="OperationalError"):
@@ -182,19 +186,19 @@ def _run(tmp_path: Path, error: Exception, failures: int) -> tuple[Work, int | N
 
 
 @pytest.mark.parametrize("error", [DEADLOCK, SERIALIZATION, READ_ONLY])
-def test_a_conflict_is_tried_again_from_the_beginning(tmp_path: Path, error: Exception) -> None:
+def test_a_conflict_is_retried_from_the_beginning(tmp_path: Path, error: Exception) -> None:
     work, result, rows = _run(tmp_path, error, failures=3)
 
     assert (work.calls, result, rows) == (4, 4, 1)
 
 
-def test_conflicts_without_end_come_out(tmp_path: Path) -> None:
+def test_a_persistent_conflict_is_raised_after_the_last_retry(tmp_path: Path) -> None:
     work, result, rows = _run(tmp_path, DEADLOCK, failures=1000)
 
     assert (work.calls, result, rows) == (8, None, 0)
 
 
-def test_any_other_error_comes_out_at_once(tmp_path: Path) -> None:
+def test_any_other_error_is_raised_without_a_retry(tmp_path: Path) -> None:
     work, result, rows = _run(tmp_path, DISK_FULL, failures=1)
 
     assert (work.calls, result, rows) == (1, None, 0)

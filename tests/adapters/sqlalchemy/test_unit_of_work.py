@@ -24,7 +24,7 @@ from tests.adapters.sqlalchemy.shop import Shop
 __all__ = ["any_shop", "shop"]
 
 
-def test_a_unit_of_work_is_the_port(shop: Shop) -> None:
+def test_a_unit_of_work_implements_the_port(shop: Shop) -> None:
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         port: IUnitOfWork = work
         port.add(Order.place("o1"))
@@ -47,7 +47,7 @@ def test_a_unit_of_work_that_has_ended_keeps_no_aggregate_alive(shop: Shop) -> N
     assert work.session is not None  # it is still here
 
 
-def test_a_session_may_be_used_beside_it(shop: Shop) -> None:
+def test_its_session_can_be_used_directly(shop: Shop) -> None:
     shop.place("o1", "o2")
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         for order in work.session.scalars(sa.select(Order)):
@@ -157,7 +157,7 @@ def test_an_error_of_the_database_keeps_its_cause(any_shop: Shop) -> None:
     assert any_shop.places()[1:] == [("order.placed", "o2", 1, 0)]
 
 
-def test_a_database_that_is_gone_is_an_outbox_store_error(shop: Shop) -> None:
+def test_a_database_failure_is_an_outbox_store_error(shop: Shop) -> None:
     def refuse(*_: object) -> None:
         raise sa.exc.OperationalError("BEGIN", None, ConnectionRefusedError())
 
@@ -193,7 +193,7 @@ def test_a_rollback_that_fails_hides_nothing_and_pools_no_broken_connection(shop
     assert shop.rows() == ["order.placed"]
 
 
-def test_a_key_of_two_columns_is_a_tuple(shop: Shop) -> None:
+def test_a_composite_key_is_a_tuple(shop: Shop) -> None:
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         work.add(Booking(hotel="ritz", number=7))  # type: ignore[call-arg]  # its id is made of them
         work.commit()
@@ -209,7 +209,7 @@ def test_an_aggregate_of_a_sibling_class_is_not_found(shop: Shop) -> None:
         work.get(Lorry, "v1")
 
 
-def test_after_its_end_it_takes_and_gives_nothing_more(shop: Shop) -> None:
+def test_an_ended_unit_of_work_rejects_get_and_add(shop: Shop) -> None:
     with SqlAlchemyUnitsOfWork(shop.sessions)() as work:
         work.add(Order.place("o1"))
         work.commit()
@@ -221,7 +221,7 @@ def test_after_its_end_it_takes_and_gives_nothing_more(shop: Shop) -> None:
     assert shop.rows() == ["order.placed"]
 
 
-def test_a_sessionmaker_without_an_outbox_is_refused(shop: Shop) -> None:
+def test_a_sessionmaker_without_an_outbox_is_rejected(shop: Shop) -> None:
     sessions = sessionmaker(shop.engine)
     with pytest.raises(UnitOfWorkError, match="attach"):
         SqlAlchemyUnitsOfWork(sessions)
@@ -229,14 +229,14 @@ def test_a_sessionmaker_without_an_outbox_is_refused(shop: Shop) -> None:
         SqlAlchemyUnitOfWork(Session(shop.engine))
 
 
-def test_the_connection_is_given_back_at_the_end(any_shop: Shop) -> None:
+def test_the_connection_is_returned_to_the_pool_at_the_end(any_shop: Shop) -> None:
     with SqlAlchemyUnitsOfWork(any_shop.sessions)() as work:
         assert work.session.get(Order, "o1") is None
 
     assert any_shop.engine.pool.checkedout() == 0  # type: ignore[attr-defined]  # a QueuePool
 
 
-def test_async_sessions_make_no_units_of_work(shop: Shop) -> None:
+def test_an_async_sessionmaker_is_rejected(shop: Shop) -> None:
     sessions: Any = async_sessionmaker()
     shop.new_outbox().attach(sessions)
 

@@ -60,7 +60,7 @@ def test_a_registered_aggregate_is_changed_with_its_children_and_stored(any_shop
     assert any_shop.rows() == ["order.placed", "order.paid", "order.paid"]
 
 
-def test_a_dry_run_loads_changes_and_undoes_a_loaded_aggregate_with_its_children(
+def test_a_dry_run_loads_changes_and_reverts_a_loaded_aggregate_with_its_children(
     any_shop: Shop,
 ) -> None:
     any_shop.place("o1")
@@ -79,7 +79,7 @@ def test_a_dry_run_loads_changes_and_undoes_a_loaded_aggregate_with_its_children
     assert (any_shop.eager.reserved, any_shop.eager.announced) == ([], [])
 
 
-def test_what_a_session_has_loaded_is_stored_without_an_event_or_being_added(
+def test_a_loaded_aggregate_is_saved_without_an_event_or_add(
     any_shop: Shop,
 ) -> None:
     any_shop.place("o1")
@@ -90,7 +90,7 @@ def test_what_a_session_has_loaded_is_stored_without_an_event_or_being_added(
     assert any_shop.orders() == {"o1": (True, 2)}
 
 
-def test_what_was_loaded_cannot_be_read_after_a_dry_run_that_is_closed_and_unmapped_stays(
+def test_a_dry_run_detaches_loaded_aggregates_and_keeps_unmapped_attributes(
     any_shop: Shop,
 ) -> None:
     def mark(order: Order) -> None:
@@ -107,7 +107,7 @@ def test_what_was_loaded_cannot_be_read_after_a_dry_run_that_is_closed_and_unmap
         _ = order.paid
 
 
-def test_what_a_dry_run_has_flushed_is_rolled_back(any_shop: Shop) -> None:
+def test_changes_flushed_in_a_dry_run_are_rolled_back(any_shop: Shop) -> None:
     any_shop.place("o1")
     with work_in(any_shop) as work:
         session = work.session
@@ -151,7 +151,7 @@ def test_a_dry_run_leaves_a_new_aggregate_and_its_children_as_they_were(
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_a_new_aggregate_refers_to_loaded_ones_themselves_in_a_dry_run_which_undoes_them(
+def test_a_dry_run_reverts_loaded_aggregates_referenced_by_a_new_one(
     any_shop: Shop, *, is_flushed: bool
 ) -> None:
     any_shop.place("o1")
@@ -190,7 +190,7 @@ def test_a_dry_run_leaves_a_detached_aggregate_as_it_was(any_shop: Shop) -> None
     assert (order.paid, order.lines[0].quantity, len(order.triggered_events)) == (False, 1, 0)
 
 
-def test_a_broken_rule_undoes_what_logic_has_done_to_a_loaded_aggregate(any_shop: Shop) -> None:
+def test_a_broken_rule_reverts_the_changes_to_a_loaded_aggregate(any_shop: Shop) -> None:
     any_shop.place("o1")
     with work_in(any_shop) as work:
         order = work.get(Order, "o1")
@@ -217,7 +217,7 @@ def test_a_repository_saves_what_is_registered_with_it(any_shop: Shop) -> None:
     assert sorted(any_shop.rows()) == ["order.paid", "order.placed", "order.placed"]
 
 
-def test_what_is_registered_with_a_repository_and_removed_is_checked_and_not_saved(
+def test_a_removed_aggregate_registered_with_a_repository_is_checked_but_not_saved(
     any_shop: Shop,
 ) -> None:
     any_shop.place("o1")
@@ -232,7 +232,7 @@ def test_what_is_registered_with_a_repository_and_removed_is_checked_and_not_sav
 
 
 @pytest.mark.parametrize("removes_at_once", [True, False])
-def test_what_is_removed_takes_along_a_child_that_was_never_stored(
+def test_removing_an_aggregate_discards_its_unsaved_child(
     any_shop: Shop, *, removes_at_once: bool
 ) -> None:
     any_shop.place("o1")
@@ -250,7 +250,7 @@ def test_what_is_removed_takes_along_a_child_that_was_never_stored(
         assert connection.execute(sa.select(line_table)).all() == []
 
 
-def test_what_is_registered_twice_with_a_repository_is_saved_once(any_shop: Shop) -> None:
+def test_an_aggregate_registered_twice_with_a_repository_is_saved_once(any_shop: Shop) -> None:
     any_shop.place("o1")
     with work_in(any_shop) as work:
         orders = Repository(Order, work.session)
@@ -263,7 +263,7 @@ def test_what_is_registered_twice_with_a_repository_is_saved_once(any_shop: Shop
     assert any_shop.orders() == {"o1": (True, 2)}
 
 
-def test_a_repository_of_another_session_is_refused_for_nobody_would_commit_that(
+def test_a_repository_of_another_session_is_rejected(
     any_shop: Shop,
 ) -> None:
     with any_shop.sessions() as other, work_in(any_shop) as work:
@@ -275,7 +275,7 @@ def test_a_repository_of_another_session_is_refused_for_nobody_would_commit_that
     assert any_shop.orders() == {"o2": (False, 1)}
 
 
-def test_the_hook_before_it_is_stored_is_called_for_what_is_registered(
+def test_the_data_sync_hook_is_called_for_registered_aggregates(
     any_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     called: list[str] = []
@@ -288,7 +288,7 @@ def test_the_hook_before_it_is_stored_is_called_for_what_is_registered(
     assert called == ["o1", "o2"]
 
 
-def test_each_flush_calls_the_hook_of_what_is_changed_or_has_events_and_no_other(
+def test_each_flush_calls_the_hook_only_for_aggregates_with_changes_or_events(
     any_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for order_id in ("o1", "o2", "o3", "o4"):
@@ -312,7 +312,7 @@ def test_each_flush_calls_the_hook_of_what_is_changed_or_has_events_and_no_other
         assert (read.id, eventful.version) == ("o4", 2)
 
 
-def test_a_session_refuses_what_has_noted_a_broken_rule_though_it_was_flushed_and_let_go(
+def test_a_broken_rule_fails_the_commit_even_if_its_aggregate_was_flushed_and_dereferenced(
     any_shop: Shop,
 ) -> None:
     any_shop.place("o1")
@@ -331,7 +331,7 @@ def test_a_session_refuses_what_has_noted_a_broken_rule_though_it_was_flushed_an
     assert any_shop.rows() == ["order.placed", "order.paid"]
 
 
-def test_a_rollback_forgets_what_a_loaded_aggregate_has_noted_and_a_new_one_keeps_it(
+def test_a_rollback_clears_the_broken_rules_of_loaded_aggregates_only(
     any_shop: Shop,
 ) -> None:
     any_shop.place("o1")
@@ -389,7 +389,7 @@ def test_an_error_of_the_database_in_a_rule_is_translated_and_ends_the_dry_run(
 
 @pytest.mark.parametrize("by", ["session", "repository"])
 @pytest.mark.parametrize("saved_by", ["session", "repository"])
-def test_what_logic_has_removed_stays_removed_and_its_event_is_stored(
+def test_an_aggregate_removed_by_logic_stays_removed_and_its_event_is_stored(
     any_shop: Shop, by: str, saved_by: str
 ) -> None:
     any_shop.place("o1")
@@ -411,7 +411,7 @@ def test_what_logic_has_removed_stays_removed_and_its_event_is_stored(
     assert any_shop.rows() == ["order.placed", "order.deleted"]
 
 
-def test_what_is_removed_before_it_is_registered_stays_removed(any_shop: Shop) -> None:
+def test_an_aggregate_removed_before_registration_stays_removed(any_shop: Shop) -> None:
     any_shop.place("o1")
     with work_in(any_shop) as work:
         order = work.get(Order, "o1")
@@ -423,7 +423,7 @@ def test_what_is_removed_before_it_is_registered_stays_removed(any_shop: Shop) -
     assert any_shop.rows() == ["order.placed", "order.paid"]
 
 
-def test_logic_that_rolls_back_and_goes_on_is_refused(any_shop: Shop) -> None:
+def test_logic_that_rolls_back_and_continues_is_rejected(any_shop: Shop) -> None:
     any_shop.place("o1")
     with work_in(any_shop) as work:
 
@@ -439,7 +439,7 @@ def test_logic_that_rolls_back_and_goes_on_is_refused(any_shop: Shop) -> None:
     assert any_shop.rows() == ["order.placed"]
 
 
-def test_what_is_not_mapped_is_refused(any_shop: Shop) -> None:
+def test_an_unmapped_aggregate_is_rejected(any_shop: Shop) -> None:
     wrong: Any = "o1"
     with work_in(any_shop) as work:
         with pytest.raises(TypeError, match="is not mapped"):

@@ -68,7 +68,7 @@ def a_serializer() -> OrjsonEventSerializer:
         ("health", None, "^health = None: expected a BrokerHealth$"),
     ],
 )
-def test_what_is_no_port_is_named_when_the_service_is_made(
+def test_an_argument_that_does_not_implement_its_port_is_rejected(
     service: Callable[..., object], name: str, value: object, problem: str
 ) -> None:
     given = {"store": InMemoryOutboxStore(), "publisher": ScriptedPublisher()} | {name: value}
@@ -94,7 +94,7 @@ def test_the_eager_publishers_own_arguments_are_checked_too(
         make(**given)
 
 
-def test_a_relay_given_as_the_function_that_wakes_it_is_named_in_a_line() -> None:
+def test_a_relay_passed_as_wake_relay_gets_a_short_error() -> None:
     make: Callable[..., object] = EagerOutboxPublisher
     relay = OutboxRelay(store=InMemoryOutboxStore(), publisher=ScriptedPublisher())
 
@@ -137,7 +137,7 @@ def test_a_relay_given_as_the_function_that_wakes_it_is_named_in_a_line() -> Non
     ],
 )
 @pytest.mark.parametrize("wrong", [ValueError(), "a text"])
-def test_a_wrong_part_is_named_where_it_is_wired(
+def test_an_invalid_argument_is_named_at_construction(
     make: Callable[..., object], name: str, wrong: object
 ) -> None:
     with pytest.raises(TypeError, match=f"^{name} = .*: expected an? ") as refused:
@@ -155,7 +155,7 @@ def test_a_setting_of_another_type_is_named(config: type[attrs.AttrsInstance]) -
                 config(**{field.name: wrong})
 
 
-def test_settings_cannot_be_read_from_what_has_none() -> None:
+def test_bind_requires_a_configuration_source() -> None:
     bind: Callable[..., object] = OutboxRelayConfig.bind
 
     with pytest.raises(
@@ -180,12 +180,12 @@ def _relay() -> OutboxRelay:
         (ThreadPoolEventManager(a_serializer()).wait_until_idle, "timeout"),
     ],
 )
-def test_a_number_is_no_duration(call: Callable[..., object], name: str) -> None:
+def test_a_number_is_rejected_as_a_duration(call: Callable[..., object], name: str) -> None:
     with pytest.raises(TypeError, match=f"^{name} = 10: expected a timedelta$"):
         call(10)
 
 
-def test_a_relay_that_was_asked_to_end_in_a_wrong_way_runs_on() -> None:
+def test_an_invalid_shutdown_argument_leaves_the_relay_usable() -> None:
     relay = _relay()
     shutdown: Callable[..., object] = relay.shutdown
     with pytest.raises(TypeError):
@@ -205,17 +205,17 @@ def test_a_relay_that_was_asked_to_end_in_a_wrong_way_runs_on() -> None:
         ({"password": "secret"}, "<dict object>"),
     ],
 )
-def test_a_value_is_shown_in_short(value: object, text: str) -> None:
+def test_safe_repr_is_short(value: object, text: str) -> None:
     assert safe_repr(value) == text
     assert len(safe_repr("x" * 1000)) < _MAX_MESSAGE_LENGTH
 
 
-def test_one_text_is_not_many() -> None:
+def test_a_single_string_is_rejected_as_a_list_of_ids() -> None:
     with pytest.raises(TypeError, match=r"message_ids = 'm1': expected a list, such as \['m1'\]"):
         checked_ids("message_ids", "m1")
 
 
-def test_ids_are_text() -> None:
+def test_ids_must_be_strings() -> None:
     ids: object = iter(["m1", "m2"])
     check: Callable[..., object] = checked_ids
 
@@ -237,7 +237,7 @@ def test_a_count_is_a_whole_number_of_at_least_one() -> None:
             check_count("limit", too_small)
 
 
-def test_words_say_something() -> None:
+def test_a_blank_string_is_rejected() -> None:
     check_non_blank("by", "Ada")
 
     with pytest.raises(TypeError, match=r"^by = None: expected a str$"):
@@ -247,7 +247,7 @@ def test_words_say_something() -> None:
             check_non_blank("by", blank)
 
 
-def test_a_class_is_derived_from_what_is_asked_for() -> None:
+def test_check_class_requires_a_subclass() -> None:
     check_class("error", ValueError, Exception)
 
     for wrong in (ValueError(), int, "ValueError"):
@@ -261,14 +261,14 @@ class OwnClock:
             self.now = SettableClock().now
 
 
-def test_what_an_object_has_by_itself_counts_for_it_alone() -> None:
+def test_port_checks_consider_the_attributes_of_each_instance() -> None:
     check_port("clock", OwnClock(is_complete=True), IClock)
 
     with pytest.raises(TypeError, match=r"^clock = <OwnClock object>: expected an IClock; .* now$"):
         check_port("clock", OwnClock(is_complete=False), IClock)
 
 
-def test_what_fits_is_taken() -> None:
+def test_valid_arguments_are_accepted() -> None:
     check_port("clock", SettableClock(), IClock)
     check_type("limit", 3, int)
     assert inspect.isfunction(is_callable())

@@ -38,7 +38,7 @@ def executor(shop: Shop) -> ICommandExecutor:
     return CommandExecutor(shop.work)
 
 
-def test_a_new_aggregate_is_checked_stored_and_its_events_go_out(
+def test_a_new_aggregate_is_checked_and_stored_and_its_events_are_published(
     shop: Shop, executor: ICommandExecutor
 ) -> None:
     order = executor.execute(Order.place("o1", "cup"), rule=ORDER_RULES)
@@ -77,7 +77,7 @@ def test_a_broken_rule_keeps_a_command_from_being_carried_out(
     assert shop.published == []
 
 
-def test_a_dry_run_says_what_would_be_refused_and_leaves_no_trace(
+def test_a_dry_run_reports_broken_rules_and_changes_nothing(
     shop: Shop, executor: ICommandExecutor
 ) -> None:
     order = Order.place("o1")
@@ -94,9 +94,7 @@ def test_a_dry_run_says_what_would_be_refused_and_leaves_no_trace(
     assert shop.published == []
 
 
-def test_a_dry_run_of_what_would_go_through_leaves_no_trace(
-    shop: Shop, executor: ICommandExecutor
-) -> None:
+def test_a_successful_dry_run_changes_nothing(shop: Shop, executor: ICommandExecutor) -> None:
     executor.execute(Order.place("o1", "cup"))
 
     assert executor.try_execute(lambda work: work.get(Order, "o1"), Order.pay).is_satisfied
@@ -104,14 +102,14 @@ def test_a_dry_run_of_what_would_go_through_leaves_no_trace(
     assert shop.published == ["order.placed"]
 
 
-def test_a_dry_run_reports_what_refuses_to_make_the_aggregate(executor: ICommandExecutor) -> None:
+def test_a_dry_run_reports_a_domain_error_of_the_factory(executor: ICommandExecutor) -> None:
     def refuse(_: object) -> Order:
         raise OrderPaidError("o1")
 
     assert isinstance(executor.try_execute(refuse).refusal, OrderPaidError)
 
 
-def test_an_aggregate_that_is_not_there_is_no_answer_of_a_dry_run(
+def test_a_missing_aggregate_raises_even_in_a_dry_run(
     executor: ICommandExecutor,
 ) -> None:
     for call in (executor.execute, executor.try_execute):
@@ -119,7 +117,7 @@ def test_an_aggregate_that_is_not_there_is_no_answer_of_a_dry_run(
             call(lambda work: work.get(Order, "o1"))
 
 
-def test_what_makes_no_units_of_work_is_refused() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     wrong: Any = 5
     with pytest.raises(TypeError, match="units_of_work = 5: expected a function"):
         CommandExecutor(wrong)

@@ -22,14 +22,14 @@ def test_an_event_that_was_just_raised_has_no_origin() -> None:
     assert origin_of(event) is None
 
 
-def test_an_event_knows_the_message_that_has_brought_it() -> None:
+def test_with_origin_returns_a_copy_with_the_message() -> None:
     brought = with_origin(event, message)
 
     assert origin_of(brought) is message
     assert origin_of(event) is None
 
 
-def test_its_origin_is_no_part_of_an_event() -> None:
+def test_the_origin_does_not_affect_equality_repr_or_serialization() -> None:
     brought = with_origin(event, message)
 
     assert brought == event
@@ -45,7 +45,7 @@ def test_a_decoded_message_is_the_origin() -> None:
 
 
 @pytest.mark.parametrize("kind", [InMemoryEventManager, ThreadPoolEventManager])
-def test_a_subscriber_of_an_event_manager_in_process_is_told(
+def test_an_in_process_subscriber_sees_the_origin(
     kind: type[InMemoryEventManager | ThreadPoolEventManager],
 ) -> None:
     told: list[object] = []

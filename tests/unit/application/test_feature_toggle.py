@@ -49,7 +49,7 @@ def test_a_feature_that_is_on_is_on_for_everybody() -> None:
     assert toggle(state="on").is_enabled("new-pricing", subject_id="user-1")
 
 
-def test_a_feature_that_is_off_is_off_for_whom_a_rollout_would_include() -> None:
+def test_off_overrides_the_rollout_settings() -> None:
     off = toggle(state="off", percentage=100, allow=["user-1"])
 
     assert not off.is_enabled("new-pricing", subject_id="user-1")
@@ -57,7 +57,7 @@ def test_a_feature_that_is_off_is_off_for_whom_a_rollout_would_include() -> None
 
 @pytest.mark.parametrize("setting", ["percentage", "allow"])
 @pytest.mark.parametrize("is_listed", [True, False])
-def test_a_rollout_without_a_state_is_refused_rather_than_off(
+def test_a_rollout_without_a_state_is_rejected_rather_than_off(
     setting: str, is_listed: bool
 ) -> None:
     settings = MappingConfigurationSource({f"feature.new-pricing.{setting}": "50"})
@@ -68,7 +68,7 @@ def test_a_rollout_without_a_state_is_refused_rather_than_off(
     assert caught.value.problems == ("feature.new-pricing.state must be set",)
 
 
-def test_a_misspelt_state_is_no_feature_without_settings() -> None:
+def test_a_misspelt_state_key_is_rejected() -> None:
     with pytest.raises(ConfigurationError) as caught:
         toggle(stat="on")
 
@@ -78,7 +78,7 @@ def test_a_misspelt_state_is_no_feature_without_settings() -> None:
     )
 
 
-def test_a_rollout_includes_whom_it_allows() -> None:
+def test_a_rollout_includes_the_allowed_subjects() -> None:
     beta = toggle(state="rollout", allow="shop-42, shop-99")
 
     assert beta.state_of("new-pricing") is ToggleState.ROLLOUT
@@ -86,7 +86,7 @@ def test_a_rollout_includes_whom_it_allows() -> None:
     assert not beta.is_enabled("new-pricing", subject_id="shop-9")
 
 
-def test_a_rollout_is_off_where_nobody_says_for_whom() -> None:
+def test_a_rollout_is_off_without_a_subject() -> None:
     assert not rollout(100).is_enabled("new-pricing")
 
 
@@ -106,7 +106,7 @@ def test_a_rollout_includes_about_its_percentage(percentage: float) -> None:
     st.floats(0, 100).map(lambda number: round(number, 2)),
     st.text(),
 )
-def test_who_is_in_stays_in_while_the_percentage_grows(
+def test_a_subject_stays_included_as_the_percentage_grows(
     one: float, other: float, subject_id: str
 ) -> None:
     less, more = sorted([one, other])
@@ -115,7 +115,7 @@ def test_who_is_in_stays_in_while_the_percentage_grows(
         assert rollout(more).is_enabled("beta-api", subject_id=subject_id)
 
 
-def test_two_features_pick_their_subjects_apart() -> None:
+def test_two_features_select_their_subjects_independently() -> None:
     tenth = rollout(10)
 
     both = sum(
@@ -134,13 +134,11 @@ def test_two_features_pick_their_subjects_apart() -> None:
         ("new-pricing", "\ud800ü", 8507),
     ],
 )
-def test_the_place_in_a_rollout_is_the_same_in_every_process_and_version(
-    feature: str, subject_id: str, place: int
-) -> None:
+def test_the_rollout_bucket_is_stable(feature: str, subject_id: str, place: int) -> None:
     assert bucket(feature, subject_id) == place
 
 
-def test_every_wrong_setting_is_named() -> None:
+def test_every_invalid_setting_is_named() -> None:
     source = MappingConfigurationSource(
         {
             "feature.new-pricing.percentage": "12,5",
@@ -167,7 +165,7 @@ def test_every_wrong_setting_is_named() -> None:
 
 
 @pytest.mark.parametrize("percentage", [-0.01, 100.01, 12.345, float("inf"), float("nan")])
-def test_what_is_no_percentage_is_refused(percentage: float) -> None:
+def test_an_invalid_percentage_is_rejected(percentage: float) -> None:
     with pytest.raises(ValueError, match=r"percentage must be from 0 to 100, in steps of 0\.01"):
         FeatureConfig(state=ToggleState.ROLLOUT, percentage=percentage)
 
@@ -178,7 +176,7 @@ def test_a_percentage_is_a_number(percentage: Any) -> None:  # noqa: ANN401  # a
         FeatureConfig(state=ToggleState.ROLLOUT, percentage=percentage)
 
 
-def test_a_feature_that_does_not_exist_is_a_mistake_of_the_program() -> None:
+def test_an_unknown_feature_raises_value_error() -> None:
     with pytest.raises(
         ValueError, match="'new-price': unknown feature; known features: new-pricing, be"
     ):
@@ -188,7 +186,7 @@ def test_a_feature_that_does_not_exist_is_a_mistake_of_the_program() -> None:
 
 
 @pytest.mark.parametrize("name", ["New", "a.b", "a_b", "-a", "a-", "", "1a", "a b"])
-def test_a_name_that_no_key_can_have_is_refused(name: str) -> None:
+def test_an_invalid_feature_name_is_rejected(name: str) -> None:
     with pytest.raises(ValueError, match="lower-case words with hyphens"):
         ConfigurableFeatureToggle.bind(MappingConfigurationSource({}), [name])
 

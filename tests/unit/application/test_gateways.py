@@ -80,7 +80,7 @@ def gateway(request: pytest.FixtureRequest) -> Callable[[Call], Callable[[Charge
     return kind
 
 
-def test_request_and_answer_are_converted(
+def test_request_and_response_are_converted(
     gateway: Callable[[Call], Callable[[Charge], str]],
 ) -> None:
     billing = Billing()
@@ -90,7 +90,7 @@ def test_request_and_answer_are_converted(
 
 
 @pytest.mark.parametrize("error", [TimeoutError("read"), ConnectionRefusedError("redirected")])
-def test_an_answer_that_breaks_off_while_it_is_read_is_no_answer(error: OSError) -> None:
+def test_an_interrupted_response_is_a_communication_error(error: OSError) -> None:
     call = external(Billing(), convert_back=raising(error))
 
     with pytest.raises(AclCommunicationError):
@@ -128,7 +128,7 @@ def test_a_request_that_cannot_be_converted_is_not_sent(
     assert billing.calls == 0
 
 
-def test_an_answer_that_cannot_be_converted_is_named_after_the_call(
+def test_a_response_conversion_error_is_raised_after_the_call(
     gateway: Callable[[Call], Callable[[Charge], str]],
 ) -> None:
     billing = Billing()
@@ -151,7 +151,7 @@ def test_a_refusal_is_final(gateway: Callable[[Call], Callable[[Charge], str]]) 
     assert not caught.value.retryable
 
 
-def test_what_was_not_sent_may_be_repeated(
+def test_an_unsent_request_is_retryable(
     gateway: Callable[[Call], Callable[[Charge], str]],
 ) -> None:
     with pytest.raises(AclCommunicationError) as caught:
@@ -168,7 +168,7 @@ def test_what_was_not_sent_may_be_repeated(
         ("idempotent write", AclCommunicationError, True),
     ],
 )
-def test_without_an_answer_the_kind_of_gateway_says_whether_to_repeat(
+def test_the_gateway_type_decides_whether_a_missing_response_is_retryable(
     kind: str, expected: type[AclError], retryable: bool
 ) -> None:
     with pytest.raises(AclError) as caught:
@@ -186,7 +186,7 @@ def test_without_an_answer_the_kind_of_gateway_says_whether_to_repeat(
         (["no_answer"], AclOutcomeUnknownError),
     ],
 )
-def test_what_is_on_several_lists_means_what_the_first_says(
+def test_an_exception_in_several_categories_takes_the_first(
     lists: list[str], expected: type[AclError]
 ) -> None:
     nowhere: dict[str, object] = {"refused": (), "not_sent": (), "no_answer": ()}
@@ -198,14 +198,14 @@ def test_what_is_on_several_lists_means_what_the_first_says(
     assert type(caught.value) is expected
 
 
-def test_an_unknown_exception_is_passed_on(
+def test_an_unknown_exception_propagates(
     gateway: Callable[[Call], Callable[[Charge], str]],
 ) -> None:
     with pytest.raises(ZeroDivisionError):
         gateway(external(Billing(ZeroDivisionError())))(_CHARGE)
 
 
-def test_an_error_of_a_gateway_is_passed_on(
+def test_a_nested_gateway_error_propagates(
     gateway: Callable[[Call], Callable[[Charge], str]],
 ) -> None:
     inner = AclRefusedError("bank", "debit", "no")
@@ -216,7 +216,7 @@ def test_an_error_of_a_gateway_is_passed_on(
     assert caught.value is inner
 
 
-def test_a_repeated_write_finds_what_was_done() -> None:
+def test_a_repeated_write_returns_the_earlier_result() -> None:
     billing = Billing(TimeoutError("no answer"))
     gateway = IdempotentWriteGateway(external(billing), find=billing.find)
 
@@ -237,7 +237,7 @@ def test_a_search_that_fails_is_an_error_and_nothing_is_written() -> None:
     assert billing.calls == 0
 
 
-def test_what_was_found_may_not_be_understood() -> None:
+def test_a_found_result_that_cannot_be_converted_raises() -> None:
     gateway = IdempotentWriteGateway(external(Billing()), find=lambda _: {})
 
     with pytest.raises(AclConversionError, match="the response cannot be converted"):
@@ -257,12 +257,12 @@ def test_what_was_found_may_not_be_understood() -> None:
         ("no_answer", ("OSError",), "expected a tuple of exception classes"),
     ],
 )
-def test_a_call_is_checked_when_it_is_made(field: str, wrong: object, rule: str) -> None:
+def test_an_external_call_validates_its_arguments(field: str, wrong: object, rule: str) -> None:
     with pytest.raises((TypeError, ValueError), match=rf"^{field} = .*: {rule}$"):
         external(Billing(), **{field: wrong})
 
 
-def test_a_gateway_is_made_of_a_call() -> None:
+def test_a_gateway_validates_its_arguments() -> None:
     wrong: Any = Billing().post
 
     for kind in (QueryGateway, WriteGateway, IdempotentWriteGateway):

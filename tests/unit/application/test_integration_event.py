@@ -55,7 +55,7 @@ def a_message(body: str = '{"total":"12.50"}', **attributes: str) -> OutboxMessa
     return received_event({**needed, **attributes}, body.encode(), where="here").message
 
 
-def test_its_body_holds_the_facts_and_the_message_the_rest() -> None:
+def test_fields_come_from_the_body_and_metadata_from_the_message() -> None:
     envelope = an_envelope(version=7)
 
     event = decoded(message_of(envelope))
@@ -69,7 +69,7 @@ def test_its_body_holds_the_facts_and_the_message_the_rest() -> None:
     assert origin_of(event) == message_of(envelope)
 
 
-def test_the_message_counts_more_than_the_body() -> None:
+def test_the_message_overrides_the_body() -> None:
     body = '{"total":"1","aggregate_id":"order-2","event_id":"m-2","aggregate_version":9}'
 
     event = decoded(a_message(body, aggregateversion="3"))
@@ -92,7 +92,7 @@ def test_an_event_that_another_service_has_raised_is_read_in_the_same_way() -> N
     assert [getattr(read, name) for name in names] == [getattr(raised, name) for name in names]
 
 
-def test_when_it_happened_the_body_may_say() -> None:
+def test_occurred_at_can_come_from_the_body() -> None:
     event = decoded(a_message('{"total":"1","occurred_at":"2026-01-02T03:04:05Z"}'))
 
     assert event.occurred_at == dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.UTC)
@@ -121,7 +121,7 @@ def test_a_leap_second_is_understood_as_the_second_after_it() -> None:
         "2026-01-02T03:04:05+01",
     ],
 )
-def test_another_time_makes_it_unreadable(time: str) -> None:
+def test_an_invalid_time_makes_it_unreadable(time: str) -> None:
     with pytest.raises(EventDeserializationError, match="RFC 3339") as caught:
         decoded(a_message(time=time))
     assert caught.value.field == "headers['occurred-at']"
@@ -130,21 +130,19 @@ def test_another_time_makes_it_unreadable(time: str) -> None:
 
 @pytest.mark.parametrize(("name", "field"), [("subject", "aggregate_id"), ("id", "event_id")])
 @pytest.mark.parametrize("value", [" x", "x" * 201, "a\nb"])
-def test_an_id_that_no_event_may_have_makes_it_unreadable(
-    name: str, field: str, value: str
-) -> None:
+def test_an_invalid_id_makes_it_unreadable(name: str, field: str, value: str) -> None:
     with pytest.raises(EventDeserializationError, match=field):
         decoded(a_message(**{name: value}))
 
 
-def test_an_older_version_is_brought_up() -> None:
+def test_an_older_version_is_upcast() -> None:
     event = decoded(a_message('{"cents":1250}', eventversion="1"))
 
     assert event.total == Decimal("12.50")
     assert event.aggregate_id == "order-1"
 
 
-def test_a_newer_version_is_not_known_here_yet() -> None:
+def test_a_newer_version_is_unknown() -> None:
     with pytest.raises(UnknownEventTypeError):
         decoded(a_message(eventversion="3"))
 
@@ -161,7 +159,7 @@ def test_a_class_without_fields_takes_any_object_and_its_envelope_has_the_bytes(
     assert seen == [envelope]
 
 
-def test_one_that_a_test_makes_has_what_it_is_given() -> None:
+def test_it_can_be_constructed_directly_without_an_aggregate_id() -> None:
     event = TheirOrderPaid(total=Decimal(1))
 
     assert event.aggregate_id == ""

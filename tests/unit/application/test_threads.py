@@ -44,7 +44,7 @@ def test_it_is_alive_until_its_work_is_done(gate: threading.Event) -> None:
     assert not thread.is_alive()
 
 
-def test_who_was_interrupted_waits_again(gate: threading.Event) -> None:
+def test_a_thread_can_be_joined_again_after_an_interrupt(gate: threading.Event) -> None:
     thread = waiting(gate)
     noticed, may_press = threading.Event(), threading.Lock()
     may_press.acquire()
@@ -79,7 +79,7 @@ def test_who_was_interrupted_waits_again(gate: threading.Event) -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs os.fork")
-def test_in_a_forked_child_it_is_none(gate: threading.Event) -> None:
+def test_it_is_not_alive_in_a_forked_child(gate: threading.Event) -> None:
     thread = waiting(gate)
 
     def look() -> None:
@@ -89,7 +89,7 @@ def test_in_a_forked_child_it_is_none(gate: threading.Event) -> None:
     assert exit_codes([in_child(look)]) == [0]
 
 
-def test_a_call_before_the_sleep_is_remembered() -> None:
+def test_a_notification_before_the_sleep_is_remembered() -> None:
     wake_up = WakeUp()
 
     wake_up.notify()
@@ -97,7 +97,7 @@ def test_a_call_before_the_sleep_is_remembered() -> None:
     assert wake_up.sleep(60)
 
 
-def test_many_calls_end_one_sleep() -> None:
+def test_many_notifications_end_one_sleep() -> None:
     wake_up = WakeUp()
     for _ in range(100):
         wake_up.notify()
@@ -106,7 +106,7 @@ def test_many_calls_end_one_sleep() -> None:
     assert not wake_up.sleep(0)
 
 
-def test_what_is_forgotten_ends_no_sleep() -> None:
+def test_clear_discards_a_notification() -> None:
     wake_up = WakeUp()
     wake_up.notify()
 
@@ -115,7 +115,9 @@ def test_what_is_forgotten_ends_no_sleep() -> None:
     assert not wake_up.sleep(0)
 
 
-def test_a_sleep_that_nobody_ends_takes_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sleep_without_a_notification_lasts_its_full_duration(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(f"{WakeUp.__module__}._MAX_WAIT_SECONDS", 0.1)
     begun = time.monotonic()
 
@@ -137,7 +139,7 @@ def test_another_thread_ends_the_sleep() -> None:
 
 
 @pytest.mark.parametrize("method", [lambda one: one.sleep(0), WakeUp.clear, WakeUp.notify])
-def test_it_may_be_called_at_any_line_of_itself(method: Callable[[WakeUp], object]) -> None:
+def test_notify_is_reentrant(method: Callable[[WakeUp], object]) -> None:
     """As by a signal handler, which runs in the same thread between any two steps."""
     wake_up = WakeUp()
     calls = itertools.count()

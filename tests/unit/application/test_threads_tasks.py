@@ -17,7 +17,7 @@ def no_more(_: Task) -> None:
     raise RuntimeError("can't start new thread")
 
 
-def test_who_waits_goes_on_when_it_is_done() -> None:
+def test_join_returns_when_the_task_is_done() -> None:
     gate = threading.Event()
     done: list[str] = []
 
@@ -35,7 +35,7 @@ def test_who_waits_goes_on_when_it_is_done() -> None:
     assert not task.is_alive()
 
 
-def test_without_a_thread_it_is_called_off() -> None:
+def test_a_task_is_cancelled_if_no_thread_can_start() -> None:
     task = Task("a-task", list)
 
     assert not task.begin(no_more)
@@ -45,7 +45,7 @@ def test_without_a_thread_it_is_called_off() -> None:
     task.join()
 
 
-def test_ctrl_c_before_it_has_begun_calls_it_off_for_good() -> None:
+def test_ctrl_c_before_it_starts_cancels_it_permanently() -> None:
     done: list[None] = []
     late: list[Task] = []
 
@@ -63,7 +63,7 @@ def test_ctrl_c_before_it_has_begun_calls_it_off_for_good() -> None:
     assert done == []
 
 
-def test_ctrl_c_after_it_has_begun_lets_it_go_on() -> None:
+def test_ctrl_c_after_it_starts_lets_it_finish() -> None:
     has_begun, gate, done = threading.Event(), threading.Event(), list[None]()
 
     def work() -> None:
@@ -88,7 +88,7 @@ def test_ctrl_c_after_it_has_begun_lets_it_go_on() -> None:
 
 
 @pytest.mark.parametrize("error", [ValueError("broken"), SystemExit(3)])
-def test_what_fails_is_over_and_logged(
+def test_a_failed_task_ends_and_is_logged(
     error: BaseException, caplog: pytest.LogCaptureFixture
 ) -> None:
     def work() -> None:
@@ -102,7 +102,7 @@ def test_what_fails_is_over_and_logged(
     assert "task a-task failed" in record.message
 
 
-def test_the_thread_is_free_before_who_waits_goes_on() -> None:
+def test_the_thread_is_released_before_join_returns() -> None:
     alive: list[bool] = []
     task = Task("a-task", list)
 
@@ -111,7 +111,7 @@ def test_the_thread_is_free_before_who_waits_goes_on() -> None:
     assert alive == [True]
 
 
-def test_what_it_sets_for_its_context_stays_there() -> None:
+def test_context_variables_do_not_leak_from_a_task() -> None:
     variable: contextvars.ContextVar[str] = contextvars.ContextVar("variable", default="none")
     seen: list[str] = []
 
@@ -144,7 +144,7 @@ def begun(threads: ReusedThreads, work: Callable[[], object], name: str = _NAME)
     return task
 
 
-def test_one_after_the_other_is_done_by_one_thread(threads: ReusedThreads) -> None:
+def test_sequential_tasks_reuse_one_thread(threads: ReusedThreads) -> None:
     idents: set[int] = set()
     for _ in range(200):
         begun(threads, lambda: idents.add(threading.get_ident())).join()
@@ -153,7 +153,7 @@ def test_one_after_the_other_is_done_by_one_thread(threads: ReusedThreads) -> No
     assert len(running()) == 1
 
 
-def test_there_are_as_many_as_there_were_tasks_at_once(threads: ReusedThreads) -> None:
+def test_the_thread_count_equals_the_peak_concurrency(threads: ReusedThreads) -> None:
     all_run = threading.Barrier(4)
     for _ in range(50):
         for task in [
@@ -165,7 +165,7 @@ def test_there_are_as_many_as_there_were_tasks_at_once(threads: ReusedThreads) -
     assert len(running()) == 4
 
 
-def test_a_thread_has_the_name_of_what_it_does(threads: ReusedThreads) -> None:
+def test_a_thread_is_named_after_its_task(threads: ReusedThreads) -> None:
     names: list[str] = []
     for number in range(2):
         task = begun(
@@ -178,7 +178,7 @@ def test_a_thread_has_the_name_of_what_it_does(threads: ReusedThreads) -> None:
     assert names == [f"{_NAME}-0", f"{_NAME}-1"]
 
 
-def test_what_fails_does_not_end_its_thread(threads: ReusedThreads) -> None:
+def test_a_failed_task_does_not_end_its_thread(threads: ReusedThreads) -> None:
     def fails() -> None:
         raise ValueError("broken")
 
@@ -189,7 +189,9 @@ def test_what_fails_does_not_end_its_thread(threads: ReusedThreads) -> None:
     assert [one.ident for one in running()] == idents
 
 
-def test_idle_ones_end_at_once_and_busy_ones_after_their_task(threads: ReusedThreads) -> None:
+def test_idle_threads_end_immediately_and_busy_ones_after_their_task(
+    threads: ReusedThreads,
+) -> None:
     gate, both = threading.Event(), threading.Barrier(2)
 
     def waits() -> None:
@@ -210,7 +212,7 @@ def test_idle_ones_end_at_once_and_busy_ones_after_their_task(threads: ReusedThr
     eventually(lambda: not running())
 
 
-def test_after_the_end_there_may_be_new_ones(threads: ReusedThreads) -> None:
+def test_new_tasks_can_start_after_end(threads: ReusedThreads) -> None:
     begun(threads, lambda: None).join()
     threads.end()
     eventually(lambda: not running())
@@ -221,7 +223,7 @@ def test_after_the_end_there_may_be_new_ones(threads: ReusedThreads) -> None:
     assert done == [None]
 
 
-def test_many_ends_in_between_lose_no_task(threads: ReusedThreads) -> None:
+def test_repeated_calls_of_end_lose_no_task(threads: ReusedThreads) -> None:
     done: list[int] = []
     for number in range(500):
         task = begun(threads, lambda number=number: done.append(number))  # type: ignore[misc]
@@ -232,7 +234,7 @@ def test_many_ends_in_between_lose_no_task(threads: ReusedThreads) -> None:
     eventually(lambda: not running())
 
 
-def test_what_never_began_leaves_its_thread_to_others(threads: ReusedThreads) -> None:
+def test_a_cancelled_task_frees_its_thread(threads: ReusedThreads) -> None:
     def interrupted(task: Task) -> None:
         task._cancel()
         threads.start(task)

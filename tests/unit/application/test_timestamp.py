@@ -18,7 +18,7 @@ _NEW_YEAR = dt.datetime(2017, 1, 1, tzinfo=dt.UTC)
         "2026-11-30T12:00:00." + "0" * 4000 + "Z",
     ],
 )
-def test_a_timestamp_says_an_instant(text: str) -> None:
+def test_a_timestamp_is_parsed_as_an_aware_datetime(text: str) -> None:
     parsed = parsed_timestamp(text)
 
     assert parsed == _NOON
@@ -55,7 +55,7 @@ def test_a_leap_second_is_read_as_the_second_after_it(text: str) -> None:
         "2016-02-30T23:59:60Z",
     ],
 )
-def test_a_leap_second_is_the_last_of_a_month_in_utc(text: str) -> None:
+def test_a_leap_second_is_rejected_unless_it_ends_a_month_in_utc(text: str) -> None:
     with pytest.raises(ValueError, match="RFC 3339"):
         parsed_timestamp(text)
 
@@ -88,12 +88,12 @@ def test_a_leap_second_is_the_last_of_a_month_in_utc(text: str) -> None:
         "٢٠٢٦-11-30T12:00:00Z",
     ],
 )
-def test_what_is_not_in_the_form_of_rfc_3339_is_no_timestamp(text: str) -> None:
+def test_a_timestamp_that_is_not_rfc_3339_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="RFC 3339"):
         parsed_timestamp(text)
 
 
 @pytest.mark.parametrize("text", ["0000-01-01T00:00:00Z", "9999-12-31T23:59:60Z"])
-def test_what_no_datetime_can_hold_is_refused(text: str) -> None:
+def test_an_out_of_range_timestamp_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="RFC 3339"):
         parsed_timestamp(text)

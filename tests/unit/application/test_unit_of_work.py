@@ -13,7 +13,7 @@ def shop() -> Shop:
     return Shop()
 
 
-def test_events_are_published_after_the_commit_with_their_place(shop: Shop) -> None:
+def test_events_are_published_after_the_commit_with_their_position(shop: Shop) -> None:
     order = Order.place("o1", "cup")
     order.pay()
     with shop.work() as work:
@@ -26,7 +26,7 @@ def test_events_are_published_after_the_commit_with_their_place(shop: Shop) -> N
     assert shop.stored("o1").line_count == 1
 
 
-def test_an_event_that_cannot_be_published_is_told_and_hurts_nobody(
+def test_a_publish_failure_is_logged_and_does_not_fail_the_commit(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
     shop.publisher.refused = "unit.order.paid"
@@ -47,7 +47,7 @@ def test_an_event_that_cannot_be_published_is_told_and_hurts_nobody(
     )
 
 
-def test_it_joins_no_transaction_whose_commit_it_would_not_see(shop: Shop) -> None:
+def test_it_cannot_join_an_open_transaction(shop: Shop) -> None:
     def join() -> None:
         with shop.work() as work:
             work.add(Order.place("o1", "cup"))
@@ -125,7 +125,7 @@ def test_operations_of_a_loaded_aggregate_are_forgotten_when_it_is_rolled_back(
     assert len(new.triggered_operations) == 1
 
 
-def test_what_is_wired_wrongly_is_refused(shop: Shop) -> None:
+def test_invalid_arguments_are_rejected(shop: Shop) -> None:
     wrong: Any = 5
     arguments: dict[str, Any] = {
         "transactions": shop.transactions,

@@ -40,7 +40,7 @@ def test_a_name_is_inherited_by_subclasses() -> None:
     assert Nameless.aggregate_name == ""
 
 
-def test_a_name_must_be_fit_to_be_stored() -> None:
+def test_an_invalid_name_is_rejected() -> None:
     with pytest.raises(TypeError, match="Wrong"):
 
         class Wrong(AggregateRoot, name="shop order"):
@@ -77,7 +77,7 @@ def test_an_id_of_another_type_is_compared_as_text(identity: object) -> None:
 
 
 @pytest.mark.parametrize("identity", ["2", None, 11])
-def test_an_event_of_another_aggregate_is_refused(identity: object) -> None:
+def test_an_event_of_another_aggregate_is_rejected(identity: object) -> None:
     order = Order(id=identity)
 
     with pytest.raises(ForeignEventError) as refusal:
@@ -89,7 +89,7 @@ def test_an_event_of_another_aggregate_is_refused(identity: object) -> None:
     assert len(order.triggered_events) == 0
 
 
-def test_an_event_that_is_raised_before_the_id_is_given_is_refused_with_the_way_out() -> None:
+def test_the_error_for_an_event_raised_without_an_id_suggests_collect_event_later() -> None:
     order = Order(id=None)
 
     with pytest.raises(ForeignEventError, match=r"collect_event_later\(\)"):
@@ -97,7 +97,7 @@ def test_an_event_that_is_raised_before_the_id_is_given_is_refused_with_the_way_
     assert len(order.triggered_events) == 0
 
 
-def test_what_is_no_event_is_refused() -> None:
+def test_only_a_domain_event_can_be_collected() -> None:
     order = Order(id="1")
 
     with pytest.raises(TypeError, match="can only collect a DomainEvent"):
@@ -124,7 +124,7 @@ def test_a_deferred_event_is_built_when_it_is_drained() -> None:
     assert event.aggregate_id == "42"
 
 
-def test_a_deferred_event_of_another_aggregate_is_refused_and_kept() -> None:
+def test_a_deferred_event_of_another_aggregate_is_rejected_and_kept() -> None:
     order = Order(id="1")
     order.collect_event_later(lambda: a_payment(of="2"))
 
@@ -151,7 +151,7 @@ def test_an_aggregate_is_new_until_it_has_a_version() -> None:
     assert not order.is_new
 
 
-def test_an_observer_is_told_before_each_event() -> None:
+def test_an_observer_is_notified_before_each_event() -> None:
     order = Order(id="1")
     seen: list[tuple[AggregateRoot, int]] = []
     observe_collection(order, lambda one: seen.append((one, len(one.triggered_events))))
@@ -166,7 +166,7 @@ def test_an_observer_is_told_before_each_event() -> None:
     assert seen == [(order, 0), (order, 1)]
 
 
-def test_an_aggregate_with_events_can_be_forgotten() -> None:
+def test_an_aggregate_with_events_can_be_garbage_collected() -> None:
     order = Order(id="1")
     order.collect_event(a_payment())
     forgotten = weakref.ref(order)
@@ -246,7 +246,7 @@ def test_the_state_of_a_unit_of_work_is_forgotten_at_its_end() -> None:
     assert order.broken_rules == ()
 
 
-def test_the_hook_before_an_aggregate_is_stored_does_nothing_by_itself() -> None:
+def test_the_default_data_sync_hook_does_nothing() -> None:
     order = Order(id="1")
     order.trigger_data_sync_hook()
 
@@ -275,7 +275,7 @@ def test_a_snapshot_shows_the_ready_events_and_removes_none() -> None:
     assert len(events) == 2
 
 
-def test_deferred_events_keep_their_place() -> None:
+def test_deferred_events_keep_their_order() -> None:
     events = TriggeredEvents()
     first, last = paid(), paid()
     events.add(first)
@@ -319,7 +319,7 @@ def test_ready_events_of_a_class_can_be_removed() -> None:
     assert len(events) == 2
 
 
-def test_what_was_raised_after_a_mark_can_be_taken_back() -> None:
+def test_events_raised_after_a_mark_can_be_discarded() -> None:
     events = TriggeredEvents()
     first = paid()
     events.add(first)

@@ -36,14 +36,14 @@ def test_a_subclass_may_reword_a_message() -> None:
     assert OrderRules.NO_LINES.template == "an order has at least one line"
 
 
-def test_a_code_that_is_there_twice_is_refused() -> None:
+def test_a_duplicate_code_is_rejected() -> None:
     with pytest.raises(TypeError, match=r"Wrong\.AGAIN: duplicate code 'shop.order.no-lines'"):
 
         class Wrong(OrderRules):
             AGAIN = MessageCode("shop.order.no-lines", "again")
 
 
-def test_a_broken_rule_says_so_with_its_parameters() -> None:
+def test_a_broken_rule_has_a_code_a_text_and_value_equality() -> None:
     broken = BrokenRule(OrderRules.TOO_MANY, {"limit": 9})
 
     assert (broken.code, broken.text) == ("shop.order.too-many-lines", "at most 9 lines")
@@ -60,7 +60,7 @@ def test_a_broken_rule_keeps_its_parameters_when_the_given_ones_change() -> None
     assert broken.parameters == {"limit": 9}
 
 
-def test_a_broken_rule_with_other_parameters_is_refused() -> None:
+def test_a_broken_rule_with_other_parameters_is_rejected() -> None:
     no_message: Any = "shop.order.no-lines"
     with pytest.raises(TypeError, match="expects the parameters"):
         BrokenRule(OrderRules.TOO_MANY, {})
@@ -101,14 +101,14 @@ def test_a_text_may_have_braces_and_no_parameters() -> None:
 
 
 @pytest.mark.parametrize("parameters", [{}, {"limit": 1}, {"limit": 1, "count": 2, "more": 3}])
-def test_other_parameters_are_refused(parameters: dict[str, object]) -> None:
+def test_other_parameters_are_rejected(parameters: dict[str, object]) -> None:
     with pytest.raises(
         TypeError, match=r"too-many-lines expects the parameters \['count', 'limit'"
     ):
         TOO_MANY.text(parameters)
 
 
-def test_a_parameter_that_does_not_fit_its_place_is_refused_with_the_code() -> None:
+def test_a_formatting_error_names_the_code() -> None:
     price = MessageCode("shop.price", "costs {amount:.2f}")
 
     with pytest.raises(ValueError, match=r"'costs.* of shop\.price"):
@@ -128,7 +128,7 @@ def test_a_template_has_plain_names_only(template: str) -> None:
         MessageCode("shop.order", template)
 
 
-def test_a_template_is_text_and_says_something() -> None:
+def test_a_template_must_be_a_non_blank_string() -> None:
     nothing: Any = None
     with pytest.raises(TypeError, match="must be a string"):
         MessageCode("shop.order", nothing)

@@ -26,21 +26,21 @@ class CheaperPricing(OrderPricing):
     pass
 
 
-def test_a_tool_can_list_what_a_module_says_of_its_classes() -> None:
+def test_intents_in_lists_the_marked_classes_of_a_module() -> None:
     assert intents_in(sys.modules[__name__]) == {
         ExchangeRates: "exchange rates, from the central bank",
         OrderPricing: "what an order costs in the customer's currency",
     }
 
 
-def test_what_a_module_only_imports_is_not_its_own() -> None:
+def test_intents_in_ignores_imported_classes() -> None:
     elsewhere = type(sys)("elsewhere")
     vars(elsewhere)["OrderPricing"] = OrderPricing
 
     assert intents_in(elsewhere) == {}
 
 
-def test_a_mark_without_words_is_refused() -> None:
+def test_a_marker_without_a_description_is_rejected() -> None:
     forgotten: Any = OrderPricing
     with pytest.raises(TypeError, match="description must be a string"):
         domain_service(forgotten)

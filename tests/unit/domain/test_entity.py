@@ -68,7 +68,7 @@ NOON = dt.datetime(2026, 3, 1, 12, tzinfo=dt.UTC)
 ONE = dt.datetime(2026, 3, 1, 13, tzinfo=dt.UTC)
 
 
-def test_an_entity_carries_no_marks_until_they_are_set() -> None:
+def test_audit_fields_are_unset_by_default() -> None:
     customer = Customer(id="1")
 
     assert (customer.created_at, customer.created_by) == (None, None)
@@ -77,7 +77,7 @@ def test_an_entity_carries_no_marks_until_they_are_set() -> None:
     assert vars(customer) == {"id": "1", "name": ""}
 
 
-def test_who_made_and_who_changed_an_entity_is_noted_with_the_time() -> None:
+def test_audit_fields_record_the_user_and_time_of_creation_and_change() -> None:
     customer = Customer(id="1")
 
     customer.mark_created(NOON, by="ada")
@@ -90,7 +90,7 @@ def test_who_made_and_who_changed_an_entity_is_noted_with_the_time() -> None:
 
 
 @pytest.mark.parametrize("instant", [dt.datetime(2026, 3, 1), dt.date(2026, 3, 1), None])  # noqa: DTZ001
-def test_an_instant_without_a_zone_is_refused_and_nothing_noted(instant: object) -> None:
+def test_a_naive_datetime_is_rejected_and_changes_nothing(instant: object) -> None:
     customer = Customer(id="1")
     wrong: Any = instant
 
@@ -100,7 +100,7 @@ def test_an_instant_without_a_zone_is_refused_and_nothing_noted(instant: object)
     assert vars(customer) == {"id": "1", "name": ""}
 
 
-def test_an_entity_may_count_as_deleted() -> None:
+def test_an_entity_can_be_soft_deleted() -> None:
     customer = Customer(id="1")
     customer.mark_deleted()
 
@@ -108,7 +108,7 @@ def test_an_entity_may_count_as_deleted() -> None:
     assert not Customer(id="2").is_deleted
 
 
-def test_a_subclass_may_have_its_constructor_take_the_marks() -> None:
+def test_a_subclass_can_accept_audit_fields_in_its_constructor() -> None:
     class Archived(Entity):
         created_at: dt.datetime | None = None
         is_deleted: bool = True

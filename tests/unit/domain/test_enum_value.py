@@ -14,14 +14,14 @@ class Priority(IEnumValue):
     HIGH = 2, "high"
 
 
-def test_a_member_has_a_value_a_name_to_show_and_a_description() -> None:
+def test_a_member_has_a_value_a_display_name_and_a_description() -> None:
     status = OrderStatus.PLACED
 
     assert (status.value, status.display_name) == ("placed", "ordered")
     assert status.description == "nothing is paid yet"
 
 
-def test_what_is_left_out_is_the_value_and_nothing() -> None:
+def test_the_display_name_defaults_to_the_value_and_the_description_is_empty() -> None:
     assert OrderStatus.SHIPPED.display_name == "shipped"
     assert OrderStatus.SHIPPED.description == OrderStatus.PAID.description == ""
 
@@ -33,7 +33,7 @@ def test_a_member_is_found_by_its_stored_value() -> None:
         OrderStatus("gone")
 
 
-def test_two_members_with_the_same_value_are_refused() -> None:
+def test_two_members_with_the_same_value_are_rejected() -> None:
     with pytest.raises(ValueError, match="duplicate values"):
 
         class Wrong(IEnumValue):

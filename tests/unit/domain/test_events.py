@@ -55,7 +55,7 @@ def test_name_version_and_aliases_are_not_inherited() -> None:
     assert OrderRefunded.event_type == ""
 
 
-def test_a_version_of_an_enum_is_the_number_that_it_is() -> None:
+def test_an_enum_version_is_converted_to_int() -> None:
     class Schema(int, enum.Enum):
         SECOND = 2
 
@@ -67,7 +67,7 @@ def test_a_version_of_an_enum_is_the_number_that_it_is() -> None:
 
 
 @pytest.mark.parametrize("family", [DomainEvent, OrderEvent])
-def test_a_family_cannot_be_raised(family: type[DomainEvent]) -> None:
+def test_an_unnamed_base_event_cannot_be_instantiated(family: type[DomainEvent]) -> None:
     with pytest.raises(TypeError, match="has no name"):
         family(aggregate_id="o-1")
 
@@ -96,7 +96,7 @@ def test_events_are_equal_by_value_and_class() -> None:
     assert a_payment() != event
 
 
-def test_an_event_is_placed_by_copy() -> None:
+def test_placed_at_returns_a_copy() -> None:
     event = a_payment()
 
     placed = event.placed_at(3, 1)
@@ -126,7 +126,7 @@ def test_any_printable_character_may_be_in_an_id() -> None:
     assert a_payment("東京-\N{GRINNING FACE}").aggregate_id == "東京-\N{GRINNING FACE}"
 
 
-def test_the_moment_has_a_time_zone() -> None:
+def test_occurred_at_requires_a_time_zone() -> None:
     naive = dt.datetime(2026, 1, 2)  # noqa: DTZ001  # intentional
     with pytest.raises(ValueError, match="time zone"):
         OrderPaid(aggregate_id="o-1", total=Decimal(1), occurred_at=naive)

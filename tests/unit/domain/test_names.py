@@ -13,7 +13,7 @@ def test_a_plain_name_is_kept(name: str) -> None:
     "name",
     ["", " ", "1order", ".order", "shop order", "shöp", "a\n", "a\0", "a" * (MAX_NAME_LENGTH + 1)],
 )
-def test_what_a_database_or_broker_might_not_keep_is_refused(name: str) -> None:
+def test_a_name_that_a_database_or_broker_might_alter_is_rejected(name: str) -> None:
     with pytest.raises(TypeError, match="Order"):
         checked_name(name, "Order")
 
@@ -24,7 +24,7 @@ def test_a_name_is_text(name: object) -> None:
         checked_name(name, "Order")
 
 
-def test_a_field_that_holds_a_name_is_told_with_its_class() -> None:
+def test_the_error_for_an_invalid_name_includes_the_class_and_field() -> None:
     @attrs.frozen
     class Topic:
         code: str = attrs.field(validator=is_name)

@@ -56,7 +56,7 @@ def test_a_registry_lists_its_operations_and_those_of_its_bases() -> None:
     assert OrderOperations.find("shop.order.hurry") is None
 
 
-def test_a_code_that_is_there_twice_is_refused() -> None:
+def test_a_duplicate_code_is_rejected() -> None:
     with pytest.raises(TypeError, match=r"Wrong\.AGAIN: duplicate code 'shop.order.pay'"):
 
         class Wrong(OrderOperations):
@@ -70,7 +70,7 @@ def test_a_code_is_a_stable_name(code: object) -> None:
         EntityOperation(wrong)
 
 
-def test_recorded_operations_are_asked_for_by_code_or_as_they_are() -> None:
+def test_recorded_operations_are_found_by_code_or_by_object() -> None:
     operations = TriggeredOperations()
     operations.add(OrderOperations.PAY)
     operations.add("shop.order.cancel")
@@ -99,7 +99,7 @@ def test_events_carry_the_operation_recorded_last() -> None:
     assert causes(order) == ["shop.order.pay", "shop.order.pay", "shop.order.cancel"]
 
 
-def test_an_operation_that_is_named_for_an_event_comes_before_its_own_and_the_last() -> None:
+def test_an_explicit_operation_overrides_the_events_own_and_the_last_recorded() -> None:
     order = Order(id="1")
     order.record_operation(OrderOperations.PAY)
     order.collect_event(a_payment("shop.order.cancel"))
@@ -120,7 +120,7 @@ def test_a_deferred_event_carries_what_was_recorded_when_it_was_collected() -> N
     assert causes(order) == ["shop.order.pay", "shop.order.cancel", "shop.order.pay"]
 
 
-def test_an_operation_that_is_not_registered_is_refused() -> None:
+def test_an_operation_that_is_not_registered_is_rejected() -> None:
     order = Order(id="1")
     refusals: list[Callable[[], None]] = [
         lambda: order.record_operation(PACK),
@@ -136,7 +136,7 @@ def test_an_operation_that_is_not_registered_is_refused() -> None:
     assert len(order.triggered_operations) == len(order.triggered_events) == 0
 
 
-def test_an_event_without_a_cause_is_refused_where_there_is_a_registry() -> None:
+def test_an_event_without_a_cause_is_rejected_where_there_is_a_registry() -> None:
     order = Order(id="1")
 
     with pytest.raises(OperationError, match=r"record_operation\(\) first") as refused:
@@ -149,7 +149,7 @@ def test_an_event_without_a_cause_is_refused_where_there_is_a_registry() -> None
         order.triggered_events.drain()
 
 
-def test_without_a_registry_any_operation_is_taken_and_none_is_needed() -> None:
+def test_without_a_registry_any_operation_is_accepted_and_none_is_required() -> None:
     note = Note(id="1")
     note.collect_event(a_payment())
     note.record_operation(PACK)
@@ -161,7 +161,7 @@ def test_without_a_registry_any_operation_is_taken_and_none_is_needed() -> None:
 
 
 @pytest.mark.parametrize("operation", [7, "pack it", ""])
-def test_what_is_no_operation_is_refused(operation: object) -> None:
+def test_an_invalid_operation_is_rejected(operation: object) -> None:
     wrong: Any = operation
     with pytest.raises(TypeError, match="for operation"):
         Note(id="1").record_operation(wrong)
@@ -178,7 +178,7 @@ def test_a_subclass_inherits_the_registry_or_has_its_own() -> None:
     assert Express.operation_registry is ExpressOperations
 
 
-def test_what_is_no_registry_is_refused() -> None:
+def test_an_invalid_registry_is_rejected() -> None:
     wrong: Any = OrderOperations.PAY
     with pytest.raises(TypeError, match="Wrong must be an OperationRegistry subclass"):
 
@@ -196,7 +196,7 @@ def test_an_instance_that_was_made_without_its_constructor_records_operations() 
     assert causes(loaded) == ["shop.order.pay"]
 
 
-def test_an_observer_is_told_before_an_operation() -> None:
+def test_an_observer_is_notified_before_an_operation() -> None:
     order, seen = Order(id="1"), list[int]()
     observe_collection(order, lambda one: seen.append(len(one.triggered_operations)))
 

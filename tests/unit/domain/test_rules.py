@@ -43,40 +43,40 @@ def test_a_rule_gives_the_parameters_of_its_message() -> None:
     assert broken.text == "at most 9, not 12"
 
 
-def test_a_rule_is_not_asked_of_a_model_that_it_is_not_for() -> None:
+def test_a_rule_is_skipped_if_its_when_condition_is_false() -> None:
     item = RuleItem[int](POSITIVE, lambda number: number > 0, when=lambda number: number != -1)
 
     assert item.broken_by(-1, _no_old) is None
     assert item.broken_by(-2, _no_old) is not None
 
 
-def test_a_rule_over_a_change_sees_what_was() -> None:
+def test_a_change_rule_receives_the_old_model() -> None:
     item = RuleItem[int](GROWS, change=lambda new, old: new >= old)
 
     assert item.broken_by(2, lambda: 1) is None
     assert item.broken_by(1, lambda: 2) == BrokenRule(GROWS)
 
 
-def test_a_rule_over_a_change_holds_for_what_is_new() -> None:
+def test_a_change_rule_holds_for_a_new_model() -> None:
     item = RuleItem[int](GROWS, change=lambda new, old: False)
 
     assert item.broken_by(1, lambda: None) is None
 
 
-def test_a_rule_over_a_change_that_is_not_asked_does_not_ask_for_what_was() -> None:
+def test_a_skipped_change_rule_does_not_load_the_old_model() -> None:
     item = RuleItem[int](GROWS, change=lambda new, old: False, when=lambda number: False)
 
     assert item.broken_by(1, _no_old) is None
 
 
-def test_a_rule_is_over_the_model_or_over_its_change() -> None:
+def test_a_rule_needs_exactly_one_of_check_and_change() -> None:
     with pytest.raises(TypeError, match="exactly one of 'check' and 'change'"):
         RuleItem[int](POSITIVE)
     with pytest.raises(TypeError, match="exactly one of 'check' and 'change'"):
         RuleItem[int](POSITIVE, lambda number: True, change=lambda new, old: True)
 
 
-def test_a_message_with_parameters_needs_somebody_to_give_them() -> None:
+def test_a_message_with_parameters_requires_a_parameters_function() -> None:
     with pytest.raises(
         TypeError, match=r"number\.small .* 'parameters' function for limit, number"
     ):
@@ -84,13 +84,13 @@ def test_a_message_with_parameters_needs_somebody_to_give_them() -> None:
 
 
 @pytest.mark.parametrize("name", ["check", "change", "parameters", "when"])
-def test_what_is_no_function_is_refused(name: str) -> None:
+def test_a_non_callable_argument_is_rejected(name: str) -> None:
     arguments: dict[str, Any] = {"check": lambda number: True} | {name: True}
     with pytest.raises(TypeError, match=rf"{name} of rule number\.positive .* got True"):
         RuleItem(POSITIVE, **arguments)
 
 
-def test_what_is_no_message_is_refused() -> None:
+def test_the_message_must_be_a_message_code() -> None:
     code: Any = "number.positive"
     with pytest.raises(TypeError, match="message"):
         RuleItem[int](code, lambda number: True)
@@ -177,7 +177,7 @@ def test_a_condition_switches_rules_off_by_code_and_by_model() -> None:
     assert [broken.code for broken in rules.check(6).broken_rules] == ["rule.a", "rule.b"]
 
 
-def test_the_old_model_is_asked_for_once_and_only_by_a_rule_over_a_change() -> None:
+def test_the_old_model_is_loaded_once_and_only_for_a_change_rule() -> None:
     asked: list[int] = []
 
     def old_of(number: int) -> int | None:
@@ -193,7 +193,7 @@ def test_the_old_model_is_asked_for_once_and_only_by_a_rule_over_a_change() -> N
     assert asked == [1]
 
 
-def test_a_switched_off_rule_over_a_change_does_not_ask_for_the_old_model() -> None:
+def test_an_inactive_change_rule_does_not_load_the_old_model() -> None:
     rules = EntityRule(
         RuleItem[int](NEVER_SHRINKS, change=lambda new, old: False),
         active=lambda message, number: False,
@@ -202,7 +202,7 @@ def test_a_switched_off_rule_over_a_change_does_not_ask_for_the_old_model() -> N
     assert rules.check(1).is_satisfied
 
 
-def test_an_old_model_that_the_caller_knows_is_not_asked_for() -> None:
+def test_an_old_model_passed_by_the_caller_is_not_loaded() -> None:
     def old_of(number: int) -> int | None:
         raise AssertionError(number)
 
@@ -214,14 +214,14 @@ def test_an_old_model_that_the_caller_knows_is_not_asked_for() -> None:
     assert not rules.check(1, 2).is_satisfied
 
 
-def test_a_rule_over_a_change_is_never_passed_over_in_silence() -> None:
+def test_a_change_rule_without_an_old_model_raises() -> None:
     rules = EntityRule(RuleItem[int](NEVER_SHRINKS, change=lambda new, old: new >= old))
 
     with pytest.raises(TypeError, match="needs the old model"):
         rules.check(1)
 
 
-def test_an_edit_leaves_the_rules_as_they_were() -> None:
+def test_an_edit_does_not_mutate_the_original() -> None:
     rules = rules_of("rule.a", "rule.b")
 
     rules.add(a_rule("rule.c"))
@@ -258,7 +258,7 @@ def test_rules_are_checked_by_many_threads_at_once() -> None:
     assert not any(result.is_satisfied for result in results)
 
 
-def test_what_is_no_rule_is_refused() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     none: Any = None
     text: Any = "before"
     with pytest.raises(TypeError, match="must be a RuleItem"):
@@ -320,7 +320,7 @@ def edited_list(codes: list[str], edit: Edit) -> list[str]:
 
 
 @given(st.lists(edits, max_size=30))
-def test_any_sequence_of_edits_does_what_it_does_to_a_list(sequence: list[Edit]) -> None:
+def test_any_sequence_of_edits_behaves_like_a_list(sequence: list[Edit]) -> None:
     rules, expected = EntityRule[int](), list[str]()
     for edit in sequence:
         try:

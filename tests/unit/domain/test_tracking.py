@@ -100,7 +100,7 @@ def test_other_values_and_other_types_are_another_state(one: object, other: obje
     assert state_of(one) != state_of(other)
 
 
-def test_a_state_stays_when_the_object_changes_at_any_depth() -> None:
+def test_a_state_is_a_deep_snapshot() -> None:
     line = a_line()
     before = state_of({"lines": [line]})
 
@@ -111,7 +111,7 @@ def test_a_state_stays_when_the_object_changes_at_any_depth() -> None:
     assert state_of({"lines": [line]}) == before
 
 
-def test_the_marks_of_an_entity_are_part_of_its_state() -> None:
+def test_the_audit_fields_of_an_entity_are_part_of_its_state() -> None:
     line = a_line()
     before = state_of(line)
     line.mark_deleted()
@@ -121,7 +121,7 @@ def test_the_marks_of_an_entity_are_part_of_its_state() -> None:
     assert before != deleted != state_of(line)
 
 
-def test_two_that_know_each_other_have_a_state() -> None:
+def test_a_cyclic_reference_has_a_state() -> None:
     line, other = a_line(1), a_line(2)
     line.parent, other.parent = other, line
     before = state_of(line)
@@ -144,7 +144,7 @@ def test_a_field_that_was_never_set_counts_as_none() -> None:
     assert state_of(lazy) != before
 
 
-def test_a_dataclass_is_looked_into() -> None:
+def test_the_fields_of_a_dataclass_are_tracked() -> None:
     line = DataLine(1, [5])
     before = state_of([line])
 
@@ -155,7 +155,7 @@ def test_a_dataclass_is_looked_into() -> None:
 
 
 @pytest.mark.parametrize("item", [Plain(), PlainWithId(), EqualPlain(), deque([1])])
-def test_an_item_whose_changes_would_not_be_seen_is_refused(item: object) -> None:
+def test_an_item_whose_changes_would_not_be_seen_is_rejected(item: object) -> None:
     name = type(item).__name__
 
     with pytest.raises(TypeError, match=f"^cannot detect in-place changes to {name}: make it"):
@@ -166,7 +166,7 @@ def test_an_item_whose_changes_would_not_be_seen_is_refused(item: object) -> Non
         TrackedList([item], key=id)
 
 
-def test_a_new_item_whose_changes_would_not_be_seen_is_refused_before_it_is_written() -> None:
+def test_a_new_item_whose_changes_would_not_be_seen_is_rejected_before_it_is_written() -> None:
     items: TrackedDict[str, object] = TrackedDict()
     items["a"] = Plain()
 
@@ -178,7 +178,7 @@ def test_a_new_item_whose_changes_would_not_be_seen_is_refused_before_it_is_writ
     "item",
     [None, 1, "a", Decimal(1), Color.RED, Color, uuid.UUID(int=1), ValuePlain(), Money(1), {}],
 )
-def test_values_are_items(item: object) -> None:
+def test_plain_values_can_be_items(item: object) -> None:
     assert state_of_item(item) == state_of(item)
 
 

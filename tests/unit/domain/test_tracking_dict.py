@@ -55,7 +55,7 @@ _OPERATIONS: dict[str, Callable[[TrackedDict[str, object], str, st.DataObject], 
     st.lists(st.tuples(st.sampled_from(list(_OPERATIONS)), st.sampled_from("abcd")), max_size=8),
     st.data(),
 )
-def test_the_difference_replayed_on_what_was_loaded_is_the_dict(
+def test_replaying_the_changes_on_the_loaded_items_gives_the_dict(
     loaded: dict[str, object], operations: list[tuple[str, str]], data: st.DataObject
 ) -> None:
     items = TrackedDict(loaded)
@@ -105,7 +105,7 @@ def test_a_new_one_is_empty() -> None:
     assert rates.changes() == Changes(added={"eur": 1}, updated={}, removed={})
 
 
-def test_a_copy_knows_what_was_loaded() -> None:
+def test_a_copy_has_the_same_changes() -> None:
     rates = TrackedDict({"eur": 1})
     rates["usd"] = 2
 

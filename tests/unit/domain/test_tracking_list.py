@@ -139,7 +139,7 @@ _OPERATIONS: dict[str, Operation] = {
 
 
 @given(_lists, st.lists(st.sampled_from(list(_OPERATIONS)), max_size=8), st.data())
-def test_the_difference_replayed_on_what_was_loaded_is_the_list(
+def test_replaying_the_changes_on_the_loaded_items_gives_the_list(
     loaded: list[Item], operations: list[str], data: st.DataObject
 ) -> None:
     items = TrackedList(loaded)
@@ -157,7 +157,7 @@ def test_the_difference_replayed_on_what_was_loaded_is_the_list(
 
 
 @given(_lists, st.lists(st.sampled_from(list(_OPERATIONS)), max_size=8), st.data())
-def test_what_is_reported_has_happened(
+def test_only_real_changes_are_reported(
     loaded: list[Item], operations: list[str], data: st.DataObject
 ) -> None:
     items = TrackedList(loaded)
@@ -213,7 +213,7 @@ def test_another_entity_with_the_same_id_is_an_update_if_it_has_other_values() -
     assert not lines.changes().added
 
 
-def test_an_entity_is_found_wherever_it_went() -> None:
+def test_a_moved_entity_is_matched_by_its_id() -> None:
     lines = TrackedList([a_line(1), a_line(2), a_line(3)])
 
     lines.sort(key=lambda line: -(line.id or 0))
@@ -232,7 +232,7 @@ def test_a_replaced_value_is_one_removed_and_one_added() -> None:
     assert prices.changes() == Changes(added={0: Money(3)}, updated={}, removed={0: Money(1)})
 
 
-def test_of_equal_items_as_few_move_as_can_be() -> None:
+def test_equal_items_are_matched_with_the_fewest_moves() -> None:
     prices = TrackedList([Money(1), Money(1), Money(1)])
 
     prices.pop(0)
@@ -240,7 +240,7 @@ def test_of_equal_items_as_few_move_as_can_be() -> None:
     assert prices.changes() == Changes(added={}, updated={}, removed={2: Money(1)})
 
 
-def test_what_has_stayed_at_its_place_has_not_moved() -> None:
+def test_an_item_at_its_original_index_has_not_moved() -> None:
     prices = TrackedList([Money(1), Money(1)])
 
     prices[0] = Money(2)
@@ -256,7 +256,7 @@ def test_equal_items_keep_their_order() -> None:
     assert prices.changes().moved == {2: 0, 3: 1, 0: 2, 1: 3}
 
 
-def test_entities_without_an_id_are_known_by_themselves() -> None:
+def test_entities_without_an_id_are_matched_by_identity() -> None:
     first, second = a_line(None), a_line(None)
     lines = TrackedList([first])
 
@@ -265,7 +265,7 @@ def test_entities_without_an_id_are_known_by_themselves() -> None:
     assert lines.changes() == Changes(added={0: second}, updated={}, removed={0: first})
 
 
-def test_whatever_has_an_id_is_known_by_that_and_its_class() -> None:
+def test_an_item_with_an_id_is_matched_by_id_and_class() -> None:
     @attrs.define
     class Row:
         id: int
@@ -285,7 +285,7 @@ def test_whatever_has_an_id_is_known_by_that_and_its_class() -> None:
     assert changes.removed == {1: Row(2, "b")}
 
 
-def test_a_key_says_by_what_an_item_is_known() -> None:
+def test_a_key_function_identifies_the_items() -> None:
     @attrs.define
     class Row:
         number: int
@@ -303,7 +303,7 @@ def test_a_key_says_by_what_an_item_is_known() -> None:
     assert list(rows.changes().removed) == [1]
 
 
-def test_what_cannot_be_told_apart_is_refused() -> None:
+def test_an_unidentifiable_item_is_rejected() -> None:
     with pytest.raises(TypeError, match=r"^cannot identify an item of type dict"):
         TrackedList([{"a": 1}])
     rows: TrackedList[object] = TrackedList()
@@ -315,7 +315,7 @@ def test_what_cannot_be_told_apart_is_refused() -> None:
 @pytest.mark.parametrize(
     "copied", [copy.copy, copy.deepcopy, lambda lines: pickle.loads(pickle.dumps(lines))]
 )
-def test_a_copy_knows_what_was_loaded(
+def test_a_copy_has_the_same_changes(
     copied: Callable[[TrackedList[Line]], TrackedList[Line]],
 ) -> None:
     lines = TrackedList([a_line(1), a_line(2)])

@@ -12,7 +12,7 @@ def test_pages_are_numbered_from_one() -> None:
 
 
 @pytest.mark.parametrize("name", ["number", "size"])
-def test_a_page_that_cannot_be_is_refused(name: str) -> None:
+def test_an_invalid_page_request_is_rejected(name: str) -> None:
     make: Callable[..., object] = PageRequest
     with pytest.raises(ValueError, match=f"^{name} must be at least 1, got 0$"):
         make(**{name: 0})
@@ -28,13 +28,13 @@ def test_a_last_page_need_not_be_full(total: int | None, pages: int | None) -> N
     assert page.page_count == pages
 
 
-def test_a_page_of_other_rows_is_the_same_page() -> None:
+def test_mapping_a_page_changes_only_its_rows() -> None:
     page = PageResult(rows=(1, 2), number=3, size=2, has_next=True, total=9)
 
     assert page.map(str) == PageResult(rows=("1", "2"), number=3, size=2, has_next=True, total=9)
 
 
-def test_a_page_further_than_databases_count_is_refused() -> None:
+def test_an_out_of_range_page_is_rejected() -> None:
     assert PageRequest(number=1, size=2**63 - 2).size == 2**63 - 2
     for number, size in ((1, 2**63 - 1), (10**18, 20)):
         with pytest.raises(ValueError, match=rf"^page number {number} with size {size} is out of"):
@@ -45,7 +45,7 @@ class _Size(enum.StrEnum):
     SMALL = "small"
 
 
-def test_a_part_with_other_rows_is_the_same_part() -> None:
+def test_mapping_a_scroll_result_changes_only_its_rows() -> None:
     position = ScrollPosition(order="by id", values=(2,))
     part = ScrollResult(rows=(1, 2), position=position, has_next=True)
 
@@ -53,13 +53,13 @@ def test_a_part_with_other_rows_is_the_same_part() -> None:
 
 
 @pytest.mark.parametrize("value", [1.5, _Size.SMALL, [1], object()])
-def test_what_does_not_compare_exactly_is_no_sort_key(value: object) -> None:
+def test_an_inexact_type_is_rejected_as_a_sort_key(value: object) -> None:
     make: Callable[..., object] = ScrollPosition
     with pytest.raises(TypeError, match=r"^values must be of types that compare exactly"):
         make(order="by it", values=[value])
 
 
 @pytest.mark.parametrize("value", ["NaN", "Infinity", "-Infinity", "sNaN"])
-def test_a_decimal_that_is_no_number_is_no_sort_key(value: str) -> None:
+def test_a_non_finite_decimal_is_rejected_as_a_sort_key(value: str) -> None:
     with pytest.raises(ValueError, match=r"^values must be finite, got Decimal"):
         ScrollPosition(order="by it", values=(1, Decimal(value)))

@@ -19,7 +19,7 @@ def test_it_stands_still_until_it_is_moved() -> None:
     assert clock.now() < start
 
 
-def test_it_tells_the_time_in_utc() -> None:
+def test_now_is_in_utc() -> None:
     kyoto = dt.timezone(dt.timedelta(hours=9))
     clock = SettableClock(dt.datetime(2026, 1, 2, 9, tzinfo=kyoto))
 
@@ -29,7 +29,7 @@ def test_it_tells_the_time_in_utc() -> None:
     assert clock.now().year == 2027
 
 
-def test_an_instant_has_a_time_zone() -> None:
+def test_a_naive_datetime_is_rejected() -> None:
     naive = dt.datetime(2026, 1, 2)  # noqa: DTZ001  # this is what is refused
     with pytest.raises(ValueError, match="time zone"):
         SettableClock(naive)

@@ -28,7 +28,7 @@ from pragmatic_ddd.testing.faults import (
 from pragmatic_ddd.testing.messages import a_message
 
 
-def test_what_is_not_scripted_is_confirmed() -> None:
+def test_an_unscripted_message_is_confirmed() -> None:
     scripted = ScriptedPublisher()
     publisher: IStoredEventPublisher = scripted
 
@@ -74,7 +74,7 @@ def test_a_scripted_failure_delivers_nothing(step: Step, error: type[Exception])
     assert publisher.delivered_ids() == ["m1"]
 
 
-def test_an_answer_can_be_lost() -> None:
+def test_a_response_can_be_lost() -> None:
     publisher = ScriptedPublisher()
     publisher.next(loses_the_answer())
 
@@ -116,7 +116,7 @@ def test_an_outage_lasts_as_long_as_its_block() -> None:
     assert publisher.delivered_ids() == ["m1"]
 
 
-def test_a_call_may_hang_until_it_is_let_go() -> None:
+def test_a_call_can_block_until_it_is_released() -> None:
     publisher = ScriptedPublisher()
     gate = threading.Event()
     publisher.next(waits_for(gate))
@@ -130,7 +130,7 @@ def test_a_call_may_hang_until_it_is_let_go() -> None:
     assert publisher.delivered_ids() == ["m1"]
 
 
-def test_a_call_that_nobody_lets_go_fails_the_test() -> None:
+def test_a_call_that_is_never_released_fails_the_test() -> None:
     publisher = ScriptedPublisher()
     publisher.next(waits_for(threading.Event(), dt.timedelta()))
 
@@ -138,7 +138,7 @@ def test_a_call_that_nobody_lets_go_fails_the_test() -> None:
         publisher.publish_stored(a_message("m1"))
 
 
-def test_a_call_may_take_its_time() -> None:
+def test_a_call_can_advance_the_clock() -> None:
     publisher = ScriptedPublisher()
     clock = SettableClock()
     before = clock.now()

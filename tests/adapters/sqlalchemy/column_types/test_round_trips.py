@@ -151,20 +151,20 @@ def contracts(engine: sa.Engine) -> Iterator[ColumnOfType[Contract]]:
 
 
 @pytest.mark.parametrize("status", Status)
-def test_an_enum_of_text_comes_back(statuses: ColumnOfType[Status], status: Status) -> None:
+def test_a_string_enum_round_trips(statuses: ColumnOfType[Status], status: Status) -> None:
     assert statuses.round_trip(status) is status
     assert statuses.stored() == status.value
 
 
 @pytest.mark.parametrize("priority", Priority)
-def test_an_enum_of_numbers_comes_back(
+def test_an_integer_enum_round_trips(
     priorities: ColumnOfType[Priority], priority: Priority
 ) -> None:
     assert priorities.round_trip(priority) is priority
     assert priorities.stored() == priority.value
 
 
-def test_an_enum_with_names_to_show_is_stored_by_its_value(engine: sa.Engine) -> None:
+def test_an_enum_with_display_names_is_stored_by_its_value(engine: sa.Engine) -> None:
     with column_of(EnumValueType(Channel), engine) as column:
         assert column.round_trip(Channel.WEB) is Channel.WEB
         assert column.stored() == "web"
@@ -185,7 +185,7 @@ def test_members_are_compared_by_their_values(
 
 @given(_MOMENTS)
 @OFTEN
-def test_an_instant_comes_back_in_utc(
+def test_a_datetime_is_read_back_in_utc(
     moments: ColumnOfType[dt.datetime], moment: dt.datetime
 ) -> None:
     back = moments.round_trip(moment)
@@ -197,7 +197,7 @@ def test_an_instant_comes_back_in_utc(
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Pacific/Kiritimati", "Etc/GMT+12", "Asia/Manila"])
-def test_instants_at_both_ends_come_back_in_a_session_of_every_time_zone(
+def test_the_earliest_and_latest_datetimes_round_trip_in_any_session_time_zone(
     moments: ColumnOfType[dt.datetime], zone: str
 ) -> None:
     ends = {"mysql": (1000, 9999), "mariadb": (1000, 9999)}.get(moments.database, (1, 9999))
@@ -229,7 +229,7 @@ def test_instants_sort_and_compare_as_they_do_in_python(
 
 @given(st.decimals("-9999999999.99999999", "9999999999.99999999", places=8) | st.integers(-9, 9))
 @OFTEN
-def test_a_decimal_comes_back_with_all_its_places(
+def test_a_decimal_round_trips_with_all_its_places(
     decimals: ColumnOfType[Decimal], number: Decimal
 ) -> None:
     with localcontext(prec=3):  # nobody rounds by the way
@@ -271,7 +271,7 @@ def test_decimals_sort_compare_and_add_up_as_they_do_in_python(
 
 @given(_MONEY)
 @OFTEN
-def test_a_value_object_comes_back(moneys: ColumnOfType[Money], money: Money) -> None:
+def test_a_value_object_round_trips(moneys: ColumnOfType[Money], money: Money) -> None:
     back = moneys.round_trip(money)
 
     assert back == money
@@ -281,7 +281,7 @@ def test_a_value_object_comes_back(moneys: ColumnOfType[Money], money: Money) ->
 
 @given(st.lists(_MONEY, max_size=4).map(tuple))
 @OFTEN
-def test_a_list_of_value_objects_comes_back(
+def test_a_list_of_value_objects_round_trips(
     lists: ColumnOfType[tuple[Money, ...]], some: tuple[Money, ...]
 ) -> None:
     back = lists.round_trip(some)
@@ -292,7 +292,7 @@ def test_a_list_of_value_objects_comes_back(
 
 @given(_CONTRACTS)
 @OFTEN
-def test_a_value_object_with_something_of_everything_comes_back(
+def test_a_value_object_with_every_field_type_round_trips(
     contracts: ColumnOfType[Contract], contract: Contract
 ) -> None:
     back = contracts.round_trip(contract)
@@ -302,7 +302,7 @@ def test_a_value_object_with_something_of_everything_comes_back(
     assert back.signed_at.utcoffset() == dt.timedelta()
 
 
-def test_nothing_is_null(
+def test_none_is_stored_as_null(
     moneys: ColumnOfType[Money],
     moments: ColumnOfType[dt.datetime],
     decimals: ColumnOfType[Decimal],
@@ -335,7 +335,7 @@ def test_equal_values_are_equal_in_the_database(contracts: ColumnOfType[Contract
     assert contracts.ids(contracts.held.in_([contract({"y": "2", "x": "1"})])) == [0]
 
 
-def test_a_part_of_a_value_object_is_found_in_sql(moneys: ColumnOfType[Money]) -> None:
+def test_a_field_of_a_value_object_can_be_queried_in_sql(moneys: ColumnOfType[Money]) -> None:
     moneys.insert(Money(Decimal(1), "EUR"), Money(Decimal(2), "it's"))
 
     assert moneys.ids(moneys.held["currency"].as_string() == "EUR") == [0]

@@ -102,7 +102,7 @@ def _bound(kind: "sa.types.TypeEngine[Any]", value: object, dialect: str = "sqli
         (_NOTES, Note("", math.inf), "weight: expected a finite float, got inf"),
     ],
 )
-def test_what_does_not_fit_is_refused(
+def test_an_invalid_value_is_rejected(
     kind: "sa.types.TypeEngine[Any]", value: object, message: str
 ) -> None:
     engine = create_memory_engine()
@@ -137,7 +137,7 @@ def test_what_does_not_fit_is_refused(
         (7, 700),
     ],
 )
-def test_whatever_is_exact_in_the_column_is_taken(value: Decimal, stored: int) -> None:
+def test_any_exactly_representable_number_is_accepted(value: Decimal, stored: int) -> None:
     with decimal.localcontext(prec=1):
         assert _bound(_CENTS, value) == stored
         exact = _bound(_CENTS, value, "postgresql")
@@ -162,7 +162,7 @@ def test_a_server_holds_more_digits_than_sqlite(dialect: str) -> None:
         ("mysql", "9.00719925474099301", "0.00000000000000001"),
     ],
 )
-def test_a_literal_is_no_float(dialect: str, large: str, tiny: str) -> None:
+def test_a_decimal_literal_is_not_rounded_to_a_float(dialect: str, large: str, tiny: str) -> None:
     write = ExactDecimalType(18, 17).literal_processor(dialect_named(dialect))
 
     assert write(Decimal("9.00719925474099301")) == large
@@ -177,7 +177,7 @@ def test_a_literal_is_no_float(dialect: str, large: str, tiny: str) -> None:
         ("", -1e300, "cannot be read back unchanged"),
     ],
 )
-def test_what_jsonb_would_change_is_refused_on_postgresql(
+def test_a_value_that_jsonb_would_change_is_rejected_on_postgresql(
     text: str, weight: float, message: str
 ) -> None:
     with pytest.raises(ColumnValueError, match=message):
@@ -199,14 +199,14 @@ def test_what_jsonb_would_change_is_refused_on_postgresql(
     ],
 )
 @pytest.mark.parametrize("dialect", ["sqlite", "postgresql"])
-def test_a_codec_by_hand_writes_what_json_has(written: object, message: str, dialect: str) -> None:
+def test_a_custom_codec_must_return_json_types(written: object, message: str, dialect: str) -> None:
     codec = ValueCodec(kind=str, to_json=lambda _: written, from_json=str)
 
     with pytest.raises(ColumnValueError, match=message):
         _bound(ValueObjectType(codec), "a value", dialect)
 
 
-def test_a_codec_by_hand_may_write_anything_that_json_has() -> None:
+def test_a_custom_codec_can_return_any_json_type() -> None:
     written = {"ä": [1, 2.5, True, None, ("b",)]}
     codec = ValueCodec(kind=str, to_json=lambda _: written, from_json=str)
 
@@ -237,7 +237,7 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[sa.Engine
         (_NOTES, "'[]'", r"the stored value cannot be decoded: expected Note, got list \[\]"),
     ],
 )
-def test_what_is_stored_and_does_not_belong_there_is_named(
+def test_an_invalid_stored_value_raises_on_read(
     engine: sa.Engine, kind: "sa.types.TypeEngine[Any]", raw: str, message: str
 ) -> None:
     with column_of(kind, engine) as column:
@@ -247,7 +247,7 @@ def test_what_is_stored_and_does_not_belong_there_is_named(
             column.select()
 
 
-def test_what_is_no_json_is_named() -> None:
+def test_invalid_stored_json_raises_on_read() -> None:
     with column_of(_NOTES, create_memory_engine()) as column:
         column.store("'{'")
 
@@ -257,7 +257,7 @@ def test_what_is_no_json_is_named() -> None:
             column.select()
 
 
-def test_a_float_that_somebody_has_stored_is_named_instead_of_passed_on() -> None:
+def test_a_float_stored_in_a_decimal_column_raises_on_read() -> None:
     with column_of(_CENTS, create_memory_engine()) as column:
         column.store("1.5")
 
@@ -265,7 +265,7 @@ def test_a_float_that_somebody_has_stored_is_named_instead_of_passed_on() -> Non
             column.select()
 
 
-def test_an_enum_may_have_an_answer_for_values_that_it_does_not_know() -> None:
+def test_an_enum_can_have_a_fallback_for_unknown_values() -> None:
     with column_of(EnumValueType(Lenient), create_memory_engine()) as column:
         column.store("'of a later version'")
 
@@ -288,7 +288,7 @@ _FACTORS: dict[str, Callable[[], object]] = {
 
 
 @pytest.mark.parametrize("name", _FACTORS)
-def test_what_would_have_another_scale_is_not_computed_in_sql(name: str) -> None:
+def test_sql_arithmetic_that_changes_the_scale_is_rejected(name: str) -> None:
     with pytest.raises(ColumnValueError, match="only multiplication by an integer"):
         _FACTORS[name]()
 
@@ -346,7 +346,7 @@ _BEHIND_ANOTHER_SCALE: dict[str, Callable[[], "sa.ColumnElement[Any]"]] = {
 
 
 @pytest.mark.parametrize("name", _BEHIND_ANOTHER_SCALE)
-def test_a_decimal_behind_a_number_of_another_scale_is_refused_when_its_sql_is_made(
+def test_a_decimal_as_right_operand_of_another_scale_is_rejected_at_compile_time(
     name: str,
 ) -> None:
     engine = create_memory_engine()
@@ -361,7 +361,7 @@ def test_a_decimal_behind_a_number_of_another_scale_is_refused_when_its_sql_is_m
 @pytest.mark.parametrize(
     "other", [ExactDecimalType(9, 4), sa.Numeric(5, 2), sa.Float(), sa.Integer()]
 )
-def test_what_has_another_scale_is_neither_compared_nor_added_in_sql(
+def test_columns_of_another_scale_are_neither_compared_nor_added_in_sql(
     other: "sa.types.TypeEngine[Any]",
 ) -> None:
     price, column = _PRICE, sa.Column("other", other)
@@ -424,7 +424,7 @@ class _Everything(enum.Flag):
         (lambda: _VALUES.codec(tuple[_ByIdentity, ...]), r"\]\[\]: .* is not a supported type"),
     ],
 )
-def test_a_type_that_cannot_be_is_refused_where_it_is_made(
+def test_invalid_type_arguments_are_rejected_at_construction(
     make: Callable[[], object], message: str
 ) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
@@ -435,7 +435,7 @@ def _by_id(_: object) -> _ByIdentity:
     return _ByIdentity()
 
 
-def test_an_optional_value_is_a_value_or_nothing() -> None:
+def test_a_codec_can_have_an_optional_type() -> None:
     kind: Any = Note | None
 
     assert ValueObjectType(_VALUES.codec(kind)).codec.kind == kind
@@ -485,13 +485,13 @@ def test_an_attribute_that_is_assigned_an_equal_value_has_not_changed(
     assert [text.partition(" SET ")[2].partition("=")[0] for text in written] == ["note"]
 
 
-def test_a_default_of_the_server_is_written_as_it_is_stored(session: orm.Session) -> None:
+def test_a_server_default_is_given_in_the_stored_format(session: orm.Session) -> None:
     session.execute(sa.text("INSERT INTO orders (id, status) VALUES (1, 'paid')"))
 
     assert session.get_one(Order, 1).price == 1
 
 
-def test_a_refusal_is_no_failure_of_the_database(session: orm.Session) -> None:
+def test_a_column_value_error_is_not_translated_to_a_store_error(session: orm.Session) -> None:
     session.add(Order(id=1, status=Status.OPEN, price=Decimal("0.001")))
 
     with (
@@ -512,7 +512,7 @@ _ALL: dict[str, Callable[[], "sa.types.TypeEngine[Any]"]] = {
 
 @pytest.mark.parametrize("name", _ALL)
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "mariadb", "sqlite"])
-def test_what_alembic_writes_down_creates_the_same_column(name: str, dialect: str) -> None:
+def test_the_type_rendered_by_alembic_creates_the_same_column(name: str, dialect: str) -> None:
     """It renders a type of ours as its module and what ``repr`` says."""
     kind, chosen = _ALL[name](), dialect_named(dialect)
     module = __import__(type(kind).__module__, fromlist=["*"])
@@ -532,7 +532,7 @@ def test_what_alembic_writes_down_creates_the_same_column(name: str, dialect: st
         ("value", ["JSONB", "LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin", "TEXT"]),
     ],
 )
-def test_each_database_has_the_type_that_keeps_the_value(name: str, expected: list[str]) -> None:
+def test_each_database_gets_a_lossless_column_type(name: str, expected: list[str]) -> None:
     dialects = ["postgresql", "mysql", "sqlite"]
 
     assert [_ALL[name]().compile(dialect=dialect_named(each)) for each in dialects] == expected

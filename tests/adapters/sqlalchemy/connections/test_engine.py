@@ -48,7 +48,7 @@ def _count(engine: sa.Engine) -> int:
         return int(connection.exec_driver_sql(COUNT).scalar_one())
 
 
-def test_a_savepoint_goes_with_the_outer_rollback(engine: sa.Engine, tmp_path: Path) -> None:
+def test_the_outer_rollback_reverts_a_released_savepoint(engine: sa.Engine, tmp_path: Path) -> None:
     with Session(engine) as session:
         with session.begin_nested():
             session.execute(sa.text(INSERT))
@@ -57,7 +57,7 @@ def test_a_savepoint_goes_with_the_outer_rollback(engine: sa.Engine, tmp_path: P
     assert _count(sa.create_engine(f"sqlite:///{tmp_path}/a.db", poolclass=sa.NullPool)) == 0
 
 
-def test_a_writer_that_has_read_first_waits_for_its_turn(engine: sa.Engine) -> None:
+def test_concurrent_read_then_write_transactions_all_succeed(engine: sa.Engine) -> None:
     errors: list[Exception] = []
 
     def write() -> None:
@@ -80,7 +80,7 @@ def test_a_writer_that_has_read_first_waits_for_its_turn(engine: sa.Engine) -> N
     assert _count(engine) == 40
 
 
-def test_a_session_that_only_reads_keeps_no_writer_out(engine: sa.Engine) -> None:
+def test_a_read_only_session_does_not_block_a_writer(engine: sa.Engine) -> None:
     with Session(read_only(engine)) as session:
         assert session.execute(sa.text(COUNT)).scalar() == 0
         with engine.begin() as connection:
@@ -89,7 +89,7 @@ def test_a_session_that_only_reads_keeps_no_writer_out(engine: sa.Engine) -> Non
         assert session.execute(sa.text(COUNT)).scalar() == 0
 
 
-def test_a_connection_that_only_reads_waits_for_no_writer(engine: sa.Engine) -> None:
+def test_a_read_only_connection_does_not_wait_for_a_writer(engine: sa.Engine) -> None:
     with engine.begin() as writing:
         writing.exec_driver_sql(INSERT)
 
@@ -98,7 +98,7 @@ def test_a_connection_that_only_reads_waits_for_no_writer(engine: sa.Engine) -> 
     assert _count(read_only(engine)) == 1
 
 
-def test_reading_only_changes_neither_the_engine_nor_its_pool(engine: sa.Engine) -> None:
+def test_read_only_changes_neither_the_engine_nor_its_pool(engine: sa.Engine) -> None:
     reading = read_only(engine)
 
     assert reading.pool is engine.pool
@@ -106,7 +106,7 @@ def test_reading_only_changes_neither_the_engine_nor_its_pool(engine: sa.Engine)
         assert not reads_only(connection)
 
 
-def test_sessions_of_an_async_engine_may_only_read_too() -> None:
+def test_read_only_accepts_an_async_engine() -> None:
     reading = read_only(create_async_engine("sqlite+aiosqlite://"))
 
     assert isinstance(reading, AsyncEngine)
@@ -114,12 +114,12 @@ def test_sessions_of_an_async_engine_may_only_read_too() -> None:
 
 
 @pytest.mark.parametrize("kind", [SqlAlchemyOutboxStore, SqlAlchemyTransactionOperations])
-def test_an_engine_that_only_reads_carries_no_outbox(kind: type, engine: sa.Engine) -> None:
+def test_a_read_only_engine_is_rejected_for_the_outbox(kind: type, engine: sa.Engine) -> None:
     with pytest.raises(ConfigurationError, match=r"pass the engine without read_only\(\)"):
         kind(read_only(engine))
 
 
-def test_nothing_that_was_committed_is_lost_with_the_power(engine: sa.Engine) -> None:
+def test_sqlite_uses_wal_full_sync_and_a_busy_timeout(engine: sa.Engine) -> None:
     with engine.connect() as connection:
         assert connection.exec_driver_sql("PRAGMA journal_mode").scalar() == "wal"
         assert connection.exec_driver_sql("PRAGMA synchronous").scalar() == 2
@@ -143,7 +143,7 @@ def test_the_switch_to_wal_waits_for_another_writer(tmp_path: Path) -> None:
     engine.dispose()
 
 
-def test_an_engine_of_yours_is_made_safe_once(tmp_path: Path) -> None:
+def test_make_sqlite_safe_is_idempotent(tmp_path: Path) -> None:
     engine = sa.create_engine(f"sqlite:///{tmp_path}/a.db")
     with engine.connect():
         pass
@@ -157,7 +157,7 @@ def test_an_engine_of_yours_is_made_safe_once(tmp_path: Path) -> None:
     engine.dispose()
 
 
-def test_who_connects_in_a_way_of_their_own_is_still_asked(tmp_path: Path) -> None:
+def test_a_custom_connect_listener_is_still_called(tmp_path: Path) -> None:
     engine = create_sqlite_engine(tmp_path / "a.db")
     asked: list[str] = []
 
@@ -176,7 +176,7 @@ def test_who_connects_in_a_way_of_their_own_is_still_asked(tmp_path: Path) -> No
     engine.dispose()
 
 
-def test_another_database_needs_no_help() -> None:
+def test_make_sqlite_safe_ignores_other_databases() -> None:
     engine = sa.create_engine("postgresql+psycopg://")
 
     assert make_sqlite_safe(engine) is engine
@@ -191,7 +191,7 @@ def test_an_unsafe_sqlite_engine_is_rejected(kind: type, tmp_path: Path) -> None
 
 @pytest.mark.parametrize("kind", [SqlAlchemyOutboxStore, SqlAlchemyTransactionOperations])
 @pytest.mark.parametrize("is_option", [True, False])
-def test_an_engine_without_transactions_is_refused(kind: type, *, is_option: bool) -> None:
+def test_an_autocommit_engine_is_rejected(kind: type, *, is_option: bool) -> None:
     url = "postgresql+psycopg://"
     engine = sa.create_engine(url, **({} if is_option else _AUTOCOMMIT))
     if is_option:
@@ -211,12 +211,12 @@ def test_thread_bound_transactions_reject_an_async_engine_with_the_fix() -> None
 
 
 @pytest.mark.parametrize("name", [":memory:", "", "file:x?mode=memory&uri=true"])
-def test_a_database_in_memory_is_not_taken_for_a_file(name: str) -> None:
+def test_create_sqlite_engine_rejects_an_in_memory_name(name: str) -> None:
     with pytest.raises(ConfigurationError, match="create_memory_engine"):
         create_sqlite_engine(name)
 
 
-def test_a_database_in_memory_serves_one_thread_and_no_publisher() -> None:
+def test_an_in_memory_database_works_in_one_thread_but_is_rejected_for_publishers() -> None:
     engine = create_memory_engine()
     metadata.create_all(engine)
 
@@ -229,7 +229,7 @@ def test_a_database_in_memory_serves_one_thread_and_no_publisher() -> None:
     engine.dispose()
 
 
-def test_one_connection_for_all_threads_is_refused() -> None:
+def test_a_static_pool_is_rejected() -> None:
     engine = sa.create_engine("postgresql+psycopg://", poolclass=StaticPool)
 
     with pytest.raises(ConfigurationError, match="StaticPool"):
@@ -256,7 +256,7 @@ def test_a_transaction_that_was_interrupted_leaves_no_lock(
     other.close()
 
 
-def test_a_url_is_not_taken_for_a_path() -> None:
+def test_create_sqlite_engine_rejects_a_url() -> None:
     with pytest.raises(ConfigurationError, match="pass a file path"):
         create_sqlite_engine("sqlite:///shop.db")
 
@@ -286,6 +286,8 @@ def test_the_sync_engine_of_an_async_one_is_made_safe() -> None:
     "use", [SqlAlchemyOutboxStore, validate_schema, make_sqlite_safe, read_only]
 )
 @pytest.mark.parametrize("given", [None, "sqlite:///shop.db"])
-def test_what_is_no_engine_is_named(use: Callable[..., object], given: object) -> None:
+def test_an_argument_that_is_not_an_engine_is_rejected(
+    use: Callable[..., object], given: object
+) -> None:
     with pytest.raises(TypeError, match=f"must be a sqlalchemy.Engine, got {given!r}"):
         use(given)

@@ -27,7 +27,7 @@ def engine_of_such_a_driver(shop: Shop) -> Iterator[sa.Engine]:
 
 
 @pytest.mark.parametrize("service", SERVERS)
-def test_a_session_is_refused_before_it_writes(service: str) -> None:
+def test_a_session_is_rejected_before_it_writes(service: str) -> None:
     with shop_on(service) as shop, engine_of_such_a_driver(shop) as engine:
         with shop.sessions(bind=engine) as session:
             session.add(Order.place("o1"))
@@ -39,7 +39,7 @@ def test_a_session_is_refused_before_it_writes(service: str) -> None:
 
 
 @pytest.mark.parametrize("service", SERVERS)
-def test_a_recorder_on_a_connection_is_refused(service: str) -> None:
+def test_a_recorder_on_a_connection_is_rejected(service: str) -> None:
     with shop_on(service) as shop, engine_of_such_a_driver(shop) as engine:
         with engine.connect() as connection:
             recorder = shop.outbox.recorder(connection)
@@ -50,7 +50,7 @@ def test_a_recorder_on_a_connection_is_refused(service: str) -> None:
 
 
 @pytest.mark.parametrize("service", SERVERS)
-def test_local_transactions_are_refused(service: str) -> None:
+def test_local_transactions_are_rejected(service: str) -> None:
     with shop_on(service) as shop, engine_of_such_a_driver(shop) as engine:
         operations = SqlAlchemyTransactionOperations(engine)
         insert = sa.insert(order_table).values(id="o1", paid=False, version=1)
@@ -61,7 +61,7 @@ def test_local_transactions_are_refused(service: str) -> None:
 
 
 @pytest.mark.parametrize("service", SERVERS)
-def test_the_outbox_s_own_transactions_are_refused(service: str) -> None:
+def test_the_transactions_of_the_store_are_rejected(service: str) -> None:
     with shop_on(service) as shop, engine_of_such_a_driver(shop) as engine:
         shop.place("o1")
         store = Shop(engine).outbox.store

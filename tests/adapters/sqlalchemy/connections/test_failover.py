@@ -130,7 +130,7 @@ def test_connections_that_become_read_only_are_replaced_transparently(
             connection.rollback()
 
 
-def test_a_store_that_takes_no_writes_says_so_and_keeps_no_connection(failover: Failover) -> None:
+def test_a_read_only_database_raises_and_its_connections_are_discarded(failover: Failover) -> None:
     store = failover.outbox.store()
     store.store([a_message("m1"), a_message("m2", of="2")])
     store.mark_sent(delivered(*store.claim_pending(batch_size=1, lease=A_MINUTE)))
@@ -150,7 +150,7 @@ def test_a_store_that_takes_no_writes_says_so_and_keeps_no_connection(failover: 
     store.store([a_message()])
 
 
-def test_the_applications_own_sessions_do_not_meet_such_a_connection_for_ever(
+def test_application_sessions_recover_from_read_only_connections(
     failover: Failover,
 ) -> None:
     failover.outbox.store()

@@ -89,7 +89,7 @@ _STORIES = {
 
 
 @pytest.mark.parametrize("story", _STORIES.values(), ids=_STORIES)
-def test_nobody_is_held_up_where(story: str, tmp_path: Path) -> None:
+def test_forking_does_not_block(story: str, tmp_path: Path) -> None:
     done = run_script(_SETUP, story, timeout_seconds=60, variables={"FOLDER": str(tmp_path)})
 
     assert (done.returncode, done.stderr) == (0, "")

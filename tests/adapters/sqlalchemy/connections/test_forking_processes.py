@@ -158,7 +158,7 @@ def test_workers_forked_from_a_process_that_has_published_publish_on_connections
 
 @needs_fork
 @pytest.mark.slow
-def test_a_fork_while_the_parent_is_busy_publishing(processes: Processes) -> None:
+def test_forking_while_the_parent_publishes_sends_each_event_once(processes: Processes) -> None:
     done = processes.run("""
         is_over = threading.Event()
         pushed = [0, 0]
@@ -303,7 +303,7 @@ _VARIANTS = ("an exception", "sys.exit in a thread", "two shutdowns", "a shutdow
     "ending",
     [pytest.param(one, marks=[pytest.mark.slow] if one in _VARIANTS else []) for one in _ENDINGS],
 )
-def test_what_is_queued_at_the_end_is_sent_or_given_back(processes: Processes, ending: str) -> None:
+def test_queued_events_are_sent_or_released_at_exit(processes: Processes, ending: str) -> None:
     if processes.database.engine.name != "sqlite" and ending not in _DIFFERS:
         pytest.skip("the same on every database")
 
@@ -318,7 +318,7 @@ def test_what_is_queued_at_the_end_is_sent_or_given_back(processes: Processes, e
 
 
 @pytest.mark.slow
-def test_what_a_process_leaves_that_ends_without_a_word_goes_out_after_its_grace(
+def test_the_events_of_a_crashed_process_are_sent_after_the_grace_period(
     processes: Processes,
 ) -> None:
     done = processes.run(
@@ -337,7 +337,7 @@ def test_what_a_process_leaves_that_ends_without_a_word_goes_out_after_its_grace
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 @pytest.mark.slow
-def test_children_of_multiprocessing_send_or_give_back_what_they_have_queued(
+def test_multiprocessing_children_send_or_release_their_queued_events(
     on_sqlite: Processes, method: str
 ) -> None:
     done = on_sqlite.run(

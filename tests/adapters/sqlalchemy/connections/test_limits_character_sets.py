@@ -49,7 +49,7 @@ def _database_in(character_set: str, sql_mode: str | None) -> Iterator[OutboxDat
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("sql_mode", [None, ""], ids=["strict", "lax"])
 @pytest.mark.parametrize("character_set", ["utf8mb3", "latin1"])
-def test_a_database_of_a_narrow_character_set_holds_every_character(
+def test_a_database_with_a_legacy_default_character_set_stores_every_character(
     character_set: str, sql_mode: str | None
 ) -> None:
     with _database_in(character_set, sql_mode) as database:
@@ -115,7 +115,7 @@ def test_a_connection_in_a_narrow_character_set_is_rejected_with_advice(
 @pytest.mark.parametrize(
     "statement", ["SET NAMES latin1", "SET character_set_results = latin1", "SET NAMES utf8mb3"]
 )
-def test_a_session_that_was_made_narrow_is_refused(statement: str) -> None:
+def test_a_session_switched_to_a_narrow_character_set_is_rejected(statement: str) -> None:
     engine = mariadb_engine()
     with outbox_database(engine) as database:
         set_on_connect(engine, statement)
@@ -125,7 +125,7 @@ def test_a_session_that_was_made_narrow_is_refused(statement: str) -> None:
 
 
 @pytest.mark.service("postgresql")
-def test_a_connection_in_latin1_is_refused_on_postgresql() -> None:
+def test_a_connection_in_latin1_is_rejected_on_postgresql() -> None:
     with outbox_database(postgresql_engine()) as database:
         engine = sa.create_engine(servers.postgresql_url(), client_encoding="latin1")
 
@@ -137,7 +137,7 @@ def test_a_connection_in_latin1_is_refused_on_postgresql() -> None:
 
 
 @pytest.mark.service("mariadb")
-def test_a_connection_is_asked_once_what_it_carries() -> None:
+def test_the_character_set_is_checked_once_per_connection() -> None:
     asked = 0
 
     def count(*arguments: object) -> None:

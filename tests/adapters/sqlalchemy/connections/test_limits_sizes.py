@@ -29,7 +29,7 @@ def _payload(size: int, character: str) -> bytes:
 
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("is_strict", [True, False], ids=["strict", "lax"])
-def test_no_payload_is_cut_on_mariadb(*, is_strict: bool) -> None:
+def test_no_payload_is_truncated_on_mariadb(*, is_strict: bool) -> None:
     with outbox_database(mariadb_engine() if is_strict else lax_mariadb_engine()) as database:
         store = database.store()
         for size in SIZES:
@@ -129,7 +129,7 @@ def test_a_batch_is_one_parameter_unless_it_is_very_large() -> None:
 
 
 @pytest.mark.service("mariadb")
-def test_other_threads_do_not_notice_a_payload_above_the_packet() -> None:
+def test_an_oversized_payload_does_not_affect_other_threads() -> None:
     with outbox_database(mariadb_engine()) as database:
         store = database.store()
         payload = _payload(_packet(database) * 2, "x")

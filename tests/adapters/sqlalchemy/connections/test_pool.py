@@ -185,7 +185,7 @@ def end_pooled(engine: sa.Engine, service: str, count: int) -> None:
     "service",
     [pytest.param(name, marks=pytest.mark.service(name)) for name in ("postgresql", "mariadb")],
 )
-def test_the_first_that_is_met_has_all_of_them_replaced(service: str) -> None:
+def test_one_dead_connection_invalidates_the_whole_pool(service: str) -> None:
     engine = postgresql_engine() if service == "postgresql" else mariadb_engine()
     with outbox_database(engine) as database:
         store = database.store()
@@ -201,7 +201,7 @@ def test_the_first_that_is_met_has_all_of_them_replaced(service: str) -> None:
 
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("isolation_level", ["REPEATABLE READ", "READ COMMITTED"])
-def test_one_that_is_lost_right_after_a_commit_leaves_its_place_in_the_pool(
+def test_a_connection_lost_right_after_a_commit_does_not_leak_from_the_pool(
     isolation_level: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     options: dict[str, Any] = {"pool_reset_on_return": None, "isolation_level": isolation_level}
@@ -226,7 +226,7 @@ def test_one_that_is_lost_right_after_a_commit_leaves_its_place_in_the_pool(
 
 
 @pytest.mark.service("mariadb")
-def test_the_application_s_level_is_left_as_it_was() -> None:
+def test_the_applications_isolation_level_is_unchanged() -> None:
     engine = sa.create_engine(
         mariadb_engine().url, isolation_level="SERIALIZABLE", pool_size=1, max_overflow=0
     )

@@ -83,7 +83,7 @@ def _it_can_be_repeated(shop: Shop, session: Session) -> None:
 
 
 @on_mariadb
-def test_a_deadlock_in_a_savepoint_undoes_the_whole_transaction(mariadb_shop: Shop) -> None:
+def test_a_deadlock_in_a_savepoint_rolls_back_the_whole_transaction(mariadb_shop: Shop) -> None:
     with mariadb_shop.sessions() as session:
         with _deadlock(mariadb_shop) as begin:
             session.get_one(Order, "o1").pay()
@@ -97,7 +97,7 @@ def test_a_deadlock_in_a_savepoint_undoes_the_whole_transaction(mariadb_shop: Sh
 
 
 @on_mariadb
-def test_a_deadlock_that_is_swallowed_undoes_the_whole_transaction(mariadb_shop: Shop) -> None:
+def test_a_swallowed_deadlock_rolls_back_the_whole_transaction(mariadb_shop: Shop) -> None:
     with mariadb_shop.sessions() as session:
         with _deadlock(mariadb_shop) as begin:
             session.get_one(Order, "o1").pay()
@@ -145,7 +145,7 @@ def test_a_commit_that_postgresql_would_roll_back_raises() -> None:
 
 
 @on_postgresql
-def test_a_savepoint_that_takes_the_error_back_leaves_the_commit_whole() -> None:
+def test_the_commit_succeeds_after_an_error_in_a_rolled_back_savepoint() -> None:
     with shop_on("postgresql") as shop:
         shop.place("o1")
         with shop.sessions() as session:
@@ -157,7 +157,7 @@ def test_a_savepoint_that_takes_the_error_back_leaves_the_commit_whole() -> None
 
 
 @on_mariadb
-def test_a_lock_timeout_undoes_one_statement_only(mariadb_shop: Shop) -> None:
+def test_a_lock_timeout_rolls_back_only_one_statement(mariadb_shop: Shop) -> None:
     with mariadb_shop.sessions() as other, mariadb_shop.sessions() as session:
         _lock_o2(other)
         session.get_one(Order, "o1").pay()
@@ -172,7 +172,7 @@ def test_a_lock_timeout_undoes_one_statement_only(mariadb_shop: Shop) -> None:
     assert mariadb_shop.orders()["o1"] == (True, 2)
 
 
-def test_what_sqlite_has_rolled_back_leaves_no_event(shop: Shop) -> None:
+def test_a_rollback_by_sqlite_leaves_no_event(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions() as session:
         session.get_one(Order, "o1").pay()
@@ -207,7 +207,7 @@ def test_a_rollback_by_sqlite_is_reported_even_without_events(shop: Shop) -> Non
 
 
 @pytest.mark.parametrize("level", ["SERIALIZABLE", "AUTOCOMMIT"])
-def test_an_error_before_another_sqlite_has_begun_undoes_nothing(
+def test_an_error_before_begin_on_another_sqlite_database_does_not_fail_the_commit(
     shop: Shop, tmp_path: Path, level: str
 ) -> None:
     other = sa.create_engine(
@@ -226,7 +226,7 @@ def test_an_error_before_another_sqlite_has_begun_undoes_nothing(
 
 
 @on_postgresql
-def test_the_commit_of_a_connection_is_told_after_its_session_has_ended() -> None:
+def test_committing_an_aborted_connection_raises_after_its_session_has_ended() -> None:
     with shop_on("postgresql") as shop, shop.engine.connect() as connection:
         shop.place("o1")
         connection.begin()
@@ -242,7 +242,9 @@ def test_the_commit_of_a_connection_is_told_after_its_session_has_ended() -> Non
 
 @on_postgresql
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-def test_an_async_commit_is_refused_unless_a_savepoint_took_the_error_back(driver: str) -> None:
+def test_an_async_commit_fails_after_an_error_unless_a_savepoint_was_rolled_back(
+    driver: str,
+) -> None:
     twice = sa.insert(order_table).values(id="o1", paid=True, version=1)
 
     async def story(shop: Shop) -> None:

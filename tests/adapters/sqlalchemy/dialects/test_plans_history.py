@@ -133,7 +133,9 @@ def _check(database: BenchDatabase, history: History, meter: ICostMeter) -> None
 @pytest.mark.service("postgresql")
 @pytest.mark.parametrize("plans", ["force_custom_plan", "force_generic_plan"])
 @_histories
-def test_a_long_history_costs_nothing_on_postgresql(plans: str, history: History) -> None:
+def test_statement_cost_is_independent_of_sent_rows_on_postgresql(
+    plans: str, history: History
+) -> None:
     with bench_database("postgresql") as database:
         with database.engine.begin() as connection:  # the history defines the planner's statistics
             connection.exec_driver_sql(
@@ -145,19 +147,19 @@ def test_a_long_history_costs_nothing_on_postgresql(plans: str, history: History
 @pytest.mark.service("mariadb")
 @_histories
 @pytest.mark.slow
-def test_a_long_history_costs_nothing_on_mariadb(history: History) -> None:
+def test_statement_cost_is_independent_of_sent_rows_on_mariadb(history: History) -> None:
     with bench_database("mariadb", isolation_level="READ COMMITTED") as database:
         _check(database, history, MariaDbMeter())
 
 
 @_histories
-def test_a_long_history_costs_nothing_on_sqlite(history: History) -> None:
+def test_statement_cost_is_independent_of_sent_rows_on_sqlite(history: History) -> None:
     with bench_database("sqlite") as database:
         _check(database, history, SqliteMeter())
 
 
 @pytest.mark.service("postgresql")
-def test_half_of_a_long_backlog_sent_is_no_reason_to_read_the_table_on_postgresql() -> None:
+def test_a_half_sent_backlog_causes_no_table_scan_on_postgresql() -> None:
     """Else a million rows are drained ten times as slowly as twenty thousand are.
 
     What is sent keeps its token. So the planner takes most unsent rows to have one, which would be

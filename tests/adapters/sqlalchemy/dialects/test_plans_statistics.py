@@ -63,7 +63,9 @@ def _block_many(database: OutboxDatabase) -> None:
 
 
 @pytest.mark.service("postgresql")
-def test_on_postgresql_newcomers_are_looked_for_once(postgresql: OutboxDatabase) -> None:
+def test_on_postgresql_the_search_for_newly_blocked_rows_is_linear(
+    postgresql: OutboxDatabase,
+) -> None:
     with postgresql.engine.begin() as connection:
         connection.execute(
             sa.text(f"ALTER TABLE {postgresql.quoted_table} SET (autovacuum_enabled = false)")
@@ -86,7 +88,7 @@ def _rows_read(connection: sa.Connection) -> int:
 
 
 @pytest.mark.service("mariadb")
-def test_on_mariadb_newcomers_of_a_hot_aggregate_look_for_its_dead_letter_once(
+def test_on_mariadb_the_dead_letter_of_a_hot_aggregate_is_looked_up_once(
     mariadb: OutboxDatabase,
 ) -> None:
     store = mariadb.store()
@@ -102,7 +104,7 @@ def test_on_mariadb_newcomers_of_a_hot_aggregate_look_for_its_dead_letter_once(
 
 
 @pytest.mark.service("mariadb")
-def test_on_mariadb_a_claim_does_not_walk_what_is_confirmed_for_each_row(
+def test_on_mariadb_a_claim_does_not_rescan_confirmed_rows_for_each_row(
     mariadb: OutboxDatabase,
 ) -> None:
     store = mariadb.store()
@@ -119,7 +121,9 @@ def test_on_mariadb_a_claim_does_not_walk_what_is_confirmed_for_each_row(
     assert costs.most["lock_due"] < 5 * _DUE
 
 
-def test_on_sqlite_a_row_that_is_not_to_be_owned_looks_for_no_other(sqlite: OutboxDatabase) -> None:
+def test_on_sqlite_an_unclaimed_insert_does_not_search_for_predecessors(
+    sqlite: OutboxDatabase,
+) -> None:
     steps = 0
 
     def count() -> int:

@@ -132,7 +132,7 @@ def test_the_events_of_a_commit(
     _check(statements, _BUDGETS[database.kind].events_of_a_commit)
 
 
-def test_an_eager_commit_with_all_that_becomes_of_it(
+def test_an_eager_commit_including_its_result(
     database: BenchDatabase, application: Application
 ) -> None:
     budget = _BUDGETS[database.kind]
@@ -182,7 +182,7 @@ def test_a_batch_of_the_purge(database: BenchDatabase) -> None:
     _check(statements, _BUDGETS[database.kind].purge_batch)
 
 
-def test_chores_without_anything_to_do(database: BenchDatabase) -> None:
+def test_idle_maintenance(database: BenchDatabase) -> None:
     store = database.store()
     refill(database, Rows(count=200, status="SENT"))
 

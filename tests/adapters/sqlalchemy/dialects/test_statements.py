@@ -136,7 +136,7 @@ def test_the_claim_is_one_range_of_one_partial_index_on_postgresql(
 
 
 @pytest.mark.service("postgresql")
-def test_a_dead_row_that_is_still_seen_costs_no_probe_on_postgresql(
+def test_a_dead_tuple_that_is_still_visible_costs_no_probe_on_postgresql(
     postgresql: OutboxDatabase,
 ) -> None:
     store = postgresql.store()

@@ -117,7 +117,7 @@ _CHANGES = st.tuples(
     seed=st.integers(),
 )
 @pytest.mark.slow
-def test_every_row_that_is_there_from_start_to_end_is_met_once(  # noqa: PLR0917  # hypothesis names them
+def test_scrolling_returns_each_stable_row_exactly_once(  # noqa: PLR0917  # hypothesis names them
     parcels: sa.Engine,
     number: int,
     first: list[dict[str, object]],
@@ -168,7 +168,7 @@ def test_every_row_that_is_there_from_start_to_end_is_met_once(  # noqa: PLR0917
     assert [one for one in met if one in present] == lasting
 
 
-def test_a_scroll_that_has_ended_goes_on_when_rows_are_added(parcels: sa.Engine) -> None:
+def test_a_finished_scroll_continues_when_rows_are_added(parcels: sa.Engine) -> None:
     query = by_id()
     with parcels.connect() as connection:
         nothing = query.scroll(connection, limit=2)
@@ -212,7 +212,7 @@ def test_an_empty_result_has_an_empty_first_page(parcels: sa.Engine) -> None:
     assert (page.rows, page.has_next, page.total, page.page_count) == ((), False, 0, 0)
 
 
-def test_rows_are_not_counted_where_nobody_asks(parcels: sa.Engine) -> None:
+def test_no_count_query_runs_unless_it_is_needed(parcels: sa.Engine) -> None:
     put(parcels, 1, 2, 3)
     statements: list[str] = []
     sa.event.listen(parcels, "before_cursor_execute", lambda *args: statements.append(args[2]))
@@ -224,7 +224,7 @@ def test_rows_are_not_counted_where_nobody_asks(parcels: sa.Engine) -> None:
     assert not [one for one in statements if "count" in one]
 
 
-def test_a_request_has_a_condition_of_its_own_and_the_query_stays_as_it_is(
+def test_a_where_clause_applies_to_one_request_only(
     parcels: sa.Engine,
 ) -> None:
     put(parcels, *range(1, 9))
@@ -271,7 +271,7 @@ def test_mapped_objects_are_found_in_a_session(parcels: sa.Engine) -> None:
         assert width == 1
 
 
-def test_what_groups_is_scrolled_through_as_a_subquery(parcels: sa.Engine) -> None:
+def test_a_grouped_query_can_be_scrolled_as_a_subquery(parcels: sa.Engine) -> None:
     put(parcels, 1, 2, shelf=1)
     put(parcels, 3, shelf=2)
     per_shelf = sa.select(_p.shelf, sa.func.count().label("parcels")).group_by(_p.shelf).subquery()
@@ -287,7 +287,7 @@ def test_what_groups_is_scrolled_through_as_a_subquery(parcels: sa.Engine) -> No
     assert (first.rows, second.rows) == (((1, 2),), ((2, 1),))
 
 
-def test_rows_that_the_order_does_not_tell_apart_are_an_error(parcels: sa.Engine) -> None:
+def test_rows_with_equal_sort_keys_raise(parcels: sa.Engine) -> None:
     put(parcels, 1, 2)
     twice = sa.select(_p.id).join(_parcel.alias("other"), sa.true())
     with parcels.connect() as connection:
@@ -297,7 +297,7 @@ def test_rows_that_the_order_does_not_tell_apart_are_an_error(parcels: sa.Engine
             by_id(twice).page(connection, PageRequest(size=1))
 
 
-def test_behind_the_furthest_page_that_may_be_asked_for_is_nothing(parcels: sa.Engine) -> None:
+def test_the_largest_valid_page_is_empty(parcels: sa.Engine) -> None:
     put(parcels, 1)
     size = 2**61
     with parcels.connect() as connection:
@@ -309,7 +309,7 @@ def test_behind_the_furthest_page_that_may_be_asked_for_is_nothing(parcels: sa.E
 _THIRD = sa.cast(_p.shelf, sa.Numeric(12, 6)) / 3
 
 
-def test_decimals_are_scrolled_through_where_the_database_has_them(parcels: sa.Engine) -> None:
+def test_decimals_are_sort_keys_on_databases_that_support_them(parcels: sa.Engine) -> None:
     put(parcels, 1, 2, shelf=10)
     share = sa.cast(_THIRD, sa.Numeric(12, 6)).desc().nulls_last()
     query = OrderedQuery(sa.select(_p.id), Keyset([share, _p.id]), lambda row: row.id)
@@ -325,7 +325,7 @@ def test_decimals_are_scrolled_through_where_the_database_has_them(parcels: sa.E
 
 
 @pytest.mark.parametrize("is_in_subquery", [False, True])
-def test_a_quotient_is_refused_where_a_row_would_be_missed(
+def test_a_quotient_is_rejected_where_a_row_would_be_missed(
     parcels: sa.Engine, *, is_in_subquery: bool
 ) -> None:
     put(parcels, 1, 2, shelf=10)
@@ -354,7 +354,7 @@ def test_a_quotient_is_refused_where_a_row_would_be_missed(
         (sa.select(sa.func.avg(_p.shelf)).scalar_subquery(), False),
     ],
 )
-def test_on_mysql_a_key_is_refused_only_where_its_value_is_a_quotient(
+def test_on_mysql_a_key_is_rejected_only_where_its_value_is_a_quotient(
     key: sa.ColumnElement[object], *, is_exact: bool
 ) -> None:
     mysql = sa.make_url("mysql+pymysql://").get_dialect()()
@@ -372,14 +372,14 @@ def test_a_null_of_an_outer_join_is_an_error(parcels: sa.Engine) -> None:
         query.scroll(connection, limit=1)
 
 
-def test_a_position_of_another_order_is_refused_before_anything_is_asked() -> None:
+def test_a_position_from_another_sort_order_is_rejected_before_querying() -> None:
     other = Keyset([_p.id.desc()]).position([1])
     unused: Any = None
     with pytest.raises(ScrollPositionError):
         by_id().scroll(unused, after=other, limit=1)
 
 
-def test_a_database_that_is_gone_is_an_outbox_store_error() -> None:
+def test_a_database_failure_is_an_outbox_store_error() -> None:
     lost = sa.create_engine("sqlite://", poolclass=sa.NullPool)  # without the table
     with lost.connect() as connection:
         with pytest.raises(OutboxStoreError):
@@ -396,7 +396,7 @@ def test_a_database_that_is_gone_is_an_outbox_store_error() -> None:
         ({"project": 3}, r"^project = 3: expected a function$"),
     ],
 )
-def test_a_wrong_part_is_named(parts: dict[str, object], complaint: str) -> None:
+def test_an_invalid_argument_is_named(parts: dict[str, object], complaint: str) -> None:
     make: Callable[..., object] = OrderedQuery
     given = {"statement": sa.select(_p.id), "order": Keyset([_p.id]), "project": repr}
     with pytest.raises(TypeError, match=complaint):
@@ -412,14 +412,12 @@ def test_a_wrong_part_is_named(parts: dict[str, object], complaint: str) -> None
         (sa.select(_p.shelf).distinct(), "statement has DISTINCT: "),
     ],
 )
-def test_a_statement_whose_rows_would_be_others_is_refused(
-    statement: "sa.Select[Any]", complaint: str
-) -> None:
+def test_an_unsupported_statement_is_rejected(statement: "sa.Select[Any]", complaint: str) -> None:
     with pytest.raises(ValueError, match=complaint):
         OrderedQuery(statement, Keyset([_p.id]), repr)
 
 
-def test_a_wrong_request_is_named() -> None:
+def test_an_invalid_request_is_rejected() -> None:
     unused: Any = None
     number: Any = 3
     with pytest.raises(TypeError, match=r"^request = 3: expected a PageRequest$"):

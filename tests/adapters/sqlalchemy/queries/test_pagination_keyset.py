@@ -42,7 +42,7 @@ _o = _orders.c
 _ALIAS = orm.aliased(_Seat)
 
 
-def test_columns_are_sorted_as_they_say() -> None:
+def test_order_by_follows_the_direction_of_each_key() -> None:
     order = Keyset([_o.placed_on.desc(), _o.paid_on.nulls_last(), _o.id.asc()])
 
     assert [str(one) for one in order.order_by()] == [
@@ -53,7 +53,7 @@ def test_columns_are_sorted_as_they_say() -> None:
     ]
 
 
-def test_nulls_that_come_first_do_so_on_every_database() -> None:
+def test_nulls_first_is_rendered_portably() -> None:
     order = Keyset([_o.paid_on.desc().nulls_first(), _o.id])
 
     assert [str(one) for one in order.order_by()][:2] == [
@@ -86,7 +86,9 @@ def test_nulls_that_come_first_do_so_on_every_database() -> None:
         ),
     ],
 )
-def test_a_row_is_behind_another_one(keys: list[sa.ColumnElement[object]], condition: str) -> None:
+def test_behind_builds_the_keyset_condition(
+    keys: list[sa.ColumnElement[object]], condition: str
+) -> None:
     order = Keyset(keys)
     behind = order.behind(order.position([1, 2][: len(keys)]))
 
@@ -106,7 +108,7 @@ def test_a_row_is_behind_another_one(keys: list[sa.ColumnElement[object]], condi
         [_ALIAS.row, _ALIAS.number],
     ],
 )
-def test_what_tells_rows_apart_is_an_order(keys: list[sa.ColumnElement[object]]) -> None:
+def test_unique_keys_are_accepted(keys: list[sa.ColumnElement[object]]) -> None:
     assert Keyset(keys).order_by()
 
 
@@ -123,7 +125,7 @@ def test_what_tells_rows_apart_is_an_order(keys: list[sa.ColumnElement[object]])
         [sa.literal_column("1").nulls_last()],
     ],
 )
-def test_what_leaves_two_rows_equal_is_refused_unless_one_vouches_for_it(
+def test_non_unique_keys_are_rejected_unless_declared_unique(
     keys: list[sa.ColumnElement[object]],
 ) -> None:
     with pytest.raises(ValueError, match=r"two rows may have the same .*is_unique=True"):
@@ -133,12 +135,12 @@ def test_what_leaves_two_rows_equal_is_refused_unless_one_vouches_for_it(
 
 
 @pytest.mark.parametrize("nullable", [_o.paid_on, _o.paid_on.desc(), sa.func.abs(_o.id)])
-def test_what_may_be_null_says_where_nulls_stand(nullable: sa.ColumnElement[object]) -> None:
+def test_a_nullable_key_needs_nulls_first_or_nulls_last(nullable: sa.ColumnElement[object]) -> None:
     with pytest.raises(ValueError, match=r"^keys: .* may be NULL: add \.nulls_first\(\) or"):
         Keyset([nullable, _o.id])
 
 
-def test_what_is_no_column_is_refused() -> None:
+def test_keys_must_be_columns() -> None:
     make: Callable[..., object] = Keyset
     with pytest.raises(TypeError, match=r"^keys = 'id': expected a ColumnElement$"):
         make(["id"])
@@ -148,7 +150,7 @@ def test_what_is_no_column_is_refused() -> None:
         make([])
 
 
-def test_a_position_of_another_order_is_refused() -> None:
+def test_a_position_from_another_sort_order_is_rejected() -> None:
     order = Keyset([_o.shop, _o.id])
     others = [
         Keyset([_o.shop.desc(), _o.id]),
@@ -166,11 +168,11 @@ def test_a_position_of_another_order_is_refused() -> None:
             order.behind(other.position([1, 1]))
 
 
-def test_an_order_is_the_same_in_each_process() -> None:
+def test_the_sort_order_fingerprint_is_stable() -> None:
     assert Keyset([_o.shop, _o.id]).position([1, 2]).order == "1a2925617038a898"
 
 
-def test_a_position_with_other_values_is_refused() -> None:
+def test_a_malformed_position_is_rejected() -> None:
     order = Keyset([_o.shop, _o.id])
     position = order.position([1, 2])
     behind: Callable[..., object] = order.behind
@@ -181,7 +183,7 @@ def test_a_position_with_other_values_is_refused() -> None:
         behind("1,2")
 
 
-def test_a_null_that_should_not_be_there_is_refused() -> None:
+def test_a_null_in_a_non_nullable_key_is_rejected() -> None:
     with pytest.raises(
         ValueError, match=r"^orders.shop is NULL, possibly because of an outer join"
     ):
@@ -189,6 +191,6 @@ def test_a_null_that_should_not_be_there_is_refused() -> None:
 
 
 @pytest.mark.parametrize("kind", [sa.Float(), sa.Double(asdecimal=True)])
-def test_floats_are_refused_also_where_they_are_read_as_decimals(kind: sa.Float[Any]) -> None:
+def test_floats_are_rejected_also_where_they_are_read_as_decimals(kind: sa.Float[Any]) -> None:
     with pytest.raises(TypeError, match=r"^keys: weight is a float and is rounded when read"):
         Keyset([sa.column("weight", kind).nulls_last(), _o.id])

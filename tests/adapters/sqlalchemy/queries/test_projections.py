@@ -78,7 +78,7 @@ def rows(engine: sa.Engine) -> list[tuple[Any, ...]]:
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
 )
 @given(versions=st.lists(st.integers(1, 5), min_size=1, max_size=8))
-def test_in_whatever_order_versions_come_the_latest_stays(
+def test_the_latest_version_wins_in_any_arrival_order(
     views: sa.Engine, versions: list[int]
 ) -> None:
     written = []
@@ -93,7 +93,7 @@ def test_in_whatever_order_versions_come_the_latest_stays(
     assert rows(views) == [("o1", f"of {max(versions)}", max(versions))]
 
 
-def test_a_late_view_of_what_was_removed_is_there_again_and_one_that_says_so_keeps_it_out(
+def test_a_late_update_recreates_a_removed_view_unless_it_has_a_tombstone(
     views: sa.Engine,
 ) -> None:
     with views.begin() as connection:
@@ -114,7 +114,7 @@ def test_it_joins_the_callers_transaction(views: sa.Engine) -> None:
     assert rows(views) == []
 
 
-def test_of_two_who_insert_the_same_view_the_later_version_stays(views: sa.Engine) -> None:
+def test_the_later_version_wins_between_concurrent_inserts(views: sa.Engine) -> None:
     if views.dialect.name == "sqlite":
         pytest.skip("this database has one writer: the second transaction waits for the first")
     outcomes = list[bool]()
@@ -140,7 +140,7 @@ def test_of_two_who_insert_the_same_view_the_later_version_stays(views: sa.Engin
     assert outcomes == [False, True]
 
 
-def test_a_value_that_the_table_refuses_is_an_error_and_the_transaction_goes_on(
+def test_a_constraint_violation_raises_and_the_transaction_stays_usable(
     views: sa.Engine,
 ) -> None:
     with views.begin() as connection:
@@ -153,7 +153,7 @@ def test_a_value_that_the_table_refuses_is_an_error_and_the_transaction_goes_on(
     assert rows(views) == [("o2", "Ada", 1)]
 
 
-def test_a_database_that_is_gone_is_an_outbox_store_error() -> None:
+def test_a_database_failure_is_an_outbox_store_error() -> None:
     lost = sa.create_engine("sqlite://", poolclass=sa.NullPool)  # without the table
     with lost.connect() as connection:
         calls: list[Callable[[Summaries], object]] = [
@@ -166,7 +166,7 @@ def test_a_database_that_is_gone_is_an_outbox_store_error() -> None:
                 call(summaries(connection))
 
 
-def test_a_wrong_view_or_version_is_refused() -> None:
+def test_an_invalid_view_or_version_is_rejected() -> None:
     with sa.create_engine("sqlite://", poolclass=sa.NullPool).connect() as connection:
         materialize: Callable[..., object] = summaries(connection).materialize
         with pytest.raises(TypeError, match=r"^view = 'o1': expected a Summary$"):
@@ -211,7 +211,7 @@ class Keyless:
         ),
     ],
 )
-def test_a_wrong_part_is_named(
+def test_an_invalid_argument_is_named(
     parts: dict[str, object], kind: type[Exception], complaint: str
 ) -> None:
     make: Callable[..., object] = SqlAlchemyProjectionMaterializer
@@ -220,7 +220,7 @@ def test_a_wrong_part_is_named(
         make(**right | parts)
 
 
-def test_it_tells_what_is_committed_while_others_write(any_shop: Shop) -> None:
+def test_the_resolver_returns_the_committed_version_during_a_write(any_shop: Shop) -> None:
     any_shop.place("o1")
     versions: IAggregateVersionResolver = SqlAlchemyAggregateVersionResolver(
         Order, any_shop.sessions
@@ -236,7 +236,7 @@ def test_it_tells_what_is_committed_while_others_write(any_shop: Shop) -> None:
     assert any_shop.engine.pool.checkedout() == 0  # type: ignore[attr-defined]  # a QueuePool
 
 
-def test_a_database_that_is_gone_is_an_outbox_store_error_for_the_resolver(shop: Shop) -> None:
+def test_a_database_failure_is_an_outbox_store_error_for_the_resolver(shop: Shop) -> None:
     def refuse(*_: object) -> None:
         raise sa.exc.OperationalError("BEGIN", None, ConnectionRefusedError())
 
@@ -247,7 +247,7 @@ def test_a_database_that_is_gone_is_an_outbox_store_error_for_the_resolver(shop:
     sa.event.remove(shop.engine, "begin", refuse)
 
 
-def test_a_wrong_part_of_the_resolver_is_named(shop: Shop) -> None:
+def test_an_invalid_argument_of_the_resolver_is_named(shop: Shop) -> None:
     make: Callable[..., object] = SqlAlchemyAggregateVersionResolver
     with pytest.raises(TypeError, match=r"^aggregate_type: <class Note> is mapped without a"):
         make(Note, shop.sessions)

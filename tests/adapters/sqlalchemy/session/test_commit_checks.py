@@ -283,7 +283,7 @@ def test_events_drained_by_an_after_commit_listener_are_not_reported(shop, caplo
     assert warnings_in(caplog) == []
 
 
-def test_a_database_without_an_outbox_is_left_alone(shop, caplog):
+def test_a_database_without_an_outbox_is_not_affected(shop, caplog):
     attrs.evolve(shop.outbox, strict=True)
     engine = sa.create_engine("sqlite://")
     metadata.create_all(engine)

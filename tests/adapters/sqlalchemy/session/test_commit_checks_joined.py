@@ -17,7 +17,9 @@ JoinMode = Literal["conditional_savepoint", "rollback_only", "create_savepoint",
 JOIN_MODES = ["conditional_savepoint", "rollback_only", "create_savepoint"]
 
 
-def test_a_savepoint_on_the_connection_takes_the_rows_of_a_joined_session(shop: Shop) -> None:
+def test_a_savepoint_rollback_on_the_connection_discards_the_rows_of_a_joined_session(
+    shop: Shop,
+) -> None:
     with shop.engine.begin() as connection:
         savepoint = connection.begin_nested()
         with (
@@ -68,7 +70,7 @@ def test_changes_that_a_joined_session_left_without_a_commit_are_not_committed(
     assert any_shop.orders() == {}
 
 
-def test_changes_of_a_forgotten_session_are_not_committed(any_shop: Shop) -> None:
+def test_changes_of_an_abandoned_session_are_not_committed(any_shop: Shop) -> None:
     with any_shop.engine.connect() as connection:
         connection.begin()
         any_shop.sessions(bind=connection).get(Order, "none")
@@ -87,7 +89,7 @@ def test_changes_of_a_forgotten_session_are_not_committed(any_shop: Shop) -> Non
     assert any_shop.orders() == {}
 
 
-def test_what_a_forgotten_session_has_recorded_is_missed(shop: Shop) -> None:
+def test_events_recorded_in_an_abandoned_session_fail_the_commit(shop: Shop) -> None:
     with shop.engine.connect() as connection:
         connection.begin()
         forgotten = shop.sessions(bind=connection)
@@ -114,7 +116,7 @@ def test_an_outer_block_around_a_session_without_a_commit_is_rolled_back(any_sho
     assert any_shop.orders() == {}
 
 
-def test_a_joined_session_closed_with_its_savepoint_leaves_nothing_to_refuse(
+def test_a_joined_session_closed_with_its_savepoint_does_not_fail_the_commit(
     any_shop: Shop,
 ) -> None:
     any_shop.place("o1")
@@ -135,7 +137,7 @@ def test_a_joined_session_closed_with_its_savepoint_leaves_nothing_to_refuse(
     assert any_shop.orders() == {"o1": (False, 1)}
 
 
-def test_a_commit_of_the_connection_behind_its_session_is_refused(any_shop: Shop) -> None:
+def test_committing_the_connection_instead_of_its_session_is_rejected(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions() as session:
         session.get_one(Order, "o1").pay()
@@ -147,7 +149,9 @@ def test_a_commit_of_the_connection_behind_its_session_is_refused(any_shop: Shop
     assert any_shop.orders() == {"o1": (False, 1)}
 
 
-def test_a_commit_of_the_connection_behind_a_recorder_is_refused(any_shop: Shop) -> None:
+def test_committing_the_connection_is_rejected_if_its_session_recorded_events(
+    any_shop: Shop,
+) -> None:
     with any_shop.sessions() as session:
         session.execute(sa.insert(Order).values(id="o1", paid=False, version=1))
         recorder = any_shop.outbox.recorder(session)

@@ -71,7 +71,7 @@ def test_an_async_rollback_and_an_async_close_store_nothing(shop: Shop) -> None:
     assert shop.eager.announced == []
 
 
-def test_an_async_savepoint_takes_its_events_with_it(shop: Shop) -> None:
+def test_an_async_savepoint_rollback_discards_its_events(shop: Shop) -> None:
     async def story(sessions: AsyncSessions) -> None:
         async with sessions() as session:
             order = Order.place("o1")
@@ -90,7 +90,7 @@ def test_an_async_savepoint_takes_its_events_with_it(shop: Shop) -> None:
     assert shop.places() == [("order.placed", "o1", 1, 0), ("order.paid", "o1", 1, 1)]
 
 
-def test_an_expired_aggregate_is_loaded_where_it_may_be(shop: Shop) -> None:
+def test_an_expired_aggregate_is_reloaded_during_an_async_commit(shop: Shop) -> None:
     async def story(sessions: AsyncSessions) -> None:
         async with sessions() as session:
             ticket = Ticket(title="lamp")
@@ -121,7 +121,7 @@ def test_an_async_recorder_waits_for_the_commit(shop: Shop) -> None:
     assert shop.places() == [("happened", "j1", None, 0)]
 
 
-def test_a_sync_session_class_of_your_own_is_kept(shop: Shop) -> None:
+def test_a_custom_sync_session_class_is_kept(shop: Shop) -> None:
     class AuditedSession(Session):
         pass
 
@@ -148,7 +148,7 @@ def test_a_sync_sessionmaker_behind_async_sessions_is_hooked(shop: Shop) -> None
     assert shop.rows() == ["order.placed"]
 
 
-def test_other_async_sessions_are_left_alone(shop: Shop) -> None:
+def test_other_async_sessions_are_not_affected(shop: Shop) -> None:
     async def story(sessions: AsyncSessions) -> None:
         async with async_sessionmaker(sessions.kw["bind"]).begin() as session:
             session.add(Order.place("o1"))
@@ -158,7 +158,7 @@ def test_other_async_sessions_are_left_alone(shop: Shop) -> None:
     assert shop.rows() == []
 
 
-def test_an_unprepared_async_engine_is_refused(shop: Shop) -> None:
+def test_an_unprepared_async_engine_is_rejected(shop: Shop) -> None:
     async def story() -> None:
         engine = create_async_engine(f"sqlite+aiosqlite:///{shop.engine.url.database}")
         sessions = async_sessionmaker(engine)

@@ -133,7 +133,7 @@ def test_a_unit_of_work_run_again_after_its_commit_has_failed_stores_its_events_
 
 
 @pytest.mark.service("postgresql")
-def test_a_deferred_constraint_that_refuses_the_commit_leaves_neither_change_nor_event() -> None:
+def test_a_deferred_constraint_that_rejects_the_commit_leaves_neither_change_nor_event() -> None:
     metadata = sa.MetaData()
     reference = sa.Table(
         f"{PREFIX}_deferred",
@@ -225,7 +225,7 @@ def test_sessions_of_many_threads_share_nothing(any_shop: Shop) -> None:
 
 
 @pytest.mark.service("postgresql")
-def test_async_sessions_on_a_server_end_like_others() -> None:
+def test_async_sessions_store_events_on_a_database_server() -> None:
     async def story(shop: Shop) -> None:
         engine = create_async_engine(shop.engine.url)
         sessions = async_sessionmaker(engine)
@@ -262,7 +262,7 @@ _ENDS: list[Callable[[Session], None]] = [Session.rollback, Session.close, Sessi
 
 
 @pytest.mark.parametrize("end", _ENDS)
-def test_whatever_ends_a_transaction_without_a_commit_stores_nothing(
+def test_ending_a_transaction_without_a_commit_stores_nothing(
     any_shop: Shop, end: Callable[[Session], None]
 ) -> None:
     any_shop.place("o1")

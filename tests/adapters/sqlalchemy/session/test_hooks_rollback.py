@@ -41,7 +41,7 @@ def test_a_rollback_drops_the_events_of_loaded_aggregates(any_shop: Shop) -> Non
     assert any_shop.eager.announced == []
 
 
-def test_a_rollback_keeps_the_events_of_new_aggregates_for_the_next_try(any_shop: Shop) -> None:
+def test_a_rollback_keeps_the_events_of_new_aggregates_for_the_next_attempt(any_shop: Shop) -> None:
     order = Order.place("o1")
     with any_shop.sessions() as session:
         session.add(order)
@@ -147,7 +147,7 @@ def test_a_new_aggregate_that_was_flushed_keeps_its_events_when_the_session_is_c
     assert shop.places() == [("order.placed", "o1", 1, 0)]
 
 
-def test_a_failed_flush_drops_and_keeps_by_the_same_rule(any_shop: Shop) -> None:
+def test_a_failed_flush_keeps_only_the_events_of_new_aggregates(any_shop: Shop) -> None:
     any_shop.place("o1", "o2")
     new = Order.place("o3")
     with any_shop.sessions() as session:
@@ -169,7 +169,7 @@ def test_a_failed_flush_drops_and_keeps_by_the_same_rule(any_shop: Shop) -> None
     assert any_shop.eager.announced_types == ["test.order.placed"]
 
 
-def test_a_commit_that_the_database_refuses_gives_back_its_reservation(shop: Shop) -> None:
+def test_a_failed_commit_cancels_its_reservation(shop: Shop) -> None:
     new = Order.place("o1")
     sessions = shop.attached(sessionmaker(shop.engine))
 
@@ -244,7 +244,7 @@ def test_a_commit_tried_again_without_a_rollback_stores_everything_or_nothing(sh
     assert shop.orders() == {"o1": (True, 2)}
 
 
-def test_a_deferred_event_that_fails_is_built_again_by_the_next_try(shop: Shop) -> None:
+def test_a_deferred_event_that_fails_is_built_again_by_the_next_attempt(shop: Shop) -> None:
     answers = iter(["", "later"])
     ticket = Ticket(title="lamp")
 
@@ -266,7 +266,7 @@ def test_a_deferred_event_that_fails_is_built_again_by_the_next_try(shop: Shop) 
     assert [place[2:] for place in shop.places()] == [(1, 0)]
 
 
-def test_who_comes_second_stores_neither_change_nor_event(any_shop: Shop) -> None:
+def test_the_loser_of_a_version_conflict_stores_neither_change_nor_event(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions() as session:
         late = session.get_one(Order, "o1")
@@ -282,7 +282,7 @@ def test_who_comes_second_stores_neither_change_nor_event(any_shop: Shop) -> Non
     assert any_shop.places()[1:] == [("order.paid", "o1", 2, 0)]
 
 
-def test_an_event_id_that_is_stored_already_is_refused(shop: Shop) -> None:
+def test_a_duplicate_event_id_is_rejected(shop: Shop) -> None:
     shop.place("o1")
     [message_id] = _message_ids(shop)
     with shop.sessions() as session:

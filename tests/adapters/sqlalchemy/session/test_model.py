@@ -51,7 +51,9 @@ def tell_stories(
 
 
 @pytest.mark.timeout(600)
-def test_any_story_on_sqlite(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_random_session_operations_match_the_model_on_sqlite(
+    request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
     with sqlite_shop(tmp_path) as shop:
         reader = sa.create_engine(shop.engine.url)
         committed = tell_stories(request, shop, reader, examples=80)
@@ -69,6 +71,8 @@ def test_any_story_on_sqlite(request: pytest.FixtureRequest, tmp_path: Path) -> 
     ],
 )
 @pytest.mark.slow
-def test_any_story_on_a_server(request: pytest.FixtureRequest, database: str) -> None:
+def test_random_session_operations_match_the_model_on_a_server(
+    request: pytest.FixtureRequest, database: str
+) -> None:
     with shop_on(database) as shop:
         assert tell_stories(request, shop, shop.engine, examples=25) > 25

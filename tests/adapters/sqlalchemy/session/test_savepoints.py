@@ -40,7 +40,7 @@ def test_a_rollback_after_a_released_savepoint_leaves_no_trace(any_shop: Shop) -
     assert any_shop.eager.announced == []
 
 
-def test_events_of_a_rolled_back_savepoint_go_with_it(any_shop: Shop) -> None:
+def test_a_savepoint_rollback_discards_its_events(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions() as session:
         order = session.get_one(Order, "o1")
@@ -103,7 +103,7 @@ def test_a_version_written_in_a_released_savepoint_counts(shop: Shop) -> None:
     assert shop.orders() == {"o1": (True, 2)}
 
 
-def test_only_the_inner_of_two_savepoints_is_undone(any_shop: Shop) -> None:
+def test_rolling_back_the_inner_savepoint_keeps_the_outer_one(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions() as session:
         order = session.get_one(Order, "o1")
@@ -119,7 +119,7 @@ def test_only_the_inner_of_two_savepoints_is_undone(any_shop: Shop) -> None:
     assert any_shop.orders() == {"o1": (False, 2)}
 
 
-def test_the_outer_of_two_savepoints_undoes_what_the_inner_has_released(any_shop: Shop) -> None:
+def test_rolling_back_the_outer_savepoint_reverts_a_released_inner_one(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions() as session:
         order = session.get_one(Order, "o1")
@@ -200,7 +200,7 @@ def test_a_new_aggregate_never_flushed_in_a_rolled_back_savepoint_keeps_its_even
     assert shop.places() == [("order.placed", "o1", 1, 0)]
 
 
-def test_a_flush_that_fails_in_a_savepoint_takes_its_events_and_no_others(any_shop: Shop) -> None:
+def test_a_failed_flush_in_a_savepoint_discards_only_its_own_events(any_shop: Shop) -> None:
     any_shop.place("o1", "o2", "o3")
     with any_shop.sessions() as session:
         order, other = session.get_one(Order, "o1"), session.get_one(Order, "o2")
@@ -237,7 +237,7 @@ def test_a_deferred_event_of_a_rolled_back_savepoint_is_never_built(shop: Shop) 
     assert shop.rows() == ["order.placed"]
 
 
-def test_an_aggregate_loaded_again_inside_a_savepoint_is_still_known(shop: Shop) -> None:
+def test_an_aggregate_reloaded_inside_a_savepoint_is_still_tracked(shop: Shop) -> None:
     with shop.sessions() as session:
         ticket = Ticket(title="lamp")
         ticket.open()
@@ -251,7 +251,7 @@ def test_an_aggregate_loaded_again_inside_a_savepoint_is_still_known(shop: Shop)
     assert [version for *_, version, _ in shop.places()] == [1]
 
 
-def test_a_savepoint_opened_by_hand_after_a_commit_starts_afresh(shop: Shop) -> None:
+def test_a_savepoint_opened_after_a_commit_has_no_state_from_before(shop: Shop) -> None:
     sessions = shop.attached(sessionmaker(shop.engine, expire_on_commit=False))
     with sessions() as session:
         order = Order.place("o1")
@@ -303,7 +303,7 @@ def test_releasing_a_savepoint_with_another_open_in_it_stores_nothing_yet(shop: 
     assert shop.places()[1:] == [("order.paid", "o1", 2, 0), ("order.paid", "o1", 2, 1)]
 
 
-def test_a_release_that_a_listener_has_stopped_is_not_taken_for_a_commit(shop: Shop) -> None:
+def test_a_release_aborted_by_a_listener_is_not_mistaken_for_a_commit(shop: Shop) -> None:
     def stop(session: Session) -> None:
         if session.in_nested_transaction():
             raise RuntimeError("not now")
@@ -344,7 +344,7 @@ def test_a_savepoint_rolled_back_while_an_open_one_is_committed_changes_nothing(
     assert shop.rows() == ["order.placed", "order.paid"]
 
 
-def test_a_rollback_while_a_savepoint_is_open_undoes_everything(shop: Shop) -> None:
+def test_a_rollback_while_a_savepoint_is_open_rolls_back_everything(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions() as session:
         order = session.get_one(Order, "o1")
@@ -358,7 +358,7 @@ def test_a_rollback_while_a_savepoint_is_open_undoes_everything(shop: Shop) -> N
     assert shop.rows() == ["order.placed"]
 
 
-def test_an_aggregate_whose_write_is_undone_after_it_left_takes_its_events_with_it(
+def test_an_expunged_aggregate_keeps_its_events_if_its_write_is_rolled_back(
     shop: Shop,
 ) -> None:
     shop.place("o1")

@@ -100,7 +100,7 @@ def test_an_aggregate_inserted_and_deleted_in_one_transaction_stores_its_events(
     assert shop.places() == [("order.placed", "o1", 2, 0), ("order.deleted", "o1", 2, 1)]
 
 
-def test_a_successor_in_the_same_row_shares_no_place_with_its_predecessor(shop: Shop) -> None:
+def test_a_recreated_aggregate_shares_no_position_with_its_predecessor(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -116,7 +116,7 @@ def test_a_successor_in_the_same_row_shares_no_place_with_its_predecessor(shop: 
     assert shop.orders() == {"o1": (False, 2)}
 
 
-def test_an_aggregate_expunged_before_the_flush_takes_its_events_with_it(shop: Shop) -> None:
+def test_an_aggregate_expunged_before_the_flush_keeps_its_events(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -131,7 +131,7 @@ def test_an_aggregate_expunged_before_the_flush_takes_its_events_with_it(shop: S
     assert len(new.triggered_events) == 1
 
 
-def test_an_aggregate_expunged_after_the_flush_leaves_its_events_here(any_shop: Shop) -> None:
+def test_the_events_of_an_aggregate_expunged_after_the_flush_are_stored(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -148,7 +148,7 @@ def test_an_aggregate_expunged_after_the_flush_leaves_its_events_here(any_shop: 
     assert len(new.triggered_events) == 0
 
 
-def test_an_aggregate_expunged_after_a_child_was_flushed_leaves_its_events_here(
+def test_the_events_of_an_aggregate_expunged_after_a_child_was_flushed_are_stored(
     shop: Shop,
 ) -> None:
     shop.place("o1")
@@ -162,7 +162,7 @@ def test_an_aggregate_expunged_after_a_child_was_flushed_leaves_its_events_here(
     assert shop.orders() == {"o1": (False, 2)}
 
 
-def test_what_was_not_flushed_when_an_aggregate_is_expunged_goes_with_it(shop: Shop) -> None:
+def test_an_expunged_aggregate_keeps_its_unflushed_events(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -181,7 +181,7 @@ def test_what_was_not_flushed_when_an_aggregate_is_expunged_goes_with_it(shop: S
     assert shop.orders() == {"o1": (False, 3)}
 
 
-def test_an_aggregate_without_versions_expunged_after_the_flush_leaves_its_events_here(
+def test_the_events_of_an_unversioned_aggregate_expunged_after_the_flush_are_stored(
     shop: Shop,
 ) -> None:
     with shop.sessions.begin() as session:
@@ -209,7 +209,7 @@ def test_an_aggregate_expunged_and_added_again_stores_its_events_once(shop: Shop
     assert shop.places()[1:] == [("order.paid", "o1", 2, 0), ("order.paid", "o1", 2, 1)]
 
 
-def test_a_rollback_after_the_expunge_drops_what_was_written_here(shop: Shop) -> None:
+def test_a_rollback_after_an_expunge_drops_only_the_flushed_events(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions() as session:
         order = session.get_one(Order, "o1")
@@ -287,7 +287,7 @@ def test_events_of_an_aggregate_deleted_in_bulk_are_stored(shop: Shop) -> None:
     assert shop.orders() == {}
 
 
-def test_a_bulk_insert_beside_an_aggregate_with_events_changes_nothing(shop: Shop) -> None:
+def test_a_bulk_insert_does_not_affect_the_events_of_another_aggregate(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions.begin() as session:
         session.get_one(Order, "o1").pay()
@@ -305,7 +305,7 @@ def test_saving_aggregates_with_events_in_bulk_is_rejected(shop: Shop) -> None:
     assert shop.orders() == {"o1": (False, 1)}
 
 
-def test_an_aggregate_made_transient_takes_its_unwritten_events_with_it(shop: Shop) -> None:
+def test_an_aggregate_made_transient_keeps_its_unflushed_events(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -316,7 +316,7 @@ def test_an_aggregate_made_transient_takes_its_unwritten_events_with_it(shop: Sh
     assert len(order.triggered_events) == 1
 
 
-def test_an_aggregate_known_without_being_loaded_raises_events(shop: Shop) -> None:
+def test_an_aggregate_attached_without_loading_stores_its_events(shop: Shop) -> None:
     shop.place("o1")
     order = Order(id="o1", lines=[])
     make_transient_to_detached(order)
@@ -328,7 +328,7 @@ def test_an_aggregate_known_without_being_loaded_raises_events(shop: Shop) -> No
     assert shop.places()[1:] == [("order.paid", "o1", 2, 0)]
 
 
-def test_a_change_of_a_child_that_was_not_flushed_leaves_with_its_event(any_shop: Shop) -> None:
+def test_an_expunged_aggregate_keeps_the_event_of_an_unflushed_child_change(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -341,7 +341,7 @@ def test_a_change_of_a_child_that_was_not_flushed_leaves_with_its_event(any_shop
     assert [event.amount for event in order.triggered_events.snapshot()] == [8]  # type: ignore[attr-defined]  # they are OrderPaid
 
 
-def test_a_pickled_aggregate_brings_its_events_where_it_is_added(any_shop: Shop) -> None:
+def test_a_pickled_aggregate_stores_its_events_when_it_is_added(any_shop: Shop) -> None:
     any_shop.place("o1")
     order = detached(any_shop, "o1")
     order.pay()
@@ -356,7 +356,7 @@ def test_a_pickled_aggregate_brings_its_events_where_it_is_added(any_shop: Shop)
     assert any_shop.orders() == {"o1": (True, 2)}
 
 
-def test_an_aggregate_made_transient_after_the_flush_leaves_its_events_here(
+def test_the_events_of_an_aggregate_made_transient_after_the_flush_are_stored(
     any_shop: Shop,
 ) -> None:
     any_shop.place("o1")
@@ -371,7 +371,7 @@ def test_an_aggregate_made_transient_after_the_flush_leaves_its_events_here(
     assert len(order.triggered_events) == 0
 
 
-def test_an_id_changed_after_an_event_was_raised_is_refused(any_shop: Shop) -> None:
+def test_an_id_changed_after_an_event_was_raised_is_rejected(any_shop: Shop) -> None:
     with any_shop.sessions() as session:
         order = Order.place("provisional")
         session.add(order)

@@ -13,7 +13,7 @@ from tests.adapters.sqlalchemy.shop import Shop
 __all__ = ["any_shop", "shop"]
 
 
-def test_a_change_that_is_given_up_by_expire_takes_its_event_with_it(any_shop: Shop) -> None:
+def test_expire_discards_a_change_and_its_event(any_shop: Shop) -> None:
     any_shop.place("o1", "o2", "o3")
     with any_shop.sessions.begin() as session:
         one, two, three = (session.get_one(Order, id_) for id_ in ("o1", "o2", "o3"))
@@ -30,7 +30,7 @@ def test_a_change_that_is_given_up_by_expire_takes_its_event_with_it(any_shop: S
     assert any_shop.orders() == {"o1": (True, 2), "o2": (False, 1), "o3": (False, 1)}
 
 
-def test_a_change_that_is_given_up_by_refresh_takes_its_event_with_it(any_shop: Shop) -> None:
+def test_refresh_discards_a_change_and_its_event(any_shop: Shop) -> None:
     any_shop.place("o1", "o2")
     with any_shop.sessions.begin() as session:
         one, two = session.get_one(Order, "o1"), session.get_one(Order, "o2")
@@ -43,7 +43,7 @@ def test_a_change_that_is_given_up_by_refresh_takes_its_event_with_it(any_shop: 
     assert any_shop.orders() == {"o1": (False, 1), "o2": (False, 1)}
 
 
-def test_an_attribute_expired_beside_a_change_leaves_it_its_event(shop: Shop) -> None:
+def test_expiring_an_unchanged_attribute_keeps_the_event(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -72,7 +72,7 @@ OVERWRITES = [select_anew, lock_anew, get_anew]
 
 
 @pytest.mark.parametrize("overwrite", OVERWRITES)
-def test_a_change_that_a_query_overwrites_takes_its_event_with_it(
+def test_a_query_that_overwrites_a_change_discards_its_event(
     any_shop: Shop, overwrite: Callable[[Session], None]
 ) -> None:
     any_shop.place("o1", "o2")
@@ -104,7 +104,7 @@ def test_a_change_that_is_flushed_first_keeps_its_event(
     assert shop.orders() == {"o1": (True, 2), "o2": (False, 1)}
 
 
-def test_what_a_query_leaves_as_it_is_keeps_its_event(shop: Shop) -> None:
+def test_a_query_that_does_not_overwrite_a_change_keeps_its_event(shop: Shop) -> None:
     shop.place("o1", "o2", "o3")
     with shop.sessions(autoflush=False) as session:
         one, two = session.get_one(Order, "o1"), session.get_one(Order, "o2")

@@ -70,7 +70,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         yield shop
 
 
-def test_marks_with_columns_are_stored_and_loaded(shop: Shop) -> None:
+def test_mapped_audit_fields_are_stored_and_loaded(shop: Shop) -> None:
     with shop.sessions.begin() as session:
         stamped = Stamped(id="1")
         stamped.mark_created(NOON, by="ada")
@@ -89,7 +89,7 @@ def test_marks_with_columns_are_stored_and_loaded(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("kind", [Imperative, Special])
-def test_marks_of_an_imperatively_mapped_class_are_stored(
+def test_audit_fields_of_an_imperatively_mapped_class_are_stored(
     shop: Shop, kind: type[Imperative]
 ) -> None:
     with shop.sessions.begin() as session:
@@ -105,7 +105,7 @@ def test_marks_of_an_imperatively_mapped_class_are_stored(
         assert found.updated_at is None
 
 
-def test_marks_without_columns_are_those_of_the_instance(shop: Shop) -> None:
+def test_unmapped_audit_fields_are_plain_instance_attributes(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")

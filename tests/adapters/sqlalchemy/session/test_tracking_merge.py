@@ -56,7 +56,7 @@ def test_a_merge_that_changes_only_a_child_gets_a_new_version(any_shop: Shop) ->
     assert any_shop.orders() == {"o1": (False, 2)}
 
 
-def test_a_version_that_is_set_to_what_it_was_is_raised_all_the_same(any_shop: Shop) -> None:
+def test_a_version_assigned_its_current_value_is_still_incremented(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -140,7 +140,7 @@ def test_merging_without_loading_carries_the_events_too(shop: Shop) -> None:
     assert shop.places()[1:] == [("order.paid", "o1", 2, 0)]
 
 
-def test_merging_deferred_events_is_refused(shop: Shop) -> None:
+def test_merging_deferred_events_is_rejected(shop: Shop) -> None:
     ticket = Ticket(title="lamp")
     ticket.open()
     with shop.sessions() as session:
@@ -149,14 +149,14 @@ def test_merging_deferred_events_is_refused(shop: Shop) -> None:
         assert len(ticket.triggered_events) == 1
 
 
-def test_a_merge_that_would_lose_the_events_of_another_aggregate_is_refused(shop: Shop) -> None:
+def test_a_merge_that_would_lose_the_events_of_another_aggregate_is_rejected(shop: Shop) -> None:
     shipment = Shipment(id="s1", parcels=[Parcel(id="p1")])
     shipment.parcels[0].collect_event(Happened(aggregate_id="p1"))
     with shop.sessions() as session, pytest.raises(UnitOfWorkError, match="merge it separately"):
         session.merge(shipment)
 
 
-def test_merging_what_has_left_its_events_here_stores_them_once(any_shop: Shop) -> None:
+def test_merging_an_aggregate_expunged_after_a_flush_stores_its_events_once(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions.begin() as session:
         given = session.get_one(Order, "o1")

@@ -29,7 +29,7 @@ def test_an_aggregate_without_columns_of_its_own_gets_a_new_version(shop: Shop) 
     assert shop.places() == [("happened", "c1", 2, 0)]
 
 
-def test_versions_that_the_database_makes_are_read_after_the_write(shop: Shop) -> None:
+def test_server_generated_versions_are_read_after_the_write(shop: Shop) -> None:
     gauges = Gauge.__tablename__
     with shop.engine.begin() as connection:
         connection.exec_driver_sql(
@@ -66,7 +66,7 @@ def test_an_aggregate_without_versions_stores_its_events_without_one(shop: Shop)
     assert shop.owners() == [False, False, False]
 
 
-def test_a_deferred_event_knows_the_id_that_the_database_gave(any_shop: Shop) -> None:
+def test_a_deferred_event_sees_the_generated_id(any_shop: Shop) -> None:
     with any_shop.sessions.begin() as session:
         ticket = Ticket(title="lamp")
         ticket.open()
@@ -95,7 +95,7 @@ def test_a_joined_table_hierarchy_gets_versions_from_its_base(shop: Shop) -> Non
     assert [place[1:] for place in shop.places()] == [("v1", 2, 0), ("v1", 3, 0)]
 
 
-def test_an_aggregate_with_a_key_of_two_columns_is_known_by_its_id(shop: Shop) -> None:
+def test_an_aggregate_with_a_composite_key_is_identified_by_its_id(shop: Shop) -> None:
     with shop.sessions.begin() as session:
         session.add(Booking(hotel="ritz", number=7))  # type: ignore[call-arg]  # its id is made of them
     with shop.sessions.begin() as session:

@@ -31,7 +31,7 @@ def test_a_commit_stores_aggregates_and_events_and_announces_them(any_shop: Shop
     assert any_shop.eager.cancelled == []
 
 
-def test_what_is_announced_are_the_stored_rows_and_their_reservation(shop: Shop) -> None:
+def test_the_stored_rows_and_their_reservation_are_announced(shop: Shop) -> None:
     with shop.sessions.begin() as session:
         session.add(Order.place("o1"))
 
@@ -42,7 +42,7 @@ def test_what_is_announced_are_the_stored_rows_and_their_reservation(shop: Shop)
     assert shop.owners() == [True]
 
 
-def test_without_room_in_the_eager_path_rows_have_no_owner(shop: Shop) -> None:
+def test_rows_are_unclaimed_if_the_eager_queue_is_full(shop: Shop) -> None:
     shop.eager.is_full = True
     with shop.sessions.begin() as session:
         session.add(Order.place("o1"))
@@ -53,7 +53,7 @@ def test_without_room_in_the_eager_path_rows_have_no_owner(shop: Shop) -> None:
     assert reservation is None
 
 
-def test_an_outbox_without_an_eager_path_stores_just_the_same(shop: Shop) -> None:
+def test_an_outbox_without_an_eager_path_stores_events(shop: Shop) -> None:
     outbox = shop.new_outbox()
     outbox.eager = None
     sessions = sessionmaker(shop.engine)
@@ -131,7 +131,7 @@ def test_an_event_without_any_change_gets_a_new_version(any_shop: Shop) -> None:
     assert any_shop.orders() == {"o1": (False, 2)}
 
 
-def test_a_change_that_a_listener_takes_back_leaves_the_event_a_version_of_its_own(
+def test_an_event_gets_a_new_version_even_if_a_listener_reverts_the_change(
     any_shop: Shop,
 ) -> None:
     any_shop.place("o1")
@@ -168,7 +168,7 @@ def test_refreshing_an_aggregate_keeps_its_events(shop: Shop) -> None:
     assert shop.places()[1:] == [("order.paid", "o1", 2, 0)]
 
 
-def test_a_version_that_must_be_loaded_first_is_raised_once(shop: Shop) -> None:
+def test_an_expired_version_is_incremented_once(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -180,7 +180,7 @@ def test_a_version_that_must_be_loaded_first_is_raised_once(shop: Shop) -> None:
     assert shop.orders() == {"o1": (False, 2)}
 
 
-def test_a_flush_that_left_the_root_alone_is_not_taken_for_a_write(any_shop: Shop) -> None:
+def test_a_flush_of_only_a_child_does_not_count_as_a_write_of_the_root(any_shop: Shop) -> None:
     any_shop.place("o1")
     with any_shop.sessions.begin() as session:
         order = session.get_one(Order, "o1")
@@ -224,7 +224,7 @@ def test_an_event_raised_while_a_deferred_one_is_built_is_stored_with_it(shop: S
     assert shop.orders() == {"o1": (False, 2), "o2": (True, 2)}
 
 
-def test_events_that_raise_events_without_end_are_refused(shop: Shop) -> None:
+def test_an_endless_chain_of_deferred_events_is_rejected(shop: Shop) -> None:
     shop.place("o1")
     with shop.sessions() as session:
         order = session.get_one(Order, "o1")
@@ -276,7 +276,7 @@ def test_an_event_raised_between_two_transactions_belongs_to_the_next(shop: Shop
     assert shop.places() == [("order.placed", "o1", 1, 0), ("order.paid", "o1", 2, 0)]
 
 
-def test_a_session_that_begins_by_hand_stores_what_was_raised_before(shop: Shop) -> None:
+def test_a_session_without_autobegin_stores_events_raised_before_begin(shop: Shop) -> None:
     sessions = shop.attached(sessionmaker(shop.engine, autobegin=False, expire_on_commit=False))
     with sessions() as session:
         with session.begin():
@@ -303,7 +303,7 @@ def test_an_aggregate_may_move_to_another_session_with_its_events(shop: Shop) ->
     assert shop.orders() == {"o1": (True, 2)}
 
 
-def test_sessions_of_another_sessionmaker_are_left_alone(shop: Shop) -> None:
+def test_sessions_of_another_sessionmaker_are_not_affected(shop: Shop) -> None:
     order = Order.place("o1")
     with sessionmaker(shop.engine).begin() as session:
         session.add(order)
@@ -312,7 +312,7 @@ def test_sessions_of_another_sessionmaker_are_left_alone(shop: Shop) -> None:
     assert len(order.triggered_events) == 1
 
 
-def test_listeners_of_a_sessionmaker_hear_its_sessions_after_the_outbox_is_attached(
+def test_sessionmaker_listeners_still_fire_after_the_outbox_is_attached(
     shop: Shop,
 ) -> None:
     heard = []
@@ -338,7 +338,7 @@ def test_an_event_raised_by_a_listener_before_the_outbox_is_stored(shop: Shop) -
     assert shop.rows() == ["order.paid"]
 
 
-def test_an_event_raised_by_a_listener_after_the_outbox_is_refused(shop: Shop) -> None:
+def test_an_event_raised_by_a_listener_after_the_outbox_is_rejected(shop: Shop) -> None:
     order = Order.place("o1")
     sessions = shop.attached(sessionmaker(shop.engine))
     sa.event.listen(sessions, "before_commit", lambda _: order.pay())

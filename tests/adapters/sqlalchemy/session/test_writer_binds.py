@@ -36,7 +36,7 @@ def elsewhere(tmp_path: Path) -> Iterator[sa.Engine]:
 
 
 @pytest.mark.parametrize("mode", JOIN_MODES)
-def test_a_session_in_an_outer_transaction_announces_nothing_and_goes_with_it(
+def test_a_session_in_an_outer_transaction_announces_nothing_and_rolls_back_with_it(
     any_shop: Shop, mode: JoinMode
 ) -> None:
     with any_shop.engine.connect() as connection:
@@ -57,7 +57,7 @@ def test_a_session_in_an_outer_transaction_announces_nothing_and_goes_with_it(
 
 
 @pytest.mark.parametrize("mode", JOIN_MODES)
-def test_rows_of_a_session_in_an_outer_transaction_have_no_owner(
+def test_rows_of_a_session_in_an_outer_transaction_are_unclaimed(
     any_shop: Shop, mode: JoinMode
 ) -> None:
     with any_shop.engine.begin() as connection:
@@ -88,7 +88,7 @@ def test_an_aggregate_bound_to_another_engine_than_the_outbox_is_rejected(
         assert connection.scalars(sa.select(Ticket.id)).all() == []
 
 
-def test_an_unwritten_aggregate_on_another_engine_is_refused_too(
+def test_an_unwritten_aggregate_on_another_engine_is_rejected_too(
     shop: Shop, elsewhere: sa.Engine
 ) -> None:
     with Session(elsewhere) as session:
@@ -113,7 +113,9 @@ def test_an_aggregate_without_events_may_be_bound_to_another_engine(
     assert shop.rows() == ["order.placed"]
 
 
-def test_an_outbox_bound_beside_its_aggregates_is_found(shop: Shop, elsewhere: sa.Engine) -> None:
+def test_an_outbox_with_the_same_bind_as_its_aggregates_is_found(
+    shop: Shop, elsewhere: sa.Engine
+) -> None:
     sessions = sessionmaker(elsewhere, binds={Order: shop.engine, outbox_message: shop.engine})
     with shop.attached(sessions).begin() as session:
         session.add(Order(id="o1", lines=[]))
@@ -131,7 +133,7 @@ def test_an_outbox_without_a_bind_is_a_clear_error(shop: Shop) -> None:
             session.commit()
 
 
-def test_a_session_on_another_database_than_the_store_is_refused(
+def test_a_session_on_another_database_than_the_store_is_rejected(
     shop: Shop, elsewhere: sa.Engine
 ) -> None:
     with shop.sessions(bind=elsewhere) as session:
@@ -161,7 +163,7 @@ def test_an_engine_with_execution_options_is_the_same_engine(shop: Shop) -> None
     assert shop.rows() == ["order.placed"]
 
 
-def test_a_sqlite_engine_that_begins_too_late_is_refused(shop: Shop) -> None:
+def test_an_unsafe_sqlite_engine_is_rejected(shop: Shop) -> None:
     unprepared = sa.create_engine(shop.engine.url)
     with shop.sessions(bind=unprepared) as session:
         session.add(Order.place("o1"))
@@ -174,7 +176,7 @@ def test_a_sqlite_engine_that_begins_too_late_is_refused(shop: Shop) -> None:
 
 
 @pytest.mark.service("postgresql")
-def test_a_session_in_autocommit_is_refused() -> None:
+def test_a_session_in_autocommit_is_rejected() -> None:
     with shop_on("postgresql") as shop:
         for bind in (
             shop.engine.execution_options(isolation_level="AUTOCOMMIT"),
@@ -198,7 +200,7 @@ def test_a_session_in_autocommit_is_refused() -> None:
         pytest.param("mariadb", marks=pytest.mark.service("mariadb")),
     ],
 )
-def test_two_phase_sessions_with_events_are_refused_before_they_write(
+def test_two_phase_sessions_with_events_are_rejected_before_they_write(
     service: str, end: str
 ) -> None:
     with shop_on(service) as shop, shop.sessions(twophase=True) as session:
@@ -211,7 +213,9 @@ def test_two_phase_sessions_with_events_are_refused_before_they_write(
         assert shop.orders() == {}
 
 
-def test_a_routing_session_is_asked_as_for_any_insert(shop: Shop, elsewhere: sa.Engine) -> None:
+def test_a_routing_session_routes_the_outbox_insert_like_any_other(
+    shop: Shop, elsewhere: sa.Engine
+) -> None:
     leader = shop.engine
 
     class RoutingSession(Session):
@@ -229,7 +233,7 @@ def test_a_routing_session_is_asked_as_for_any_insert(shop: Shop, elsewhere: sa.
     assert shop.rows() == ["order.placed"]
 
 
-def test_a_savepoint_on_an_engine_that_begins_too_late_is_refused(shop: Shop) -> None:
+def test_a_savepoint_on_an_unsafe_sqlite_engine_is_rejected(shop: Shop) -> None:
     unprepared = sa.create_engine(shop.engine.url)
     with shop.sessions(bind=unprepared) as session:
         with (

@@ -142,7 +142,9 @@ def test_an_event_raised_by_an_after_commit_listener_goes_to_the_next_transactio
     assert shop.places() == [("order.placed", "o1", 1, 0), ("order.paid", "o1", 2, 0)]
 
 
-def test_what_a_handler_raised_is_gone_with_the_session_that_is_closed(shop: Shop) -> None:
+def test_an_event_raised_after_the_commit_is_not_stored_if_the_session_is_closed(
+    shop: Shop,
+) -> None:
     order = Order.place("o1")
     sessions = shop.attached(sessionmaker(shop.engine, expire_on_commit=False))
     sa.event.listen(sessions, "after_commit", lambda _: order.say_paid(), once=True)
@@ -223,7 +225,7 @@ with shop.sessions.begin() as session:
     engine.dispose()
 
 
-def test_a_database_in_memory_gets_no_eager_path(shop: Shop) -> None:
+def test_an_in_memory_database_rejects_an_eager_path(shop: Shop) -> None:
     store = SqlAlchemyOutboxStore(create_memory_engine())
     encoding = shop.outbox.encoding
 

@@ -258,7 +258,7 @@ def test_one_row_with_two_names_is_reported(model, caplog):
 
 
 @pytest.mark.parametrize(("unique", "warnings"), [(["id"], 0), (["id", "number"], 1)])
-def test_an_id_beside_a_surrogate_key_must_be_unique(model, caplog, unique, warnings):
+def test_an_id_that_is_not_the_primary_key_must_be_unique(model, caplog, unique, warnings):
     order = model.declare(
         "orders",
         number=key(sa.Integer),

@@ -62,7 +62,7 @@ def test_a_later_listener_that_fails_leaves_nothing(shop: Shop) -> None:
     assert shop.rows() == ["order.placed", "order.paid"]
 
 
-def test_refused_rows_leave_nothing_and_a_connection_that_goes_on(shop: Shop) -> None:
+def test_a_rejected_insert_stores_nothing_and_the_connection_stays_usable(shop: Shop) -> None:
     with shop.engine.connect() as connection:
         message_id = connection.scalars(sa.select(outbox_message.c.message_id)).one()
     with shop.sessions() as session:
@@ -77,7 +77,7 @@ def test_refused_rows_leave_nothing_and_a_connection_that_goes_on(shop: Shop) ->
     assert shop.eager.cancelled == shop.eager.reserved[-1:]
 
 
-def test_a_commit_that_the_server_refuses_leaves_nothing(shop: Shop) -> None:
+def test_a_commit_that_the_server_rejects_leaves_nothing(shop: Shop) -> None:
     with shop.engine.begin() as connection:
         connection.execute(
             sa.text(
@@ -129,7 +129,7 @@ def is_prepared(shop: Shop) -> bool:
     importlib.metadata.version("psycopg").startswith("3.2."),
     reason="psycopg 3.2.3 does not notice DISCARD ALL; the retry that it takes is tested below",
 )
-def test_statements_that_the_server_has_dropped_are_not_used(shop: Shop) -> None:
+def test_prepared_statements_dropped_by_the_server_are_not_reused(shop: Shop) -> None:
     with shop.engine.connect() as connection:
         connection.execution_options(isolation_level="AUTOCOMMIT")
         connection.execute(sa.text("DISCARD ALL"))
@@ -147,7 +147,7 @@ def record(shop: Shop, **options: object) -> None:
         shop.outbox.recorder(session).record("order", "o1", OrderPaid(aggregate_id="o1"))
 
 
-def test_what_is_only_recorded_is_refused_by_a_read_only_transaction(shop: Shop) -> None:
+def test_a_read_only_transaction_rejects_a_recorded_event(shop: Shop) -> None:
     record(shop)
     with pytest.raises(OutboxStoreError, match="read-only"):
         record(shop, postgresql_readonly=True)
@@ -155,7 +155,7 @@ def test_what_is_only_recorded_is_refused_by_a_read_only_transaction(shop: Shop)
     assert shop.rows() == ["order.placed", "order.paid"]
 
 
-def test_what_is_only_recorded_is_stored_at_the_isolation_level_that_is_asked_for(
+def test_a_recorded_event_is_stored_at_the_requested_isolation_level(
     shop: Shop,
 ) -> None:
     with shop.engine.begin() as connection:
@@ -171,7 +171,7 @@ def test_what_is_only_recorded_is_stored_at_the_isolation_level_that_is_asked_fo
     assert shop.rows() == ["order.placed", "order.paid", "order.paid"]
 
 
-def test_a_session_in_another_encoding_stores_what_was_said(shop: Shop) -> None:
+def test_a_session_with_another_client_encoding_stores_text_unchanged(shop: Shop) -> None:
     with shop.sessions.begin() as session:
         session.execute(sa.text("SET LOCAL client_encoding TO 'LATIN1'"))
         session.add(Order.place("köln"))
@@ -187,7 +187,7 @@ class Kind(str, enum.Enum):  # noqa: UP042  # a StrEnum says its value
     ORDER = "shop.order"
 
 
-def test_a_text_of_a_derived_class_is_stored_as_what_it_is(shop: Shop) -> None:
+def test_a_str_subclass_is_stored_as_its_string_value(shop: Shop) -> None:
     for _ in range(2):
         with shop.sessions.begin() as session:
             shop.outbox.recorder(session).record(Kind.ORDER, "o2", OrderPaid(aggregate_id="o2"))
@@ -205,9 +205,7 @@ def test_a_text_of_a_derived_class_is_stored_as_what_it_is(shop: Shop) -> None:
     ["DEALLOCATE ALL", f"ALTER TABLE {outbox_message} ALTER id TYPE integer"],
     ids=["deallocated", "altered"],
 )
-def test_a_statement_that_the_server_has_no_longer_is_worth_another_try(
-    shop: Shop, statement: str
-) -> None:
+def test_a_missing_prepared_statement_is_a_retryable_error(shop: Shop, statement: str) -> None:
     with shop.sessions() as session:
         session.get_one(Order, "o1").pay()
         session.flush()
@@ -227,7 +225,7 @@ def test_a_statement_that_the_server_has_no_longer_is_worth_another_try(
 
 
 @pytest.mark.parametrize("wait", range(1, 7))
-def test_ctrl_c_at_every_wait_for_the_server_says_so_and_leaves_no_broken_connection(
+def test_ctrl_c_at_any_wait_for_the_server_propagates_and_leaves_no_broken_connection(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, wait: int
 ) -> None:
     """As a function is entered Python calls signal handlers: psycopg may still have to wait."""
@@ -255,7 +253,7 @@ def test_ctrl_c_at_every_wait_for_the_server_says_so_and_leaves_no_broken_connec
     assert shop.rows() == [*stored, "order.paid"]
 
 
-def test_ctrl_c_while_the_server_works_leaves_a_connection_that_goes_on_or_is_closed(
+def test_ctrl_c_during_a_statement_leaves_the_connection_usable_or_closed(
     shop: Shop,
 ) -> None:
     with shop.engine.connect() as holder, shop.sessions() as session:

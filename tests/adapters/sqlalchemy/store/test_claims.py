@@ -62,7 +62,7 @@ def _by_id(store: SqlAlchemyOutboxStore, ids: list[int]) -> list[str]:
     return message_ids(store.claim(ids, lease=A_MINUTE))
 
 
-def test_what_is_committed_after_the_claim_began_is_not_overtaken(
+def test_a_row_committed_during_a_claim_is_not_overtaken(
     database: OutboxDatabase, writer: sa.Connection
 ) -> None:
     store = database.store()
@@ -77,7 +77,7 @@ def test_what_is_committed_after_the_claim_began_is_not_overtaken(
     assert "older" in message_ids(claimed + store.claim_pending(batch_size=9, lease=A_MINUTE))
 
 
-def test_what_is_committed_after_a_claim_by_id_began_is_not_overtaken(
+def test_a_row_committed_during_a_claim_by_id_is_not_overtaken(
     database: OutboxDatabase, writer: sa.Connection
 ) -> None:
     store = database.store()
@@ -186,7 +186,7 @@ def test_a_row_that_cannot_be_read_blocks_its_aggregate_and_nothing_else(
     assert _send(store) == ["a2", "a3"]
 
 
-def test_a_payload_that_is_no_text_cannot_be_read(tmp_path: Path) -> None:
+def test_a_binary_payload_is_dead_lettered(tmp_path: Path) -> None:
     with outbox_database(sqlite_engine(tmp_path)) as outbox:  # others hold only text there
         store = outbox.store()
         store.store([a_message("a1", of="a"), a_message("b1", of="b")])
@@ -198,7 +198,7 @@ def test_a_payload_that_is_no_text_cannot_be_read(tmp_path: Path) -> None:
         assert dead.message.message_id == "a1"
 
 
-def test_behind_an_unreadable_row_the_claim_looks_again(outbox: OutboxDatabase) -> None:
+def test_a_claim_continues_after_an_unreadable_row(outbox: OutboxDatabase) -> None:
     store = outbox.store()
     store.store([a_message("a1", of="a")])
     store.store([a_message("b1", of="b")])
@@ -244,7 +244,7 @@ def test_a_resumed_claim_does_not_overtake_a_row_before_its_position(long_backlo
 
 
 @pytest.mark.service("postgresql")
-def test_a_resumed_claim_passes_over_rows_behind_a_claimed_one(long_backlog):
+def test_a_resumed_claim_skips_rows_behind_a_claimed_one(long_backlog):
     long_backlog.store([a_message("blocked", of="b", version=2), a_message("m4", of="d")])
 
     assert [_claim_one(long_backlog) for _ in range(4)] == [["m3"], ["late"], ["m4"], []]
@@ -269,7 +269,7 @@ def test_claims_resume_only_for_a_limited_time(long_backlog, monkeypatch):
 
 @pytest.mark.service("postgresql")
 @pytest.mark.parametrize("kind", ["retry", "expired lease"])
-def test_rows_that_resuming_passes_over_are_not_limited_to_one_batch(long_backlog, kind):
+def test_rows_skipped_by_resuming_are_not_limited_to_one_batch(long_backlog, kind):
     long_backlog.store([a_message("m4", of="d")])
     lease = A_MINUTE if kind == "retry" else dt.timedelta(microseconds=1)
     claimed = long_backlog.claim_pending(batch_size=9, lease=lease)  # m3 and m4, by resuming

@@ -150,7 +150,7 @@ def test_an_event_may_be_renamed_with_an_alias(outbox: OutboxDatabase) -> None:
     assert [vars(event)["total"] for event in service.received] == ["12", "13"]
 
 
-def test_an_old_version_takes_every_step_in_order(outbox: OutboxDatabase) -> None:
+def test_an_old_version_passes_through_every_upcaster_in_order(outbox: OutboxDatabase) -> None:
     second = attrs.evolve(
         _paid(of="2"), event_version=2, payload=_paid(of="2").payload.replace(b"total", b"cents")
     )
@@ -169,7 +169,7 @@ def _raise(_: dict[str, Any]) -> dict[str, Any]:
     raise LookupError("no rate for \0 \ud800 that day")
 
 
-def test_a_step_that_raises_kills_its_event_and_no_other(outbox: OutboxDatabase) -> None:
+def test_a_failing_upcaster_dead_letters_only_its_event(outbox: OutboxDatabase) -> None:
     bad = _paid()
     outbox.store().store([bad, *_others()])
 
@@ -191,7 +191,7 @@ def test_a_gap_between_versions_is_found_when_the_application_starts() -> None:
 
 
 @pytest.mark.parametrize("version", [1, 0, -1])
-def test_a_gap_that_nobody_has_checked_kills_the_event(
+def test_an_undetected_upcaster_gap_dead_letters_the_event(
     outbox: OutboxDatabase, version: int
 ) -> None:
     bad = attrs.evolve(_paid(), event_version=version)
@@ -206,7 +206,7 @@ def test_a_gap_that_nobody_has_checked_kills_the_event(
     _check_dead(outbox, bad, f"missing upcaster from version {version}")
 
 
-def test_old_code_tries_a_newer_version_again_until_the_attempts_are_used_up(
+def test_old_code_retries_a_newer_version_until_attempts_are_exhausted(
     outbox: OutboxDatabase,
 ) -> None:
     """In a rolling deploy the old code meets the new events; a relay of the new code sends them."""
@@ -232,7 +232,7 @@ def test_old_code_tries_a_newer_version_again_until_the_attempts_are_used_up(
     assert [vars(event)["cents"] for event in new.received] == [7]
 
 
-def test_new_code_sends_what_old_code_has_put_off(outbox: OutboxDatabase) -> None:
+def test_new_code_sends_an_event_that_old_code_deferred(outbox: OutboxDatabase) -> None:
     newer = _message(OrderPaid3(aggregate_id="1", cents=7, currency="JPY"))
     outbox.store().store([newer])
     _deployed(outbox, _First.OrderPaid).send()
@@ -244,7 +244,7 @@ def test_new_code_sends_what_old_code_has_put_off(outbox: OutboxDatabase) -> Non
     assert row(outbox.store(), newer.message_id).status is OutboxStatus.SENT
 
 
-def test_an_unknown_name_is_tried_again_while_the_others_go_out(outbox: OutboxDatabase) -> None:
+def test_an_unknown_event_type_is_retried_while_the_others_are_sent(outbox: OutboxDatabase) -> None:
     """The bad one comes first; a former name that is registered later brings it back."""
     unknown = _paid("12")
     outbox.store().store([unknown, *_others()])
@@ -263,7 +263,7 @@ def test_an_unknown_name_is_tried_again_while_the_others_go_out(outbox: OutboxDa
     assert [type(event) for event in with_alias.received] == [OrderSettled]
 
 
-def test_a_broker_is_handed_the_stored_bytes_whatever_the_code_knows(
+def test_a_broker_receives_the_stored_bytes_even_for_unknown_types_and_versions(
     outbox: OutboxDatabase,
 ) -> None:
     messages = [
@@ -301,7 +301,7 @@ class Retyped(DomainEvent, name="evolution.order.paid"):
     total: int
 
 
-def test_a_field_that_was_added_has_its_default_and_one_that_was_removed_is_passed_over(
+def test_an_added_field_gets_its_default_and_a_removed_field_is_ignored(
     outbox: OutboxDatabase,
 ) -> None:
     outbox.store().store([_paid("12", note="gone")])
@@ -321,7 +321,7 @@ def test_a_field_that_was_added_has_its_default_and_one_that_was_removed_is_pass
         (Retyped, ("field total", "expected int, got str")),
     ],
 )
-def test_a_change_without_a_new_version_kills_old_events_and_names_the_field(
+def test_an_unversioned_change_dead_letters_old_events_and_names_the_field(
     outbox: OutboxDatabase, event_type: type[DomainEvent], words: tuple[str, ...]
 ) -> None:
     bad = _paid("twelve")
@@ -350,7 +350,7 @@ def test_a_change_without_a_new_version_kills_old_events_and_names_the_field(
     ],
     ids=lambda payload: repr(payload[:8]),
 )
-def test_what_is_no_payload_is_dead_at_once_and_the_others_go_out(
+def test_an_invalid_payload_is_dead_lettered_immediately_and_the_others_are_sent(
     outbox: OutboxDatabase, payload: bytes
 ) -> None:
     bad = attrs.evolve(_paid(), payload=payload)
@@ -427,7 +427,7 @@ class SettledTwice(DomainEvent, name="evolution.settled.twice", aliases=("evolut
         (OrderSettled, SettledTwice, "evolution.settled"),
     ],
 )
-def test_a_name_that_two_classes_claim_is_refused_when_the_application_starts(
+def test_a_name_that_two_classes_claim_is_rejected_when_the_application_starts(
     first: type[DomainEvent], second: type[DomainEvent], name: str
 ) -> None:
     with pytest.raises(EventTypeError, match=name):

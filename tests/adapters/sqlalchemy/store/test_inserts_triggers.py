@@ -44,7 +44,7 @@ def _dropping(engine: sa.Engine, table: str, condition: str) -> Iterator[None]:
 @pytest.mark.parametrize(
     "name", ["sqlite", pytest.param("postgresql", marks=pytest.mark.service("postgresql"))]
 )
-def test_a_store_that_keeps_fewer_rows_than_it_was_given_says_so(name: str, tmp_path: Path) -> None:
+def test_the_store_raises_if_a_trigger_drops_a_row(name: str, tmp_path: Path) -> None:
     engine = sqlite_engine(tmp_path) if name == "sqlite" else postgresql_engine()
     with (
         outbox_database(engine) as database,

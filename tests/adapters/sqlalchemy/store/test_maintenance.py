@@ -63,7 +63,7 @@ def _sendable(store: SqlAlchemyOutboxStore) -> list[str]:
 
 
 @pytest.mark.parametrize("revive", REVIVALS)
-def test_a_newcomer_is_not_parked_once_its_head_has_gone(
+def test_a_new_row_is_not_parked_once_its_dead_letter_is_resolved(
     database: OutboxDatabase, others: ThreadPoolExecutor, revive: Revive
 ) -> None:
     store = _with_a_dead_head(database)
@@ -81,7 +81,7 @@ def test_a_newcomer_is_not_parked_once_its_head_has_gone(
 
 
 @pytest.mark.parametrize("revive", REVIVALS)
-def test_a_newcomer_that_is_just_being_parked_is_woken_when_its_head_goes(
+def test_a_row_being_parked_is_unparked_when_its_dead_letter_is_resolved(
     database: OutboxDatabase, others: ThreadPoolExecutor, revive: Revive
 ) -> None:
     store = _with_a_dead_head(database)
@@ -101,7 +101,7 @@ def test_a_newcomer_that_is_just_being_parked_is_woken_when_its_head_goes(
 
 
 @pytest.mark.parametrize("revive", REVIVALS)
-def test_what_somebody_has_locked_when_its_head_goes_is_woken_all_the_same(
+def test_a_briefly_locked_row_is_unparked_when_its_dead_letter_is_resolved(
     database: OutboxDatabase, others: ThreadPoolExecutor, revive: Revive
 ) -> None:
     store = _with_a_dead_head(database)
@@ -118,7 +118,7 @@ def test_what_somebody_has_locked_when_its_head_goes_is_woken_all_the_same(
     assert "newcomer" in _sendable(store)
 
 
-def test_what_stays_locked_when_its_head_goes_is_told(
+def test_a_row_that_stays_locked_when_its_dead_letter_is_resolved_is_logged(
     database: OutboxDatabase, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = _with_a_dead_head(database)

@@ -299,7 +299,7 @@ def test_a_forked_child_notifies_its_listening_parent_before_it_exits(outbox):
 
 
 @pytest.mark.slow
-def test_an_eager_publisher_without_a_relay_notifies_for_what_it_leaves(tmp_path):
+def test_an_eager_publisher_without_a_relay_notifies_for_the_rows_it_leaves(tmp_path):
     with database("postgresql", tmp_path) as engine:
         app = an_app(
             engine,

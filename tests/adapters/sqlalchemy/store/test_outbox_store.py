@@ -62,7 +62,7 @@ def _set(database: OutboxDatabase, message_id: str, **values: object) -> None:
         connection.execute(table.update().where(table.c.message_id == message_id).values(**values))
 
 
-def test_an_older_row_that_is_due_later_is_put_before_its_successors(
+def test_an_older_row_that_is_due_later_is_claimed_before_its_successors(
     database: OutboxDatabase,
 ) -> None:
     store = database.store()
@@ -76,7 +76,7 @@ def test_an_older_row_that_is_due_later_is_put_before_its_successors(
     assert message_ids(claimed) == [f"m{number}" for number in range(5)]
 
 
-def test_a_lapsed_row_waits_for_an_older_one_that_is_put_before_it(
+def test_an_expired_row_waits_for_an_older_row_that_is_due_later(
     database: OutboxDatabase,
 ) -> None:
     store = database.store()
@@ -104,7 +104,7 @@ def test_a_retry_is_due_within_the_horizon(database: OutboxDatabase) -> None:
     assert store.tidy() == 0
 
 
-def test_thousands_of_rows_come_back_at_once_when_the_clock_has_stepped_back(
+def test_thousands_of_rows_are_rescheduled_at_once_after_the_clock_steps_back(
     database: OutboxDatabase,
 ) -> None:
     store = database.store()
@@ -116,7 +116,7 @@ def test_thousands_of_rows_come_back_at_once_when_the_clock_has_stepped_back(
 
 
 @pytest.mark.parametrize("verb", ["claim", "claim_pending", "store"])
-def test_a_lease_beyond_the_horizon_is_refused(database: OutboxDatabase, verb: str) -> None:
+def test_a_lease_beyond_the_horizon_is_rejected(database: OutboxDatabase, verb: str) -> None:
     store = database.store()
     calls: dict[str, Callable[[], object]] = {
         "claim": lambda: store.claim([1], lease=3 * AN_HOUR),
@@ -140,7 +140,7 @@ def test_a_lease_beyond_the_horizon_is_refused(database: OutboxDatabase, verb: s
         a_message(payload=b'"\xff"'),
     ],
 )
-def test_what_no_row_can_hold_is_refused_everywhere(
+def test_a_message_that_fits_no_row_is_rejected_on_every_database(
     database: OutboxDatabase, message: OutboxMessage
 ) -> None:
     store = database.store()
@@ -152,7 +152,7 @@ def test_what_no_row_can_hold_is_refused_everywhere(
     assert store.find(message.message_id) is None
 
 
-def test_a_name_may_be_as_long_as_it_says(database: OutboxDatabase) -> None:
+def test_ids_of_the_maximum_length_round_trip(database: OutboxDatabase) -> None:
     store = database.store()
     message = a_message("😀" * 200, of="𠀀" * 200)
     store.store([message])
@@ -169,7 +169,7 @@ def test_names_that_differ_in_case_are_different_aggregates(database: OutboxData
     assert len(store.claim([first.id], lease=A_MINUTE)) == 1
 
 
-def test_what_is_not_yet_committed_is_passed_over_and_sent_later(
+def test_an_uncommitted_row_is_skipped_and_claimed_later(
     database: OutboxDatabase,
 ) -> None:
     if database.engine.dialect.name == "sqlite":
@@ -183,7 +183,7 @@ def test_what_is_not_yet_committed_is_passed_over_and_sent_later(
     assert message_ids(store.claim_pending(batch_size=9, lease=A_MINUTE)) == ["m1"]
 
 
-def test_a_row_is_as_old_as_its_insert_and_not_as_its_transaction(
+def test_created_at_is_the_time_of_the_insert_not_of_the_transaction(
     database: OutboxDatabase,
 ) -> None:
     if database.engine.dialect.name == "sqlite":
@@ -224,7 +224,7 @@ def test_nothing_waits_for_a_slow_transaction(database: OutboxDatabase) -> None:
         assert len(store.claim([each.id for each in claimed], lease=A_MINUTE)) == 2
 
 
-def test_two_cleaners_and_a_writer_do_not_disturb_each_other(database: OutboxDatabase) -> None:
+def test_concurrent_purges_and_a_writer_do_not_interfere(database: OutboxDatabase) -> None:
     store = database.store()
     store.store([a_message(of=str(number)) for number in range(2000)])
     store.mark_sent(delivered(*store.claim_pending(batch_size=2000, lease=A_MINUTE)))
@@ -256,7 +256,7 @@ def test_two_cleaners_and_a_writer_do_not_disturb_each_other(database: OutboxDat
     assert store.backlog().pending == writer.result()
 
 
-def test_no_connection_is_kept(database: OutboxDatabase) -> None:
+def test_every_connection_is_returned_to_the_pool(database: OutboxDatabase) -> None:
     store = database.store()
     store.store([a_message("m1")])
     store.mark_sent(delivered(*store.claim_pending(batch_size=1, lease=A_MINUTE)))
@@ -272,7 +272,7 @@ def test_no_connection_is_kept(database: OutboxDatabase) -> None:
 
 @pytest.mark.service("postgresql")
 @pytest.mark.parametrize("pool", [sa.StaticPool, sa.AssertionPool])
-def test_results_are_not_written_beside_claims_where_there_is_one_connection(
+def test_results_are_not_written_concurrently_with_claims_on_a_single_connection(
     pool: type[sa.Pool],
 ) -> None:
     several = postgresql_engine()
@@ -286,7 +286,7 @@ def test_results_are_not_written_beside_claims_where_there_is_one_connection(
 @pytest.mark.parametrize(
     "options", [{"poolclass": sa.AssertionPool}, {"pool_size": 1, "max_overflow": 0}]
 )
-def test_a_relay_goes_on_with_a_pool_that_has_one_connection(options: dict[str, Any]) -> None:
+def test_a_relay_works_with_a_pool_of_one_connection(options: dict[str, Any]) -> None:
     with outbox_database(sa.create_engine(postgresql_engine().url, **options)) as database:
         store = database.store()
         store.store([a_message(of=str(number)) for number in range(40)])
@@ -306,7 +306,7 @@ def test_a_relay_goes_on_with_a_pool_that_has_one_connection(options: dict[str, 
 
 @pytest.mark.service("postgresql")
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
-def test_the_applications_isolation_level_is_its_own(level: str) -> None:
+def test_the_applications_isolation_level_is_unchanged(level: str) -> None:
     with outbox_database(postgresql_engine(level)) as database:
         store = database.store()
         store.store([a_message(of=str(number)) for number in range(300)])
@@ -330,7 +330,9 @@ def test_the_applications_isolation_level_is_its_own(level: str) -> None:
     ("level", "is_owned"),
     [("READ COMMITTED", True), ("REPEATABLE READ", False), ("SERIALIZABLE", False)],
 )
-def test_what_is_born_owned_on_postgresql(level: str, *, is_owned: bool) -> None:
+def test_claim_on_insert_depends_on_the_isolation_level_on_postgresql(
+    level: str, *, is_owned: bool
+) -> None:
     with outbox_database(postgresql_engine(level)) as database:
         (stored,) = database.store().store([a_message()], reservation=a_reservation())
 
@@ -355,7 +357,9 @@ def test_serializable_transactions_get_no_conflicts_from_the_outbox() -> None:
     ("level", "is_owned"),
     [("READ COMMITTED", True), ("REPEATABLE READ", False), ("SERIALIZABLE", False)],
 )
-def test_what_is_born_owned_on_mariadb(level: str, *, is_owned: bool) -> None:
+def test_claim_on_insert_depends_on_the_isolation_level_on_mariadb(
+    level: str, *, is_owned: bool
+) -> None:
     with outbox_database(mariadb_engine(level)) as database:
         (stored,) = database.store().store([a_message()], reservation=a_reservation())
 
@@ -382,7 +386,7 @@ def test_the_sessions_time_zone_changes_nothing_on_mariadb() -> None:
         assert store.claim_pending(batch_size=1, lease=A_MINUTE) == []
 
 
-def test_a_server_that_is_too_old_is_named() -> None:
+def test_server_support_is_decided_by_version() -> None:
     for server, is_mariadb, serves in (
         ((10, 5, 8), True, False),
         ((10, 6, 1), True, True),

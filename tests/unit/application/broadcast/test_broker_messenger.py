@@ -63,7 +63,7 @@ def test_an_envelope_is_one_message_on_the_topic_that_was_named() -> None:
         (EventRejectedError, BroadcastEnvelopeError),
     ],
 )
-def test_errors_of_publishing_are_errors_of_broadcasting(
+def test_publish_errors_are_translated_to_broadcast_errors(
     error: type[EventPublishError], raised: type[BroadcastError]
 ) -> None:
     envelope = an_envelope()
@@ -80,14 +80,14 @@ def test_errors_of_publishing_are_errors_of_broadcasting(
     )
 
 
-def test_another_error_is_passed_on() -> None:
+def test_other_errors_propagate() -> None:
     mistake = ValueError("topic 'a b': without a space")
 
     with pytest.raises(ValueError, match="without a space"):
         BrokerBroadcastMessenger(ListPublisher(error=mistake)).send("a b", an_envelope())
 
 
-def test_it_is_made_of_something_that_publishes_to_topics() -> None:
+def test_it_requires_a_topic_publisher() -> None:
     with pytest.raises(TypeError, match="expected an ITopicPublisher; missing publish_to"):
         BrokerBroadcastMessenger(object())  # type: ignore[arg-type]  # invalid on purpose
 
@@ -134,31 +134,31 @@ def test_the_attributes_of_a_broadcast() -> None:
         {"occurred_at": dt.datetime(1890, 1, 2, tzinfo=dt.timezone(dt.timedelta(seconds=3208)))},
     ],
 )
-def test_what_goes_out_comes_back(changes: dict[str, Any]) -> None:
+def test_an_envelope_round_trips(changes: dict[str, Any]) -> None:
     envelope = attrs.evolve(an_envelope(), **changes)
 
     assert envelope_of(with_origin(TheirOrderPaid(), over_the_wire(envelope))) == envelope
 
 
-def test_a_zone_whose_offset_has_seconds_is_no_time_of_rfc_3339() -> None:
+def test_a_time_whose_offset_has_seconds_is_converted_to_utc() -> None:
     zone = dt.timezone(dt.timedelta(minutes=53, seconds=28))
     envelope = attrs.evolve(an_envelope(), occurred_at=dt.datetime(1890, 1, 2, 1, tzinfo=zone))
 
     assert attributes_of(message_of(envelope))["time"] == "1890-01-02T00:06:32+00:00"
 
 
-def test_when_it_happened_is_the_envelopes_whatever_its_headers_say() -> None:
+def test_the_time_of_the_envelope_overrides_its_header() -> None:
     envelope = attrs.evolve(an_envelope(), headers={"occurred-at": "yesterday"})
 
     assert attributes_of(message_of(envelope))["time"] == "2026-01-31T12:30:15.123456+00:00"
 
 
-def test_an_event_that_no_message_has_brought_has_no_envelope() -> None:
+def test_an_event_that_did_not_come_from_a_message_has_no_envelope() -> None:
     with pytest.raises(EventDeserializationError, match="did not come from a message"):
         envelope_of(TheirOrderPaid(aggregate_id="order-1"))
 
 
-def test_a_message_without_a_type_of_aggregate_is_no_envelope() -> None:
+def test_a_message_without_an_aggregate_type_has_no_envelope() -> None:
     message = attrs.evolve(over_the_wire(an_envelope()), aggregate_type="")
 
     with pytest.raises(EventDeserializationError, match="aggregate_type") as caught:

@@ -81,7 +81,7 @@ def test_an_event_without_version_and_operation_makes_a_message_without_them() -
     assert envelope.headers == {}
 
 
-def test_messages_of_one_change_have_places_of_their_own() -> None:
+def test_events_of_one_change_keep_distinct_indexes() -> None:
     """Otherwise a watermark inbox would drop the second event as a duplicate."""
     places = [subscriber().envelope(paid().placed_at(3, index)).event_index for index in (0, 1)]
 
@@ -115,7 +115,7 @@ def test_it_can_be_registered_like_any_subscriber() -> None:
         ("\ud800", "surrogates not allowed"),
     ],
 )
-def test_what_json_cannot_hold_is_refused_and_nothing_is_sent(value: object, reason: str) -> None:
+def test_a_non_json_value_is_rejected_and_nothing_is_sent(value: object, reason: str) -> None:
     messenger = InMemoryBroadcastMessenger()
     event = paid()
 
@@ -130,7 +130,7 @@ def test_what_json_cannot_hold_is_refused_and_nothing_is_sent(value: object, rea
     assert messenger.sent == []
 
 
-def test_a_payload_holds_texts_whole_numbers_booleans_nothing_lists_and_mappings() -> None:
+def test_a_payload_can_hold_strings_integers_booleans_none_lists_and_mappings() -> None:
     held = {"list": ["a", 1, True, None, []], "tuple": (), "mapping": {"a": {}}}
 
     payload = subscriber(payload=lambda _: held).envelope(paid()).payload
@@ -153,9 +153,7 @@ def test_a_payload_is_a_mapping() -> None:
         ("tenant", "the headers must be a mapping, got [a-zA-Z]+$"),
     ],
 )
-def test_a_header_that_is_no_text_is_refused_and_nothing_is_sent(
-    headers: object, reason: str
-) -> None:
+def test_a_non_string_header_is_rejected_and_nothing_is_sent(headers: object, reason: str) -> None:
     messenger = InMemoryBroadcastMessenger()
 
     with pytest.raises(BroadcastEnvelopeError, match=reason):
@@ -164,7 +162,7 @@ def test_a_header_that_is_no_text_is_refused_and_nothing_is_sent(
     assert messenger.sent == []
 
 
-def test_the_operation_of_an_event_is_told_whatever_the_headers_say() -> None:
+def test_the_operation_of_the_event_overrides_its_header() -> None:
     headers = {"operation-code": "refund"}
 
     envelope = subscriber(headers=lambda _: headers).envelope(paid().caused_by("pay"))
@@ -173,7 +171,7 @@ def test_the_operation_of_an_event_is_told_whatever_the_headers_say() -> None:
     assert headers == {"operation-code": "refund"}
 
 
-def test_an_envelope_keeps_its_headers_whatever_becomes_of_those_that_it_was_made_of() -> None:
+def test_an_envelope_copies_its_headers() -> None:
     headers = {"tenant": "42"}
     envelope = attrs.evolve(subscriber().envelope(paid()), headers=headers)
 
@@ -233,7 +231,7 @@ def test_behind_an_outbox_a_message_is_sent_until_it_is_confirmed() -> None:
         ("headers", {}),
     ],
 )
-def test_a_subscriber_is_checked_when_it_is_made(field: str, wrong: object) -> None:
+def test_a_subscriber_validates_its_arguments(field: str, wrong: object) -> None:
     with pytest.raises((TypeError, ValueError), match=field):
         subscriber(**{field: wrong})
 
@@ -262,7 +260,7 @@ def test_a_subscriber_is_checked_when_it_is_made(field: str, wrong: object) -> N
         ("headers", {"tenant": 42}),
     ],
 )
-def test_an_envelope_is_checked_when_it_is_made(field: str, wrong: object) -> None:
+def test_an_envelope_validates_its_arguments(field: str, wrong: object) -> None:
     envelope = subscriber().envelope(paid())
     assert json.loads(envelope.payload)["order"] == "order-1"
 

@@ -71,7 +71,7 @@ def test_every_type_of_a_setting_is_read() -> None:
         ),
     ],
 )
-def test_a_wrong_setting_is_named_with_key_value_and_rule(
+def test_an_invalid_setting_is_named_with_key_value_and_rule(
     name: str, text: str, sentence: str
 ) -> None:
     with pytest.raises(ConfigurationError) as caught:
@@ -80,7 +80,7 @@ def test_a_wrong_setting_is_named_with_key_value_and_rule(
     assert caught.value.problems == (sentence,)
 
 
-def test_every_wrong_setting_is_named_at_once() -> None:
+def test_every_invalid_setting_is_named_at_once() -> None:
     with pytest.raises(ConfigurationError) as caught:
         bound(poll_interval="0s", batch_size="many", compact="maybe")
 
@@ -90,7 +90,7 @@ def test_every_wrong_setting_is_named_at_once() -> None:
     assert "outbox.compact = 'maybe'" in str(caught.value)
 
 
-def test_what_only_the_class_as_a_whole_refuses_is_a_configuration_error_too() -> None:
+def test_a_cross_field_validation_error_is_a_configuration_error() -> None:
     @attrs.frozen(kw_only=True)
     class Range:
         least: int = 1
@@ -115,7 +115,7 @@ def test_a_required_setting_that_is_missing_is_named() -> None:
         bind(Broker, MappingConfigurationSource({}), prefix="broker")
 
 
-def test_a_field_that_no_setting_can_have_is_a_mistake_of_the_program() -> None:
+def test_an_unsupported_field_type_raises_type_error() -> None:
     @attrs.frozen(kw_only=True)
     class Odd:
         parts: dict[str, str] = attrs.field(factory=dict)
@@ -136,7 +136,7 @@ def test_a_number_from_a_file_is_read_like_its_text() -> None:
     assert config.batch_size == 5
 
 
-def test_a_duration_is_no_number() -> None:
+def test_a_number_is_rejected_as_a_duration() -> None:
     seconds: Any = 1
 
     with pytest.raises(TypeError, match="poll_interval"):
@@ -151,7 +151,7 @@ def test_a_duration_is_no_number() -> None:
         ("batchsize", "outbox.batch-size"),
     ],
 )
-def test_a_mistyped_key_is_reported_with_the_one_that_is_meant(name: str, meant: str) -> None:
+def test_a_mistyped_key_is_reported_with_a_suggestion(name: str, meant: str) -> None:
     source = MappingConfigurationSource({f"outbox.{name}": "1s"})
 
     with pytest.raises(ConfigurationError) as error:
@@ -160,7 +160,7 @@ def test_a_mistyped_key_is_reported_with_the_one_that_is_meant(name: str, meant:
     assert str(error.value).endswith(f"outbox.{name}: unknown setting; did you mean {meant}?")
 
 
-def test_a_key_that_resembles_none_is_reported_with_all_there_are() -> None:
+def test_an_unknown_key_without_a_close_match_lists_the_valid_keys() -> None:
     source = MappingConfigurationSource({"outbox.xyz": "1", "outbox.batch-size": "0"})
 
     with pytest.raises(ConfigurationError) as error:
@@ -173,7 +173,7 @@ def test_a_key_that_resembles_none_is_reported_with_all_there_are() -> None:
     assert "outbox.batch-size = '0'" in str(error.value), "reported with the other problems"
 
 
-def test_keys_of_others_are_not_this_configs_business() -> None:
+def test_keys_of_other_configs_are_ignored() -> None:
     keys = [
         "shop.outbox.xyz",
         "outboxes.xyz",
@@ -227,13 +227,13 @@ def shop(**settings: object) -> Shop:
     return bind(Shop, MappingConfigurationSource({"shop": settings}), prefix="shop")
 
 
-def test_a_config_in_a_config_is_read_from_the_keys_below_its_own() -> None:
+def test_a_nested_config_is_read_from_nested_keys() -> None:
     config = shop(mail={"host": "smtp", "port": "587", "retries": [1, 2]}, title="A", count=3)
 
     assert config == Shop(mail=Mail(host="smtp", port=587, retries=(1, 2)), title="A", count=3)
 
 
-def test_two_settings_that_would_be_one_variable_are_refused_from_whatever_source() -> None:
+def test_two_settings_that_map_to_one_environment_variable_are_rejected() -> None:
     @attrs.frozen
     class Inner:
         host: str = "localhost"
@@ -250,12 +250,12 @@ def test_two_settings_that_would_be_one_variable_are_refused_from_whatever_sourc
         bind(Outer, MappingConfigurationSource({}), prefix="shop")
 
 
-def test_an_optional_config_is_there_once_something_is_set_below_it() -> None:
+def test_an_optional_config_is_created_if_any_of_its_keys_is_set() -> None:
     assert shop(mail={"host": "a"}).backup is None
     assert shop(mail={"host": "a"}, backup={"host": "b"}).backup == Mail(host="b")
 
 
-def test_what_is_not_set_keeps_the_value_of_a_default_config() -> None:
+def test_an_unset_key_keeps_the_value_of_the_default_config() -> None:
     config = shop(mail={"host": "a"}, fallback={"host": "b"}, other={"port": 1})
 
     assert config.fallback == Mail(host="b", port=26)
@@ -318,7 +318,7 @@ def test_a_secret_is_not_shown() -> None:
     assert str(caught.value) == "a.secret is invalid (value hidden)"
 
 
-def test_the_rule_that_a_secret_breaks_is_shown_without_it() -> None:
+def test_a_validation_error_names_the_rule_but_not_the_secret() -> None:
     @attrs.frozen(kw_only=True)
     class Account:
         pin: int = attrs.field(repr=False)
@@ -339,7 +339,7 @@ def test_the_rule_that_a_secret_breaks_is_shown_without_it() -> None:
     )
 
 
-def test_a_secret_is_not_shown_by_a_check_of_the_whole_either() -> None:
+def test_a_cross_field_validation_error_hides_secrets() -> None:
     @attrs.frozen(kw_only=True)
     class Account:
         user: str
@@ -378,7 +378,7 @@ def test_a_validator_may_compare_with_other_fields() -> None:
     assert caught.value.problems == ("r: high = 7: at least 8, which is low",)
 
 
-def test_a_problem_names_where_the_setting_stands(
+def test_a_problem_names_the_source_of_the_setting(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     file = tmp_path / "shop.toml"

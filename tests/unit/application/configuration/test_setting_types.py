@@ -43,13 +43,13 @@ def test_a_duration_is_read_with_its_unit(text: str, expected: dt.timedelta) -> 
 @pytest.mark.parametrize(
     "text", ["", "30", "s", "-5s", "5 weeks", "1e3s", "P", "PT", "P1DT", "5 min 3 s", "nan s"]
 )
-def test_what_is_no_duration_is_refused_with_examples(text: str) -> None:
+def test_an_invalid_duration_is_rejected_with_examples(text: str) -> None:
     with pytest.raises(ValueError, match="a duration such as 250ms, 30s, 5min, 2h, 7d or PT5M"):
         duration(text)
 
 
 @pytest.mark.parametrize("text", ["9999999999999d", "P999999999999D"])
-def test_a_duration_that_no_timedelta_can_hold_is_refused(text: str) -> None:
+def test_a_duration_that_no_timedelta_can_hold_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="less than a billion days"):
         duration(text)
 
@@ -146,7 +146,7 @@ def test_a_value_is_read_from_text_or_as_the_type_it_has(
         ("text", 5, "expected a quoted string"),
     ],
 )
-def test_a_value_of_another_type_is_refused_with_the_rule(
+def test_a_value_of_another_type_is_rejected_with_the_rule(
     name: str, value: object, rule: str
 ) -> None:
     with pytest.raises(ConfigurationError) as caught:
@@ -156,7 +156,7 @@ def test_a_value_of_another_type_is_refused_with_the_rule(
 
 
 @pytest.mark.parametrize("kind", [tuple[int, str], tuple[int], tuple[()], int | str, bytes, set])
-def test_a_type_that_no_setting_can_have_is_named(kind: type) -> None:
+def test_an_unsupported_setting_type_is_named(kind: type) -> None:
     odd = attrs.make_class("Odd", {"part": attrs.field(type=kind, default=None)}, frozen=True)
 
     with pytest.raises(TypeError, match=r"^odd\.part: unsupported setting type"):

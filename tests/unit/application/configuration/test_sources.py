@@ -80,7 +80,7 @@ def test_tables_of_a_file_become_dotted_keys_and_keep_their_types(tmp_path: Path
 @pytest.mark.parametrize(
     ("content", "problem"), [(b"[outbox", "not valid TOML: "), (b"a = '\xff'", "not valid UTF-8")]
 )
-def test_a_file_that_is_no_toml_is_named(content: bytes, problem: str, tmp_path: Path) -> None:
+def test_an_invalid_toml_file_is_named(content: bytes, problem: str, tmp_path: Path) -> None:
     file = tmp_path / "shop.toml"
     file.write_bytes(content)
 
@@ -90,24 +90,24 @@ def test_a_file_that_is_no_toml_is_named(content: bytes, problem: str, tmp_path:
     assert str(caught.value).startswith(f"{file} is {problem}")
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_a_missing_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"shop\.toml: No such file or directory$"):
         TomlConfigurationSource(tmp_path / "shop.toml")
 
 
-def test_a_key_that_is_there_twice_is_refused() -> None:
+def test_a_duplicate_key_is_rejected() -> None:
     with pytest.raises(ConfigurationError, match=r"^a\.b in x is set twice$"):
         MappingConfigurationSource({"a.b": 1, "a": {"b": 2}}, name="x")
 
 
-def test_a_source_is_made_of_a_mapping() -> None:
+def test_a_mapping_source_requires_a_mapping() -> None:
     wrong: Any = [("a", 1)]
 
     with pytest.raises(TypeError, match=r"^settings = "):
         MappingConfigurationSource(wrong)
 
 
-def test_the_text_of_a_source_does_not_tell_its_settings(tmp_path: Path) -> None:
+def test_the_repr_of_a_source_hides_its_settings(tmp_path: Path) -> None:
     file = tmp_path / "shop.toml"
     file.write_text("secret = 'swordfish'")
     mapping = MappingConfigurationSource({"secret": "swordfish"})

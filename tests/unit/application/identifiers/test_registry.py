@@ -9,7 +9,7 @@ from pragmatic_ddd.errors import UnknownIdSequenceError
 from tests.unit.application.identifiers.fakes import WatchedAllocator
 
 
-def test_a_sequence_has_one_generator_for_all() -> None:
+def test_a_sequence_has_one_shared_generator() -> None:
     registry = IdGeneratorRegistry(WatchedAllocator(), {"test": 5, "other": 2})
 
     one, same = registry.generator("test"), registry.generator("test")
@@ -19,7 +19,7 @@ def test_a_sequence_has_one_generator_for_all() -> None:
     assert [one.next_id(), same.next_id(), registry.generator("other").next_id()] == [1, 2, 500]
 
 
-def test_an_unknown_sequence_is_named_beside_those_that_there_are() -> None:
+def test_the_error_for_an_unknown_sequence_lists_the_known_ones() -> None:
     registry = IdGeneratorRegistry(WatchedAllocator(), {"test": 5, "other": 2})
 
     with pytest.raises(UnknownIdSequenceError) as refusal:
@@ -40,12 +40,12 @@ def test_every_sequence_is_reserved_at_start_up() -> None:
     assert {each.sequence: each.size for each in allocator.segments} == {"test": 5, "other": 2}
 
 
-def test_a_sequence_that_the_allocator_does_not_know_shows_at_start_up() -> None:
+def test_a_sequence_unknown_to_the_allocator_fails_at_startup() -> None:
     with pytest.raises(UnknownIdSequenceError, match="tset"):
         IdGeneratorRegistry(WatchedAllocator(), {"tset": 5}).reserve()
 
 
-def test_patience_is_that_of_the_registry() -> None:
+def test_generators_inherit_the_patience_of_the_registry() -> None:
     patience = dt.timedelta(seconds=1)
     registry = IdGeneratorRegistry(WatchedAllocator(), {"test": 5}, patience=patience)
 
@@ -60,7 +60,7 @@ def test_patience_is_that_of_the_registry() -> None:
         (["test"], "segment_sizes = <list object>: expected a Mapping"),
     ],
 )
-def test_what_it_is_made_of_is_checked(sizes: dict[str, int], message: str) -> None:
+def test_invalid_arguments_are_rejected(sizes: dict[str, int], message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
         IdGeneratorRegistry(WatchedAllocator(), sizes)
     with pytest.raises(TypeError, match="expected a str"):

@@ -39,7 +39,7 @@ def _ids(ids: SegmentIdGenerator, count: int) -> list[int]:
     return [ids.next_id() for _ in range(count)]
 
 
-def test_ids_rise_from_the_first_of_the_sequence() -> None:
+def test_ids_increase_from_the_start_of_the_sequence() -> None:
     ids = SegmentIdGenerator(allocator=WatchedAllocator(), sequence="other", segment_size=3)
 
     assert _ids(ids, 10) == list(range(500, 510))
@@ -86,7 +86,7 @@ def test_as_many_ids_are_reserved_as_a_unit_of_work_will_need() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2, 3])
-def test_after_an_interrupt_wherever_it_comes_ids_go_on_and_none_comes_twice(size: int) -> None:
+def test_an_interrupt_at_any_line_causes_no_duplicate_ids(size: int) -> None:
     for lines in itertools.count(1):
         ids = SegmentIdGenerator(allocator=WatchedAllocator(), sequence="test", segment_size=size)
         taken = [ids.next_id()]
@@ -100,7 +100,7 @@ def test_after_an_interrupt_wherever_it_comes_ids_go_on_and_none_comes_twice(siz
     assert lines > 10
 
 
-def test_nobody_waits_for_a_thread_whose_start_was_interrupted() -> None:
+def test_next_id_recovers_from_an_interrupted_thread_start() -> None:
     def interrupted(name: str, work: object) -> threading.Thread:
         raise KeyboardInterrupt(name, work)
 
@@ -139,7 +139,7 @@ def _interrupt_after(lines: int) -> Iterator[list[int]]:
         sys.settrace(before)
 
 
-def test_inside_a_transaction_that_it_would_wait_for_nobody_waits() -> None:
+def test_next_id_raises_instead_of_deadlocking_on_the_callers_transaction() -> None:
     allocator, threads = WatchedAllocator(waits_for_caller=True), LaterThreads()
     ids = SegmentIdGenerator(
         allocator=allocator,
@@ -159,14 +159,14 @@ def test_inside_a_transaction_that_it_would_wait_for_nobody_waits() -> None:
         ids.next_id()
 
 
-def test_who_has_ids_at_hand_may_be_in_a_transaction() -> None:
+def test_reserved_ids_are_available_inside_a_transaction() -> None:
     allocator = WatchedAllocator(waits_for_caller=True)
     ids = SegmentIdGenerator(allocator=allocator, sequence="test", start=at_once)
 
     assert _ids(ids, 3) == [1, 2, 3]
 
 
-def test_patience_ends_and_the_segment_is_used_when_it_comes() -> None:
+def test_a_segment_that_arrives_after_the_timeout_is_still_used() -> None:
     threads = LaterThreads()
     ids = SegmentIdGenerator(
         allocator=WatchedAllocator(), sequence="test", patience=_NO_PATIENCE, start=threads.start
@@ -181,7 +181,9 @@ def test_patience_ends_and_the_segment_is_used_when_it_comes() -> None:
     assert ids.next_id() == 1
 
 
-def test_who_waits_is_told_why_there_is_none(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_allocation_error_is_raised_to_the_waiting_caller(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     ids = SegmentIdGenerator(allocator=WatchedAllocator(), sequence="tset")
 
     with pytest.raises(UnknownIdSequenceError, match="tset"):
@@ -190,7 +192,7 @@ def test_who_waits_is_told_why_there_is_none(caplog: pytest.LogCaptureFixture) -
     assert caplog.records == []
 
 
-def test_each_thread_that_waits_is_told_in_an_error_of_its_own() -> None:
+def test_each_waiting_thread_gets_its_own_exception() -> None:
     class NoSuchRowError(UnknownIdSequenceError):
         def __init__(self, table: str) -> None:
             super().__init__("test", f"{table} has no such row")
@@ -222,7 +224,7 @@ def test_each_thread_that_waits_is_told_in_an_error_of_its_own() -> None:
     assert [error.__cause__ for error in told if error] == [away, away]
 
 
-def test_a_mistake_in_the_allocator_is_raised_as_it_is() -> None:
+def test_an_unexpected_allocator_error_is_raised_unchanged() -> None:
     mistake = ZeroDivisionError("division by zero")
     ids = SegmentIdGenerator(allocator=WatchedAllocator(error=mistake), sequence="test")
 
@@ -233,7 +235,7 @@ def test_a_mistake_in_the_allocator_is_raised_as_it_is() -> None:
     assert mistake.__cause__ is None
 
 
-def test_a_failure_ahead_is_logged_and_tried_again_a_little_later(
+def test_a_failed_prefetch_is_logged_and_retried_later(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     now = 100.0
@@ -260,7 +262,7 @@ def test_a_failure_ahead_is_logged_and_tried_again_a_little_later(
     assert len(allocator.segments) == 2
 
 
-def test_when_none_is_left_each_call_tries_again() -> None:
+def test_each_call_retries_the_allocation_when_no_ids_are_left() -> None:
     allocator = WatchedAllocator(error=AWAY)
     ids = SegmentIdGenerator(allocator=allocator, sequence="test")
     for _ in range(2):
@@ -272,7 +274,7 @@ def test_when_none_is_left_each_call_tries_again() -> None:
     assert ids.next_id() == 1
 
 
-def test_without_a_thread_to_be_had_what_is_at_hand_is_handed_out() -> None:
+def test_reserved_ids_are_available_even_if_no_thread_can_start() -> None:
     ids = SegmentIdGenerator(
         allocator=WatchedAllocator(), sequence="test", segment_size=2, start=at_once
     )
@@ -310,7 +312,7 @@ def test_a_thread_whose_start_was_interrupted_is_not_waited_for() -> None:
     ),
 )
 @settings(deadline=None, derandomize=True)
-def test_whatever_happens_ids_come_in_order_and_none_is_left_out(
+def test_ids_are_consecutive_under_any_sequence_of_failures(
     size: int, steps: list[tuple[str, int]]
 ) -> None:
     allocator, threads, taken = WatchedAllocator(), LaterThreads(), 0
@@ -354,7 +356,7 @@ def test_eight_threads_get_each_id_once() -> None:
 
 
 @needs_fork
-def test_a_forked_child_begins_with_nothing_at_hand() -> None:
+def test_a_forked_child_does_not_inherit_reserved_ids() -> None:
     allocator = WatchedAllocator()
     ids = SegmentIdGenerator(allocator=allocator, sequence="test")
     _ids(ids, 3)
@@ -385,7 +387,7 @@ def test_a_child_forked_while_a_thread_hands_out_ids_is_not_stuck() -> None:
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
-def test_a_generator_that_nobody_needs_is_forgotten() -> None:
+def test_an_unreferenced_generator_is_garbage_collected() -> None:
     ids = SegmentIdGenerator(allocator=WatchedAllocator(), sequence="test", start=at_once)
     ids.next_id()
     before = len([each for each in gc.get_objects() if isinstance(each, SegmentIdGenerator)])
@@ -409,7 +411,7 @@ def test_a_generator_that_nobody_needs_is_forgotten() -> None:
         ({"allocator": object()}, "missing allocate, would_wait_for_caller"),
     ],
 )
-def test_what_it_is_made_of_is_checked(given: dict[str, object], message: str) -> None:
+def test_invalid_arguments_are_rejected(given: dict[str, object], message: str) -> None:
     parts = {"allocator": WatchedAllocator(), "sequence": "test", **given}
 
     with pytest.raises((TypeError, ValueError), match=message):
@@ -417,7 +419,7 @@ def test_what_it_is_made_of_is_checked(given: dict[str, object], message: str) -
 
 
 @pytest.mark.parametrize("count", [0, -5])
-def test_nothing_cannot_be_reserved(count: int) -> None:
+def test_reserve_requires_a_positive_count(count: int) -> None:
     ids = SegmentIdGenerator(allocator=WatchedAllocator(), sequence="test")
 
     with pytest.raises(ValueError, match=f"count = {count}: must be at least 1"):
@@ -427,7 +429,7 @@ def test_nothing_cannot_be_reserved(count: int) -> None:
 @pytest.mark.parametrize(
     ("first", "last"), [(0, 5), (-3, -1), (6, 5), (1, MAX_ID + 1), (MAX_ID + 1, 1)]
 )
-def test_a_segment_is_a_range_of_ids_that_can_be(first: int, last: int) -> None:
+def test_an_invalid_segment_range_is_rejected(first: int, last: int) -> None:
     with pytest.raises(ValueError, match=f"segment {first} to {last}"):
         IdSegment("test", first, last)
 

@@ -25,7 +25,7 @@ def test_a_number_is_written_with_prefix_and_zeros(numbers: SegmentIdGenerator) 
     assert [invoices.next_id() for _ in range(2)] == ["INV-000001", "INV-000002"]
 
 
-def test_without_digits_a_number_has_as_many_as_it_needs(numbers: SegmentIdGenerator) -> None:
+def test_numbers_are_not_padded_by_default(numbers: SegmentIdGenerator) -> None:
     ids = TextIdGenerator(numbers=numbers)
 
     texts = [ids.next_id() for _ in range(11)]
@@ -34,7 +34,7 @@ def test_without_digits_a_number_has_as_many_as_it_needs(numbers: SegmentIdGener
     assert texts[-1] == "11"
 
 
-def test_a_number_with_too_many_digits_is_refused_before_texts_sort_wrongly(
+def test_a_number_with_too_many_digits_is_rejected_before_texts_sort_wrongly(
     numbers: SegmentIdGenerator,
 ) -> None:
     ids = TextIdGenerator(numbers=numbers, prefix="A", digits=1)
@@ -55,14 +55,14 @@ def test_a_number_with_too_many_digits_is_refused_before_texts_sort_wrongly(
         ({"numbers": object()}, "missing next_id"),
     ],
 )
-def test_what_it_is_made_of_is_checked(
+def test_invalid_arguments_are_rejected(
     numbers: SegmentIdGenerator, given: dict[str, object], message: str
 ) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
         TextIdGenerator(**{"numbers": numbers, **given})  # type: ignore[arg-type]
 
 
-def test_a_uuid_may_stand_where_a_generator_of_text_is_asked_for() -> None:
+def test_the_uuid7_generator_is_a_string_id_generator() -> None:
     ids: IIdGenerator[str] = Uuid7IdGenerator()
 
     assert uuid.UUID(ids.next_id()).version == 7

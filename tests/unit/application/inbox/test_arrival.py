@@ -6,7 +6,7 @@ from pragmatic_ddd.ports.event_place import BEFORE_ALL
 from tests.unit.application.inbox.stories import OrderPaid, brought, paid
 
 
-def test_an_arrival_says_what_its_message_says() -> None:
+def test_an_arrival_is_built_from_its_message() -> None:
     arrival = arrival_of(brought(paid(5), previous="3.1"), "ship")
 
     assert (arrival.subscriber, arrival.message_id) == ("ship", "1-5.0")
@@ -16,11 +16,11 @@ def test_an_arrival_says_what_its_message_says() -> None:
     assert arrival.unplaced_because == ""
 
 
-def test_nothing_is_before_the_first_event() -> None:
+def test_the_previous_position_of_the_first_event_is_before_all() -> None:
     assert arrival_of(brought(paid(1), previous="0.0"), "ship").previous == BEFORE_ALL
 
 
-def test_what_nobody_says_is_not_made_up() -> None:
+def test_a_missing_previous_position_is_not_guessed() -> None:
     assert arrival_of(brought(paid(5)), "ship").previous is None
     assert arrival_of(brought(paid(1)), "ship").previous is None
 
@@ -31,7 +31,7 @@ def test_events_of_one_version_are_known_to_follow_each_other() -> None:
     assert arrival.previous == EventPlace(version=5, index=1)
 
 
-def test_an_epoch_is_part_of_the_place() -> None:
+def test_the_epoch_is_part_of_the_position() -> None:
     arrival = arrival_of(brought(paid(2), previous="1.0", epoch="3"), "ship")
 
     assert arrival.place == EventPlace(epoch=3, version=2)
@@ -39,7 +39,7 @@ def test_an_epoch_is_part_of_the_place() -> None:
 
 
 @pytest.mark.parametrize("previous", ["5.0", "1.0", "1.7"])
-def test_a_place_before_that_is_not_lower_is_of_the_epoch_before(previous: str) -> None:
+def test_a_previous_position_that_is_not_lower_belongs_to_the_previous_epoch(previous: str) -> None:
     arrival = arrival_of(brought(paid(1), previous=previous, epoch="1"), "ship")
 
     assert arrival.previous == EventPlace.parse(previous, epoch=0)
@@ -66,7 +66,7 @@ def test_a_place_before_that_is_not_lower_is_of_the_epoch_before(previous: str) 
         (brought(paid(5), previous="4.9999999999"), "'index' must be <= 2147483647"),
     ],
 )
-def test_an_event_without_a_place_says_why(event: OrderPaid, why: str) -> None:
+def test_an_event_without_a_position_has_a_reason(event: OrderPaid, why: str) -> None:
     arrival = arrival_of(event, "ship")
 
     assert arrival.place is None
@@ -75,7 +75,7 @@ def test_an_event_without_a_place_says_why(event: OrderPaid, why: str) -> None:
     assert arrival.message_id == event.event_id
 
 
-def test_what_was_fetched_has_its_place_within_the_aggregate_of_the_gap() -> None:
+def test_a_fetched_event_takes_its_aggregate_and_epoch_from_the_gap() -> None:
     gap = EventGap(
         arrival=arrival_of(brought(paid(5), previous="3.0", epoch="1"), "ship"), last=None
     )
@@ -88,14 +88,14 @@ def test_what_was_fetched_has_its_place_within_the_aggregate_of_the_gap() -> Non
     assert arrival.previous is None
 
 
-def test_of_what_was_fetched_the_events_of_one_version_follow_each_other() -> None:
+def test_fetched_events_of_one_version_are_consecutive() -> None:
     gap = EventGap(arrival=arrival_of(brought(paid(5), previous="3.1"), "ship"), last=None)
 
     assert fetched_arrival_of(paid(3, index=1), gap).previous == EventPlace(version=3)
     assert fetched_arrival_of(paid(3), gap).previous is None
 
 
-def test_what_was_fetched_of_the_aggregate_that_had_the_id_before_is_of_its_epoch() -> None:
+def test_a_fetched_event_of_the_previous_owner_of_an_id_gets_the_previous_epoch() -> None:
     arrival = arrival_of(brought(paid(1), previous="5.1", epoch="2"), "ship")
     gap = EventGap(arrival=arrival, last=EventPlace(epoch=1, version=3))
 
@@ -105,13 +105,13 @@ def test_what_was_fetched_of_the_aggregate_that_had_the_id_before_is_of_its_epoc
     )
 
 
-def test_what_was_fetched_with_its_message_says_it_itself() -> None:
+def test_a_fetched_event_with_a_message_takes_its_previous_position_from_it() -> None:
     gap = EventGap(arrival=arrival_of(brought(paid(5), previous="3.0"), "ship"), last=None)
 
     assert fetched_arrival_of(brought(paid(3), previous="2.0"), gap).previous is not None
 
 
-def test_what_was_fetched_without_a_version_has_no_place() -> None:
+def test_a_fetched_event_without_a_version_has_no_position() -> None:
     gap = EventGap(arrival=arrival_of(brought(paid(5), previous="3.0"), "ship"), last=None)
 
     assert "no version" in fetched_arrival_of(OrderPaid(aggregate_id="1"), gap).unplaced_because

@@ -85,7 +85,7 @@ def test_an_event_is_not_applied_to_a_later_state(
     assert _shipment(units_of_work).state == "sent"
 
 
-def test_what_fails_is_not_stored(units_of_work: Callable[[], IUnitOfWork]) -> None:
+def test_a_failed_apply_stores_nothing(units_of_work: Callable[[], IUnitOfWork]) -> None:
     def fail(shipment: Shipment, event: OrderPaid) -> None:
         shipment.pay(event)
         raise RuntimeError
@@ -106,14 +106,14 @@ def test_the_aggregate_may_have_another_id_than_the_event(
     assert _shipment(units_of_work).state == "paid"
 
 
-def test_an_aggregate_that_is_not_there_yet_is_told(
+def test_a_missing_aggregate_raises(
     units_of_work: Callable[[], IUnitOfWork],
 ) -> None:
     with pytest.raises(AggregateNotFoundError):
         _subscriber(units_of_work)(paid(of="2"))
 
 
-def test_what_is_left_to_later_is_refused(units_of_work: Callable[[], IUnitOfWork]) -> None:
+def test_an_async_apply_function_is_rejected(units_of_work: Callable[[], IUnitOfWork]) -> None:
     async def apply(shipment: Shipment, event: OrderPaid) -> None: ...
 
     with pytest.raises(TypeError, match="coroutine"):
@@ -121,7 +121,7 @@ def test_what_is_left_to_later_is_refused(units_of_work: Callable[[], IUnitOfWor
 
 
 @pytest.mark.parametrize("wrong", ["is_applied", "apply", "id_of"])
-def test_a_wrong_part_is_named(units_of_work: Callable[[], IUnitOfWork], wrong: str) -> None:
+def test_an_invalid_argument_is_named(units_of_work: Callable[[], IUnitOfWork], wrong: str) -> None:
     with pytest.raises(TypeError, match=wrong):
         _subscriber(units_of_work, **{wrong: 1})
 
@@ -176,7 +176,9 @@ orders = StateMachine(
         (State.CANCELLED, State.PAID, True),  # passed or bypassed
     ],
 )
-def test_a_state_tells_what_was_reached(current: State, target: State, is_reached: bool) -> None:
+def test_has_reached_follows_the_transitions(
+    current: State, target: State, is_reached: bool
+) -> None:
     assert orders.has_reached(current, target) is is_reached
 
 
@@ -189,11 +191,11 @@ def test_a_state_tells_what_was_reached(current: State, target: State, is_reache
         (State.PAID, State.PAID, False),
     ],
 )
-def test_a_state_tells_what_can_follow(current: State, target: State, can: bool) -> None:
+def test_can_reach_follows_the_transitions(current: State, target: State, can: bool) -> None:
     assert orders.can_reach(current, target) is can
 
 
-def test_a_state_that_nobody_has_listed_is_refused() -> None:
+def test_a_transition_to_an_undeclared_state_is_rejected() -> None:
     with pytest.raises(ValueError, match="'b' follows 'a', but is not a key of transitions"):
         StateMachine({"a": ["b"]})
 
@@ -201,13 +203,13 @@ def test_a_state_that_nobody_has_listed_is_refused() -> None:
 @pytest.mark.parametrize(
     "transitions", [{"a": ["a"]}, {"a": ["b"], "b": ["a"]}, {"a": ["b"], "b": ["c"], "c": ["b"]}]
 )
-def test_a_circle_is_refused(transitions: dict[str, list[str]]) -> None:
+def test_a_cycle_is_rejected(transitions: dict[str, list[str]]) -> None:
     with pytest.raises(ValueError, match="is reachable from itself"):
         StateMachine(transitions)
 
 
 @pytest.mark.parametrize("states", [("a", "c"), ("c", "a")])
-def test_an_unknown_state_is_refused(states: tuple[str, str]) -> None:
+def test_an_unknown_state_is_rejected(states: tuple[str, str]) -> None:
     machine = StateMachine({"a": ["b"], "b": []})
 
     with pytest.raises(ValueError, match="'c' is not a state"):

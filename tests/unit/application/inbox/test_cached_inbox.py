@@ -48,7 +48,7 @@ def _fail(_: InMemoryTransactionOperations) -> None:
     raise RuntimeError
 
 
-def test_what_is_known_does_not_reach_the_inbox() -> None:
+def test_a_cache_hit_does_not_reach_the_inbox() -> None:
     inbox = CountingInbox()
     cached = CachedInbox(inbox=inbox, cache=InMemoryInboxCache())
 
@@ -58,7 +58,7 @@ def test_what_is_known_does_not_reach_the_inbox() -> None:
     assert inbox.asked == 1
 
 
-def test_what_has_failed_is_not_known() -> None:
+def test_a_failed_event_is_not_cached() -> None:
     cached = CachedInbox(inbox=InMemoryInbox(), cache=InMemoryInboxCache())
 
     with pytest.raises(RuntimeError):
@@ -67,7 +67,7 @@ def test_what_has_failed_is_not_known() -> None:
     assert cached.handle(an_arrival(), _do_nothing) is Handling.HANDLED
 
 
-def test_the_cache_is_told_after_the_commit() -> None:
+def test_the_cache_is_updated_after_the_commit() -> None:
     cache = InMemoryInboxCache()
     known_inside: list[bool] = []
     arrival = an_arrival()
@@ -81,7 +81,7 @@ def test_the_cache_is_told_after_the_commit() -> None:
     assert cache.is_known(arrival.subscriber, arrival.message_id)
 
 
-def test_a_gap_is_not_known_as_handled() -> None:
+def test_a_gap_is_not_cached_as_handled() -> None:
     cached = CachedInbox(inbox=InMemoryWatermarkInbox(), cache=InMemoryInboxCache())
     second = an_arrival(2, previous=a_place(1))
 
@@ -91,7 +91,7 @@ def test_a_gap_is_not_known_as_handled() -> None:
     assert cached.handle(second, _do_nothing) is Handling.HANDLED
 
 
-def test_past_a_gap_goes_through() -> None:
+def test_past_gap_is_passed_to_the_inbox() -> None:
     cached = CachedInbox(inbox=InMemoryWatermarkInbox(), cache=InMemoryInboxCache())
 
     answer = cached.handle(an_arrival(2, previous=a_place(1)), _do_nothing, past_gap=True)
@@ -99,7 +99,7 @@ def test_past_a_gap_goes_through() -> None:
     assert answer is Handling.HANDLED
 
 
-def test_who_died_before_the_cache_was_told_finds_the_mark() -> None:
+def test_the_inbox_detects_a_duplicate_that_the_cache_misses() -> None:
     inbox = InMemoryInbox()
     inbox.handle(an_arrival(), _do_nothing)
     inbox_behind_an_empty_cache = CachedInbox(inbox=inbox, cache=InMemoryInboxCache())
@@ -107,7 +107,7 @@ def test_who_died_before_the_cache_was_told_finds_the_mark() -> None:
     assert inbox_behind_an_empty_cache.handle(an_arrival(), _fail) is Handling.REPEATED
 
 
-def test_a_cache_that_fails_is_no_obstacle_and_is_left_alone(
+def test_a_failing_cache_is_bypassed_and_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     cache = FailingCache()
@@ -122,7 +122,7 @@ def test_a_cache_that_fails_is_no_obstacle_and_is_left_alone(
     assert "no cache" in caplog.text
 
 
-def test_a_cache_that_cannot_be_told_is_no_obstacle() -> None:
+def test_a_failed_cache_write_does_not_fail_the_event() -> None:
     @attrs.define
     class ForgetfulCache(FailingCache):
         def is_known(self, subscriber: str, message_id: str) -> bool:
@@ -136,7 +136,7 @@ def test_a_cache_that_cannot_be_told_is_no_obstacle() -> None:
     assert cached.handle(an_arrival(), _do_nothing) is Handling.REPEATED
 
 
-def test_a_cache_is_asked_again_after_its_rest() -> None:
+def test_a_failed_cache_is_retried_after_its_rest_period() -> None:
     cache = FailingCache()
     cached = CachedInbox(inbox=InMemoryInbox(), cache=cache, rest=dt.timedelta())
 
@@ -145,7 +145,7 @@ def test_a_cache_is_asked_again_after_its_rest() -> None:
     assert cache.asked == 2
 
 
-def test_an_error_of_the_program_is_not_swallowed() -> None:
+def test_an_unexpected_cache_error_propagates() -> None:
     class BrokenCache(FailingCache):
         def is_known(self, subscriber: str, message_id: str) -> bool:
             raise ZeroDivisionError
@@ -156,7 +156,7 @@ def test_an_error_of_the_program_is_not_swallowed() -> None:
         cached.handle(an_arrival(), _do_nothing)
 
 
-def test_a_cache_in_memory_forgets_what_was_not_asked_for_longest() -> None:
+def test_the_in_memory_cache_evicts_the_least_recently_used_entry() -> None:
     cache = InMemoryInboxCache(2)
     for message_id in ("1", "2"):
         cache.note("ship", message_id)
@@ -167,6 +167,6 @@ def test_a_cache_in_memory_forgets_what_was_not_asked_for_longest() -> None:
     assert [cache.is_known("ship", one) for one in ("1", "2", "3")] == [True, False, True]
 
 
-def test_a_cache_of_nothing_is_refused() -> None:
+def test_a_cache_size_of_zero_is_rejected() -> None:
     with pytest.raises(ValueError, match="most = 0"):
         InMemoryInboxCache(0)

@@ -50,7 +50,7 @@ def test_a_subscriber_handles_each_event_once(handler: Handler) -> None:
     assert handler.handled == ["1-1.0", "1-2.0"]
 
 
-def test_what_has_failed_is_handled_when_it_comes_again(handler: Handler) -> None:
+def test_a_failed_event_is_handled_on_redelivery(handler: Handler) -> None:
     handler.fails = 1
     subscriber = once(InMemoryInbox(), "ship", handler)
 
@@ -71,7 +71,7 @@ def test_it_is_registered_as_any_other_subscriber(handler: Handler) -> None:
     assert handler.handled == ["1-1.0"]
 
 
-def test_a_wait_refuses_what_comes_too_soon(handler: Handler) -> None:
+def test_wait_rejects_an_event_that_arrives_too_early(handler: Handler) -> None:
     first, second, third = history(3)
     subscriber = _watermark_subscriber(handler, Wait())
     subscriber(first)
@@ -100,7 +100,7 @@ def test_waiting_is_the_default(handler: Handler) -> None:
         once(InMemoryWatermarkInbox(), "ship", handler)(history(2)[1])
 
 
-def test_who_accepts_gaps_drops_what_comes_too_late(handler: Handler) -> None:
+def test_accept_skips_a_gap_and_drops_the_late_event(handler: Handler) -> None:
     first, second, third = history(3)
     subscriber = _watermark_subscriber(handler, Accept())
 
@@ -110,7 +110,7 @@ def test_who_accepts_gaps_drops_what_comes_too_late(handler: Handler) -> None:
     assert handler.handled == ["1-1.0", "1-3.0"]
 
 
-def test_an_alert_tells_of_the_gap_and_goes_on(handler: Handler) -> None:
+def test_alert_reports_the_gap_and_continues(handler: Handler) -> None:
     told: list[EventGap] = []
     first, _, third = history(3)
     subscriber = _watermark_subscriber(handler, Alert(told.append))
@@ -122,7 +122,7 @@ def test_an_alert_tells_of_the_gap_and_goes_on(handler: Handler) -> None:
     assert [(str(one.last), str(one.arrival.previous)) for one in told] == [("1.0", "2.0")]
 
 
-def test_an_alert_that_fails_has_the_event_come_again(handler: Handler) -> None:
+def test_a_failing_alert_fails_the_delivery(handler: Handler) -> None:
     def fail(_: EventGap) -> None:
         raise OSError("no pager")
 
@@ -133,7 +133,7 @@ def test_an_alert_that_fails_has_the_event_come_again(handler: Handler) -> None:
     assert handler.handled == []
 
 
-def test_missing_events_are_fetched_and_handled_before(handler: Handler) -> None:
+def test_missing_events_are_fetched_and_handled_first(handler: Handler) -> None:
     asked: list[EventGap] = []
     past = history(4)
 
@@ -149,7 +149,7 @@ def test_missing_events_are_fetched_and_handled_before(handler: Handler) -> None
     assert len(asked) == 1
 
 
-def test_what_is_fetched_needs_no_message(handler: Handler) -> None:
+def test_a_fetched_event_needs_no_message(handler: Handler) -> None:
     subscriber = _watermark_subscriber(handler, Fetch(lambda _: [paid(1), paid(2)]))
 
     subscriber(history(3)[2])
@@ -157,7 +157,9 @@ def test_what_is_fetched_needs_no_message(handler: Handler) -> None:
     assert handler.handled == ["1-1.0", "1-2.0", "1-3.0"]
 
 
-def test_the_end_of_an_aggregate_is_fetched_for_the_new_one_with_its_id(handler: Handler) -> None:
+def test_the_last_events_of_a_deleted_aggregate_are_fetched_when_its_id_is_reused(
+    handler: Handler,
+) -> None:
     """Otherwise the new aggregate's first events would be dropped as duplicates."""
     old = history(5)
     subscriber = _watermark_subscriber(handler, Fetch(lambda _: [paid(5), paid(4)]))
@@ -174,7 +176,7 @@ def test_the_end_of_an_aggregate_is_fetched_for_the_new_one_with_its_id(handler:
     assert handler.handled[3:] == ["1-4.0", "1-5.0", "new-1", "new-2"]
 
 
-def test_what_is_fetched_over_two_epochs_is_handled_in_order(handler: Handler) -> None:
+def test_events_fetched_across_two_epochs_are_handled_in_order(handler: Handler) -> None:
     old = history(2)
     new = [
         brought(paid(1, event_id="new-1"), previous="2.0", epoch="1"),
@@ -187,7 +189,7 @@ def test_what_is_fetched_over_two_epochs_is_handled_in_order(handler: Handler) -
     assert handler.handled == ["1-1.0", "1-2.0", "new-1", "new-2"]
 
 
-def test_the_event_that_has_come_may_be_among_those_that_are_fetched(handler: Handler) -> None:
+def test_the_fetched_events_may_include_the_current_one(handler: Handler) -> None:
     past = history(3)
     subscriber = _watermark_subscriber(handler, Fetch(lambda _: [paid(1), paid(2), paid(3)]))
 
@@ -197,7 +199,7 @@ def test_the_event_that_has_come_may_be_among_those_that_are_fetched(handler: Ha
     assert handler.handled == ["1-1.0", "1-2.0", "1-3.0"]
 
 
-def test_a_fetched_event_of_another_aggregate_is_refused(handler: Handler) -> None:
+def test_a_fetched_event_of_another_aggregate_is_rejected(handler: Handler) -> None:
     """It would advance the other aggregate's watermark, and earlier events would be lost."""
     brings: list[OrderPaid] = [paid(7, of="2")]
     subscriber = _watermark_subscriber(handler, Fetch(lambda _: brings))
@@ -211,7 +213,7 @@ def test_a_fetched_event_of_another_aggregate_is_refused(handler: Handler) -> No
     assert handler.handled == []
 
 
-def test_what_could_not_be_fetched_is_waited_for(handler: Handler) -> None:
+def test_an_incomplete_fetch_waits_for_the_rest(handler: Handler) -> None:
     subscriber = _watermark_subscriber(handler, Fetch(lambda _: [paid(1)]))
 
     with pytest.raises(EventGapError, match=r"arrived before 2\.0: ship has handled up to 1\.0"):
@@ -236,7 +238,7 @@ def test_a_fetched_event_that_fails_fails_the_delivery(handler: Handler) -> None
     assert handler.handled == ["1-1.0", "1-2.0", "1-3.0"]
 
 
-def test_a_gap_among_what_was_fetched_is_one(handler: Handler) -> None:
+def test_a_gap_within_the_fetched_events_is_detected(handler: Handler) -> None:
     past = history(4)
     subscriber = _watermark_subscriber(handler, Fetch(lambda _: [past[0], past[2]]))
 
@@ -244,7 +246,7 @@ def test_a_gap_among_what_was_fetched_is_one(handler: Handler) -> None:
         subscriber(past[3])
 
 
-def test_a_start_anywhere_accepts_the_first_sight_and_nothing_else(handler: Handler) -> None:
+def test_start_anywhere_accepts_a_gap_only_before_the_first_event(handler: Handler) -> None:
     past = history(5)
     subscriber = _watermark_subscriber(handler, StartAnywhere())
 
@@ -258,7 +260,7 @@ def test_a_start_anywhere_accepts_the_first_sight_and_nothing_else(handler: Hand
     assert handler.handled == ["1-2.0", "1-3.0", "1-4.0"]
 
 
-def test_a_start_anywhere_leaves_the_rest_to_another_policy(handler: Handler) -> None:
+def test_start_anywhere_delegates_later_gaps_to_another_policy(handler: Handler) -> None:
     past = history(5)
     subscriber = _watermark_subscriber(handler, StartAnywhere(otherwise=Accept()))
 
@@ -268,7 +270,7 @@ def test_a_start_anywhere_leaves_the_rest_to_another_policy(handler: Handler) ->
     assert handler.handled == ["1-2.0", "1-5.0"]
 
 
-def test_a_policy_of_ones_own_is_asked(handler: Handler) -> None:
+def test_a_custom_gap_policy_is_used(handler: Handler) -> None:
     class Impatient:
         def decide(self, gap: EventGap) -> GapDecision:
             return GapDecision(missing=[paid(1)], go_on=True)
@@ -278,14 +280,14 @@ def test_a_policy_of_ones_own_is_asked(handler: Handler) -> None:
     assert handler.handled == ["1-1.0", "1-4.0"]
 
 
-def test_an_event_that_no_message_has_brought_is_refused_by_a_watermark(handler: Handler) -> None:
+def test_a_watermark_rejects_an_event_that_did_not_come_from_a_message(handler: Handler) -> None:
     with pytest.raises(
         UnplacedEventError, match=r"event 1-1\.0 for ship has no sequence position:.* message"
     ):
         _watermark_subscriber(handler, Wait())(paid(1))
 
 
-def test_an_order_of_two_classes_of_events_is_one(handler: Handler) -> None:
+def test_two_event_types_of_one_subscriber_share_a_watermark(handler: Handler) -> None:
     inbox = InMemoryWatermarkInbox()
     shipped: list[OrderShipped] = []
     pay = once(inbox, "ship", handler)
@@ -305,7 +307,7 @@ def test_an_order_of_two_classes_of_events_is_one(handler: Handler) -> None:
     assert len(shipped) == 1
 
 
-def test_work_that_is_left_to_later_is_refused(handler: Handler) -> None:
+def test_a_generator_handler_is_rejected(handler: Handler) -> None:
     def handle_later(event: OrderPaid, work: object) -> Any:  # noqa: ANN401
         yield event
 
@@ -326,14 +328,14 @@ def test_work_that_is_left_to_later_is_refused(handler: Handler) -> None:
         subscriber(paid(1))
 
 
-def test_a_coroutine_function_is_refused_at_once() -> None:
+def test_a_coroutine_function_is_rejected_immediately() -> None:
     async def handle(event: OrderPaid, work: object) -> None: ...
 
     with pytest.raises(TypeError, match="handler must be a synchronous function"):
         once(InMemoryInbox(), "ship", handle)
 
 
-def test_a_blank_name_is_refused(handler: Handler) -> None:
+def test_a_blank_name_is_rejected(handler: Handler) -> None:
     with pytest.raises(ValueError, match="subscriber"):
         once(InMemoryInbox(), " ", handler)
 
@@ -341,7 +343,7 @@ def test_a_blank_name_is_refused(handler: Handler) -> None:
 @pytest.mark.parametrize(
     "wrong", [{"inbox": object()}, {"handler": 1}, {"subscriber": 5}, {"on_gap": Wait}]
 )
-def test_a_wrong_part_is_named(handler: Handler, wrong: dict[str, Any]) -> None:
+def test_an_invalid_argument_is_named(handler: Handler, wrong: dict[str, Any]) -> None:
     parts = {"inbox": InMemoryInbox(), "subscriber": "ship", "handler": handler}
     given: dict[str, Any] = parts | wrong
 
@@ -349,7 +351,7 @@ def test_a_wrong_part_is_named(handler: Handler, wrong: dict[str, Any]) -> None:
         once(**given)
 
 
-def test_subscribers_of_one_name_are_the_event_managers_business(handler: Handler) -> None:
+def test_the_event_manager_rejects_a_duplicate_subscriber_name(handler: Handler) -> None:
     manager = InMemoryEventManager(OrjsonEventSerializer(EventTypeRegistry(OrderPaid)))
     subscriber = once(InMemoryInbox(), "ship", handler)
     manager.register_subscriber("ship", OrderPaid, subscriber)

@@ -9,7 +9,7 @@ from pragmatic_ddd.application.outbox.backoff import Backoff
 SECOND = dt.timedelta(seconds=1)
 
 
-def test_the_wait_doubles_and_at_least_half_of_it_is_fixed() -> None:
+def test_the_delay_doubles_with_at_most_half_of_it_as_jitter() -> None:
     backoff = Backoff(base=SECOND, cap=dt.timedelta(hours=1))
 
     for failures, full in [(1, 1), (2, 2), (3, 4), (10, 512)]:
@@ -34,14 +34,14 @@ def test_the_longest_base_and_cap_do_not_overflow() -> None:
     assert backoff.delay(10**6) <= dt.timedelta(hours=1)
 
 
-def test_what_failed_together_does_not_come_back_together() -> None:
+def test_delays_have_jitter() -> None:
     backoff = Backoff(base=SECOND, cap=dt.timedelta(minutes=5))
 
     assert len({backoff.delay(5) for _ in range(100)}) > 50
 
 
 @pytest.mark.parametrize("wrong", [dt.timedelta(), -SECOND])
-def test_a_wait_of_nothing_is_refused(wrong: dt.timedelta) -> None:
+def test_a_non_positive_delay_is_rejected(wrong: dt.timedelta) -> None:
     with pytest.raises(ValueError, match="base"):
         Backoff(base=wrong, cap=SECOND)
     with pytest.raises(ValueError, match="cap"):

@@ -73,7 +73,7 @@ def test_the_eager_pool_has_its_own_prefix() -> None:
         ("outbox.retention", "40000d"),
     ],
 )
-def test_a_value_out_of_its_range_is_refused(key: str, text: str) -> None:
+def test_a_value_out_of_its_range_is_rejected(key: str, text: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         OutboxRelayConfig.bind(MappingConfigurationSource({key: text}))
 
@@ -81,7 +81,7 @@ def test_a_value_out_of_its_range_is_refused(key: str, text: str) -> None:
     assert repr(text) in str(caught.value)
 
 
-def test_lease_and_grace_must_leave_room_for_one_call() -> None:
+def test_lease_and_grace_must_exceed_the_longest_call() -> None:
     config = OutboxRelayConfig(lease=seconds(12), grace=seconds(12))
 
     with pytest.raises(ConfigurationError) as caught:
@@ -94,7 +94,7 @@ def test_lease_and_grace_must_leave_room_for_one_call() -> None:
         assert "0:00:10 plus 0:00:02" in problem
 
 
-def test_just_enough_room_for_one_call_is_enough() -> None:
+def test_a_lease_just_above_the_longest_call_is_accepted() -> None:
     config = OutboxRelayConfig(lease=seconds(12.001), grace=seconds(12.001))
 
     config.check_against(seconds(10))

@@ -36,7 +36,7 @@ def encoding(payload: bytes = b"{}", headers: Mapping[str, str] | None = None) -
     return EventEncoding(serializer=OneSerializer(payload), headers=lambda: headers or {})
 
 
-def test_a_message_says_whose_event_it_is_and_where_it_belongs() -> None:
+def test_a_message_carries_the_aggregate_and_position_of_its_event() -> None:
     event = OrderPaid(aggregate_id="o1").placed_at(7, 2)
 
     message = encoding().encode(event, aggregate_type="shop.order")
@@ -54,7 +54,7 @@ def test_a_message_says_whose_event_it_is_and_where_it_belongs() -> None:
     )
 
 
-def test_an_event_without_a_place_has_no_version() -> None:
+def test_an_event_without_a_position_has_no_version() -> None:
     message = encoding().encode(OrderPaid(aggregate_id="o1"), aggregate_type="shop.order")
 
     assert message.aggregate_version is None
@@ -72,7 +72,7 @@ def test_the_events_of_one_change_are_numbered() -> None:
     ]
 
 
-def test_headers_are_those_of_the_moment_and_the_operation() -> None:
+def test_headers_include_the_provided_headers_and_the_operation() -> None:
     event = OrderPaid(aggregate_id="o1").caused_by("order.pay")
 
     message = encoding(headers={"tenant": "acme"}).encode(event, aggregate_type="shop.order")
@@ -81,7 +81,7 @@ def test_headers_are_those_of_the_moment_and_the_operation() -> None:
 
 
 @pytest.mark.parametrize("value", ["two\nlines", "x" * (MAX_HEADER_LENGTH + 1), 7])
-def test_a_header_that_is_no_short_plain_text_is_refused(value: object) -> None:
+def test_an_invalid_header_value_is_rejected(value: object) -> None:
     headers: dict[str, object] = {"tenant": value}
 
     with pytest.raises(EventSerializationError, match=r"headers\['tenant'\]"):
@@ -106,7 +106,7 @@ def test_a_header_that_is_no_short_plain_text_is_refused(value: object) -> None:
         "2026-11-30T12:00:00,5Z",
     ],
 )
-def test_an_occurrence_at_no_time_is_refused(text: str) -> None:
+def test_an_invalid_occurred_at_header_is_rejected(text: str) -> None:
     with pytest.raises(EventSerializationError, match=r"headers\['occurred-at'\].*RFC 3339"):
         encoding(headers={"occurred-at": text}).encode(
             OrderPaid(aggregate_id="o1"), aggregate_type="shop.order"
@@ -114,7 +114,7 @@ def test_an_occurrence_at_no_time_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["2026-11-30t12:00:00z", "2016-12-31T23:59:60Z"])
-def test_an_occurrence_that_says_when_is_kept(text: str) -> None:
+def test_a_valid_occurred_at_header_is_kept(text: str) -> None:
     headers = {"occurred-at": text}
 
     message = encoding(headers=headers).encode(
@@ -124,14 +124,14 @@ def test_an_occurrence_that_says_when_is_kept(text: str) -> None:
     assert message.headers == headers
 
 
-def test_a_payload_that_no_broker_takes_is_refused_when_it_is_stored() -> None:
+def test_an_oversized_payload_is_rejected_when_it_is_encoded() -> None:
     encoding = EventEncoding(serializer=OneSerializer(b"12345"), largest_payload_bytes=4)
 
     with pytest.raises(EventSerializationError, match="5 bytes of JSON, at most 4 are allowed"):
         encoding.encode(OrderPaid(aggregate_id="o1"), aggregate_type="shop.order")
 
 
-def test_an_aggregate_type_without_a_stable_name_is_refused() -> None:
+def test_an_aggregate_type_without_a_stable_name_is_rejected() -> None:
     with pytest.raises((TypeError, ValueError)):
         encoding().encode(OrderPaid(aggregate_id="o1"), aggregate_type="")
 
@@ -157,7 +157,7 @@ def test_the_recorder_writes_an_event_where_there_is_no_aggregate() -> None:
     assert message.aggregate_version is None
 
 
-def test_the_recorder_refuses_an_event_of_somebody_else() -> None:
+def test_the_recorder_rejects_an_event_of_another_aggregate() -> None:
     written: list[OutboxMessage] = []
     recorder = OutboxRecorder(encoding=encoding(), write=written.append)
 

@@ -115,7 +115,7 @@ def test_a_forked_child_does_not_send_the_queue_of_its_parent() -> None:
     assert_ends_well(done, printing="children: [0]")
 
 
-def test_the_end_of_the_interpreter_sends_what_is_queued() -> None:
+def test_interpreter_exit_sends_queued_messages() -> None:
     done = run("""
         import atexit
         atexit.register(lambda: print(len(publisher.delivered), store.backlog().pending))
@@ -126,7 +126,7 @@ def test_the_end_of_the_interpreter_sends_what_is_queued() -> None:
     assert_ends_well(done, printing="200 0")
 
 
-def test_the_end_of_the_interpreter_is_bounded_while_a_publish_hangs() -> None:
+def test_interpreter_exit_is_bounded_while_a_publish_hangs() -> None:
     done = run(
         """
         import atexit
@@ -146,7 +146,7 @@ def test_the_end_of_the_interpreter_is_bounded_while_a_publish_hangs() -> None:
     assert done.stdout.strip() == "[0, 0, 0]", "the queued rows were given back"
 
 
-def test_the_end_of_the_interpreter_stops_a_relay_and_gives_back_what_it_has_claimed() -> None:
+def test_interpreter_exit_stops_a_relay_and_releases_its_claims() -> None:
     done = run("""
         import atexit
         atexit.register(lambda: print(len(publisher.tried), [claim.attempts for claim in

@@ -117,7 +117,7 @@ def _shut_down(shop: Shop) -> "object":
     shop.eager.shutdown()
 
 
-def test_a_new_aggregate_is_saved_with_its_events_and_they_go_out(shop: Shop) -> None:
+def test_a_new_aggregate_is_saved_and_its_events_are_sent(shop: Shop) -> None:
     order = Order(id="o1")
     order.place()
     order.pay()
@@ -167,7 +167,7 @@ def test_a_loaded_aggregate_that_changed_silently_is_saved_when_it_is_added(shop
     assert (stored.version, stored.paid) == (2, True)
 
 
-def test_a_loaded_aggregate_without_a_change_is_left_alone(shop: Shop) -> None:
+def test_an_unchanged_aggregate_is_not_saved(shop: Shop) -> None:
     shop.place()
 
     with shop.work() as work:
@@ -179,7 +179,7 @@ def test_a_loaded_aggregate_without_a_change_is_left_alone(shop: Shop) -> None:
     assert stored.version == 1
 
 
-def test_without_an_eager_publisher_the_events_are_the_relays(shop: Shop) -> None:
+def test_without_an_eager_publisher_the_events_are_left_to_the_relay(shop: Shop) -> None:
     order = Order(id="o1")
     order.place()
 
@@ -199,12 +199,12 @@ def test_a_subclass_uses_the_repository_of_its_base(shop: Shop) -> None:
     assert shop.orders.find_by_id("o1") is not None
 
 
-def test_an_aggregate_without_a_repository_is_refused_at_once(shop: Shop) -> None:
+def test_an_aggregate_without_a_repository_is_rejected_immediately(shop: Shop) -> None:
     with shop.work() as work, pytest.raises(UnitOfWorkError, match="Invoice"):
         work.add(Invoice(id="i1"))
 
 
-def test_an_aggregate_that_is_not_there_is_named(shop: Shop) -> None:
+def test_a_missing_aggregate_is_named(shop: Shop) -> None:
     with shop.work() as work:
         with pytest.raises(AggregateNotFoundError, match=r"shop\.order with id 'o9'"):
             work.get(Order, "o9")
@@ -252,7 +252,7 @@ def test_a_failed_commit_drops_the_events_of_a_loaded_aggregate(shop: Shop) -> N
     assert shop.delivered() == ["shop.order.placed", "shop.order.paid"]
 
 
-def test_a_failed_commit_takes_the_version_back_that_a_repository_has_raised(shop: Shop) -> None:
+def test_a_failed_commit_restores_the_version_incremented_by_a_repository(shop: Shop) -> None:
     class ForgetfulRepository(InMemoryRepository[Order]):
         def save(self, aggregate: Order) -> None:
             aggregate.version += 1
@@ -271,7 +271,7 @@ def test_a_failed_commit_takes_the_version_back_that_a_repository_has_raised(sho
     assert len(order.triggered_events) == 1
 
 
-def test_one_failure_undoes_every_aggregate(shop: Shop) -> None:
+def test_one_failure_rolls_back_every_aggregate(shop: Shop) -> None:
     shop.place("taken")
     fine, clashing = Order(id="fine"), Order(id="taken")
     fine.place()
@@ -312,7 +312,9 @@ def test_a_deferred_event_is_built_again_after_a_failure(shop: Shop) -> None:
     assert shop.delivered() == ["shop.order.placed"]
 
 
-def test_a_failed_commit_gives_its_room_back(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_commit_cancels_its_reservation(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def broken(
         self: InMemoryOutboxStore,
         messages: list[OutboxMessage],
@@ -401,7 +403,7 @@ def test_nothing_is_committed_after_a_rollback(shop: Shop) -> None:
             work.commit()
 
 
-def test_a_commit_inside_another_transaction_announces_nothing_that_may_not_happen(
+def test_a_commit_inside_another_transaction_announces_nothing(
     shop: Shop,
 ) -> None:
     """Joined to an outer transaction, the rows become visible with it, or never."""
@@ -421,7 +423,7 @@ def test_a_commit_inside_another_transaction_announces_nothing_that_may_not_happ
     assert shop.store.backlog().pending == 0
 
 
-def test_the_events_of_a_joined_transaction_are_the_relays_once_it_is_committed(
+def test_the_events_of_a_joined_transaction_are_left_to_the_relay(
     shop: Shop,
 ) -> None:
     order = Order(id="o1")

@@ -34,7 +34,7 @@ def projectors() -> ProjectorRegistry:
     return registry
 
 
-def test_the_types_of_source_and_view_say_which_projector(projectors: ProjectorRegistry) -> None:
+def test_the_projector_is_selected_by_source_and_view_type(projectors: ProjectorRegistry) -> None:
     order = Order(id="o1", total=5)
 
     assert projectors.project(order, Summary) == Summary("order o1")
@@ -52,20 +52,20 @@ def test_a_subclass_is_projected_as_its_base_unless_it_has_a_projector_of_its_ow
     assert projectors.project(Order(id="o1"), Summary) == Summary("order o1")
 
 
-def test_many_are_projected_in_their_order(projectors: ProjectorRegistry) -> None:
+def test_project_all_keeps_the_order(projectors: ProjectorRegistry) -> None:
     orders = (Order(id="o1", total=one) for one in (3, 1, 2))
 
     assert projectors.project_all(orders, Invoice) == [Invoice(3), Invoice(1), Invoice(2)]
 
 
-def test_a_second_projector_is_refused_and_the_first_stays(projectors: ProjectorRegistry) -> None:
+def test_a_second_projector_is_rejected_and_the_first_stays(projectors: ProjectorRegistry) -> None:
     with pytest.raises(ConfigurationError, match="already registered for Order -> Invoice"):
         projectors.register(Order, Invoice, lambda _: Invoice(0))
 
     assert projectors.project(Order(id="o1", total=5), Invoice) == Invoice(5)
 
 
-def test_what_nobody_projects_is_named(projectors: ProjectorRegistry) -> None:
+def test_a_missing_projector_is_named(projectors: ProjectorRegistry) -> None:
     with pytest.raises(
         ConfigurationError, match="no projector is registered for Summary -> Invoice"
     ):
@@ -80,7 +80,7 @@ def test_what_nobody_projects_is_named(projectors: ProjectorRegistry) -> None:
         ((Order, Summary, "str"), r"^projector = 'str': expected a function$"),
     ],
 )
-def test_a_wrong_part_is_named(given: tuple[object, ...], complaint: str) -> None:
+def test_an_invalid_argument_is_named(given: tuple[object, ...], complaint: str) -> None:
     register: Callable[..., object] = ProjectorRegistry().register
     with pytest.raises(TypeError, match=complaint):
         register(*given)

@@ -60,7 +60,7 @@ _SOME_VERSION = st.none() | st.integers(1, 4)
 
 
 @given(stored=_SOME_VERSION, seen=_SOME_VERSION)
-def test_a_view_is_of_its_aggregates_version_afterwards(
+def test_reconciling_brings_a_view_to_its_aggregates_version(
     stored: int | None, seen: int | None
 ) -> None:
     shop = Shop(_versions(stored), _versions(seen))
@@ -108,9 +108,7 @@ def test_a_view_that_has_seen_a_still_later_change_is_repaired() -> None:
 
 
 @pytest.mark.parametrize(("seen", "now"), [(2, None), (None, None), (5, 4)])
-def test_an_aggregate_that_is_deleted_or_changed_in_between_is_no_failure(
-    seen: int | None, now: int | None
-) -> None:
+def test_a_concurrent_change_or_delete_is_not_a_failure(seen: int | None, now: int | None) -> None:
     shop = Shop({"o1": 3}, _versions(seen))
 
     def change(_: int | None) -> int | None:
@@ -122,7 +120,7 @@ def test_an_aggregate_that_is_deleted_or_changed_in_between_is_no_failure(
     assert shop.reconciler().reconcile("o1") is ReconcileOutcome.REPAIRED
 
 
-def test_a_change_between_the_two_looks_makes_no_view_look_ahead() -> None:
+def test_a_change_between_the_two_reads_does_not_make_the_view_appear_ahead() -> None:
     shop = Shop({"o1": 2}, {"o1": 2})
 
     def change() -> None:
@@ -134,7 +132,7 @@ def test_a_change_between_the_two_looks_makes_no_view_look_ahead() -> None:
     assert shop.repairs == ["o1"]
 
 
-def test_a_view_that_was_compared_lately_is_left_alone() -> None:
+def test_a_recently_checked_view_is_skipped() -> None:
     shop, clock = Shop({"o1": 2, "o2": 2}, {"o1": 1, "o2": 1}), SettableClock()
     reconciler = shop.reconciler(InMemoryReconcileDedup(_A_MINUTE, clock))
 
@@ -155,7 +153,7 @@ def test_a_view_whose_repair_failed_is_compared_again_at_once() -> None:
             reconciler.reconcile("unlucky")
 
 
-def test_many_are_reconciled_and_one_that_fails_stops_nobody(
+def test_one_failure_does_not_stop_the_other_reconciliations(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     shop = Shop({"o1": 1, "unlucky": 2, "o3": 3, "o4": 4}, {"o1": 1, "gone": 1})
@@ -172,7 +170,7 @@ def test_many_are_reconciled_and_one_that_fails_stops_nobody(
     assert caplog.messages == ["failed to reconcile order_list of unlucky: the database is down"]
 
 
-def test_a_mistake_in_the_code_ends_a_run_and_is_not_hidden() -> None:
+def test_an_unexpected_error_propagates_and_ends_the_run() -> None:
     prices: dict[int | None, int] = {}
     shop = Shop({"o1": 2}, repaired_as=lambda version: prices[version])
     manager = ReconciliationManager([shop.reconciler()])
@@ -203,7 +201,7 @@ def test_a_read_model_has_one_reconciler() -> None:
         ({"dedup": 1}, r"^dedup = 1: expected an IReconcileDedup"),
     ],
 )
-def test_a_wrong_part_is_named(parts: dict[str, object], complaint: str) -> None:
+def test_an_invalid_argument_is_named(parts: dict[str, object], complaint: str) -> None:
     make: Callable[..., object] = Reconciler
     shop = Shop()
     right = {"read_model": "x", "aggregates": shop, "views": shop, "resynchronizer": shop}
@@ -213,7 +211,7 @@ def test_a_wrong_part_is_named(parts: dict[str, object], complaint: str) -> None
         make(**right | {"read_model": ""})
 
 
-def test_what_is_no_reconciler_is_refused() -> None:
+def test_only_reconcilers_are_accepted() -> None:
     make: Callable[..., object] = ReconciliationManager
     with pytest.raises(TypeError, match=r"^reconcilers = 'x': expected a Reconciler$"):
         make("x")

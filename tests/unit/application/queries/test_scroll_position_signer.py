@@ -37,7 +37,7 @@ _POSITIONS = st.builds(
 
 
 @given(position=_POSITIONS)
-def test_a_position_comes_back_with_values_of_the_same_types(position: ScrollPosition) -> None:
+def test_a_position_round_trips_with_values_of_the_same_types(position: ScrollPosition) -> None:
     text = _SIGNER.text(position)
     found = _SIGNER.position(text)
 
@@ -47,7 +47,9 @@ def test_a_position_comes_back_with_values_of_the_same_types(position: ScrollPos
 
 
 @given(position=_POSITIONS, instead=st.characters())
-def test_a_text_with_another_character_is_refused(position: ScrollPosition, instead: str) -> None:
+def test_a_token_with_a_changed_character_is_rejected(
+    position: ScrollPosition, instead: str
+) -> None:
     text = _SIGNER.text(position)
     for where, character in enumerate(text):
         if character != instead:
@@ -56,12 +58,12 @@ def test_a_text_with_another_character_is_refused(position: ScrollPosition, inst
 
 
 @given(text=st.text() | st.text("abcXYZ019-_.", max_size=40))
-def test_a_text_from_elsewhere_is_refused(text: str) -> None:
+def test_an_unsigned_token_is_rejected(text: str) -> None:
     with pytest.raises(ScrollPositionError, match="invalid signature"):
         _SIGNER.position(text)
 
 
-def test_a_text_that_is_cut_or_longer_is_refused() -> None:
+def test_a_truncated_or_extended_token_is_rejected() -> None:
     text = _SIGNER.text(_POSITION)
     payload = text.partition(".")[0]
 
@@ -70,14 +72,14 @@ def test_a_text_that_is_cut_or_longer_is_refused() -> None:
             _SIGNER.position(changed)
 
 
-def test_a_payload_signed_with_another_secret_is_refused() -> None:
+def test_a_payload_signed_with_another_secret_is_rejected() -> None:
     other = ScrollPositionSigner(b"other sixteen b.")
 
     with pytest.raises(ScrollPositionError):
         _SIGNER.position(other.text(_POSITION))
 
 
-def test_a_text_of_another_format_is_refused_by_name() -> None:
+def test_a_token_of_another_format_version_is_rejected() -> None:
     text = _SIGNER._signed(json.dumps([2, "9c1d", []]).encode())
 
     with pytest.raises(ScrollPositionError, match="expected token format 1, got 2") as refused:
@@ -85,7 +87,7 @@ def test_a_text_of_another_format_is_refused_by_name() -> None:
     assert refused.value.reason == "expected token format 1, got 2"
 
 
-def test_a_text_is_what_it_was_in_every_version() -> None:
+def test_the_token_format_is_stable() -> None:
     position = ScrollPosition(order="9c1d", values=("Ulm", 7, Decimal("1.50"), None))
     payload, _, signature = _SIGNER.text(position).partition(".")
 
@@ -95,7 +97,7 @@ def test_a_text_is_what_it_was_in_every_version() -> None:
     assert base64.urlsafe_b64decode(f"{signature}==") == digest[:16]
 
 
-def test_a_payload_signed_with_the_same_secret_for_another_purpose_is_refused() -> None:
+def test_a_payload_signed_with_the_same_secret_for_another_purpose_is_rejected() -> None:
     payload, _, signature = _SIGNER.text(_POSITION).partition(".")
     content = base64.urlsafe_b64decode(payload + "=" * (-len(payload) % 4))
     digest = hmac.digest(_SECRET, content, "sha256")
@@ -116,7 +118,7 @@ def test_a_secret_is_long_and_never_shown() -> None:
     assert "sixteen" not in repr(_SIGNER)
 
 
-def test_what_is_no_position_and_no_text_is_refused() -> None:
+def test_arguments_of_the_wrong_type_are_rejected() -> None:
     write: Callable[..., object] = _SIGNER.text
     read: Callable[..., object] = _SIGNER.position
     with pytest.raises(TypeError, match=r"^position = None: expected a ScrollPosition$"):

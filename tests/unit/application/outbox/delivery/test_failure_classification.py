@@ -52,20 +52,20 @@ def fail_probe(health: BrokerHealth, now: Seconds) -> float:
     return pause
 
 
-def test_at_first_the_broker_is_taken_to_be_there(health: BrokerHealth) -> None:
+def test_the_broker_is_initially_assumed_available(health: BrokerHealth) -> None:
     assert not health.is_away
     assert health.probe_in == seconds(0)
     assert health.allowance(200) == 200
 
 
-def test_an_outage_counts_no_attempt(health: BrokerHealth) -> None:
+def test_an_outage_uses_no_attempt(health: BrokerHealth) -> None:
     assert not health.failed("m", unavailable())
     health.confirmed()
     assert not health.failed("m", unavailable())
 
 
 @pytest.mark.parametrize("kind", [EventPublishError, EventRejectedError])
-def test_the_fault_of_a_message_counts_and_is_no_outage(
+def test_a_message_error_uses_an_attempt_and_is_not_an_outage(
     health: BrokerHealth, kind: type[EventPublishError]
 ) -> None:
     for _ in range(10):
@@ -82,7 +82,7 @@ def test_a_missing_response_uses_no_attempt_while_nothing_else_is_confirmed(
         assert not health.failed("m", unconfirmed())
 
 
-def test_no_answer_counts_if_another_message_was_confirmed_since_the_previous_try(
+def test_a_missing_response_uses_an_attempt_if_another_message_was_confirmed_meanwhile(
     health: BrokerHealth,
 ) -> None:
     assert not health.failed("m", unconfirmed())
@@ -92,13 +92,13 @@ def test_no_answer_counts_if_another_message_was_confirmed_since_the_previous_tr
     assert not health.failed("m", unconfirmed()), "nothing was confirmed since that try"
 
 
-def test_a_first_try_without_an_answer_does_not_count(health: BrokerHealth) -> None:
+def test_the_first_missing_response_uses_no_attempt(health: BrokerHealth) -> None:
     health.confirmed()
 
     assert not health.failed("m", unconfirmed())
 
 
-def test_only_so_many_tries_are_remembered(health: BrokerHealth) -> None:
+def test_the_number_of_tracked_messages_is_limited(health: BrokerHealth) -> None:
     health.failed("first", unconfirmed())
     for number in range(10_000):
         health.failed(f"m{number}", unconfirmed())
@@ -108,7 +108,7 @@ def test_only_so_many_tries_are_remembered(health: BrokerHealth) -> None:
     assert health.failed("m9999", unconfirmed())
 
 
-def test_three_without_an_answer_in_a_row_are_an_outage(health: BrokerHealth) -> None:
+def test_three_consecutive_missing_responses_are_an_outage(health: BrokerHealth) -> None:
     health.failed("a", unconfirmed())
     health.failed("b", unconfirmed())
     assert not health.is_away
@@ -118,7 +118,7 @@ def test_three_without_an_answer_in_a_row_are_an_outage(health: BrokerHealth) ->
     assert health.is_away
 
 
-def test_a_confirmation_in_between_is_no_outage(health: BrokerHealth) -> None:
+def test_a_confirmation_resets_the_count_of_missing_responses(health: BrokerHealth) -> None:
     for _ in range(5):
         health.failed("a", unconfirmed())
         health.failed("b", unconfirmed())
@@ -138,7 +138,7 @@ def test_in_an_outage_there_is_one_probe_at_a_time(health: BrokerHealth, now: Se
     assert health.probe_in == seconds(30), "unless the probe tells first"
 
 
-def test_a_probe_that_never_tells_is_replaced_after_a_while(
+def test_a_probe_without_a_result_is_replaced_after_a_timeout(
     health: BrokerHealth, now: Seconds
 ) -> None:
     health.failed("m", unavailable())
@@ -150,7 +150,7 @@ def test_a_probe_that_never_tells_is_replaced_after_a_while(
     assert health.allowance(200) == 1
 
 
-def test_a_probe_that_was_not_used_is_given_to_the_next(health: BrokerHealth, now: Seconds) -> None:
+def test_an_unused_probe_is_available_again(health: BrokerHealth, now: Seconds) -> None:
     health.failed("m", unavailable())
     now.reading += health.probe_in.total_seconds()
     health.allowance(200)
@@ -160,7 +160,7 @@ def test_a_probe_that_was_not_used_is_given_to_the_next(health: BrokerHealth, no
     assert health.allowance(200) == 1
 
 
-def test_giving_back_what_was_no_probe_does_not_hasten_the_next_one(health: BrokerHealth) -> None:
+def test_releasing_a_probe_that_was_not_taken_has_no_effect(health: BrokerHealth) -> None:
     health.failed("m", unavailable())
 
     health.give_back_probe()
@@ -168,7 +168,7 @@ def test_giving_back_what_was_no_probe_does_not_hasten_the_next_one(health: Brok
     assert health.allowance(200) == 0
 
 
-def test_a_probe_that_the_broker_refused_lets_the_next_one_go(
+def test_a_rejected_probe_allows_the_next_probe_immediately(
     health: BrokerHealth, now: Seconds
 ) -> None:
     health.failed("m", unavailable())
@@ -181,9 +181,7 @@ def test_a_probe_that_the_broker_refused_lets_the_next_one_go(
     assert health.allowance(200) == 1
 
 
-def test_the_pace_of_probes_slows_down_to_thirty_seconds(
-    health: BrokerHealth, now: Seconds
-) -> None:
+def test_probes_back_off_to_thirty_seconds(health: BrokerHealth, now: Seconds) -> None:
     health.failed("m", unavailable())
 
     pauses = [fail_probe(health, now) for _ in range(10)]
@@ -192,7 +190,9 @@ def test_the_pace_of_probes_slows_down_to_thirty_seconds(
         assert full / 2 <= pause <= full
 
 
-def test_sends_that_were_under_way_do_not_slow_the_probes_down(health: BrokerHealth) -> None:
+def test_failures_of_in_flight_sends_do_not_increase_the_probe_backoff(
+    health: BrokerHealth,
+) -> None:
     for number in range(16):
         health.failed(f"m{number}", unavailable())
 
@@ -200,7 +200,7 @@ def test_sends_that_were_under_way_do_not_slow_the_probes_down(health: BrokerHea
     assert health.setbacks == 1
 
 
-def test_each_failed_probe_is_a_setback(health: BrokerHealth, now: Seconds) -> None:
+def test_each_failed_probe_is_counted(health: BrokerHealth, now: Seconds) -> None:
     health.failed("m", unavailable())
     assert health.setbacks == 1
 
@@ -209,7 +209,7 @@ def test_each_failed_probe_is_a_setback(health: BrokerHealth, now: Seconds) -> N
     assert health.setbacks == 2
 
 
-def test_one_confirmation_ends_the_outage_and_the_sending_grows_again(
+def test_one_confirmation_ends_the_outage_and_batches_grow_again(
     health: BrokerHealth, now: Seconds
 ) -> None:
     health.failed("m", unavailable())
@@ -226,14 +226,14 @@ def test_one_confirmation_ends_the_outage_and_the_sending_grows_again(
     assert sizes == [1, 2, 4, 8, 16, 32, 64, 128, 200, 200]
 
 
-def test_the_sending_does_not_grow_without_success(health: BrokerHealth, now: Seconds) -> None:
+def test_batches_do_not_grow_without_success(health: BrokerHealth, now: Seconds) -> None:
     health.failed("m", unavailable())
     health.confirmed()
 
     assert [health.allowance(200) for _ in range(3)] == [1, 1, 1]
 
 
-def test_the_pace_of_probes_starts_anew_after_an_outage(health: BrokerHealth, now: Seconds) -> None:
+def test_the_probe_backoff_resets_after_an_outage(health: BrokerHealth, now: Seconds) -> None:
     health.failed("m", unavailable())
     for _ in range(6):
         fail_probe(health, now)

@@ -64,7 +64,7 @@ def test_every_outcome_is_written_with_one_call_each(
     assert len(results) == 0
 
 
-def test_nothing_to_write_is_no_call(store: WatchedStore, metrics: CountingMetrics) -> None:
+def test_empty_results_cause_no_store_call(store: WatchedStore, metrics: CountingMetrics) -> None:
     BatchResults().write(store, metrics, PublishPath.EAGER)
 
     assert store.calls == []
@@ -106,7 +106,7 @@ def test_results_that_came_too_late_are_counted_and_logged(
     assert status(store, late.message.message_id) is OutboxStatus.PENDING
 
 
-def test_only_what_is_recorded_as_sent_is_counted_as_published(
+def test_only_rows_marked_as_sent_are_counted_as_published(
     store: WatchedStore, metrics: CountingMetrics
 ) -> None:
     store.store([a_message(of=name, event_type=name) for name in ("late", "in.time", "as.well")])
@@ -133,7 +133,7 @@ def test_only_what_is_recorded_as_sent_is_counted_as_published(
     assert metrics.count("lease_lost") == 1
 
 
-def test_a_mark_that_was_lost_alone_is_asked_for_once(
+def test_a_single_lost_lease_costs_one_store_call(
     store: WatchedStore, metrics: CountingMetrics
 ) -> None:
     (late,) = claimed(store, 1)
@@ -148,7 +148,7 @@ def test_a_mark_that_was_lost_alone_is_asked_for_once(
     assert metrics.count("published") == 0
 
 
-def test_a_dead_letter_is_an_error_with_its_ids(
+def test_a_dead_letter_is_logged_as_an_error_with_its_ids(
     store: WatchedStore, metrics: CountingMetrics, caplog: pytest.LogCaptureFixture
 ) -> None:
     (claim,) = claimed(store, 1)
@@ -165,7 +165,7 @@ def test_a_dead_letter_is_an_error_with_its_ids(
     )
 
 
-def test_one_takes_over_what_another_holds(store: WatchedStore) -> None:
+def test_add_merges_results(store: WatchedStore) -> None:
     total = BatchResults()
 
     total.add(one_of_each(store))

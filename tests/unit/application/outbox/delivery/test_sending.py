@@ -105,7 +105,7 @@ def test_the_first_failure_stops_the_lane_and_the_rest_is_untried(
     assert [message.message_id for message in publisher.tried] == ["m1", "m2"]
 
 
-def test_a_failure_carries_its_error_and_a_wait_that_grows(
+def test_a_failure_carries_its_error_and_an_exponential_backoff(
     delivery: LaneDelivery, publisher: ScriptedPublisher, metrics: CountingMetrics
 ) -> None:
     publisher.next(fails("no disk"))
@@ -142,7 +142,7 @@ def test_a_message_with_an_expired_lease_is_not_sent(
     assert rows(outcome.untried) == [1, 2]
 
 
-def test_what_is_still_in_its_lease_is_sent(
+def test_a_message_within_its_lease_is_sent(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     outcome = delivery.deliver([a_claim(1, deadline=103.001)], stopped=never)
@@ -150,7 +150,7 @@ def test_what_is_still_in_its_lease_is_sent(
     assert sent(outcome) == [1]
 
 
-def test_nothing_more_is_sent_once_it_is_told_to_stop(delivery: LaneDelivery) -> None:
+def test_nothing_more_is_sent_after_a_stop(delivery: LaneDelivery) -> None:
     answers = iter([False, False, True])
 
     outcome = delivery.deliver([a_claim(row) for row in (1, 2, 3)], stopped=lambda: next(answers))
@@ -172,7 +172,7 @@ def test_only_a_receipt_confirms_a_message(
     assert outcome.failed[0].counted
 
 
-def test_a_final_error_is_dead_at_once(
+def test_a_final_error_is_dead_lettered_immediately(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     publisher.next(rejects("too large"))
@@ -184,7 +184,7 @@ def test_a_final_error_is_dead_at_once(
     assert rows(outcome.untried) == [2]
 
 
-def test_an_unknown_event_type_is_tried_again(
+def test_an_unknown_event_type_is_retried(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     publisher.next(raises(UnknownEventTypeError("shop.order.new", 2)))
@@ -195,7 +195,7 @@ def test_an_unknown_event_type_is_tried_again(
 
 
 @pytest.mark.parametrize(("attempts", "is_dead"), [(8, False), (9, True), (10, True)])
-def test_the_tenth_try_of_ten_is_the_last(
+def test_a_message_is_dead_lettered_on_its_last_attempt(
     delivery: LaneDelivery, publisher: ScriptedPublisher, attempts: int, is_dead: bool
 ) -> None:
     publisher.next(fails())
@@ -207,7 +207,7 @@ def test_the_tenth_try_of_ten_is_the_last(
     assert bool(outcome.failed) is not is_dead
 
 
-def test_a_taken_over_row_at_the_limit_is_buried_unsent(
+def test_expired_row_at_max_attempts_is_dead_lettered(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     lane = [a_claim(1, attempts=10, taken_over=True), a_claim(2)]
@@ -221,13 +221,13 @@ def test_a_taken_over_row_at_the_limit_is_buried_unsent(
     assert rows(outcome.untried) == [2]
 
 
-def test_a_taken_over_row_below_the_limit_is_sent(delivery: LaneDelivery) -> None:
+def test_expired_row_below_max_attempts_is_sent(delivery: LaneDelivery) -> None:
     outcome = delivery.deliver([a_claim(1, attempts=9, taken_over=True)], stopped=never)
 
     assert sent(outcome) == [1]
 
 
-def test_a_row_at_the_limit_that_nobody_lost_is_sent(delivery: LaneDelivery) -> None:
+def test_unexpired_row_at_max_attempts_is_sent(delivery: LaneDelivery) -> None:
     """The limit may have been lowered since; it has its own try coming."""
     outcome = delivery.deliver([a_claim(1, attempts=10)], stopped=never)
 
@@ -280,7 +280,7 @@ def interrupts(_: OutboxMessage, __: Callable[[], Receipt]) -> Receipt:
     raise KeyboardInterrupt
 
 
-def test_ctrl_c_stops_every_aggregate_and_is_noted_beside_what_was_sent(
+def test_ctrl_c_stops_every_aggregate_and_keeps_the_confirmed_results(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     publisher.on("m2", interrupts)
@@ -316,7 +316,7 @@ def test_ctrl_c_waits_for_the_send_in_another_thread(
     assert (len(outcome.sent), len(outcome.untried)) == (1, 1)
 
 
-def test_ctrl_c_while_it_waits_for_another_thread_has_it_wait_again(
+def test_ctrl_c_while_joining_another_thread_still_waits_for_it(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     publisher.side_by_side = 2
@@ -336,7 +336,7 @@ def test_ctrl_c_while_it_waits_for_another_thread_has_it_wait_again(
     assert (len(outcome.sent), len(outcome.untried)) == (2, 0)
 
 
-def test_aggregates_are_sent_side_by_side_as_the_publisher_says(
+def test_aggregates_are_sent_concurrently_if_the_publisher_allows_it(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     publisher.side_by_side = 3
@@ -354,7 +354,7 @@ def test_aggregates_are_sent_side_by_side_as_the_publisher_says(
     assert sorted(sent(outcome)) == list(range(6))
 
 
-def test_no_more_are_sent_side_by_side_than_the_publisher_says(
+def test_concurrency_does_not_exceed_the_publishers_limit(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     publisher.side_by_side = 2
@@ -393,7 +393,7 @@ def test_metrics_that_break_their_contract_lose_no_message(
     assert [one.claimed.id for one in outcome.failed] == [2], "not sent again and again"
 
 
-def test_it_goes_on_with_fewer_threads_where_no_more_can_be_started(
+def test_sending_continues_with_fewer_threads_if_no_more_can_be_started(
     delivery: LaneDelivery,
     publisher: ScriptedPublisher,
     monkeypatch: pytest.MonkeyPatch,
@@ -418,7 +418,7 @@ class UnspeakableError(Exception):
         raise RuntimeError("no text")
 
 
-def test_an_error_without_a_text_counts_like_any_other(
+def test_an_error_whose_str_raises_uses_an_attempt(
     delivery: LaneDelivery, publisher: ScriptedPublisher
 ) -> None:
     publisher.on("m2", raises(UnspeakableError()))
@@ -432,7 +432,7 @@ def test_an_error_without_a_text_counts_like_any_other(
     assert failed.error == "UnspeakableError, whose text raises RuntimeError"
 
 
-def test_what_breaks_between_two_sends_puts_the_rest_off(delivery: LaneDelivery) -> None:
+def test_an_error_between_two_sends_defers_the_remaining_messages(delivery: LaneDelivery) -> None:
     answers = iter([False])
 
     outcome = delivery.deliver([a_claim(1), a_claim(2), a_claim(3)], stopped=lambda: next(answers))
@@ -462,7 +462,7 @@ def test_an_interrupt_raised_in_a_thread_does_not_end_it(
     assert [one.claimed.id for outcome in outcomes for one in outcome.failed] == [1]
 
 
-def test_ctrl_c_between_two_aggregates_leaves_none_out(
+def test_ctrl_c_between_two_aggregates_loses_no_message(
     delivery: LaneDelivery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     take = Batch.take
@@ -499,7 +499,7 @@ class OddPublisher:
 
 
 @pytest.mark.parametrize("said", [None, "4", 0, -1, RuntimeError("not connected yet")])
-def test_what_was_claimed_is_sent_all_the_same(
+def test_messages_are_sent_despite_an_invalid_concurrency_limit(
     said: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     delivery = LaneDelivery(

@@ -106,7 +106,7 @@ def test_each_call_has_the_next_message_of_each_aggregate(
     assert outcome.is_confirmed
 
 
-def test_a_failure_gives_back_its_aggregate_and_no_other(
+def test_a_failure_releases_only_the_rest_of_its_aggregate(
     delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     publisher.answers[id_of(1)] = EventPublishError(id_of(1), "topic", "not now")
@@ -116,7 +116,7 @@ def test_a_failure_gives_back_its_aggregate_and_no_other(
     assert rows(outcome) == ([4, 5], [1], [], [2, 3])
 
 
-def test_what_is_refused_for_good_is_dead(
+def test_a_permanently_rejected_message_is_dead_lettered(
     delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     publisher.answers[id_of(5)] = EventRejectedError(id_of(5), "topic", "too large")
@@ -127,7 +127,7 @@ def test_what_is_refused_for_good_is_dead(
 
 
 @pytest.mark.parametrize("answer", [None, "ok", ValueError("a bug"), SystemExit(1)])
-def test_anything_but_a_receipt_is_no_confirmation(
+def test_only_a_receipt_confirms_a_message(
     delivery: PipelinedDelivery, publisher: PipelinedPublisher, answer: object
 ) -> None:
     publisher.answers[id_of(4)] = answer
@@ -135,7 +135,7 @@ def test_anything_but_a_receipt_is_no_confirmation(
     assert rows(deliver_all(delivery, two_aggregates(), stopped=never)) == ([1, 2, 3], [4], [], [5])
 
 
-def test_answers_that_cannot_be_told_apart_confirm_nothing(
+def test_a_wrong_number_of_results_confirms_nothing(
     delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     publisher.forgets = 1
@@ -154,7 +154,7 @@ def test_answers_that_cannot_be_told_apart_confirm_nothing(
         BrokerUnavailableError("one of them", "topic", "refused"),
     ],
 )
-def test_a_call_that_raises_is_no_confirmation_and_nobodys_fault(
+def test_a_call_that_raises_confirms_nothing_and_uses_no_attempt(
     delivery: PipelinedDelivery,
     publisher: PipelinedPublisher,
     error: Exception,
@@ -171,7 +171,7 @@ def test_a_call_that_raises_is_no_confirmation_and_nobodys_fault(
     assert not any(one.counted for one in outcome.failed)
 
 
-def test_ctrl_c_keeps_what_was_confirmed_and_gives_back_the_rest(
+def test_ctrl_c_keeps_confirmed_messages_and_releases_the_rest(
     delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     publisher.answers[id_of(2)] = KeyboardInterrupt()
@@ -182,7 +182,7 @@ def test_ctrl_c_keeps_what_was_confirmed_and_gives_back_the_rest(
     assert outcome.interrupt is not None
 
 
-def test_no_wave_begins_once_it_is_to_stop(
+def test_no_further_batch_is_sent_after_a_stop(
     delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     outcome = deliver_all(delivery, two_aggregates(), stopped=lambda: len(publisher.waves) == 1)
@@ -190,7 +190,7 @@ def test_no_wave_begins_once_it_is_to_stop(
     assert rows(outcome) == ([1, 4], [], [], [2, 3, 5])
 
 
-def test_what_might_end_after_its_lease_goes_back(
+def test_a_message_whose_lease_could_expire_is_released(
     delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     late = [attrs.evolve(one, deadline=103.0) for one in two_aggregates()[:3]]
@@ -201,7 +201,7 @@ def test_what_might_end_after_its_lease_goes_back(
     assert rows(outcome) == ([4, 5], [], [], [1, 2, 3])
 
 
-def test_what_has_lapsed_too_often_is_buried_unsent(
+def test_expired_row_at_max_attempts_is_dead_lettered(
     delivery: PipelinedDelivery, publisher: PipelinedPublisher
 ) -> None:
     spent = attrs.evolve(a_claim(1, of="a"), taken_over=True, attempts=10)
@@ -228,7 +228,7 @@ def test_metrics_that_fail_lose_nothing(
     assert [record.levelno for record in caplog.records].count(logging.ERROR) == 1
 
 
-def test_the_relay_calls_such_an_event_manager_with_many(publisher: PipelinedPublisher) -> None:
+def test_the_relay_uses_publish_many_if_available(publisher: PipelinedPublisher) -> None:
     store = InMemoryOutboxStore(SettableClock())
     store.store([a_message(f"m{number}", of=str(number % 2)) for number in range(4)])
 

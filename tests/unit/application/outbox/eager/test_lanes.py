@@ -12,7 +12,7 @@ def rows(lane: Lane) -> list[int]:
     return [one.id for one in lane.waiting]
 
 
-def test_messages_wait_in_the_order_of_their_rows_however_they_were_announced() -> None:
+def test_messages_are_queued_in_row_order_regardless_of_announcement_order() -> None:
     lane = a_lane()
 
     for row in (2, 1, 4, 3):
@@ -21,7 +21,7 @@ def test_messages_wait_in_the_order_of_their_rows_however_they_were_announced() 
     assert rows(lane) == [1, 2, 3, 4]
 
 
-def test_what_was_announced_late_goes_before_its_successor() -> None:
+def test_a_message_announced_late_goes_before_its_successor() -> None:
     lane = a_lane()
     lane.add(unowned(2), 30.0)
 
@@ -32,7 +32,7 @@ def test_what_was_announced_late_goes_before_its_successor() -> None:
     assert rows(lane) == [2], "the successor is still to be claimed"
 
 
-def test_what_stands_before_an_owned_message_without_an_owner_was_settled_by_others() -> None:
+def test_an_owned_message_drops_its_unowned_predecessors() -> None:
     lane = a_lane()
     lane.add(unowned(1), 30.0)
     lane.add(unowned(2), 30.0)
@@ -42,7 +42,7 @@ def test_what_stands_before_an_owned_message_without_an_owner_was_settled_by_oth
     assert rows(lane) == [3]
 
 
-def test_an_announcement_that_comes_after_others_have_settled_it_is_dropped() -> None:
+def test_a_late_announcement_before_an_owned_message_is_dropped() -> None:
     lane = a_lane()
     lane.add(owned(2), 30.0)
 
@@ -93,7 +93,7 @@ def test_a_claim_of_the_head_leaves_the_rest_to_be_claimed_later() -> None:
     assert lane.unowned_ids(10) == [2]
 
 
-def test_a_claim_says_that_what_stands_before_it_was_settled() -> None:
+def test_a_claim_drops_the_unclaimed_messages_before_it() -> None:
     lane = a_lane()
     for row in (1, 2, 3):
         lane.add(unowned(row), 30.0)
@@ -103,7 +103,7 @@ def test_a_claim_says_that_what_stands_before_it_was_settled() -> None:
     assert [claim.id for claim in lane.take_owned()] == [3]
 
 
-def test_no_claim_is_forgotten_though_its_message_no_longer_waits() -> None:
+def test_a_claim_is_kept_even_if_its_message_is_not_queued() -> None:
     lane = a_lane()
     lane.add(unowned(2), 30.0)
 
@@ -112,7 +112,7 @@ def test_no_claim_is_forgotten_though_its_message_no_longer_waits() -> None:
     assert [claim.id for claim in lane.take_owned()] == [1, 2]
 
 
-def test_claims_are_tried_again_later_each_time_at_most_a_second_apart() -> None:
+def test_claim_retries_back_off_to_one_second() -> None:
     lane = a_lane()
 
     pauses = []
@@ -123,7 +123,7 @@ def test_claims_are_tried_again_later_each_time_at_most_a_second_apart() -> None
     assert pauses == [0.005, 0.02, 0.08, 0.3, 1.0, 1.0, 1.0]
 
 
-def test_a_lane_that_gets_on_claims_at_once() -> None:
+def test_progress_resets_the_claim_backoff() -> None:
     lane = a_lane()
     for _ in range(5):
         lane.postpone(100.0)
@@ -135,7 +135,7 @@ def test_a_lane_that_gets_on_claims_at_once() -> None:
     assert round(lane.claim_at - 100.0, 6) == 0.005
 
 
-def test_a_lane_that_does_not_get_on_is_given_up_whatever_is_stored_behind_it() -> None:
+def test_only_progress_extends_the_deadline_of_a_lane() -> None:
     lane = a_lane(give_up_at=30.0)
 
     lane.add(unowned(1), 30.0)

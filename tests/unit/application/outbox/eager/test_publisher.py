@@ -123,7 +123,7 @@ def is_idle(eager: EagerOutboxPublisher) -> bool:
     return eager.wait_until_idle(DEADLINE)
 
 
-def test_a_row_that_was_born_owned_is_pushed_without_a_claim(
+def test_a_row_claimed_on_insert_is_sent_without_another_claim(
     eager: EagerOutboxPublisher,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -157,7 +157,7 @@ def test_a_row_without_an_owner_is_claimed_and_then_sent(
     assert store.names() == ["claim", "mark_sent"]
 
 
-def test_a_successor_goes_on_as_soon_as_its_predecessor_is_settled(
+def test_a_successor_is_sent_as_soon_as_its_predecessor_is_marked_sent(
     eager: EagerOutboxPublisher,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -192,7 +192,7 @@ def test_the_order_of_an_aggregate_is_kept_by_many_workers(
         assert lane == sorted(lane)
 
 
-def test_announcements_in_another_order_than_the_commits_go_out_in_order_without_the_relay(
+def test_out_of_order_announcements_are_sent_in_order_without_the_relay(
     eager: EagerOutboxPublisher,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -210,7 +210,7 @@ def test_announcements_in_another_order_than_the_commits_go_out_in_order_without
     assert metrics.count("left_to_relay") == 0
 
 
-def test_marks_are_written_together_while_the_outbox_is_slow(
+def test_results_are_batched_while_the_store_is_slow(
     eager: EagerOutboxPublisher,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -262,7 +262,7 @@ def test_a_failure_drops_the_rest_of_the_lane_and_wakes_the_relay(
     assert entry.attempts == 1
 
 
-def test_what_a_full_queue_left_behind_is_relayed_as_soon_as_its_predecessor_is_sent(
+def test_a_message_left_by_a_full_queue_is_relayed_once_its_predecessor_is_sent(
     make_eager: MakeEager, store: WatchedStore, publisher: ScriptedPublisher, gate: threading.Event
 ) -> None:
     woken: list[OutboxStatus] = []
@@ -290,7 +290,7 @@ def test_what_a_full_queue_left_behind_is_relayed_as_soon_as_its_predecessor_is_
     ]
 
 
-def test_a_lone_failure_wakes_the_relay_that_is_to_try_it_again(
+def test_a_single_failure_wakes_the_relay(
     make_eager: MakeEager, publisher: ScriptedPublisher, metrics: CountingMetrics
 ) -> None:
     woken = threading.Event()
@@ -315,7 +315,7 @@ def test_a_final_error_ends_in_a_dead_letter(
     assert status(store, "m1") is OutboxStatus.FAILED
 
 
-def test_what_is_out_of_its_grace_is_not_sent_but_given_back(
+def test_a_message_past_its_grace_period_is_released_unsent(
     make_eager: MakeEager, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     woken = threading.Event()
@@ -331,7 +331,7 @@ def test_what_is_out_of_its_grace_is_not_sent_but_given_back(
     assert store.names() == ["release"]
 
 
-def test_nothing_is_reserved_while_the_queue_is_full_and_what_comes_is_left_to_the_relay(
+def test_a_full_queue_reserves_nothing_and_leaves_new_messages_to_the_relay(
     make_eager: MakeEager,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -361,7 +361,7 @@ def test_more_than_the_queue_can_ever_hold_is_left_to_the_relay(make_eager: Make
     assert eager.reserve(3) is None
 
 
-def test_a_transaction_without_a_commit_gives_its_room_back(make_eager: MakeEager) -> None:
+def test_a_cancelled_reservation_frees_its_capacity(make_eager: MakeEager) -> None:
     eager = make_eager(queue_size=1)
     reservation = eager.reserve(1)
     assert reservation is not None
@@ -372,7 +372,7 @@ def test_a_transaction_without_a_commit_gives_its_room_back(make_eager: MakeEage
     assert eager.reserve(1) is not None
 
 
-def test_a_transaction_that_stored_nothing_gives_its_room_back(make_eager: MakeEager) -> None:
+def test_an_empty_announcement_frees_its_capacity(make_eager: MakeEager) -> None:
     eager = make_eager(queue_size=1)
     reservation = eager.reserve(1)
 
@@ -382,7 +382,7 @@ def test_a_transaction_that_stored_nothing_gives_its_room_back(make_eager: MakeE
     assert eager._threads == []
 
 
-def test_a_closed_publisher_reserves_nothing_and_gives_owned_rows_back(
+def test_a_closed_publisher_reserves_nothing_and_releases_owned_rows(
     eager: EagerOutboxPublisher,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -440,7 +440,7 @@ def test_a_publisher_that_breaks_its_contract_fails_its_message_only(
     assert entry.attempts == 1
 
 
-def test_an_error_of_the_outbox_is_logged_once_and_the_mark_is_written_when_it_is_back(
+def test_a_store_error_is_logged_once_and_the_result_is_written_after_recovery(
     eager: EagerOutboxPublisher,
     store: WatchedStore,
     caplog: pytest.LogCaptureFixture,
@@ -455,7 +455,7 @@ def test_an_error_of_the_outbox_is_logged_once_and_the_mark_is_written_when_it_i
     assert [record.levelno for record in caplog.records] == [logging.ERROR]
 
 
-def test_not_even_an_exit_ends_the_thread_that_writes_results(
+def test_system_exit_does_not_end_the_result_writer_thread(
     eager: EagerOutboxPublisher, store: WatchedStore
 ) -> None:
     times = iter([True])
@@ -472,7 +472,7 @@ def test_not_even_an_exit_ends_the_thread_that_writes_results(
     assert status(store, "m1") is OutboxStatus.SENT
 
 
-def test_it_waits_longer_after_each_error_in_a_row_and_starts_anew_after_a_success(
+def test_the_store_error_backoff_grows_and_resets_after_a_success(
     eager: EagerOutboxPublisher,
     store: WatchedStore,
     monkeypatch: pytest.MonkeyPatch,
@@ -494,7 +494,7 @@ def test_it_waits_longer_after_each_error_in_a_row_and_starts_anew_after_a_succe
     assert [record.levelno for record in caplog.records] == [logging.ERROR] * 2
 
 
-def test_what_could_not_be_given_back_is_given_back_when_the_outbox_is_back(
+def test_a_failed_release_is_repeated_when_the_store_recovers(
     make_eager: MakeEager, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     calls: list[str] = []
@@ -511,7 +511,7 @@ def test_what_could_not_be_given_back_is_given_back_when_the_outbox_is_back(
     eventually(lambda: calls)
 
 
-def test_a_claim_that_fails_is_tried_again(
+def test_a_claim_that_fails_is_retried(
     eager: EagerOutboxPublisher, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     store.before = failing("claim", times=2)
@@ -523,7 +523,7 @@ def test_a_claim_that_fails_is_tried_again(
 
 
 @pytest.mark.parametrize("asked", ["claim", "unclaimed"])
-def test_what_waits_for_what_another_process_holds_is_tried_again_until_that_has_sent_it(
+def test_a_claim_is_retried_until_another_process_has_sent_the_predecessor(
     eager: EagerOutboxPublisher, store: WatchedStore, publisher: ScriptedPublisher, asked: str
 ) -> None:
     (theirs,) = store_owned(store, a_message("theirs"))
@@ -538,7 +538,7 @@ def test_what_waits_for_what_another_process_holds_is_tried_again_until_that_has
     assert publisher.delivered_ids() == ["ours"]
 
 
-def test_what_a_relay_has_taken_meanwhile_takes_no_room_in_the_queue_until_grace(
+def test_a_row_claimed_by_a_relay_frees_its_queue_capacity(
     make_eager: MakeEager, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     eager = make_eager(queue_size=1)
@@ -559,7 +559,7 @@ def test_what_a_relay_has_taken_meanwhile_takes_no_room_in_the_queue_until_grace
     assert store.mark_sent([Delivered(claimed=ours, receipt="")]) == 1
 
 
-def test_what_another_process_holds_for_too_long_is_left_to_the_relay(
+def test_a_row_blocked_by_another_process_for_too_long_is_left_to_the_relay(
     make_eager: MakeEager, store: WatchedStore, metrics: CountingMetrics
 ) -> None:
     woken = threading.Event()
@@ -576,7 +576,7 @@ def test_what_another_process_holds_for_too_long_is_left_to_the_relay(
     assert metrics.count("left_to_relay") == 1
 
 
-def test_in_an_outage_nothing_is_reserved_and_what_is_queued_goes_back(
+def test_in_an_outage_nothing_is_reserved_and_queued_messages_are_released(
     make_eager: MakeEager,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -656,7 +656,7 @@ def test_a_probe_that_fails_keeps_the_next_one_waiting(
         assert eager.reserve(1) is None
 
 
-def test_a_probe_that_could_not_be_sent_is_given_to_the_next(
+def test_an_unsent_probe_is_available_again(
     store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     clock = {"now": 1000.0}
@@ -674,7 +674,7 @@ def test_a_probe_that_could_not_be_sent_is_given_to_the_next(
         assert eager.reserve(1) is not None
 
 
-def test_an_outbox_that_breaks_its_contract_does_not_keep_it_from_ending(
+def test_an_unexpected_store_error_does_not_block_shutdown(
     make_eager: MakeEager,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -708,7 +708,7 @@ def test_shutdown_sends_what_is_queued(
     assert store.backlog().pending == 0
 
 
-def test_shutdown_gives_back_in_one_call_what_does_not_go_out_in_time(
+def test_shutdown_releases_unsent_messages_in_one_call_after_its_timeout(
     make_eager: MakeEager,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -734,7 +734,7 @@ def test_shutdown_gives_back_in_one_call_what_does_not_go_out_in_time(
     assert metrics.count("left_to_relay") == 19
 
 
-def test_an_outage_stops_the_lanes_that_are_on_their_way(
+def test_an_outage_stops_the_lanes_in_flight(
     make_eager: MakeEager, publisher: ScriptedPublisher, gate: threading.Event
 ) -> None:
     eager = make_eager(workers=2)
@@ -752,7 +752,7 @@ def test_an_outage_stops_the_lanes_that_are_on_their_way(
     assert publisher.delivered_ids() == ["a1"]
 
 
-def test_what_waits_to_be_claimed_is_left_to_the_relay_in_an_outage(
+def test_unclaimed_rows_are_left_to_the_relay_in_an_outage(
     eager: EagerOutboxPublisher, store: WatchedStore, metrics: CountingMetrics
 ) -> None:
     store_owned(store, a_message("theirs"))
@@ -780,7 +780,7 @@ def test_shutdown_does_not_wait_for_what_another_process_holds(
     assert metrics.count("left_to_relay") == 1
 
 
-def test_shutdown_ends_a_lane_after_the_send_in_hand(
+def test_shutdown_ends_a_lane_after_the_send_in_flight(
     make_eager: MakeEager,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -802,7 +802,7 @@ def test_shutdown_ends_a_lane_after_the_send_in_hand(
     assert len(store.claim_pending(batch_size=9, lease=DEADLINE)) == 1
 
 
-def test_shutdown_gives_back_what_is_being_claimed_when_its_time_is_over(
+def test_shutdown_releases_a_claim_that_completes_after_its_timeout(
     make_eager: MakeEager,
     store: WatchedStore,
     publisher: ScriptedPublisher,
@@ -849,7 +849,7 @@ def test_a_result_that_could_not_be_written_is_written_at_the_very_end(
     assert status(store, "m1") is OutboxStatus.SENT
 
 
-def test_shutdown_gives_the_rest_back_and_says_so_when_a_publish_hangs(
+def test_shutdown_releases_the_rest_and_warns_if_a_publish_hangs(
     *,
     make_eager: MakeEager,
     store: WatchedStore,
@@ -874,7 +874,7 @@ def test_shutdown_gives_the_rest_back_and_says_so_when_a_publish_hangs(
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
-def test_shutdown_is_bounded_while_the_outbox_is_away(
+def test_shutdown_is_bounded_while_the_store_is_down(
     make_eager: MakeEager, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     eager = make_eager(shutdown_timeout=0.05)
@@ -885,7 +885,7 @@ def test_shutdown_is_bounded_while_the_outbox_is_away(
     assert eager.shutdown()
 
 
-def test_a_shutdown_that_follows_one_that_is_complete_does_nothing(
+def test_a_second_shutdown_after_a_complete_one_does_nothing(
     eager: EagerOutboxPublisher, store: WatchedStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     push(eager, a_message())
@@ -953,7 +953,7 @@ def test_shutdown_from_one_of_its_own_threads_does_not_wait_for_itself(
     assert results == [False]
 
 
-def test_waiting_for_idle_tells_when_it_is_not_reached(
+def test_wait_until_idle_returns_false_on_timeout(
     eager: EagerOutboxPublisher, publisher: ScriptedPublisher, gate: threading.Event
 ) -> None:
     publisher.next(waits_for(gate))
@@ -984,7 +984,7 @@ def test_threads_that_could_not_be_started_are_started_with_the_next_event(
     assert sorted(publisher.delivered_ids()) == ["m1", "m2"]
 
 
-def test_a_grace_that_is_too_short_for_the_publisher_is_refused(
+def test_a_grace_that_is_too_short_for_the_publisher_is_rejected(
     store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     publisher.longest_call = seconds(29)

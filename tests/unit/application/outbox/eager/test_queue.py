@@ -83,7 +83,7 @@ def is_empty(queue: EagerQueue) -> bool:
     )
 
 
-def test_an_owned_message_is_ready_at_once(queue: EagerQueue) -> None:
+def test_an_owned_message_is_ready_immediately(queue: EagerQueue) -> None:
     put(queue, owned(1))
 
     lane, claims = run(queue)
@@ -101,7 +101,7 @@ def test_each_aggregate_has_a_lane_of_its_own(queue: EagerQueue) -> None:
     assert ids(run(queue)[1]) == [2]
 
 
-def test_what_is_stored_while_its_lane_is_sending_waits_for_it(queue: EagerQueue) -> None:
+def test_a_message_added_during_a_send_waits_for_its_lane(queue: EagerQueue) -> None:
     put(queue, owned(1))
     lane, claims = run(queue)
 
@@ -114,7 +114,7 @@ def test_what_is_stored_while_its_lane_is_sending_waits_for_it(queue: EagerQueue
     assert ids(run(queue)[1]) == [2]
 
 
-def test_a_successor_without_an_owner_is_claimed_as_soon_as_its_predecessor_is_settled(
+def test_an_unowned_successor_is_claimed_as_soon_as_its_predecessor_is_settled(
     queue: EagerQueue, now: Seconds
 ) -> None:
     put(queue, owned(1))
@@ -128,7 +128,7 @@ def test_a_successor_without_an_owner_is_claimed_as_soon_as_its_predecessor_is_s
     assert due.ids == [2]
 
 
-def test_a_successor_that_was_tried_in_vain_does_not_wait_out_its_pause(
+def test_settling_a_predecessor_resets_the_claim_backoff_of_its_successor(
     queue: EagerQueue, now: Seconds
 ) -> None:
     put(queue, unowned(2))
@@ -148,7 +148,7 @@ def test_a_successor_that_was_tried_in_vain_does_not_wait_out_its_pause(
     assert [one.ids for one in queue.due_claims(100)] == [[2]]
 
 
-def test_after_a_failure_the_rest_of_the_lane_is_given_up(queue: EagerQueue) -> None:
+def test_after_a_failure_the_rest_of_the_lane_is_abandoned(queue: EagerQueue) -> None:
     put(queue, owned(1), owned(2))
     lane, claims = run(queue)
     put(queue, unowned(3))
@@ -162,7 +162,7 @@ def test_after_a_failure_the_rest_of_the_lane_is_given_up(queue: EagerQueue) -> 
     assert is_empty(queue)
 
 
-def test_what_has_no_owner_is_claimed_and_then_ready(queue: EagerQueue) -> None:
+def test_unowned_messages_are_claimed_and_then_ready(queue: EagerQueue) -> None:
     put(queue, unowned(1), unowned(2))
 
     (due,) = queue.due_claims(100)
@@ -172,7 +172,7 @@ def test_what_has_no_owner_is_claimed_and_then_ready(queue: EagerQueue) -> None:
     assert ids(run(queue)[1]) == [1, 2]
 
 
-def test_what_turns_out_to_be_settled_takes_no_room(queue: EagerQueue) -> None:
+def test_a_message_settled_elsewhere_uses_no_capacity(queue: EagerQueue) -> None:
     put(queue, unowned(1), unowned(2))
     (due,) = queue.due_claims(100)
 
@@ -187,7 +187,7 @@ def test_what_turns_out_to_be_settled_takes_no_room(queue: EagerQueue) -> None:
     assert is_empty(queue)
 
 
-def test_a_claim_in_vain_is_tried_again_later(queue: EagerQueue, now: Seconds) -> None:
+def test_an_empty_claim_is_retried_later(queue: EagerQueue, now: Seconds) -> None:
     put(queue, unowned(1))
     (due,) = queue.due_claims(100)
     queue.claimed(due.lane, [])
@@ -208,7 +208,7 @@ def test_claims_are_limited_and_the_rest_comes_next(queue: EagerQueue) -> None:
     assert second.ids == [6, 7, 8]
 
 
-def test_the_rows_to_claim_are_read_while_nobody_can_change_them(queue: EagerQueue) -> None:
+def test_the_ids_to_claim_are_a_snapshot(queue: EagerQueue) -> None:
     put(queue, unowned(1))
 
     (due,) = queue.due_claims(100)
@@ -223,7 +223,7 @@ def test_the_rows_to_claim_are_read_while_nobody_can_change_them(queue: EagerQue
     assert [one.ids for one in queue.due_claims(100)] == [[2]]
 
 
-def test_a_lane_that_is_being_claimed_is_nowhere_else(queue: EagerQueue) -> None:
+def test_a_lane_being_claimed_is_neither_ready_nor_due(queue: EagerQueue) -> None:
     put(queue, unowned(1))
     (due,) = queue.due_claims(100)
 
@@ -236,9 +236,7 @@ def test_a_lane_that_is_being_claimed_is_nowhere_else(queue: EagerQueue) -> None
     assert held(queue) == 1
 
 
-def test_a_place_in_the_queue_of_claims_that_is_no_longer_valid_is_passed_over(
-    queue: EagerQueue, now: Seconds
-) -> None:
+def test_a_stale_entry_in_the_claim_schedule_is_skipped(queue: EagerQueue, now: Seconds) -> None:
     put(queue, unowned(1))
     put(queue, owned(2))
     lane, claims = run(queue)
@@ -251,7 +249,7 @@ def test_a_place_in_the_queue_of_claims_that_is_no_longer_valid_is_passed_over(
     assert is_empty(queue)
 
 
-def test_a_lane_whose_time_is_over_is_hopeless(queue: EagerQueue, now: Seconds) -> None:
+def test_a_lane_past_its_deadline_is_expired(queue: EagerQueue, now: Seconds) -> None:
     put(queue, unowned(1))
     assert not queue.due_claims(100)[0].is_expired
 
@@ -263,7 +261,7 @@ def test_a_lane_whose_time_is_over_is_hopeless(queue: EagerQueue, now: Seconds) 
     assert ids(queue.abandon(due.lane)) == [2]
 
 
-def test_room_is_limited(queue: EagerQueue) -> None:
+def test_capacity_is_limited(queue: EagerQueue) -> None:
     assert queue.reserve("a", 60, queue.monotonic() + LONG)
     put(queue, *[owned(row, of=str(row)) for row in range(1, 41)])
 
@@ -271,7 +269,7 @@ def test_room_is_limited(queue: EagerQueue) -> None:
     assert not queue.put([owned(99)], token=None, give_up_at=LONG)
 
 
-def test_what_was_reserved_is_redeemed_once(queue: EagerQueue) -> None:
+def test_a_reservation_is_used_once(queue: EagerQueue) -> None:
     queue.reserve("a", 100, queue.monotonic() + LONG)
 
     assert queue.put([owned(1)], token="a", give_up_at=LONG)
@@ -280,9 +278,7 @@ def test_what_was_reserved_is_redeemed_once(queue: EagerQueue) -> None:
     assert not queue.unreserve("a")
 
 
-def test_a_transaction_that_ended_without_telling_gives_its_room_back(
-    queue: EagerQueue, now: Seconds
-) -> None:
+def test_an_abandoned_reservation_expires(queue: EagerQueue, now: Seconds) -> None:
     queue.reserve("a", 100, now() + LONG)
     assert not queue.reserve("b", 1, now() + LONG)
 
@@ -291,7 +287,7 @@ def test_a_transaction_that_ended_without_telling_gives_its_room_back(
     assert queue.reserve("b", 100, now() + LONG)
 
 
-def test_a_closed_board_takes_nothing_and_gives_the_rest_out(queue: EagerQueue) -> None:
+def test_a_closed_queue_accepts_nothing_and_drains_the_rest(queue: EagerQueue) -> None:
     queue.reserve("a", 1, queue.monotonic() + LONG)
     put(queue, owned(1))
     queue.close()
@@ -305,9 +301,7 @@ def test_a_closed_board_takes_nothing_and_gives_the_rest_out(queue: EagerQueue) 
     assert queue.take_finished() is None
 
 
-def test_a_closed_board_does_not_wait_for_the_time_of_a_claim(
-    queue: EagerQueue, now: Seconds
-) -> None:
+def test_a_closed_queue_skips_the_claim_backoff(queue: EagerQueue, now: Seconds) -> None:
     put(queue, unowned(1))
     (due,) = queue.due_claims(100)
     queue.claimed(due.lane, [])
@@ -320,7 +314,7 @@ def test_a_closed_board_does_not_wait_for_the_time_of_a_claim(
     assert len(queue.due_claims(100)) == 1
 
 
-def test_an_aborted_board_gives_out_nothing_more(queue: EagerQueue) -> None:
+def test_an_aborted_queue_starts_no_more_sends(queue: EagerQueue) -> None:
     put(queue, owned(1, of="a"))
     lane, claims = run(queue)
     put(queue, owned(2, of="b"), unowned(3, of="c"), owned(4, of="a"))
@@ -334,7 +328,7 @@ def test_an_aborted_board_gives_out_nothing_more(queue: EagerQueue) -> None:
     assert queue.take_finished() is None
 
 
-def test_an_aborted_board_has_not_ended_before_everything_is_given_up(queue: EagerQueue) -> None:
+def test_an_aborted_queue_ends_only_after_abandon_all(queue: EagerQueue) -> None:
     put(queue, owned(1))
     queue.close(abort=True)
 
@@ -344,7 +338,7 @@ def test_an_aborted_board_has_not_ended_before_everything_is_given_up(queue: Eag
     assert queue.take_finished() is None
 
 
-def test_when_everything_is_given_up_no_lane_is_left(queue: EagerQueue) -> None:
+def test_abandon_all_leaves_no_lane(queue: EagerQueue) -> None:
     put(queue, owned(1, of="a"), unowned(2, of="b"))
     queue.close(abort=True)
 
@@ -356,7 +350,7 @@ def test_when_everything_is_given_up_no_lane_is_left(queue: EagerQueue) -> None:
     assert queue.due_claims(100) == []
 
 
-def test_a_lane_that_is_being_sent_ends_when_it_is_settled_though_everything_is_given_up(
+def test_a_lane_in_flight_ends_only_when_settled_even_after_abandon_all(
     queue: EagerQueue,
 ) -> None:
     put(queue, owned(1))
@@ -373,7 +367,7 @@ def test_a_lane_that_is_being_sent_ends_when_it_is_settled_though_everything_is_
     assert is_empty(queue)
 
 
-def test_an_aborted_board_waits_for_what_is_being_sent_without_turning_in_circles(
+def test_an_aborted_queue_waits_for_sends_in_flight_without_spinning(
     queue: EagerQueue,
 ) -> None:
     put(queue, owned(1, of="a"), unowned(2, of="b"))
@@ -393,11 +387,11 @@ def test_an_aborted_board_waits_for_what_is_being_sent_without_turning_in_circle
     assert len(answers[0] or []) == 1
 
 
-def test_without_waiting_there_may_be_nothing(queue: EagerQueue) -> None:
+def test_take_finished_without_waiting_can_return_nothing(queue: EagerQueue) -> None:
     assert queue.take_finished(wait=False) == []
 
 
-def test_a_waiting_worker_hears_of_what_is_put(queue: EagerQueue) -> None:
+def test_put_wakes_a_waiting_worker(queue: EagerQueue) -> None:
     taken: list[tuple[Lane, list[ClaimedMessage]]] = []
     thread = threading.Thread(target=lambda: taken.append(run(queue)))
     thread.start()
@@ -408,7 +402,7 @@ def test_a_waiting_worker_hears_of_what_is_put(queue: EagerQueue) -> None:
     assert [claim.id for _, claims in taken for claim in claims] == [1]
 
 
-def test_a_waiting_coordinator_hears_of_what_is_to_be_claimed(
+def test_an_unowned_message_wakes_the_waiting_coordinator(
     queue: EagerQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits = threading.Event()
@@ -431,7 +425,7 @@ def test_a_waiting_coordinator_hears_of_what_is_to_be_claimed(
     assert [one.ids for one in queue.due_claims(100)] == [[1]]
 
 
-def test_idle_is_when_nothing_is_held(queue: EagerQueue) -> None:
+def test_the_queue_is_idle_only_when_it_is_empty(queue: EagerQueue) -> None:
     assert queue.wait_until_idle(0)
     put(queue, owned(1))
     assert not queue.wait_until_idle(0)
@@ -444,7 +438,7 @@ def test_idle_is_when_nothing_is_held(queue: EagerQueue) -> None:
     assert queue.wait_until_idle(0)
 
 
-def test_a_pause_ends_when_the_board_is_aborted(queue: EagerQueue) -> None:
+def test_a_backoff_ends_when_the_queue_is_aborted(queue: EagerQueue) -> None:
     thread = threading.Thread(target=lambda: queue.pause(600))
     thread.start()
 
@@ -454,7 +448,7 @@ def test_a_pause_ends_when_the_board_is_aborted(queue: EagerQueue) -> None:
     assert not thread.is_alive()
 
 
-def test_a_lane_that_has_left_messages_behind_says_so_once_when_it_ends(queue: EagerQueue) -> None:
+def test_a_finished_lane_reports_its_unblocked_messages_once(queue: EagerQueue) -> None:
     put(queue, owned(1, of="a"), owned(2, of="b"))
     queue.leave_behind([unowned(3, of="b"), unowned(4, of="of no lane")])
 
@@ -470,7 +464,7 @@ def test_a_lane_that_has_left_messages_behind_says_so_once_when_it_ends(queue: E
     assert not queue.take_unblocked()
 
 
-def test_what_is_behind_no_lane_is_not_remembered(queue: EagerQueue) -> None:
+def test_a_message_left_to_the_relay_is_not_tracked_without_a_lane(queue: EagerQueue) -> None:
     queue.leave_behind([unowned(1)])
     assert is_empty(queue)
 

@@ -122,7 +122,7 @@ def test_the_next_batch_is_claimed_while_one_is_being_sent(
     assert sent_by(publisher) == _NAMES
 
 
-def test_a_hot_aggregate_is_not_claimed_ahead(
+def test_a_hot_aggregate_is_not_prefetched(
     store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store.store([a_message(name, version=place) for place, name in enumerate(_NAMES, 1)])
@@ -138,7 +138,7 @@ def test_a_hot_aggregate_is_not_claimed_ahead(
     assert sent_by(publisher) == _NAMES
 
 
-def test_an_outage_gives_back_what_was_claimed_ahead(
+def test_an_outage_releases_prefetched_batches(
     store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store_unique(store, _SIX)
@@ -159,7 +159,7 @@ def test_an_outage_gives_back_what_was_claimed_ahead(
     assert [one.message_id for one in publisher.tried] == ["m1"]
 
 
-def test_an_outage_that_the_eager_path_meets_gives_it_back_too(
+def test_an_outage_detected_by_the_eager_path_releases_prefetched_batches(
     store: ConcurrentStore, publisher: ScriptedPublisher
 ) -> None:
     store_unique(store)
@@ -181,7 +181,7 @@ def test_an_outage_that_the_eager_path_meets_gives_it_back_too(
     assert store.unclaimed([3, 4]) == {3, 4}
 
 
-def test_a_relay_that_ends_gives_back_what_it_has_claimed_ahead(
+def test_a_stopping_relay_releases_prefetched_batches(
     store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store_unique(store, _SIX)
@@ -198,7 +198,7 @@ def test_a_relay_that_ends_gives_back_what_it_has_claimed_ahead(
     assert store.unclaimed([1, 2, 3, 4, 5, 6]) == {2, 3, 4, 5, 6}
 
 
-def test_a_claim_ahead_that_fails_is_made_again(
+def test_a_failed_prefetch_is_retried(
     store: ConcurrentStore,
     publisher: ScriptedPublisher,
     relay: OutboxRelay,
@@ -222,7 +222,7 @@ def test_a_claim_ahead_that_fails_is_made_again(
     assert sorted(sent_by(publisher)) == sorted([*_NAMES, "n0", "n1", "n2", "n3"])
 
 
-def test_after_a_batch_that_took_long_nothing_is_claimed_ahead() -> None:
+def test_nothing_is_prefetched_after_a_slow_batch() -> None:
     ticks = itertools.count(0.0, 3.0)  # each look at the clock finds it three seconds later
 
     def now() -> float:
@@ -244,7 +244,7 @@ def test_after_a_batch_that_took_long_nothing_is_claimed_ahead() -> None:
 
 
 @pytest.mark.parametrize(("send_takes", "claims"), [(1.9, 5), (2.1, 4)])
-def test_beside_batches_that_take_much_longer_than_a_claim_only_one_is_claimed(
+def test_only_one_batch_is_prefetched_if_sending_is_much_slower_than_claiming(
     send_takes: float, claims: int
 ) -> None:
     clock = ClockOfEachThread()
@@ -276,7 +276,7 @@ def test_beside_batches_that_take_much_longer_than_a_claim_only_one_is_claimed(
     assert relay.shutdown()
 
 
-def test_what_has_lapsed_is_sent_when_all_marks_are_written(
+def test_an_expired_row_is_sent_only_after_all_results_are_written(
     store: ConcurrentStore, publisher: ScriptedPublisher, clock: SettableClock
 ) -> None:
     store_expired(store, clock, "suspect")
@@ -349,7 +349,7 @@ def prefetch_depth(relay: OutboxRelay) -> int:
     return relay._rounds._prefetcher._depth
 
 
-def test_a_batch_that_is_not_full_has_it_claim_less_ahead(
+def test_a_partial_batch_reduces_the_prefetch_depth(
     store: ConcurrentStore, publisher: ScriptedPublisher
 ) -> None:
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
@@ -362,7 +362,7 @@ def test_a_batch_that_is_not_full_has_it_claim_less_ahead(
     assert prefetch_depth(relay) == 2, "the outbox is empty"
 
 
-def test_what_comes_alone_says_nothing_of_the_backlog(
+def test_an_expired_row_claimed_alone_does_not_change_the_prefetch_depth(
     store: ConcurrentStore, publisher: ScriptedPublisher, clock: SettableClock
 ) -> None:
     store_expired(store, clock, "suspect")
@@ -372,7 +372,7 @@ def test_what_comes_alone_says_nothing_of_the_backlog(
     assert prefetch_depth(relay) == 2
 
 
-def test_a_claim_ahead_that_fails_leaves_nothing_owned_and_says_nothing_of_the_backlog(
+def test_a_failed_prefetch_releases_the_other_batches_and_keeps_the_depth(
     store: ConcurrentStore, publisher: ScriptedPublisher
 ) -> None:
     store_unique(store, _SIX)
@@ -397,7 +397,7 @@ def test_a_claim_ahead_that_fails_leaves_nothing_owned_and_says_nothing_of_the_b
     assert prefetch_depth(relay) == 2
 
 
-def test_a_claim_ahead_knows_which_batch_is_being_marked(
+def test_a_prefetch_passes_the_token_of_the_batch_being_marked_sent(
     store: ConcurrentStore, publisher: ScriptedPublisher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store_unique(store, _SIX)
@@ -441,7 +441,7 @@ def test_an_outage_that_begins_while_a_batch_is_claimed_stops_it(
 
 
 @pytest.mark.parametrize("has_begun", [True, False])
-def test_ctrl_c_while_a_claim_ahead_begins_gives_back_that_and_the_batch_in_hand(
+def test_ctrl_c_while_a_prefetch_starts_releases_it_and_the_current_batch(
     store: ConcurrentStore, publisher: ScriptedPublisher, *, has_begun: bool
 ) -> None:
     store_unique(store)
@@ -489,7 +489,7 @@ def store_pairs(store: ConcurrentStore, count: int) -> None:
     store.store([a_message(name, of=name) for name in names])
 
 
-def test_it_keeps_its_threads_from_batch_to_batch_and_leaves_none(store: ConcurrentStore) -> None:
+def test_threads_are_reused_between_batches_and_end_at_shutdown(store: ConcurrentStore) -> None:
     store_pairs(store, 30)
     publisher = InPairs()
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)

@@ -62,7 +62,7 @@ def waited_for(ahead: BatchPrefetcher) -> None:
             one._task.join()
 
 
-def test_two_batches_come_in_the_order_in_which_they_were_begun() -> None:
+def test_batches_are_returned_in_the_order_they_were_started() -> None:
     ahead = BatchPrefetcher()
     batches = [a_batch(number) for number in range(3)]
     claim = one_after_the_other(batches)
@@ -78,7 +78,7 @@ def test_two_batches_come_in_the_order_in_which_they_were_begun() -> None:
     assert ahead.take() == []
 
 
-def test_what_is_under_way_counts() -> None:
+def test_claims_in_flight_count_towards_the_depth() -> None:
     ahead = BatchPrefetcher()
     calls: list[None] = []
 
@@ -95,7 +95,7 @@ def test_what_is_under_way_counts() -> None:
     assert len(calls) == 3
 
 
-def test_a_batch_that_is_not_full_means_one_less() -> None:
+def test_a_partial_batch_reduces_the_depth() -> None:
     ahead = BatchPrefetcher()
 
     ahead.adjust_depth(_SIZE - 1, _SIZE)
@@ -107,7 +107,7 @@ def test_a_batch_that_is_not_full_means_one_less() -> None:
     assert begun(ahead, one_only=True) == 0
 
 
-def test_claims_that_bring_nothing_mean_less() -> None:
+def test_empty_prefetches_reduce_the_depth() -> None:
     ahead = BatchPrefetcher()
     ahead.begin(list)
 
@@ -116,7 +116,7 @@ def test_claims_that_bring_nothing_mean_less() -> None:
     assert begun(ahead) == 0
 
 
-def test_full_batches_in_a_row_mean_one_more() -> None:
+def test_consecutive_full_batches_increase_the_depth() -> None:
     ahead = BatchPrefetcher()
     ahead.adjust_depth(1, _SIZE)
     ahead.adjust_depth(1, _SIZE)
@@ -131,7 +131,7 @@ def test_full_batches_in_a_row_mean_one_more() -> None:
     assert begun(ahead) == 2
 
 
-def test_one_that_is_not_full_ends_the_row() -> None:
+def test_a_partial_batch_resets_the_count_of_full_batches() -> None:
     ahead = BatchPrefetcher()
     ahead.adjust_depth(1, _SIZE)
     ahead.adjust_depth(1, _SIZE)
@@ -142,11 +142,11 @@ def test_one_that_is_not_full_ends_the_row() -> None:
     assert begun(ahead) == 0
 
 
-def test_there_is_one_at_most_where_one_is_asked_for() -> None:
+def test_one_only_limits_the_depth_to_one() -> None:
     assert begun(BatchPrefetcher(), one_only=True) == 1
 
 
-def test_after_an_empty_outbox_there_are_as_many_as_there_may_be() -> None:
+def test_an_empty_outbox_resets_the_depth_to_the_maximum() -> None:
     ahead = BatchPrefetcher()
     ahead.adjust_depth(1, _SIZE)
     ahead.adjust_depth(1, _SIZE)
@@ -156,7 +156,7 @@ def test_after_an_empty_outbox_there_are_as_many_as_there_may_be() -> None:
     assert begun(ahead) == 2
 
 
-def test_one_that_fails_leaves_the_others_to_be_taken() -> None:
+def test_a_failed_prefetch_does_not_lose_the_other_batches() -> None:
     ahead = BatchPrefetcher()
     batch = a_batch(1)
     claim = one_after_the_other([OutboxStoreError("away"), batch])
@@ -172,7 +172,7 @@ def test_one_that_fails_leaves_the_others_to_be_taken() -> None:
     assert ahead.take() == batch
 
 
-def test_all_are_taken_but_those_that_failed() -> None:
+def test_take_all_skips_failed_prefetches() -> None:
     ahead = BatchPrefetcher()
     batch = a_batch(1)
     ahead.begin(one_after_the_other([OutboxStoreError("away"), batch]))
@@ -183,7 +183,7 @@ def test_all_are_taken_but_those_that_failed() -> None:
     assert taken == batch
 
 
-def test_without_a_thread_nothing_is_claimed_ahead_and_nothing_learnt() -> None:
+def test_a_failed_thread_start_prefetches_nothing_and_keeps_the_depth() -> None:
     def no_more(_: Task) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -195,7 +195,7 @@ def test_without_a_thread_nothing_is_claimed_ahead_and_nothing_learnt() -> None:
     assert begun(ahead) == 2
 
 
-def test_ctrl_c_while_all_are_taken_loses_none() -> None:
+def test_ctrl_c_during_take_all_loses_no_batch() -> None:
     ahead, gate = BatchPrefetcher(), threading.Event()
     batches = [a_batch(1), a_batch(2)]
     ahead._depth = 1

@@ -63,7 +63,7 @@ def claim(store: ConcurrentStore, batch_size: int) -> list[ClaimedMessage]:
     return store.claim_pending(batch_size=batch_size, lease=A_MINUTE)
 
 
-def test_what_is_confirmed_is_written_while_others_claim_its_successors(
+def test_successors_can_be_claimed_while_confirmed_results_are_being_written(
     store: ConcurrentStore, writer: ResultWriter
 ) -> None:
     store.store([a_message("m1"), a_message("m2", version=2)])
@@ -98,7 +98,7 @@ def test_a_batch_with_a_failure_is_written_before_anything_else(
     assert status(store, "m2") is OutboxStatus.PENDING
 
 
-def test_what_could_not_be_written_beside_is_written_before_the_next(
+def test_a_failed_background_write_is_repeated_before_the_next(
     store: ConcurrentStore, writer: ResultWriter
 ) -> None:
     store.store([a_message("m1", of="a"), a_message("m2", of="b")])
@@ -114,7 +114,7 @@ def test_what_could_not_be_written_beside_is_written_before_the_next(
     assert not writer.unwritten
 
 
-def test_while_the_outbox_is_away_nothing_is_forgotten(
+def test_no_result_is_lost_while_the_store_is_down(
     store: ConcurrentStore, writer: ResultWriter
 ) -> None:
     store.store([a_message("m1", of="a"), a_message("m2", of="b")])
@@ -132,7 +132,7 @@ def test_while_the_outbox_is_away_nothing_is_forgotten(
     assert status(store, "m2") is OutboxStatus.SENT
 
 
-def test_ctrl_c_beside_a_mark_that_fails_forgets_neither(
+def test_ctrl_c_during_a_failing_write_loses_neither_batch(
     store: ConcurrentStore, writer: ResultWriter
 ) -> None:
     store.store([a_message("m1", of="a"), a_message("m2", of="b")])
@@ -156,7 +156,7 @@ def test_ctrl_c_beside_a_mark_that_fails_forgets_neither(
 
 
 @pytest.mark.parametrize("has_begun", [True, False])
-def test_ctrl_c_while_it_is_handed_over_has_it_written_once(
+def test_ctrl_c_during_the_handover_writes_the_results_once(
     store: ConcurrentStore, writer: ResultWriter, *, has_begun: bool
 ) -> None:
     gate = store.before = Gate("mark_sent")
@@ -182,7 +182,7 @@ def test_ctrl_c_while_it_is_handed_over_has_it_written_once(
     assert store.names().count("mark_sent") == 1
 
 
-def test_without_threads_to_be_had_it_is_written_at_once(
+def test_results_are_written_synchronously_if_no_thread_can_start(
     store: ConcurrentStore, writer: ResultWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def no_thread(_: threading.Thread) -> None:
@@ -197,7 +197,7 @@ def test_without_threads_to_be_had_it_is_written_at_once(
     assert writer.confirmed_token is None
 
 
-def test_the_relay_sends_an_aggregate_on_while_its_batch_is_being_written(
+def test_the_relay_continues_an_aggregate_while_its_results_are_being_written(
     store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store.store([a_message(f"m{number}", version=number) for number in range(1, 7)])
@@ -214,7 +214,7 @@ def test_the_relay_sends_an_aggregate_on_while_its_batch_is_being_written(
     assert {status(store, f"m{number}") for number in range(1, 7)} == {OutboxStatus.SENT}
 
 
-def test_the_relay_takes_nothing_from_behind_a_failure_that_is_not_yet_written(
+def test_the_relay_claims_no_successor_of_an_unwritten_failure(
     store: ConcurrentStore, publisher: ScriptedPublisher, relay: OutboxRelay
 ) -> None:
     store.store([a_message(f"m{number}", version=number) for number in range(1, 5)])
@@ -229,9 +229,7 @@ def test_the_relay_takes_nothing_from_behind_a_failure_that_is_not_yet_written(
     assert sent_by(publisher) == ["m1"]
 
 
-def test_what_is_being_written_when_the_relay_ends_is_waited_for(
-    store: ConcurrentStore, relay: OutboxRelay
-) -> None:
+def test_shutdown_waits_for_a_write_in_progress(store: ConcurrentStore, relay: OutboxRelay) -> None:
     store.store([a_message("m1")])
     gate = store.before = Gate("mark_sent")
     relay.start()

@@ -107,7 +107,7 @@ def test_a_round_without_work_is_empty(relay: OutboxRelay, publisher: ScriptedPu
     assert publisher.tried == []
 
 
-def test_a_round_says_what_became_of_its_messages(
+def test_a_round_reports_the_outcome_of_its_messages(
     relay: OutboxRelay, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     store.store([a_message(f"a{n}", of="a") for n in range(3)])
@@ -133,14 +133,14 @@ def test_a_round_needs_a_constant_number_of_statements(
     assert store.calls == [("claim_pending", 10), ("mark_sent", 10)]
 
 
-def test_a_full_batch_says_so(relay: OutboxRelay, store: WatchedStore) -> None:
+def test_a_round_reports_a_full_batch(relay: OutboxRelay, store: WatchedStore) -> None:
     store.store([a_message(of=str(n)) for n in range(10)])
 
     assert relay.run_once().full
     assert not relay.run_once().full
 
 
-def test_rows_that_were_taken_over_come_apart_and_more_is_probably_due(
+def test_expired_rows_are_sent_in_a_separate_round(
     relay: OutboxRelay, store: WatchedStore, clock: SettableClock, publisher: ScriptedPublisher
 ) -> None:
     store_owned(store, a_message("lapsed", of="1"))
@@ -281,7 +281,7 @@ def test_a_result_that_came_too_late_is_counted_as_lost(
     assert status(store, "m1") is OutboxStatus.PROCESSING
 
 
-def test_no_pause_until_nothing_is_found_and_then_the_poll_interval(
+def test_it_sleeps_for_the_poll_interval_only_after_an_empty_round(
     relay: OutboxRelay, store: WatchedStore, pauses_of: Callable[..., list[dt.timedelta]]
 ) -> None:
     store.store([a_message(of=str(n)) for n in range(25)])
@@ -303,7 +303,7 @@ def test_it_sleeps_until_the_next_message_is_due(
     assert pauses_of(relay, rounds=1) == [seconds(20)]
 
 
-def test_it_sleeps_no_longer_than_until_the_next_chore(
+def test_it_sleeps_no_longer_than_until_the_next_maintenance(
     store: WatchedStore,
     publisher: ScriptedPublisher,
     pauses_of: Callable[..., list[dt.timedelta]],
@@ -325,7 +325,7 @@ def test_it_never_sleeps_longer_than_the_poll_interval(
     assert pauses_of(relay, rounds=1) == [seconds(1)]
 
 
-def test_it_never_turns_in_circles(
+def test_it_sleeps_at_least_a_millisecond(
     relay: OutboxRelay,
     store: WatchedStore,
     pauses_of: Callable[..., list[dt.timedelta]],
@@ -403,7 +403,7 @@ def exits_once(name: str) -> Callable[[str], None]:
     return before
 
 
-def test_what_would_end_the_thread_in_silence_is_an_error_as_any_other(
+def test_system_exit_in_the_relay_thread_is_handled_like_any_error(
     relay: OutboxRelay,
     store: WatchedStore,
     metrics: CountingMetrics,
@@ -430,7 +430,7 @@ def test_a_signal_handler_that_exits_ends_a_relay_in_the_main_thread(
         relay.run()
 
 
-def test_a_relay_that_polls_often_is_back_soon_after_its_outbox(
+def test_the_store_error_backoff_is_capped_by_the_poll_interval(
     store: WatchedStore,
     publisher: ScriptedPublisher,
     pauses_of: Callable[..., list[dt.timedelta]],
@@ -478,7 +478,7 @@ def test_not_even_broken_metrics_end_the_thread(
     assert len(pauses_of(relay, rounds=3)) == 3
 
 
-def test_a_call_cuts_the_sleep_short(
+def test_wake_ends_the_sleep(
     relay: OutboxRelay, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     relay.start()
@@ -491,7 +491,7 @@ def test_a_call_cuts_the_sleep_short(
     assert publisher.delivered_ids() == ["m1"]
 
 
-def test_a_call_does_not_cut_the_pause_after_an_error_short(relay: OutboxRelay) -> None:
+def test_wake_does_not_end_the_backoff_after_an_error(relay: OutboxRelay) -> None:
     slept: list[float] = []
 
     def sleep() -> None:
@@ -511,7 +511,7 @@ def test_a_call_does_not_cut_the_pause_after_an_error_short(relay: OutboxRelay) 
     assert slept
 
 
-def test_stop_finishes_the_send_in_hand_and_gives_back_the_rest(
+def test_stop_finishes_the_send_in_flight_and_releases_the_rest(
     relay: OutboxRelay, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     gate = threading.Event()
@@ -530,7 +530,7 @@ def test_stop_finishes_the_send_in_hand_and_gives_back_the_rest(
     assert [claim.attempts for claim in claims] == [0] * 4
 
 
-def test_what_could_not_be_written_is_written_before_it_stops(
+def test_unwritten_results_are_written_before_it_stops(
     relay: OutboxRelay, store: WatchedStore
 ) -> None:
     store.store([a_message("m1")])
@@ -560,7 +560,7 @@ def interrupts(_: OutboxMessage, __: Callable[[], Receipt]) -> Receipt:
     raise KeyboardInterrupt
 
 
-def test_ctrl_c_marks_what_was_confirmed_gives_back_the_rest_and_goes_on(
+def test_ctrl_c_marks_confirmed_messages_releases_the_rest_and_propagates(
     relay: OutboxRelay, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     store.store([a_message(f"m{number}") for number in range(4)])
@@ -624,7 +624,7 @@ def test_ctrl_c_ends_a_relay_only_after_all_its_results_are_written(
     assert status(store, "m0") is OutboxStatus.SENT
 
 
-def test_shutdown_says_so_when_a_publish_hangs(
+def test_shutdown_returns_false_if_a_publish_hangs(
     relay: OutboxRelay, store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     gate = threading.Event()
@@ -685,7 +685,7 @@ def test_a_second_start_and_a_second_shutdown_do_nothing(relay: OutboxRelay) -> 
     assert relay.shutdown()
 
 
-def test_a_start_after_the_shutdown_is_refused(relay: OutboxRelay) -> None:
+def test_a_start_after_the_shutdown_is_rejected(relay: OutboxRelay) -> None:
     relay.shutdown()
 
     with pytest.raises(RuntimeError, match="was shut down"):
@@ -700,7 +700,7 @@ def test_it_does_not_run_twice_at_once(relay: OutboxRelay, store: WatchedStore) 
         relay.run()
 
 
-def test_a_shutdown_right_after_the_start_is_no_error(relay: OutboxRelay) -> None:
+def test_a_shutdown_right_after_the_start_is_not_an_error(relay: OutboxRelay) -> None:
     relay.stop()
     with relay._running:  # as shutdown() does for a moment
         runner = threading.Thread(target=relay.run)
@@ -720,7 +720,7 @@ def test_it_is_a_context_manager(store: WatchedStore, publisher: ScriptedPublish
     assert not relay._thread.is_alive()
 
 
-def test_a_lease_that_is_too_short_for_one_call_is_refused_with_the_numbers(
+def test_a_lease_that_is_too_short_for_one_call_is_rejected_with_the_numbers(
     store: WatchedStore, publisher: ScriptedPublisher
 ) -> None:
     publisher.longest_call = seconds(58)
@@ -755,7 +755,7 @@ def test_many_relays_send_each_message_once_and_in_order(
         assert lane == sorted(lane)
 
 
-def test_it_keeps_house_beside_sending(
+def test_it_runs_maintenance_between_rounds(
     store: WatchedStore,
     publisher: ScriptedPublisher,
     clock: SettableClock,
@@ -775,9 +775,7 @@ def test_it_keeps_house_beside_sending(
     assert metrics.last_backlog is not None
 
 
-def test_nothing_is_taken_after_it_was_told_to_stop(
-    relay: OutboxRelay, store: WatchedStore
-) -> None:
+def test_nothing_is_claimed_after_a_stop(relay: OutboxRelay, store: WatchedStore) -> None:
     relay.stop()
 
     relay.run()
@@ -785,7 +783,7 @@ def test_nothing_is_taken_after_it_was_told_to_stop(
     assert "claim_pending" not in store.names()
 
 
-def test_claims_are_given_to_one_round_only(relay: OutboxRelay, store: WatchedStore) -> None:
+def test_a_round_skips_rows_claimed_elsewhere(relay: OutboxRelay, store: WatchedStore) -> None:
     store.store([a_message(of=str(n)) for n in range(20)])
     claims: list[ClaimedMessage] = store.claim_pending(batch_size=15, lease=seconds(60))
 
@@ -793,7 +791,7 @@ def test_claims_are_given_to_one_round_only(relay: OutboxRelay, store: WatchedSt
     assert len(claims) == 15
 
 
-def test_a_relay_that_runs_does_no_round_for_somebody_else(
+def test_run_once_is_rejected_while_the_relay_is_running(
     relay: OutboxRelay, store: WatchedStore
 ) -> None:
     gate = store.before = Gate("claim_pending")

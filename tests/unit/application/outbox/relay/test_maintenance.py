@@ -56,7 +56,7 @@ def maintenance(store: CountingStore, now: dict[str, float]) -> OutboxMaintenanc
     )
 
 
-def test_it_tidies_after_a_round_that_was_not_full_but_not_for_each_call(
+def test_it_reschedules_at_most_once_a_second_after_partial_rounds(
     maintenance: OutboxMaintenance, store: CountingStore, now: dict[str, float]
 ) -> None:
     for _ in range(100):  # a relay that is woken for each commit
@@ -68,7 +68,7 @@ def test_it_tidies_after_a_round_that_was_not_full_but_not_for_each_call(
     assert store.names().count("tidy") == 2
 
 
-def test_under_constant_load_it_tidies_now_and_then(
+def test_it_reschedules_periodically_under_constant_load(
     maintenance: OutboxMaintenance, store: CountingStore, now: dict[str, float]
 ) -> None:
     for _ in range(60):
@@ -78,7 +78,7 @@ def test_under_constant_load_it_tidies_now_and_then(
     assert store.names().count("tidy") == 3
 
 
-def test_while_many_rows_are_in_the_way_it_tidies_after_each_round(
+def test_it_reschedules_after_each_round_while_many_rows_are_blocked(
     maintenance: OutboxMaintenance, store: CountingStore, now: dict[str, float]
 ) -> None:
     maintenance.step(round_was_full=False)
@@ -116,7 +116,7 @@ def test_it_measures_the_backlog_twice_a_minute(
     assert metrics.count("backlog") == 3
 
 
-def test_what_fails_is_put_off_and_hinders_nothing_else(
+def test_a_failed_task_backs_off_and_does_not_block_the_others(
     maintenance: OutboxMaintenance,
     store: CountingStore,
     now: dict[str, float],
@@ -159,7 +159,7 @@ def test_metrics_that_fail_do_not_reach_the_relay(caplog: pytest.LogCaptureFixtu
     assert "measuring the backlog failed" in caplog.text
 
 
-def test_it_says_when_it_is_due_and_a_full_purge_is_due_soon(
+def test_due_in_is_zero_after_a_full_purge_batch(
     maintenance: OutboxMaintenance, store: CountingStore, now: dict[str, float]
 ) -> None:
     assert maintenance.due_in() == dt.timedelta()
