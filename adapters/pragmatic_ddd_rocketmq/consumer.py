@@ -2,7 +2,8 @@
 
 The library's concurrent consumer would reorder an aggregate's events, and retry a whole batch for
 one failure. With the orderly one, a failed message is redelivered and blocks its queue until it is
-handled or dead-lettered.
+handled or dead-lettered. The library redelivers it from memory, without a limit and without telling
+the broker, so neither of them ever dead-letters it.
 
 Before librocketmq 2.2.0, shutting a consumer down crashes the process. It is then only ``STOPPED``:
 it handles no more messages, but keeps its queues until the process exits.
@@ -22,11 +23,11 @@ from typing import Any
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.events.retries import RetryingHandler
+from pragmatic_ddd.application.consumer.processing import DeadLetter, MessageProcessor
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd_rocketmq.client import MessageCallback, NativeLibrary
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
-from pragmatic_ddd_rocketmq.messages import ReceivedMessage, copied, message_id_of
+from pragmatic_ddd_rocketmq.messages import ReceivedMessage, copied, inbound, message_id_of
 from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq.process import (
     HelperThread,
@@ -75,7 +76,8 @@ class NativeConsumer:
         name_servers: The name servers.
         group: The consumer group.
         topics: The topics. One that is created later is discovered up to a minute late.
-        retries: Handles, retries and dead-letters messages.
+        processor: Handles, retries and dead-letters messages.
+        dead_letter: Writes a dead letter.
         properties: The names of the message properties to read.
         threads: The number of queues that are handled concurrently.
         credentials: The account, if any.
@@ -86,7 +88,8 @@ class NativeConsumer:
     name_servers: NameServers
     group: str
     topics: Sequence[str]
-    retries: RetryingHandler[ReceivedMessage]
+    processor: MessageProcessor
+    dead_letter: DeadLetter[ReceivedMessage]
     properties: Sequence[str] = ()
     threads: int = attrs.field(default=8, validator=validators.ge(1))
     credentials: Credentials | None = None
@@ -94,6 +97,7 @@ class NativeConsumer:
     _state: _State = attrs.field(default=_State.NEW, init=False)
     _handle: int | None = attrs.field(default=None, init=False, repr=False)
     _taking: bool = attrs.field(default=False, init=False)
+    _retry_at: dict[str, float] = attrs.field(factory=dict, init=False)  # by message id
     _in_flight: int = attrs.field(default=0, init=False)
     # Reentrant: a signal handler may close it while the main thread is just using it.
     _lock: "threading.RLock" = attrs.field(factory=threading.RLock, init=False, repr=False)
@@ -128,8 +132,11 @@ class NativeConsumer:
             self._taking = True
         handle = None
         try:
+            self.processor.start()
             handle = self._started_handle()
         finally:
+            if handle is None:
+                self.processor.stop()
             with self._lock:
                 self._handle = handle
                 self._pid = os.getpid()
@@ -157,6 +164,7 @@ class NativeConsumer:
         idle = self._becomes_idle(within)
         left = idle and self.library.can_shut_down_consumers and self._shut_down()
         self._helper.stop()
+        self.processor.stop()
         self._state = _State.CLOSED if left else _State.STOPPED
         if left:
             unregister_client(self)
@@ -228,10 +236,18 @@ class NativeConsumer:
             self._gate.acquire()  # never released: the process is ending
         with self._counted() as taking:
             message_id = message_id_of(self.library.functions, handle)
-            if not taking or self.retries.redeliveries.is_waiting(message_id):
+            if not taking or time.monotonic() < self._retry_at.get(message_id, 0.0):
                 return _RECONSUME_LATER
-            message = copied(self.library.functions, handle, self.properties)
-            return _CONSUME_SUCCESS if self.retries.attempt(message) is None else _RECONSUME_LATER
+            message = inbound(copied(self.library.functions, handle, self.properties))
+            retry_at = self.processor.attempt(message, self.dead_letter)
+            if retry_at is None:
+                self.processor.settle([message])
+                return _CONSUME_SUCCESS
+            with self._lock:
+                now = time.monotonic()
+                waiting = {key: until for key, until in self._retry_at.items() if until > now}
+                self._retry_at = waiting | {message_id: retry_at}
+            return _RECONSUME_LATER
 
     @contextmanager
     def _counted(self) -> Iterator[bool]:

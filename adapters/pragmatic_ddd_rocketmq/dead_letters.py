@@ -11,6 +11,7 @@ import attrs
 
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
+from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd_rocketmq.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES, OutgoingMessage, ReceivedMessage
 from pragmatic_ddd_rocketmq.producer import NativeProducer
@@ -43,9 +44,9 @@ class DeadLetters:
         """The dead-letter topic."""
         return self.group + SUFFIX
 
-    def send(self, message: ReceivedMessage, failure: Failure) -> None:
+    def send(self, message: InboundMessage[ReceivedMessage], failure: Failure) -> None:
         """Send a dead letter and wait for its confirmation, or raise a ``SendError``."""
-        self.producer.send(self._letter(message, failure))
+        self.producer.send(self._letter(message.raw, failure))
 
     def _letter(self, message: ReceivedMessage, failure: Failure) -> OutgoingMessage:
         """Build a valid dead letter from any message: an invalid one would block its queue.

@@ -10,6 +10,7 @@ from typing import ClassVar
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import (
     Addressee,
@@ -19,8 +20,7 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
-from pragmatic_ddd.application.events.retries import RetryingHandler
-from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import EventPublishError, PartitionUnavailableError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
@@ -42,11 +42,8 @@ from pragmatic_ddd_rocketmq.messages import (
     MAX_BODY_BYTES,
     PROPERTIES,
     OutgoingMessage,
-    ReceivedMessage,
     checked_topic,
-    event_type_of,
     outgoing,
-    received,
 )
 from pragmatic_ddd_rocketmq.process import reject_after_fork
 from pragmatic_ddd_rocketmq.producer import FIRST_SEND_TIMEOUT, NativeProducer, SendReceipt
@@ -187,7 +184,7 @@ class RocketMqEventManager(ConfiguredEventManager):
         """Return the state of the consumer, whose access to the brokers is checked every 30 s."""
         if self._consumer is None or self._access is None or not self._consumer.is_running:
             return ComponentHealth.not_live("no consumer is running")
-        return self._access.check_health()
+        return least_healthy([self._consumer.processor.check_health(), self._access.check_health()])
 
     def dead_letter_queue(self) -> RocketMqDeadLetterQueue:
         """Return the consumer group's dead letters. The event manager need not be started.
@@ -330,31 +327,17 @@ class RocketMqEventManager(ConfiguredEventManager):
             first_pause=self.config.reconsume_backoff_base,
             longest_pause=self.config.reconsume_backoff_cap,
         )
-        consumption = self._consumption_of(group, producer)
-
-        def handle(message: ReceivedMessage, is_last: bool) -> None:  # noqa: FBT001  # a callback
-            consumption.handle(
-                event_type_of(message),
-                lambda: received(message),
-                key=message.message_id,
-                final=is_last,
-                where=message.where,
-            )
-
         consumer = NativeConsumer(
             library=library,
             name_servers=self.config.name_servers,
             group=group,
             topics=topics,
-            retries=RetryingHandler(
-                handle=handle,
-                dead_letter=DeadLetters(producer=producer, group=group).send,
+            processor=MessageProcessor(
+                consumption=self._consumption_of(group, producer),
                 redeliveries=redeliveries,
-                key=lambda message: message.message_id,
-                describe=lambda message: message.where,
                 logger=_logger,
-                group=group,
             ),
+            dead_letter=DeadLetters(producer=producer, group=group).send,
             properties=PROPERTIES,
             threads=self.config.consumer_threads,
             credentials=self.config.credentials,

@@ -31,6 +31,7 @@ from pragmatic_ddd.application.events.wire_format import (
     DEFAULT_SOURCE,
     TYPE,
 )
+from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq.errors import RejectedMessageError
@@ -413,6 +414,18 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
         where=message.where,
         topic=message.topic,
         redriven=DEAD_LETTER_AT in message.properties,
+    )
+
+
+def inbound(message: ReceivedMessage) -> InboundMessage[ReceivedMessage]:
+    """Return a message as the processor needs it."""
+    return InboundMessage(
+        raw=message,
+        key=message.message_id,
+        lane=(message.topic, message.queue_id),
+        description=message.where,
+        event_type=event_type_of(message),
+        read=lambda: received(message),
     )
 
 

@@ -7,8 +7,8 @@ import uuid
 from typing import Any
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.events import ConfigurableTopicResolver, Redeliveries
-from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError, UnknownEventTypeError
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -147,11 +147,12 @@ def a_message(**changes: Any) -> OutgoingMessage:  # noqa: ANN401
     return OutgoingMessage(**{**fields, **changes})
 
 
-def retrying(handler):
-    return RetryingHandler(
-        handle=lambda message, _: handler(message),
-        dead_letter=lambda *_: None,
+def processing(handler):
+    """Return the arguments with which a ``NativeConsumer`` passes raw messages to a handler."""
+    processor = MessageProcessor(
+        consumption=an_event_manager("unused")._consumption("unused"),
         redeliveries=Redeliveries(max_attempts=3),
-        key=lambda message: message.message_id,
         logger=logging.getLogger(__name__),
+        handle_batch=lambda batch: handler(batch[0].raw),
     )
+    return {"processor": processor, "dead_letter": lambda *_: None}

@@ -10,7 +10,7 @@ from pragmatic_ddd_rocketmq.consumer import NativeConsumer
 from pragmatic_ddd_rocketmq.topology import NameServers
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.heap import COUNTED, needs_a_counted_heap
-from tests.adapters.rocketmq.shop import a_library, retrying, unique
+from tests.adapters.rocketmq.shop import a_library, processing, unique
 from tests.services.admin import create_topic
 
 pytestmark = pytest.mark.service("rocketmq")
@@ -21,11 +21,11 @@ logging.basicConfig(level=logging.WARNING, stream=sys.stdout, format="%(levelnam
 from pragmatic_ddd_rocketmq.topology import NameServers
 from pragmatic_ddd_rocketmq.consumer import NativeConsumer
 from pragmatic_ddd_rocketmq.producer import NativeProducer
-from tests.adapters.rocketmq.shop import retrying
+from tests.adapters.rocketmq.shop import processing
 handled = []
 def a_consumer(handler=handled.append, **changes):
     settings = dict(library=a_library(), name_servers=name_servers(), group=unique("group"),
-                    topics=[TOPIC], retries=retrying(handler), threads=4)
+                    topics=[TOPIC], **processing(handler), threads=4)
     return NativeConsumer(**{**settings, **changes})
 def a_producer():
     producer = NativeProducer(library=a_library(), name_servers=name_servers(), group="shop",
@@ -114,7 +114,7 @@ def test_a_group_name_that_can_crash_an_old_library_is_reported(name, is_unsafe,
             name_servers=NameServers.parse("no-such-host.invalid:9876"),  # stops before it joins
             group=name,
             topics=["events"],
-            retries=retrying(print),
+            **processing(print),
         )
         with pytest.raises(RocketMqStartError):
             consumer.start()

@@ -141,14 +141,14 @@ events.register_subscriber("stock", OrderPaid, fail)
 """
     reader = f"""
 from pragmatic_ddd_rocketmq.consumer import NativeConsumer
-from tests.adapters.rocketmq.shop import retrying
+from tests.adapters.rocketmq.shop import processing
 def show(message):
     print("letter", ascii([message.body.decode(), message.sharding_key, message.keys,
                            message.tag, dict(message.properties)]), flush=True)
 names = ["dead_letter_" + name for name in
          ("topic", "message_id", "queue", "offset", "attempts", "error", "at")]
 NativeConsumer(library=a_library(), name_servers=name_servers(), group=unique("reader"),
-               topics=[{group + "-dead-letter"!r}], retries=retrying(show),
+               topics=[{group + "-dead-letter"!r}], **processing(show),
                properties=[*names, "ce_type", "ce_id"]).start()
 print("started", flush=True)
 time.sleep(100)
