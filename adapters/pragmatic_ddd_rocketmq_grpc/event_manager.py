@@ -8,6 +8,8 @@ from typing import ClassVar
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.consumer.engine import ConsumerEngine
+from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import (
     EVERYBODY,
@@ -17,8 +19,7 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
 )
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
-from pragmatic_ddd.application.events.retries import RetryingHandler
-from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.process import reject_gevent
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError
@@ -28,7 +29,7 @@ from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
 from pragmatic_ddd_rocketmq_grpc.client import Connection
 from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig, connection_of, remoting_client
-from pragmatic_ddd_rocketmq_grpc.consumer import Consumer
+from pragmatic_ddd_rocketmq_grpc.consumer import GrpcSource
 from pragmatic_ddd_rocketmq_grpc.dead_letter_queue import RocketMqGrpcDeadLetterQueue
 from pragmatic_ddd_rocketmq_grpc.dead_letters import DeadLetters
 from pragmatic_ddd_rocketmq_grpc.diagnosis import diagnose, topic_types
@@ -41,12 +42,10 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
     translated,
 )
 from pragmatic_ddd_rocketmq_grpc.messages import (
+    HeldMessage,
     OutgoingMessage,
-    ReceivedMessage,
     checked_topic,
-    event_type_of,
     outgoing,
-    received,
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
@@ -97,7 +96,8 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     topics: ITopicResolver = attrs.field(validator=implements(ITopicResolver))
     _producer: Producer | None = attrs.field(default=None, init=False)
-    _consumer: Consumer | None = attrs.field(default=None, init=False)
+    _source: GrpcSource | None = attrs.field(default=None, init=False)
+    _engine: ConsumerEngine[HeldMessage] | None = attrs.field(default=None, init=False)
 
     @property
     def longest_call(self) -> dt.timedelta:
@@ -130,10 +130,9 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
 
     def check_health(self) -> ComponentHealth:
         """Return the state of the consumer, without a call to the proxy."""
-        consumer = self._consumer
-        if consumer is None:
+        if self._engine is None or self._source is None:
             return ComponentHealth.not_live("no consumer is running")
-        return consumer.check_health()
+        return least_healthy([self._engine.check_health(), self._source.check_health()])
 
     def dead_letter_queue(self) -> RocketMqGrpcDeadLetterQueue:
         """Return the consumer group's dead letters. The event manager need not be started.
@@ -196,7 +195,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             topics = self._with_delay_topic(consumed_topics)
             if self.config.check_at_start:
                 self._check(producer, topics)
-            self._consumer = self._started_consumer(connection, producer, topics)
+            self._start_consuming(connection, producer, topics)
         except BaseException:
             self._producer = None
             producer.close(within=self.longest_call)
@@ -204,8 +203,8 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
 
     def _disconnect(self) -> None:
         """Let handlers finish, and publish while they do; then disconnect."""
-        if self._consumer is not None:
-            self._consumer.close(within=self.config.shutdown_timeout)
+        if self._engine is not None:
+            self._engine.close(within=self.config.shutdown_timeout)
         if self._producer is not None:
             self._producer.close(within=self.longest_call)
 
@@ -235,12 +234,12 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         except SEND_ERRORS as error:
             raise RocketMqGrpcStartError(str(error)) from error
 
-    def _started_consumer(
+    def _start_consuming(
         self, connection: Connection, producer: Producer, topics: Sequence[str]
-    ) -> Consumer | None:
+    ) -> None:
         group = self.config.consumer_group
         if not topics or group is None:
-            return None
+            return
         self._log_start_positions(group, topics)
         receiver = Receiver(
             connection=connection,
@@ -253,12 +252,22 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         try:
             self._check_access(receiver)
             self._check_order(receiver, group)
-            consumer = self._consumer_of(group, receiver, producer)
-            consumer.start()
+            source = GrpcSource(
+                receiver=receiver,
+                capacity=self.config.consumer_threads,
+                write_dead_letter=DeadLetters(producer=producer, group=group).send,
+            )
+            engine = ConsumerEngine(
+                sources=[source],
+                processor=self._processor_of(group, producer),
+                threads=self.config.consumer_threads,
+                close_timeout=source.close_timeout,
+            )
+            engine.start()
         except BaseException:
             receiver.close()
             raise
-        return consumer
+        self._source, self._engine = source, engine
 
     def _log_start_positions(self, group: str, topics: Sequence[str]) -> None:
         """The gRPC API cannot read positions, so this needs a name server."""
@@ -292,32 +301,14 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         if is_ordered is None and self.config.check_at_start:
             raise RocketMqGrpcStartError(f"the proxy at {self.config.endpoints} did not respond")
 
-    def _consumer_of(self, group: str, receiver: Receiver, producer: Producer) -> Consumer:
-        consumption = self._consumption_of(group, producer)
-
-        def handle(message: ReceivedMessage, is_last_try: bool) -> None:  # noqa: FBT001
-            consumption.handle(
-                event_type_of(message),
-                lambda: received(message),
-                key=message.message_id,
-                final=is_last_try,
-                where=message.where,
-            )
-
-        retries = RetryingHandler(
-            handle=handle,
-            dead_letter=DeadLetters(producer=producer, group=group).send,
-            redeliveries=Redeliveries(
-                max_attempts=self.config.max_reconsume_times + 1,
-                first_pause=self.config.reconsume_backoff_base,
-                longest_pause=self.config.reconsume_backoff_cap,
-            ),
-            key=lambda message: message.message_id,
-            describe=lambda message: message.where,
-            logger=_logger,
-            group=group,
+    def _processor_of(self, group: str, producer: Producer) -> MessageProcessor:
+        redeliveries = Redeliveries(
+            max_attempts=self.config.max_reconsume_times + 1,
+            first_pause=self.config.reconsume_backoff_base,
+            longest_pause=self.config.reconsume_backoff_cap,
         )
-        return Consumer(receiver=receiver, retries=retries, threads=self.config.consumer_threads)
+        consumption = self._consumption_of(group, producer)
+        return MessageProcessor(consumption=consumption, redeliveries=redeliveries, logger=_logger)
 
     def _consumption_of(self, group: str, producer: Producer) -> EventConsumption:
         topic = self.config.delay_topic_of(group)

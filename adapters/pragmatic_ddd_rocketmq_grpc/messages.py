@@ -14,6 +14,7 @@ import functools
 import hashlib
 import re
 import struct
+import time
 import urllib.parse
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
@@ -34,6 +35,7 @@ from pragmatic_ddd.application.events.wire_format import (
     TYPE,
 )
 from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
@@ -300,11 +302,17 @@ class HeldMessage:
         message: The message.
         receipt_handle: The lease's token. It changes with each extension.
         address: The endpoints of the proxy that delivered it.
+        lease_until: When the lease expires, on the monotonic clock.
     """
 
     message: ReceivedMessage
     receipt_handle: str = attrs.field(repr=False)
     address: Any = attrs.field(repr=False)
+    lease_until: float = 0.0
+
+    def is_leased(self) -> bool:
+        """Return whether the lease has not expired yet."""
+        return time.monotonic() < self.lease_until
 
 
 def held(message: Any, broker: str, address: Any) -> HeldMessage:  # noqa: ANN401 - untyped client
@@ -406,6 +414,19 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
         where=message.where,
         topic=message.topic,
         redriven=DEAD_LETTER_AT in message.properties,
+    )
+
+
+def inbound(raw: HeldMessage) -> InboundMessage[HeldMessage]:
+    """Return a message as the engine needs it."""
+    message = raw.message
+    return InboundMessage(
+        raw=raw,
+        key=message.message_id,
+        lane=message.queue,
+        description=message.where,
+        event_type=event_type_of(message),
+        read=lambda: received(message),
     )
 
 

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import attrs
 
+from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd_rocketmq_grpc.client import Connection, shut_down
 from pragmatic_ddd_rocketmq_grpc.errors import (
     INTERNAL_ERROR,
@@ -107,7 +108,7 @@ class ReceivingError(Exception):
     @property
     def is_unregistered(self) -> bool:
         """Whether the proxy may have forgotten this client."""
-        return self.code == INTERNAL_ERROR
+        return self.code == INTERNAL_ERROR and not self.is_broker_down
 
     @property
     def is_broker_down(self) -> bool:
@@ -280,6 +281,24 @@ class Receiver:
             raise NotAvailableError("the consumer is not running")
         return routes.readable(topic)
 
+    def known_sources(self, topic: str) -> Mapping[str, Any]:
+        """Like ``sources``, but never block or raise. If it is empty, call ``look_up``."""
+        return {} if self._routes is None else self._routes.known_readable(topic)
+
+    def look_up(self, topic: str) -> "Future[Batch]":
+        """Start fetching a topic's route. The result is an empty batch, or a ``SendError``."""
+        future: Future[Batch] = Future()
+
+        def fetch() -> None:
+            try:
+                self.sources(topic)
+                future.set_result(Batch((), time.monotonic()))
+            except Exception as error:  # noqa: BLE001  # the caller gets it
+                future.set_exception(error)
+
+        start_thread(f"route of {topic}", fetch)  # the client's lookup blocks
+        return future
+
     def receive(self, topic: str, queue: Any, limit: int) -> "Future[Batch]":  # noqa: ANN401
         """Start a long poll of the broker that has ``queue``."""
         return self.connection.run(self._calls.receive(self._client, topic, queue, limit))
@@ -298,6 +317,8 @@ class Receiver:
 
     def failed(self, error: ReceivingError) -> None:
         """Record a failed receive call, and replace the client if the proxy has forgotten it."""
+        if error.is_broker_down:
+            return
         with self._lock:
             self._unregistered_count = self._unregistered_count + 1 if error.is_unregistered else 0
             if self._unregistered_count < _MAX_UNREGISTERED or self._is_closed:

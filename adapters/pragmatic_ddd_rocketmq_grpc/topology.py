@@ -47,6 +47,7 @@ class Routes:
     _missing: dict[str, tuple[float, str]] = attrs.field(factory=dict, init=False)
     _warned: set[str] = attrs.field(factory=set, init=False)
     _selectors: dict[str, tuple[object, Any]] = attrs.field(factory=dict, init=False)
+    _readable: dict[str, tuple[object, dict[str, Any]]] = attrs.field(factory=dict, init=False)
     _known: set[str] = attrs.field(factory=set, init=False)
 
     def address(self, topic: str, message_group: str | None, *, deadline: float) -> Any:  # noqa: ANN401
@@ -65,13 +66,23 @@ class Routes:
 
     def readable(self, topic: str) -> Mapping[str, Any]:
         """Return one readable queue per broker of a topic, or raise a ``SendError``."""
-        found: dict[str, Any] = {}
-        for queue in _queues(self._route(topic, math.inf)):
-            if queue.is_readable() and queue.is_master_broker():
-                found.setdefault(queue.message_queue0().broker.name, queue)
-        if not found:
-            raise NoRouteError(f"topic {topic} has no readable queue")
-        return found
+        self._route(topic, math.inf)
+        if found := self.known_readable(topic):
+            return found
+        raise NoRouteError(f"topic {topic} has no readable queue")
+
+    def known_readable(self, topic: str) -> Mapping[str, Any]:
+        """Return one readable queue per broker of a topic, if its route is cached."""
+        if topic not in self._known:
+            return {}
+        route = self._route(topic, math.inf)
+        if topic not in self._readable or self._readable[topic][0] is not route:
+            found: dict[str, Any] = {}
+            for queue in _queues(route):
+                if queue.is_readable() and queue.is_master_broker():
+                    found.setdefault(queue.message_queue0().broker.name, queue)
+            self._readable[topic] = (route, found)
+        return self._readable[topic][1]
 
     def _selector(self, topic: str, deadline: float) -> Any:  # noqa: ANN401 - the client ships no types
         route = self._route(topic, deadline)
