@@ -269,8 +269,9 @@ def _engines() -> list[Any]:
 
 @pytest.mark.parametrize("engine_in", _engines())
 def test_concurrent_writers_keep_each_aggregates_positions_consecutive(
-    engine_in: Any, tmp_path: Path
-) -> None:  # noqa: ANN401
+    engine_in: Any,  # noqa: ANN401
+    tmp_path: Path,
+) -> None:
     """Those that lose a race, to a version check or to a lock, try again."""
     with _created(engine_in(tmp_path)) as ground:
         ground.place("hot")
