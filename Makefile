@@ -11,7 +11,7 @@ COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --
 # as unpinned and fails as soon as a newer "coverage" is released.
 INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes -r
 GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-grpc sqlalchemy testing)
-SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES))
+SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES)) $(PARTS)
 QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds
 
 define REQUIRE_PYTHON
@@ -32,12 +32,12 @@ demo: $(READY) ## Run the demo
 demo-console: $(READY) ## Show the web console on SQLite with live traffic; PORT=8470
 	@$(BIN)/python -m examples.console_demo $(PORT)
 
-test: $(READY) $(GRPC_READY) ## Run the tests, except slow ones and those whose server is not running; CORES=1
+test: $(READY) $(GRPC_READY) ## Run the tests, except slow ones and those whose server is not running; PARTS=kafka, CORES=1
 	$(SUITES)
 
-test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests including slow ones, then test-mysql
+test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests including slow ones, then test-mysql; PARTS=kafka
 	PRAGMATIC_DDD_SERVICES=required $(SUITES) --all
-	$(MAKE) test-mysql
+	$(if $(PARTS),,$(MAKE) test-mysql)
 
 test-mysql: $(READY) ## Run the MariaDB tests on MySQL 8.4 (needs micromamba); QUICK=1, MYSQL=8.0
 	$(if $(MYSQL),PRAGMATIC_DDD_MYSQL_VERSION=$(MYSQL)) $(BIN)/python -m tests.on_mysql $(if $(QUICK),$(QUICK_MYSQL_TESTS))

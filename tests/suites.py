@@ -1,6 +1,8 @@
 """Runs the tests as concurrent pytest processes without overloading the machine.
 
-    python -m tests.suites [--all] [--cores N]
+    python -m tests.suites [--all] [--cores N] [PART ...]
+
+A part is the name of a folder in ``tests`` or ``tests/adapters``. The default is all tests.
 
 Each suite is a fixed set of folders, so its tests always run in the same order and its disposable
 servers start only once. Output goes to ``build/tests/<suite>.log`` and is printed on failure.
@@ -81,10 +83,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.suites")
     parser.add_argument("--all", action="store_true", help="include the tests marked slow")
     parser.add_argument("--cores", type=float, default=_cores(), help="how many cores to use")
+    parser.add_argument("parts", nargs="*", metavar="PART", help="a folder of tests, such as kafka")
     arguments = parser.parse_args()
+    known = _folders_by_part()
+    if unknown := [part for part in arguments.parts if part not in known]:
+        parser.error(f"unknown part: {', '.join(unknown)}; choose from: {', '.join(sorted(known))}")
     _LOGS.mkdir(parents=True, exist_ok=True)
-    suites = [_suite(name, includes_slow=arguments.all) for name in _SUITES]
-    print(f"Running {len(suites)} suites; logs are in {_LOGS.relative_to(ROOT)}/", flush=True)
+    suites = select_suites(arguments.parts, includes_slow=arguments.all)
+    names = ", ".join(suite.name for suite in suites)
+    print(f"Running {names}; logs are in {_LOGS.relative_to(ROOT)}/", flush=True)
     if missing := servers.unavailable():
         print(f"Not available (see `make services`): {', '.join(missing)}", flush=True)
     # Even a busy suite waits at times, which leaves enough for one more waiting suite.
@@ -95,11 +102,41 @@ def _cores() -> int:
     return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 
 
-def _suite(name: str, *, includes_slow: bool) -> Suite:
+def _folders_by_part() -> dict[str, str]:
+    return {
+        folder.name: str(folder.relative_to(ROOT))
+        for pattern in ("tests/*/", "tests/adapters/*/")
+        for folder in ROOT.glob(pattern)
+        if any(folder.rglob("test_*.py"))
+    }
+
+
+def select_suites(parts: Sequence[str], *, includes_slow: bool = False) -> list[Suite]:
+    """Return the suites that run the given parts, or all tests if there are no parts."""
+    known = _folders_by_part()
+    wanted = sorted({known[part] for part in parts}) or ["tests"]
+    listed = [folder for _, folders in _SUITES.values() for folder in folders]
+    suites = []
+    for name, (_, folders) in _SUITES.items():
+        if folders:
+            selection = [folder for folder in folders if _is_within(folder, wanted)]
+        elif selection := [
+            folder for folder in wanted if not _is_within(folder, [*listed, *{*wanted} - {folder}])
+        ]:
+            selection += [f"--ignore={folder}" for folder in listed]
+        if selection:
+            suites.append(_suite(name, selection, includes_slow=includes_slow))
+    return suites
+
+
+def _is_within(folder: str, others: Sequence[str]) -> bool:
+    return any(Path(folder).is_relative_to(other) for other in others)
+
+
+def _suite(name: str, selection: Sequence[str], *, includes_slow: bool) -> Suite:
     load, folders = _SUITES[name]
     options = [] if includes_slow else ["-m", "not slow"]
     variables = {} if includes_slow or "tests/wheel" in folders else _WITHOUT_CA_BUNDLE
-    selection = folders or [f"--ignore={path}" for _, paths in _SUITES.values() for path in paths]
     python = str(servers.grpc_python()) if name == "rocketmq_grpc" else sys.executable
     pytest = [python, "-m", "pytest", "--durations=10", "-o", f"cache_dir={_LOGS / name}"]
     return Suite(name, [*pytest, *options, *selection], _LOGS / f"{name}.log", load, variables)

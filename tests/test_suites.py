@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from tests import servers
 from tests.script import ROOT, child_environment
 from tests.services.process import holds
+from tests.suites import select_suites
 
 _RUN = """\
 import signal
@@ -52,6 +54,57 @@ def runner(scripts: dict[str, str], logs: Path, capacity: float) -> Iterator[sub
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
+
+
+def folders(*parts: str) -> dict[str, list[str]]:
+    return {
+        suite.name: [word for word in suite.command if word.startswith("tests")]
+        for suite in select_suites(parts)
+    }
+
+
+def test_parts_select_their_folders_and_nothing_else():
+    assert folders("kafka", "docs", "orjson", "compat", "kafka") == {
+        "kafka": ["tests/adapters/kafka"],
+        "docs_examples": ["tests/docs"],
+        "other": ["tests/adapters/orjson", "tests/compat"],
+    }
+
+
+def test_each_rocketmq_client_runs_in_its_own_environment():
+    pythons = {each.name: each.command[0] for each in select_suites(["rocketmq", "rocketmq_grpc"])}
+
+    assert pythons == {"rocketmq": sys.executable, "rocketmq_grpc": str(servers.grpc_python())}
+
+
+@pytest.mark.parametrize(
+    ("parts", "folder"), [([], "tests"), (["adapters", "kafka", "orjson"], "tests/adapters")]
+)
+def test_each_selected_file_belongs_to_exactly_one_suite(parts, folder):
+    def files(words):
+        return {file for word in words for file in (ROOT / word).rglob("test_*.py")}
+
+    selected = []
+    for suite in select_suites(parts):
+        ignored = [word.removeprefix("--ignore=") for word in suite.command if "--ignore" in word]
+        for path in folders(*parts)[suite.name]:
+            selected += files([path]) - files(ignored)
+
+    assert sorted(selected) == sorted(files([folder]))
+
+
+@pytest.mark.parametrize("part", ["kafak", "services"])
+def test_an_unknown_part_is_rejected_with_the_valid_names(part):
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.suites", "kafka", part],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert (done.returncode, done.stdout) == (2, "")
+    assert f"unknown part: {part}; choose from: acceptance, adapters, app, " in done.stderr
 
 
 def test_suites_run_concurrently_and_report_their_last_line(tmp_path):
