@@ -337,8 +337,8 @@ class KafkaConfig(KafkaSecurity):
         retry_backoff_cap: The maximum backoff. To preserve order, the whole partition waits.
         delay: The delay for subscribers with ``DELAYED`` delivery. Zero calls them immediately.
         session_timeout: The time after which the group removes a crashed consumer.
-        max_poll_interval: The time allowed for handling one event. After it, the partitions are
-            reassigned and the event is redelivered.
+        max_poll_interval: The rebalance timeout. A partition that must move waits up to 90% of
+            it for its running handler, after which its next consumer may repeat the event.
         shutdown_timeout: How long ``shutdown`` waits for running handlers.
         check_at_start: Whether ``start`` fails if no broker responds or a topic is missing.
         client_settings: Additional librdkafka properties, each as ``name=value``. Those that the

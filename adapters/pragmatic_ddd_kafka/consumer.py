@@ -1,347 +1,246 @@
-"""A consumer thread that polls, calls the handlers, and commits offsets.
+"""One member of a consumer group, as a message source. Each partition is a lane.
 
-Rebalance callbacks run inside ``poll`` on the same thread, so they never overlap with a handler.
-When a record fails, its partition is paused for the backoff while polling continues, because the
-group removes a consumer that stops polling. For the same reason, at most one record is handled
-between two polls.
+The reader thread keeps polling while a handler runs or a record waits, because the group removes a
+member that stops. It buffers a batch whenever the handler is about to run out of work, and
+otherwise polls one record at a time. Pausing a partition discards what the client has prefetched,
+so only a partition whose buffer is full is paused.
+
+Rebalance callbacks run inside ``poll``, on the reader thread.
 """
 
 import logging
-import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
+from typing import Final, TypeAlias
 
 import attrs
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Message, TopicPartition
 
-from pragmatic_ddd.application.events.retries import RetryingHandler
-from pragmatic_ddd.application.health import ComponentHealth, consumer_health
+from pragmatic_ddd.errors import EventDeserializationError, SourceFailedError
+from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd_kafka.client import ClientErrors, Properties
-from pragmatic_ddd_kafka.errors import KafkaStartError, start_error
-from pragmatic_ddd_kafka.messages import PartitionId, ReceivedRecord
-from pragmatic_ddd_kafka.offsets import OffsetCommits, PartitionProgress
+from pragmatic_ddd_kafka.config import KafkaConfig
+from pragmatic_ddd_kafka.dead_letter_writer import DeadLetterWriter
+from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
+from pragmatic_ddd_kafka.errors import start_error
+from pragmatic_ddd_kafka.messages import PartitionId, ReceivedRecord, event_type_of, received
+from pragmatic_ddd_kafka.offsets import AssignedPartition, OffsetCommitter
 
 _logger = logging.getLogger(__name__)
 
-_POLL_SECONDS = 0.1
-_ERROR_BACKOFF_SECONDS = 1.0
-_LEAVE_BOUND_SECONDS = 8.0
+Raw: TypeAlias = tuple[AssignedPartition, ReceivedRecord]
 
+_BATCH_BYTES: Final = 1024 * 1024
+_PAUSE_BYTES: Final = 4 * _BATCH_BYTES
+_RESUME_BYTES: Final = 2 * _BATCH_BYTES
+_RECORD_OVERHEAD_BYTES: Final = 4096  # its headers and Python objects
 
-@attrs.frozen(kw_only=True)
-class RecordHandler:
-    """Adds the wait of delayed copies to ``RetryingHandler``.
-
-    Attributes:
-        retries: Handles, retries and dead-letters records.
-        seconds_left: Returns how long a record must wait before its first attempt.
-    """
-
-    retries: RetryingHandler[ReceivedRecord]
-    seconds_left: Callable[[ReceivedRecord], float] | None = None
-
-    def settle(self, record: ReceivedRecord, *, is_due: bool = False) -> float | None:
-        """Return the monotonic time of the record's next attempt, or ``None`` to commit it.
-
-        Args:
-            record: The record.
-            is_due: Whether it has already waited, so that its delay is not checked again.
-        """
-        seconds = 0.0 if is_due or self.seconds_left is None else self.seconds_left(record)
-        if seconds > 0:
-            return time.monotonic() + seconds
-        failure = self.retries.attempt(record)
-        return None if failure is None else failure.not_before
-
-    def forget(self, record: ReceivedRecord) -> None:
-        """Drop the attempt count of a record whose partition was reassigned."""
-        self.retries.redeliveries.settled(record.identity)
+_POLL_SECONDS: Final = 0.1
+_BUSY_POLL_INTERVAL_SECONDS: Final = 0.25
+_BATCH_SECONDS: Final = 0.02
+_SESSION_CHECK_SECONDS: Final = 1.0  # for the client to notice that its session has expired
+_REVOKE_SHARE: Final = 0.9  # of max.poll.interval.ms, which is also the rebalance timeout
 
 
 @attrs.define(eq=False, kw_only=True)
-class GroupMembership:
-    """Joins and leaves the group, and handles rebalances. Not thread-safe.
-
-    Attributes:
-        name: The consumer's name, for the log.
-        handler: Holds the attempt counts of failed records.
-        progress: The state of the assigned partitions.
-        commits: Commits offsets.
-        errors: The client's connection errors.
-        is_leaving: Whether ``leave`` was called, after which no record may be handled.
-    """
+class KafkaSource:
+    """Receives the records of some topics as one group member; see ``IMessageSource``."""
 
     name: str
-    handler: RecordHandler
-    progress: PartitionProgress
-    commits: OffsetCommits
-    errors: ClientErrors
-    is_leaving: bool = attrs.field(default=False, init=False)
-    _is_closing: bool = attrs.field(default=False, init=False)
+    config: KafkaConfig
+    properties: Properties = attrs.field(repr=False)
+    topics: Sequence[str]
+    dead_letters: DeadLetterWriter
+    delayed_copies: DelayedCopies | None
+    _lanes: ILanes[Raw] = attrs.field(init=False, repr=False)
+    _client: Consumer = attrs.field(init=False, repr=False)
+    _partitions: dict[PartitionId, AssignedPartition] = attrs.field(factory=dict, init=False)
+    _committer: OffsetCommitter = attrs.field(init=False, repr=False)
+    _errors: ClientErrors = attrs.field(init=False, repr=False)
+    # The monotonic times between which the assignment is known to be current.
+    _trusted: tuple[float, float] = attrs.field(default=(0.0, float("inf")), init=False)
 
-    def join(self, properties: Properties, topics: Sequence[str]) -> Consumer:
-        """Create a client, which joins the group when it is polled.
+    def open(self, lanes: ILanes[Raw]) -> None:
+        """Create the client. The brokers need not be reachable yet.
 
         Raises:
             ConfigurationError: A property is invalid.
             KafkaStartError: The client could not be created.
         """
-        callbacks = {"error_cb": self.errors.note, "on_commit": self.commits.on_commit}
+        self._lanes = lanes
+        self._errors = ClientErrors(self.name)
+        self._committer = OffsetCommitter(self.name, self._partitions)
+        callbacks = {"error_cb": self._errors.note, "on_commit": self._committer.on_commit}
         try:
-            client = Consumer(properties | callbacks)
-            client.subscribe(
-                list(topics),
-                on_assign=self._assigned,
-                on_revoke=self._revoked,
-                on_lost=self._lost,
+            self._client = Consumer(self.properties | callbacks)
+            self._client.subscribe(
+                list(self.topics),
+                on_assign=self._on_assign,
+                on_revoke=self._on_revoke,
+                on_lost=self._on_lost,
             )
         except KafkaException as error:
             raise start_error(error, self.name) from error
-        return client
 
-    def leave(self, client: Consumer) -> None:
-        """Commit the handled records, in bounded time, and leave the group. Idempotent."""
-        if self.is_leaving:
-            return
-        self.is_leaving = True
+    def receive(self) -> None:
+        lanes = self._lanes
+        needs_work = lanes.wait_until(
+            lambda: lanes.is_open and lanes.runnable <= 1, _BUSY_POLL_INTERVAL_SECONDS
+        )
+        self._pause_full_partitions()
+        batch: list[InboundMessage[Raw]] = []
         try:
-            try:
-                self.commits.finish_in_time(client)
-            finally:  # polling raises if the client has had a fatal error
-                self._is_closing = True
-                client.close()
-        except Exception:
-            _logger.exception("%s could not leave its group", self.name)
-
-    def _assigned(self, _: Consumer, partitions: Sequence[TopicPartition]) -> None:
-        if partitions:
-            _logger.info("%s was assigned %s", self.name, _describe(partitions))
-
-    def _revoked(self, client: Consumer, partitions: Sequence[TopicPartition]) -> None:
-        """Commit the handled records of revoked partitions, and drop the others."""
-        partition_ids = [(each.topic, each.partition) for each in partitions]
-        if not self._is_closing:  # leave() has already committed
-            self.commits.finish(client, partition_ids)
-        self._forget(client, partition_ids)
-
-    def _lost(self, client: Consumer, partitions: Sequence[TopicPartition]) -> None:
-        """Drop the state of partitions that already belong to another consumer."""
-        if partitions:
-            _logger.warning(
-                "%s has lost %s; uncommitted records will be redelivered",
-                self.name,
-                _describe(partitions),
-            )
-        self._forget(client, [(each.topic, each.partition) for each in partitions])
-
-    def _forget(self, client: Consumer, partition_ids: Collection[PartitionId]) -> None:
-        self.commits.forget(partition_ids)
-        dropped = self.progress.forget(partition_ids)
-        for record in dropped:
-            self.handler.forget(record)
-        with suppress(KafkaException):
-            # A paused partition would still be paused if it is assigned again.
-            client.resume(
-                [
-                    TopicPartition(*partition_id)
-                    for partition_id in {each.partition_id for each in dropped}
-                ]
-            )
-
-
-def _describe(partitions: Sequence[TopicPartition]) -> str:
-    return ", ".join(f"{each.topic}/{each.partition}" for each in partitions)
-
-
-@attrs.define(eq=False, kw_only=True)
-class KafkaConsumer:
-    """Delivers the records of some topics to a handler, in partition order."""
-
-    properties: Properties = attrs.field(repr=False)
-    name: str
-    topics: Sequence[str]
-    handler: RecordHandler
-    _client: Consumer | None = attrs.field(default=None, init=False, repr=False)
-    _progress: PartitionProgress = attrs.field(factory=PartitionProgress, init=False)
-    _commits: OffsetCommits = attrs.field(init=False)
-    _errors: ClientErrors = attrs.field(init=False)
-    _membership: GroupMembership = attrs.field(init=False)
-    _is_stopping: threading.Event = attrs.field(factory=threading.Event, init=False)
-    _thread: threading.Thread | None = attrs.field(default=None, init=False)
-    # Guards the client. Released while a handler runs, so that close() can leave the group.
-    _client_lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
-
-    def __attrs_post_init__(self) -> None:
-        self._errors = ClientErrors(self.name)
-        self._commits = OffsetCommits(self.name, self._progress)
-        self._membership = GroupMembership(
-            name=self.name,
-            handler=self.handler,
-            progress=self._progress,
-            commits=self._commits,
-            errors=self._errors,
-        )
-
-    def check_health(self) -> ComponentHealth:
-        """Return whether the consumer's thread is alive."""
-        # The client reports a lost connection, but not its recovery while the topics are idle.
-        return consumer_health(self._thread, is_reconnecting=False)
-
-    def start(self) -> None:
-        """Start the consumer thread. The brokers need not be reachable yet.
-
-        Raises:
-            ConfigurationError: A property is invalid.
-            KafkaStartError: The client could not be created, or the consumer is already started.
-        """
-        if self._thread is not None:
-            raise KafkaStartError(f"{self.name} is already started")
-        client = self._membership.join(self.properties, self.topics)
-        self._client = client
-        self._thread = threading.Thread(
-            target=self._work, args=(client,), name=self.name, daemon=True
-        )
-        self._thread.start()
-
-    def stop(self) -> None:
-        """Stop after the current record. ``close`` waits for it."""
-        self._is_stopping.set()
-
-    def close(self, *, until: float) -> bool:
-        """Wait for the running handler, commit, and leave the group. Idempotent.
-
-        Args:
-            until: The monotonic deadline for the handler. Leaving may take 8 s longer.
-
-        Returns:
-            Whether the handler finished. Uncommitted records are redelivered to another consumer.
-        """
-        self._is_stopping.set()
-        thread, client = self._thread, self._client
-        if thread is None or thread is threading.current_thread():  # called by a handler
-            return True
-        thread.join(max(0.0, until - time.monotonic()))
-        if thread.is_alive() and client is not None:
-            self._force_leave(client, thread, until=until + _LEAVE_BOUND_SECONDS)
-            thread.join(_POLL_SECONDS)
-        return not thread.is_alive()
-
-    def _work(self, client: Consumer) -> None:
-        """Consume until stopped. Errors are logged and retried."""
-        with self._client_lock:
-            while not self._is_stopping.is_set():
-                try:
-                    self._step(client)
-                except BaseException:
-                    _logger.exception("%s failed; retrying", self.name)
-                    self._is_stopping.wait(_ERROR_BACKOFF_SECONDS)
-            self._leave(client)
-
-    def _step(self, client: Consumer) -> None:
-        """Poll; settle one record, if there is one; commit."""
-        message = client.poll(self._poll_timeout())
-        received = None if message is None else self._received(message)
-        due = self._progress.due(time.monotonic())
-        if received is not None and not self._progress.queue_up(received):
-            if due is None:
-                self._take(client, received)
-            else:
-                self._progress.defer(received, time.monotonic())
-        if due is not None:
-            self._try_again(client, due)
-        if not self._membership.is_leaving:
-            self._commits.begin(client, is_idle=message is None)
+            self._poll(batch, fill=needs_work)
+        except KafkaException as error:
+            self._errors.note(error.args[0])
+            if not self._errors.is_fatal:
+                raise
+        finally:  # the client does not return these records again
+            self._renew_trust()
+            lanes.add([one for one in batch if self._is_assigned(one)])
         if self._errors.is_fatal:
-            self._is_stopping.set()
-            _logger.error(
-                "%s has stopped after a fatal client error; see the previous log entry", self.name
-            )
+            raise SourceFailedError(f"fatal client error: {self._errors.since(0)}")
+        self._committer.commit_if_due(self._client, is_idle=not batch)
 
-    def _poll_timeout(self) -> float:
-        """Return the poll timeout, which is zero if offsets are ready to commit."""
-        if self._commits.can_begin:
-            return 0.0
-        next_due = self._progress.next_due()
-        if next_due is None:
-            return _POLL_SECONDS
-        return min(_POLL_SECONDS, max(0.0, next_due - time.monotonic()))
+    def wake(self) -> None:
+        """Do nothing, because a poll is short and cannot be interrupted."""
 
-    def _received(self, message: Message) -> ReceivedRecord | None:
-        """Return the polled record, or ``None`` if the client returned an error."""
-        error = message.error()
-        if error is not None:
-            self._note_error(error)
-            return None
-        self._errors.recovered()
-        return ReceivedRecord.of(message)
+    def holds(self, message: InboundMessage[Raw]) -> bool:
+        since, until = self._trusted
+        return since <= time.monotonic() < until and self._is_assigned(message)
 
-    def _take(self, client: Consumer, record: ReceivedRecord) -> None:
-        """Handle a newly polled record."""
-        until = self._settle(record)
-        if self._membership.is_leaving:
-            return
-        if until is None:
-            self._progress.done(record)
-        else:
-            self._hold(client, record, until)
+    def acknowledge(self, messages: Sequence[InboundMessage[Raw]]) -> None:
+        for message in messages:
+            partition, record = message.raw
+            partition.handled = record
+            partition.handled_bytes += _size(record)
 
-    def _try_again(self, client: Consumer, record: ReceivedRecord) -> None:
-        """Settle the first record of a partition that was held."""
-        until = self._settle(record, is_due=self._progress.has_waited(record))
-        if self._membership.is_leaving:
-            return
-        if until is not None:
-            self._hold(client, record, until)
-        elif not self._progress.advance(record, time.monotonic()):
-            client.resume([_partition_of(record)])
+    def release(self, messages: Sequence[InboundMessage[Raw]]) -> None:
+        """Do nothing, because the partition's next consumer starts at the committed offset."""
 
-    def _hold(self, client: Consumer, record: ReceivedRecord, until: float) -> None:
-        self._progress.hold(record, until)
-        client.pause([_partition_of(record)])
+    def dead_letter(self, message: InboundMessage[Raw], failure: Failure) -> None:
+        self.dead_letters.send(message.raw[1], failure)
 
-    def _settle(self, record: ReceivedRecord, *, is_due: bool = False) -> float | None:
-        """Handle a record, without holding the client's lock."""
-        self._client_lock.release()
+    def close(self) -> None:
         try:
-            return self.handler.settle(record, is_due=is_due)
-        except BaseException:  # an unexpected error must not lose the record
-            _logger.exception("record %s caused an unexpected error; retrying", record.where)
-            return time.monotonic() + _ERROR_BACKOFF_SECONDS
+            if not self._errors.is_fatal:
+                self._committer.commit_at_shutdown(self._client)
         finally:
-            self._client_lock.acquire()
+            self._partitions.clear()  # closing revokes them, and must not wait for another commit
+            self._client.close()
 
-    def _note_error(self, error: KafkaError) -> None:
-        if error.code() == KafkaError._MAX_POLL_EXCEEDED:  # noqa: SLF001 - the client's name
-            _logger.error(
-                "%s: a handler ran for longer than kafka.max-poll-interval, so the partitions were "
-                "reassigned and the event will be redelivered; raise the setting if necessary",
-                self.name,
-            )
-        else:
+    def _poll(self, batch: list[InboundMessage[Raw]], *, fill: bool) -> None:
+        """Append one record, or all that are available and fit into a batch."""
+        # Consumer.consume() updates the client's position only at its end, so a rebalance in the
+        # middle of it could leave a position from which a later pause would skip records.
+        message = self._client.poll(_POLL_SECONDS if fill else 0)
+        size, deadline = 0, time.monotonic() + _BATCH_SECONDS
+        while message is not None:
+            size += self._append(batch, message)
+            if not fill or size >= _BATCH_BYTES or time.monotonic() >= deadline:
+                return
+            message = self._client.poll(0)
+
+    def _append(self, batch: list[InboundMessage[Raw]], message: Message) -> int:
+        """Append a polled record and return its size, or report a polled error."""
+        if (error := message.error()) is not None:
             self._errors.note(error)
+            return 0
+        self._errors.recovered()
+        record = ReceivedRecord.of(message)
+        if (partition := self._partitions.get(record.partition_id)) is None:
+            return 0
+        batch.append(self._inbound(partition, record))
+        size = _size(record)
+        partition.received_bytes += size
+        return size
 
-    def _force_leave(self, client: Consumer, thread: threading.Thread, *, until: float) -> None:
-        """Leave the group although a handler is running, or wait for the thread to leave it."""
+    def _inbound(self, partition: AssignedPartition, record: ReceivedRecord) -> InboundMessage[Raw]:
+        try:
+            event_type, rejection = event_type_of(record), None
+        except EventDeserializationError as error:
+            event_type, rejection = "", error
+        delay = 0.0 if self.delayed_copies is None else self.delayed_copies.seconds_left(record)
+        return InboundMessage(
+            raw=(partition, record),
+            key=record.identity,
+            lane=partition.id,
+            description=f"record {record.where}",
+            event_type=event_type,
+            read=partial(received, record),
+            not_before=time.monotonic() + delay if delay else 0.0,
+            rejection=rejection,
+        )
 
-        def leave() -> None:
-            with self._client_lock:
-                if thread.is_alive() and not self._membership.is_leaving:
-                    _logger.error(
-                        "%s: a handler is still running; leaving the group, so its event will be "
-                        "redelivered",
-                        self.name,
-                    )
-                self._leave(client)
+    def _is_assigned(self, message: InboundMessage[Raw]) -> bool:
+        partition, _ = message.raw
+        return self._partitions.get(partition.id) is partition
 
-        helper = threading.Thread(target=leave, name=f"{self.name}, leaving", daemon=True)
-        helper.start()
-        helper.join(max(0.0, until - time.monotonic()))
+    def _renew_trust(self) -> None:
+        """Record a poll. After a long gap, as in a suspended process, the session may be over."""
+        now, (since, until) = time.monotonic(), self._trusted
+        if now >= until:
+            since = now + _SESSION_CHECK_SECONDS
+        self._trusted = since, now + self.config.session_timeout.total_seconds() / 2
 
-    def _leave(self, client: Consumer) -> None:
-        self._membership.leave(client)
-        self._client = None
+    def _pause_full_partitions(self) -> None:
+        for partition in self._partitions.values():
+            limit = _RESUME_BYTES if partition.is_paused else _PAUSE_BYTES
+            is_full = partition.received_bytes - partition.handled_bytes >= limit
+            if is_full != partition.is_paused:
+                change = self._client.pause if is_full else self._client.resume
+                change([TopicPartition(*partition.id)])
+                partition.is_paused = is_full
+
+    def _on_assign(self, _: Consumer, partitions: Sequence[TopicPartition]) -> None:
+        ids = _ids(partitions)
+        self._partitions.update({one: AssignedPartition(one) for one in ids})
+        if ids:
+            _logger.info("%s was assigned %s", self.name, _describe(ids))
+
+    def _on_revoke(self, client: Consumer, partitions: Sequence[TopicPartition]) -> None:
+        """Wait for the running handler of these partitions, and commit what was handled."""
+        revoked = self._forget(_ids(partitions))
+        if not (ids := [partition.id for partition in revoked]):
+            return
+        _logger.info("%s is giving up %s", self.name, _describe(ids))
+        timeout = self.config.max_poll_interval.total_seconds() * _REVOKE_SHARE
+        if not self._lanes.wait_until(lambda: not any(map(self._lanes.is_running, ids)), timeout):
+            _logger.warning(
+                "%s gave up %s while a handler was running, so another consumer may repeat its "
+                "event; a rebalance waits no longer than kafka.max-poll-interval",
+                self.name,
+                _describe(ids),
+            )
+        self._committer.commit_revoked(client, revoked)
+
+    def _on_lost(self, _: Consumer, partitions: Sequence[TopicPartition]) -> None:
+        """Forget partitions that may already belong to another consumer."""
+        if ids := _ids(partitions):
+            self._forget(ids)
+            _logger.warning(
+                "%s has lost %s; uncommitted records will be redelivered", self.name, _describe(ids)
+            )
+
+    def _forget(self, ids: Sequence[PartitionId]) -> list[AssignedPartition]:
+        """Drop the buffered records of these partitions, and return their progress."""
+        self._lanes.revoke(ids)
+        forgotten = [self._partitions.pop(one) for one in ids if one in self._partitions]
+        with suppress(KafkaException):  # or they would still be paused when they are assigned again
+            self._client.resume([TopicPartition(*one.id) for one in forgotten if one.is_paused])
+        return forgotten
 
 
-def _partition_of(record: ReceivedRecord) -> TopicPartition:
-    return TopicPartition(record.topic, record.partition)
+def _size(record: ReceivedRecord) -> int:
+    """Return a record's share of the buffer. The cap lets a few records of any size fit."""
+    return min(len(record.value or b"") + _RECORD_OVERHEAD_BYTES, _BATCH_BYTES)
+
+
+def _ids(partitions: Sequence[TopicPartition]) -> list[PartitionId]:
+    return [(each.topic, each.partition) for each in partitions]
+
+
+def _describe(ids: Sequence[PartitionId]) -> str:
+    return ", ".join(f"{topic}/{number}" for topic, number in ids)

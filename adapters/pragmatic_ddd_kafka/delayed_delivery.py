@@ -1,7 +1,7 @@
 """Delayed delivery: a copy of the event waits on the topic ``<group>-delay``.
 
 Kafka has no delayed messages. All copies have the same delay, so the first in a partition is due
-first, and the consumer pauses that partition until then. Holding the original instead would block
+first, and the rest of that partition waits behind it. Holding the original instead would block
 its partition's commits, and a crash would redeliver everything after it.
 """
 

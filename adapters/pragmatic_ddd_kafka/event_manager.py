@@ -2,21 +2,17 @@
 
 import datetime as dt
 import logging
-import time
 from collections.abc import Collection, Sequence
 from typing import ClassVar
 
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
+from pragmatic_ddd.application.consumer.engine import ConsumerEngine
+from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.diagnosis import Finding
-from pragmatic_ddd.application.events import (
-    EVERYBODY,
-    Addressee,
-    Redeliveries,
-)
+from pragmatic_ddd.application.events import EVERYBODY, Addressee, Redeliveries
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
-from pragmatic_ddd.application.events.retries import RetryingHandler
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.process import reject_gevent
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
@@ -34,25 +30,20 @@ from pragmatic_ddd_kafka.client import (
     producer_properties,
 )
 from pragmatic_ddd_kafka.config import KafkaConfig, warn_of_unused
-from pragmatic_ddd_kafka.consumer import KafkaConsumer, RecordHandler
+from pragmatic_ddd_kafka.consumer import KafkaSource, Raw
 from pragmatic_ddd_kafka.dead_letter_queue import KafkaDeadLetterQueue
 from pragmatic_ddd_kafka.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
 from pragmatic_ddd_kafka.diagnosis import diagnose
 from pragmatic_ddd_kafka.errors import RejectedMessageError, SendError, translated
-from pragmatic_ddd_kafka.messages import (
-    OutgoingRecord,
-    ReceivedRecord,
-    RecordLocation,
-    event_type_of,
-    outgoing,
-    received,
-)
+from pragmatic_ddd_kafka.messages import OutgoingRecord, RecordLocation, outgoing
 from pragmatic_ddd_kafka.producer import KafkaProducer, longest_send
 from pragmatic_ddd_kafka.topic_setup import create_topics
 from pragmatic_ddd_kafka.topology import checked_topic
 
 _logger = logging.getLogger(__name__)
+
+_CLOSE_TIMEOUT = dt.timedelta(seconds=8)  # to commit and leave the group
 
 
 @attrs.define(eq=False)
@@ -85,7 +76,7 @@ class KafkaEventManager(ConfiguredEventManager):
         default=None, validator=attrs.validators.optional(is_callable()), kw_only=True, repr=False
     )
     _producer: KafkaProducer | None = attrs.field(default=None, init=False)
-    _consumers: list[KafkaConsumer] = attrs.field(factory=list, init=False)
+    _engine: ConsumerEngine[Raw] | None = attrs.field(default=None, init=False)
 
     @property
     def longest_call(self) -> dt.timedelta:
@@ -124,9 +115,9 @@ class KafkaEventManager(ConfiguredEventManager):
 
     def check_health(self) -> ComponentHealth:
         """Return the state of the consumers, without a call to the broker."""
-        for consumer in self._consumers:
-            if not (health := consumer.check_health()).is_live:
-                return health
+        if self._engine and (health := self._engine.check_health()) != ComponentHealth.ready():
+            return health
+        # The client reports a lost connection, but not its recovery while the topics are idle.
         return ComponentHealth.ready("running; the connection is not monitored")
 
     def dead_letter_queue(self) -> KafkaDeadLetterQueue:
@@ -172,17 +163,13 @@ class KafkaEventManager(ConfiguredEventManager):
             self._start_consumers(topics, producer, oauth)
         except BaseException:
             self._disconnect()
-            self._producer = None
-            self._consumers = []
+            self._producer = self._engine = None
             raise
 
     def _disconnect(self) -> None:
         """Let handlers finish, and publish while they do; then disconnect."""
-        deadline = time.monotonic() + self.config.shutdown_timeout.total_seconds()
-        for consumer in self._consumers:
-            consumer.stop()
-        for consumer in self._consumers:
-            consumer.close(until=deadline)
+        if self._engine is not None:
+            self._engine.close(within=self.config.shutdown_timeout)
         if self._producer is not None:
             self._producer.close(within=self.longest_call)
 
@@ -214,46 +201,30 @@ class KafkaEventManager(ConfiguredEventManager):
                 producer=producer, group=group, delay=self.config.delay, source=self.source
             )
             topics = list(dict.fromkeys([*topics, copies.topic]))
-        handler = self._record_handler(group, producer, copies)
-        for member in range(1, self.config.consumer_threads + 1):
-            consumer = KafkaConsumer(
-                properties=consumer_properties(self.config, group, member=member) | oauth,
+        sources = [
+            KafkaSource(
                 name=f"Kafka consumer {member} of {group}",
+                config=self.config,
+                properties=consumer_properties(self.config, group, member=member) | oauth,
                 topics=topics,
-                handler=handler,
+                dead_letters=DeadLetterWriter(producer=producer, group=group),
+                delayed_copies=copies,
             )
-            self._consumers.append(consumer)
-            consumer.start()
-
-    def _record_handler(
-        self, group: str, producer: KafkaProducer, copies: DelayedCopies | None
-    ) -> RecordHandler:
-        redeliveries = Redeliveries(
-            max_attempts=self.config.max_attempts,
-            first_pause=self.config.retry_backoff_base,
-            longest_pause=self.config.retry_backoff_cap,
-        )
-        consumption = self._consumption(group, delay=None if copies is None else copies.keep)
-
-        def handle(record: ReceivedRecord, is_last: bool) -> None:  # noqa: FBT001  # a callback
-            consumption.handle(
-                event_type_of(record),
-                lambda: received(record),
-                key=record.identity,
-                final=is_last,
-                where=f"record {record.where}",
-            )
-
-        retries = RetryingHandler(
-            handle=handle,
-            dead_letter=DeadLetterWriter(producer=producer, group=group).send,
-            redeliveries=redeliveries,
-            key=lambda record: record.identity,
-            describe=lambda record: f"record {record.where}",
+            for member in range(1, self.config.consumer_threads + 1)
+        ]
+        processor = MessageProcessor(
+            consumption=self._consumption(group, delay=None if copies is None else copies.keep),
+            redeliveries=Redeliveries(
+                max_attempts=self.config.max_attempts,
+                first_pause=self.config.retry_backoff_base,
+                longest_pause=self.config.retry_backoff_cap,
+            ),
             logger=_logger,
-            group=group,
         )
-        return RecordHandler(retries=retries, seconds_left=copies.seconds_left if copies else None)
+        self._engine = ConsumerEngine(
+            sources=sources, processor=processor, close_timeout=_CLOSE_TIMEOUT
+        )
+        self._engine.start()
 
 
 def _receipt_or_error(

@@ -41,20 +41,6 @@ _HEADER_OF: Final = {name: PREFIX + name for name in ATTRIBUTES} | {DATACONTENTT
 _ATTRIBUTE_OF: Final = {header: name for name, header in _HEADER_OF.items()}
 
 
-@attrs.frozen
-class Position:
-    """A position to commit.
-
-    Attributes:
-        offset: The offset of the next record.
-        leader_epoch: The previous record's leader epoch, if known. It lets a consumer detect log
-            truncation after a leader change.
-    """
-
-    offset: int
-    leader_epoch: int | None = None
-
-
 @attrs.frozen(kw_only=True)
 class OutgoingRecord:
     """A record to send. The key selects its partition, unless that is given (not -1)."""
@@ -138,11 +124,6 @@ class ReceivedRecord:
     def partition_id(self) -> PartitionId:
         """Its partition."""
         return self.topic, self.partition
-
-    @property
-    def next_position(self) -> Position:
-        """The position to commit after this record."""
-        return Position(self.offset + 1, self.leader_epoch)
 
     @property
     def where(self) -> str:

@@ -182,20 +182,21 @@ def test_a_handler_that_never_ends_does_not_hold_up_the_end(
         go_on.wait()
 
     manager = stage.join("a", hang, shutdown_timeout=SECOND)
-    (consumer,) = manager._consumers
     stage.publish(["order-1"], range(2))
     assert has_begun.wait(30)
-    begun = time.monotonic()
 
-    manager.shutdown()
+    manager.shutdown()  # the handler returns only after this has
 
-    assert time.monotonic() - begun < 10
     assert "still running" in caplog.text
-    stage.join("b")
+    other = stage.join("b")
     wait_until(lambda: stage.recorded.numbers("b")["order-1"] == [0, 1])
     go_on.set()
     wait_until(lambda: stage.recorded.numbers("a")["order-1"] == [0])
-    wait_until(lambda: consumer._thread is not None and not consumer._thread.is_alive())
+    threads = f"Kafka consumer 1 of {stage.group}"
+    other.shutdown()
+    wait_until(lambda: not any(threads in thread.name for thread in threading.enumerate()))
+    assert stage.recorded.numbers("a")["order-1"] == [0]
+    assert stage.committed() == 2
 
 
 def test_a_group_may_begin_at_the_end(stage: Stage) -> None:

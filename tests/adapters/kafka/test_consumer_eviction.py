@@ -175,44 +175,18 @@ def test_a_member_that_was_frozen_lets_go_of_what_others_have_meanwhile(
     assert len([each for each in late if each in handled]) <= 3
 
 
-def test_events_that_are_due_at_once_are_not_in_hand_for_the_sum_of_their_times(
+def test_handler_that_outlasts_max_poll_interval_runs_once(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each is handled within the interval; the group hears of the member in between."""
-    aggregates = stage.one_of_each_partition()
-    tries: list[str] = []
+    def slow_first(event: OrderPaid) -> None:
+        time.sleep(SESSION.total_seconds() * 1.75 if event.total == 0 else 0)
 
-    def fail_once(event: OrderPaid) -> None:
-        tries.append(event.aggregate_id)
-        if tries.count(event.aggregate_id) == 1:
-            raise ValueError("not yet")
-        time.sleep(0.9)
-
-    stage.join("a", fail_once, max_poll_interval=SESSION)
-    stage.publish(aggregates, range(1))
-
-    stage.recorded.wait_for(3)
-    assert sorted(tries) == sorted(aggregates * 2)
-    assert "max-poll-interval" not in caplog.text
-
-
-def test_an_event_in_hand_for_too_long_comes_again(
-    stage: Stage, caplog: pytest.LogCaptureFixture
-) -> None:
-    tries: list[int] = []
-
-    def hang_once(event: OrderPaid) -> None:
-        tries.append(event.total)
-        if len(tries) == 1:
-            time.sleep(3)
-
-    stage.join("a", hang_once, max_poll_interval=SESSION)
+    stage.join("a", slow_first, max_poll_interval=SESSION)
     stage.publish(["order-1"], range(2))
 
-    wait_until(
-        lambda: stage.recorded.numbers()["order-1"] == [0, 0, 1], lambda: stage.recorded.calls
-    )
-    assert "for longer than kafka.max-poll-interval" in caplog.text
+    stage.recorded.wait_for(2)
+    assert stage.recorded.numbers()["order-1"] == [0, 1]
+    assert "has lost" not in caplog.text
 
 
 def test_a_partition_that_waits_for_a_retry_stops_no_other_and_keeps_its_place_in_the_group(

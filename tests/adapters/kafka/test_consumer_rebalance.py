@@ -87,6 +87,42 @@ def test_a_partition_that_comes_back_after_it_was_held_goes_on(stage: Stage) -> 
         assert stage.recorded.numbers()[of] == [0, 1]
 
 
+@pytest.mark.parametrize("is_in_time", [True, False])
+def test_rebalance_waits_for_a_running_handler_until_its_timeout(
+    stage: Stage, caplog: pytest.LogCaptureFixture, *, is_in_time: bool
+) -> None:
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def block(_: OrderPaid) -> None:
+        has_begun.set()
+        may_end.wait()
+
+    stage.settings = {
+        "client_settings": ("partition.assignment.strategy=range",),  # revokes every partition
+        "session_timeout": 3 * SECOND,
+        "max_poll_interval": (300 if is_in_time else 3) * SECOND,
+    }
+    caplog.set_level(logging.INFO)
+    first = stage.join("a", block)
+    stage.members.callback(may_end.set)
+    stage.publish(["order-1"], range(2))
+    wait_until(has_begun.is_set)
+    stage.join("b")
+
+    if is_in_time:
+        wait_until(lambda: "is giving up" in caplog.text)
+    else:
+        wait_until(lambda: "while a handler was running" in caplog.text)
+        wait_until(lambda: caplog.text.count("was assigned") >= 3)
+    may_end.set()
+
+    stage.recorded.wait_for(2)
+    first.shutdown()
+    wait_until(lambda: stage.committed() == 2)
+    if is_in_time:
+        assert stage.recorded.numbers()["order-1"] == [0, 1]
+
+
 def test_members_of_one_process_handle_side_by_side(stage: Stage) -> None:
     aggregates = stage.one_of_each_partition()
     together = threading.Barrier(3)
@@ -142,7 +178,7 @@ def _share(stage: Stage, aggregates: list[str], number: int) -> set[str]:
 def test_of_two_with_one_name_the_later_one_consumes(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stage.join("a", group_instance_id="same")
+    fenced = stage.join("a", group_instance_id="same")
     stage.publish(["order-1"], [0])
     stage.recorded.wait_for(1)
 
@@ -152,4 +188,5 @@ def test_of_two_with_one_name_the_later_one_consumes(
 
     stage.recorded.wait_for(2)
     assert "fenced" in caplog.text
+    wait_until(lambda: not fenced.check_health().is_live)
     assert stage.recorded.calls[-1][0] == "b"

@@ -1,16 +1,13 @@
-"""A client that has failed for good says so whenever it is polled, also while it is being ended."""
+"""After a fatal error, the producer's client raises in every poll, even while it is closing."""
 
 import threading
 
 import pytest
-from confluent_kafka import Consumer, KafkaError, KafkaException
+from confluent_kafka import KafkaError, KafkaException
 
-from pragmatic_ddd_kafka.client import ClientErrors, consumer_properties, producer_properties
-from pragmatic_ddd_kafka.consumer import GroupMembership
-from pragmatic_ddd_kafka.offsets import OffsetCommits, PartitionProgress
+from pragmatic_ddd_kafka.client import producer_properties
 from pragmatic_ddd_kafka.producer import ProducerConnection
 from tests.adapters.kafka.shop import a_config, unique, wait_until
-from tests.adapters.kafka.test_consumer_handler import a_failing_handler
 
 NOBODY = "127.0.0.1:1"
 
@@ -29,13 +26,6 @@ class FailedClient:
 
     def purge(self) -> None:
         pass
-
-
-class UnpolledCommits(OffsetCommits):
-    """Commits of a client that fails while it is polled for their answer."""
-
-    def finish_in_time(self, client: Consumer) -> None:
-        raise fatal()
 
 
 @pytest.mark.parametrize("is_ended_first", [False, True])
@@ -57,21 +47,3 @@ def test_a_producer_s_client_that_fails_for_good_is_replaced_and_ends_quietly(
     told = [record for record in caplog.records if "no id for you" in record.getMessage()]
     assert len(told) == 1
     assert not any(record.exc_info for record in caplog.records)
-
-
-def test_a_member_whose_client_fails_while_it_leaves_is_closed_all_the_same() -> None:
-    name, progress = unique("leaves"), PartitionProgress()
-    membership = GroupMembership(
-        name=name,
-        handler=a_failing_handler([]),
-        progress=progress,
-        commits=UnpolledCommits(name, progress),
-        errors=ClientErrors(name),
-    )
-    properties = consumer_properties(a_config(bootstrap_servers=NOBODY), unique("group"), member=0)
-    client = membership.join(properties, ["events"])
-
-    membership.leave(client)
-
-    with pytest.raises(RuntimeError, match="closed"):
-        client.poll(0)
