@@ -10,12 +10,13 @@ import functools
 import re
 import reprlib
 from collections.abc import Callable, Collection, Iterable
-from typing import Any
+from typing import Any, TypeGuard, TypeVar, cast
 
 import attrs
 
 from pragmatic_ddd.domain.callables import check_synchronous, is_async
 
+T = TypeVar("T")
 # Any: a field's type must not be inferred from its validator.
 Validator = Callable[[Any, "attrs.Attribute[Any]", Any], None]
 
@@ -135,6 +136,16 @@ def check_port(name: str, value: object, port: abc.ABCMeta) -> None:
             f"{name} = {safe_repr(value)}: expected {_with_article(port)}; "
             f"missing {', '.join(missing)}"
         )
+
+
+def offers(value: object, protocol: Callable[..., T]) -> TypeGuard[T]:
+    """Return whether a value has the members of an optional protocol, and none is ``None``.
+
+    From Python 3.12 on, ``isinstance`` would miss the members that a proxy forwards with
+    ``__getattr__``. The protocol is typed as a callable because mypy rejects an abstract ``type``.
+    """
+    members = cast("abc.ABCMeta", protocol).__abstractmethods__
+    return all(getattr(value, member, None) is not None for member in members)
 
 
 def check_synchronous_methods(name: str, value: object, port: abc.ABCMeta) -> None:

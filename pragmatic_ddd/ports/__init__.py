@@ -10,6 +10,7 @@ from pragmatic_ddd.ports.commands import (
     IEntityPropertyResolver,
 )
 from pragmatic_ddd.ports.configuration import IConfigurationSource
+from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter, IDeadLetterQueue
 from pragmatic_ddd.ports.event_place import EventPlace
 from pragmatic_ddd.ports.events import (
@@ -36,7 +37,15 @@ from pragmatic_ddd.ports.inbox import (
     IInboxCache,
 )
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
-from pragmatic_ddd.ports.outbox import IOutboxOperations, IOutboxStore
+from pragmatic_ddd.ports.outbox import (
+    IGuardedStore,
+    IListeningStore,
+    IModalStore,
+    INotifyingStore,
+    IOutboxOperations,
+    IOutboxStore,
+    ISingleConnectionStore,
+)
 from pragmatic_ddd.ports.outbox_message import (
     Backlog,
     ClaimedMessage,
@@ -81,6 +90,7 @@ __all__ = [
     "Backlog",
     "ClaimedMessage",
     "ConsumerDeadLetter",
+    "ConsumerLag",
     "Delivered",
     "Delivery",
     "DryRunResult",
@@ -108,12 +118,16 @@ __all__ = [
     "IExistsQuery",
     "IFeatureToggle",
     "IGapPolicy",
+    "IGuardedStore",
     "IIdGenerator",
     "IIdSegmentAllocator",
     "IInbox",
     "IInboxCache",
     "ILifecycle",
     "IListQuery",
+    "IListeningStore",
+    "IModalStore",
+    "INotifyingStore",
     "IOneQuery",
     "IOutboxOperations",
     "IOutboxStore",
@@ -126,6 +140,7 @@ __all__ = [
     "IRepository",
     "IRunPublisher",
     "IScrollQuery",
+    "ISingleConnectionStore",
     "IStoredEventPublisher",
     "ISubscriberRegistry",
     "ITopicPublisher",

@@ -3,6 +3,7 @@
 import datetime as dt
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Protocol
 
@@ -15,6 +16,7 @@ from pragmatic_ddd.ports.outbox_message import (
     FailedTry,
     OutboxEntry,
     OutboxMessage,
+    OutboxMode,
     Reservation,
     StoredMessage,
 )
@@ -129,12 +131,9 @@ class IOutboxStore(IOutboxOperations, Protocol):
     Only ``store`` joins the caller's transaction. Every other method runs in its own short
     transaction and holds no resources when it returns.
 
-    The relay and the eager publisher pass a timeout and a byte limit in ``current_store_call``. If
-    a store has a true attribute ``has_single_connection``, the relay waits for a slow batch instead
-    of calling the store from another thread. If it has a method ``listening(wake)``, a running
-    relay enters the context manager that it returns, and polls whenever the store calls ``wake()``.
-    If it has a ``mode`` other than ``OutboxMode.RELAY``, it must grant no claims. The eager
-    publisher sends nothing while an optional ``check_may_send()`` raises ``ConfigurationError``.
+    The relay and the eager publisher pass a timeout and a byte limit in ``current_store_call``.
+    They also use the members of ``ISingleConnectionStore``, ``INotifyingStore``,
+    ``IListeningStore``, ``IModalStore`` and ``IGuardedStore`` if a store has them.
 
     Implementations must be thread-safe and pass ``OutboxStoreContract``.
     """
@@ -296,6 +295,49 @@ class IOutboxStore(IOutboxOperations, Protocol):
         Raises:
             OutboxStoreError: Nothing was changed.
         """
+
+
+class ISingleConnectionStore(Protocol):
+    """A store that may share its only connection with the subscribers."""
+
+    @property
+    @abstractmethod
+    def has_single_connection(self) -> bool:
+        """If true, the relay waits for a slow batch instead of calling from another thread."""
+
+
+class INotifyingStore(Protocol):
+    """A store that can wake the relays of other processes."""
+
+    @property
+    @abstractmethod
+    def notify(self) -> bool:
+        """Whether it does so. The setting ``outbox.notify`` requires this."""
+
+
+class IListeningStore(Protocol):
+    """A store that can wake the relay of this process."""
+
+    @abstractmethod
+    def listening(self, wake: Callable[[], None]) -> AbstractContextManager[object]:
+        """Return a context, which a running relay enters. Calling ``wake`` makes it poll."""
+
+
+class IModalStore(Protocol):
+    """A store whose rows a connector may send."""
+
+    @property
+    @abstractmethod
+    def mode(self) -> OutboxMode:
+        """Unless it is ``RELAY``, the store must grant no claims."""
+
+
+class IGuardedStore(Protocol):
+    """A store that knows when sending could overtake the rows of a connector."""
+
+    @abstractmethod
+    def check_may_send(self) -> None:
+        """Raise ``ConfigurationError`` to keep the eager publisher from sending."""
 
 
 @attrs.define(kw_only=True, eq=False)

@@ -6,11 +6,12 @@ from typing import Self
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.arguments import check_type, of_type, safe_repr
+from pragmatic_ddd.application.arguments import check_type, of_type, offers, safe_repr
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
+from pragmatic_ddd.ports.outbox import IModalStore, INotifyingStore
 from pragmatic_ddd.ports.outbox_message import OutboxMode
 
 _ZERO = dt.timedelta()
@@ -50,7 +51,7 @@ def checked_mode(mode: OutboxMode | str) -> OutboxMode:
 
 def mode_of(store: object) -> OutboxMode:
     """Return a store's optional ``mode``."""
-    mode = getattr(store, "mode", None)
+    mode = store.mode if offers(store, IModalStore) else None
     return mode if isinstance(mode, OutboxMode) else OutboxMode.RELAY
 
 
@@ -134,6 +135,20 @@ class OutboxRelayConfig:
             problem = (
                 f"outbox.mode is {self.mode}, but the store's mode is {mode_of(store)}: create it "
                 f'with SqlAlchemyOutboxStore(..., mode="{self.mode}")'
+            )
+            raise ConfigurationError([problem])
+
+    def check_relay(self, store: object, longest_call: dt.timedelta) -> None:
+        """Raise ``ConfigurationError`` unless a relay can run with these settings.
+
+        :meta private:
+        """
+        self.check_against(longest_call)
+        self.check_mode_of(store)
+        if self.notify and not (offers(store, INotifyingStore) and store.notify):
+            problem = (
+                "outbox.notify is set, but the store does not notify: create it with "
+                "SqlAlchemyOutboxStore(..., notify=True)"
             )
             raise ConfigurationError([problem])
 

@@ -21,7 +21,7 @@ from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type
+from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type, offers
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.config import EagerPoolConfig, OutboxRelayConfig, mode_of
@@ -40,7 +40,7 @@ from pragmatic_ddd.application.threads import join_all, start_thread
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, PragmaticError
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
-from pragmatic_ddd.ports.outbox import IOutboxStore
+from pragmatic_ddd.ports.outbox import IGuardedStore, IOutboxStore
 from pragmatic_ddd.ports.outbox_message import (
     ClaimedMessage,
     OutboxMode,
@@ -229,8 +229,8 @@ class EagerOutboxPublisher:
     def _may_send(self) -> bool:
         """Ask a store that can tell whether a send could overtake a row of a connector."""
         try:
-            if (check := getattr(self._limited_store, "check_may_send", None)) is not None:
-                check()
+            if offers(self._limited_store, IGuardedStore):
+                self._limited_store.check_may_send()
         except ConfigurationError as error:
             if not self._is_held:
                 _logger.error("eager publisher sends nothing: %s", error)  # noqa: TRY400  # expected

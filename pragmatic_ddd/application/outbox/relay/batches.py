@@ -18,6 +18,7 @@ from collections.abc import Callable
 
 import attrs
 
+from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
@@ -27,7 +28,7 @@ from pragmatic_ddd.application.outbox.delivery.slow_sends import SLOW_BATCH_SECO
 from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
 from pragmatic_ddd.application.threads import ReusedThreads, StartTask, Task, WakeUp, start_task
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
-from pragmatic_ddd.ports.outbox import IOutboxStore
+from pragmatic_ddd.ports.outbox import IOutboxStore, ISingleConnectionStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 
 _logger = logging.getLogger(__name__)
@@ -267,7 +268,7 @@ class RelayRounds:
 
     def _deliver(self, batch: Batch, *, may_claim: bool) -> BatchResults:
         """Send a batch, starting a stand-in if it is slow, and return the unwritten results."""
-        if getattr(self.store, "has_single_connection", False):
+        if offers(self.store, ISingleConnectionStore) and self.store.has_single_connection:
             # A stand-in would end the transaction of a running handler.
             return self.delivery.deliver_batch(batch)
         slow_after = self.config.send_timeout.total_seconds()

@@ -10,18 +10,18 @@ One thread drives the loop, although different aggregates may be sent concurrent
 coordinate only through their claims, so any number can run on any number of hosts.
 """
 
-import contextlib
 import datetime as dt
 import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from types import TracebackType
 from typing import Self
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type, implements, of_type
+from pragmatic_ddd.application.arguments import check_type, implements, of_type, offers
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.metrics import NoMetrics, report_round
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
@@ -42,10 +42,9 @@ from pragmatic_ddd.application.threads import (
     WakeUp,
     in_main_thread,
 )
-from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.events import IStoredEventPublisher
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
-from pragmatic_ddd.ports.outbox import IOutboxStore
+from pragmatic_ddd.ports.outbox import IListeningStore, IOutboxStore
 
 _logger = logging.getLogger(__name__)
 
@@ -95,14 +94,7 @@ class OutboxRelay:
     _thread: threading.Thread | None = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.config.check_against(self.publisher.longest_call)
-        self.config.check_mode_of(self.store)
-        if self.config.notify and not getattr(self.store, "notify", False):
-            problem = (
-                "outbox.notify is set, but the store does not notify: create it with "
-                "SqlAlchemyOutboxStore(..., notify=True)"
-            )
-            raise ConfigurationError([problem])
+        self.config.check_relay(self.store, self.publisher.longest_call)
         self._heartbeat = Heartbeat(self.config, self.health)
         self._limited_store = self._heartbeat.watch_store(
             with_limits(self.store, self.config, self.metrics, PublishPath.RELAY)
@@ -275,8 +267,8 @@ class OutboxRelay:
     def _run(self) -> None:
         size, interval = self.config.batch_size, self.config.poll_interval
         _logger.info("outbox relay started: batch size %d, poll interval %s", size, interval)
-        listening = getattr(self.store, "listening", None)
-        with contextlib.nullcontext() if listening is None else listening(self.wake):
+        store = self.store
+        with store.listening(self.wake) if offers(store, IListeningStore) else nullcontext():
             try:
                 self._run_rounds()
             finally:  # also after Ctrl-C
