@@ -27,7 +27,6 @@ from pragmatic_ddd_rocketmq.errors import (
     NoRouteError,
     NotConfirmedError,
     NotSentError,
-    RejectedMessageError,
     SendError,
     UnexpectedResponseError,
 )
@@ -36,6 +35,7 @@ from pragmatic_ddd_rocketmq.producer import SendReceipt
 from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY, encode_properties
 from pragmatic_ddd_rocketmq_remoting.protocol import Response, ResponseCode, send_fields
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 Results: TypeAlias = list[SendReceipt | SendError]
 

@@ -1,7 +1,6 @@
 """Configuration of the RocketMQ event manager: the keys ``rocketmq.*``."""
 
 import datetime as dt
-import re
 import ssl
 from pathlib import Path
 from typing import Any, Self
@@ -11,7 +10,6 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import (
     between,
-    check_type,
     of_type,
     optional_secret,
     safe_repr,
@@ -19,48 +17,32 @@ from pragmatic_ddd.application.arguments import (
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
-from pragmatic_ddd_rocketmq.dead_letters import SUFFIX
-from pragmatic_ddd_rocketmq.messages import MAX_DELAY_LEVEL, MAX_TOPIC_LENGTH
+from pragmatic_ddd_rocketmq.messages import MAX_DELAY_LEVEL
 from pragmatic_ddd_rocketmq.topology import NameServers
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 from pragmatic_ddd_rocketmq_remoting.routes import is_name_servers
+from pragmatic_ddd_rocketmq_remoting.settings import (
+    is_backoff,
+    is_group,
+    is_namespace,
+    is_send_timeout,
+    is_shutdown_timeout,
+)
 
-_ZERO = dt.timedelta()
-_MILLISECOND = dt.timedelta(milliseconds=1)
-_MAX_DURATION = dt.timedelta(minutes=10)
-_MAX_GROUP_LENGTH = MAX_TOPIC_LENGTH - len(SUFFIX)
-_GROUP = re.compile(r"[a-zA-Z0-9_-]+")
-_NAMESPACE = re.compile(r"[a-zA-Z0-9_-]*")
 _SENDERS = ("auto", "native", "builtin")
 _DEFAULT_GROUPS = frozenset({"DEFAULT_PRODUCER", "DEFAULT_CONSUMER"})
 
 
-def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
-    if value is None:
-        return
-    check_type(attribute.name, value, str)
-    if len(value) > _MAX_GROUP_LENGTH or not _GROUP.fullmatch(value) or value in _DEFAULT_GROUPS:
-        raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: must be 1 to {_MAX_GROUP_LENGTH} letters, "
-            f"digits, '_' or '-', and not one of {', '.join(sorted(_DEFAULT_GROUPS))}"
-        )
+def _not_reserved(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
+    if value in _DEFAULT_GROUPS:
+        raise ValueError(f"{attribute.name} = {safe_repr(value)}: the name is reserved by RocketMQ")
 
 
 def _sender(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
     if value not in _SENDERS:
         raise ValueError(
             f"{attribute.name} = {safe_repr(value)}: must be one of {', '.join(_SENDERS)}"
-        )
-
-
-def _namespace(_: object, attribute: "attrs.Attribute[str]", value: str | None) -> None:
-    if value is None:
-        return
-    check_type(attribute.name, value, str)
-    if not _NAMESPACE.fullmatch(value):
-        raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: must contain only letters, digits, '_' or '-'"
         )
 
 
@@ -112,26 +94,24 @@ class RocketMqConfig:
 
     name_server: str = attrs.field(validator=is_name_servers)
     sender: str = attrs.field(default="auto", validator=_sender)
-    producer_group: str = attrs.field(default="pragmatic-ddd", validator=_group)
-    consumer_group: str | None = attrs.field(default=None, validator=_group)
+    producer_group: str = attrs.field(default="pragmatic-ddd", validator=[is_group, _not_reserved])
+    consumer_group: str | None = attrs.field(default=None, validator=[is_group, _not_reserved])
     send_msg_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=3), validator=between(_MILLISECOND, _MAX_DURATION)
+        default=dt.timedelta(seconds=3), validator=is_send_timeout
     )
     retry_times_when_send_failed: int = attrs.field(default=0, validator=[of_type(int), _zero])
     max_reconsume_times: int = attrs.field(default=16, validator=between(0, 1000))
     reconsume_backoff_base: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=1),
-        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
+        default=dt.timedelta(seconds=1), validator=is_backoff
     )
     reconsume_backoff_cap: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=30),
-        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
+        default=dt.timedelta(seconds=30), validator=is_backoff
     )
     consumer_threads: int = attrs.field(default=8, validator=between(1, 256))
     sends_side_by_side: int = attrs.field(default=16, validator=between(1, 64))
     default_delay_level: int = attrs.field(default=0, validator=between(0, MAX_DELAY_LEVEL))
     shutdown_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=10), validator=between(_ZERO, _MAX_DURATION)
+        default=dt.timedelta(seconds=10), validator=is_shutdown_timeout
     )
     check_at_start: bool = False
     library: str | None = None
@@ -142,7 +122,7 @@ class RocketMqConfig:
     tls_ca_file: Path | None = None
     tls_certificate_file: Path | None = None
     tls_key_file: Path | None = None
-    namespace: str | None = attrs.field(default=None, validator=_namespace)
+    namespace: str | None = attrs.field(default=None, validator=validators.optional(is_namespace))
 
     def __attrs_post_init__(self) -> None:
         if (self.access_key is None) is not (self.secret_key is None):

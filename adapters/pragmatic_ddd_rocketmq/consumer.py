@@ -16,18 +16,19 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.consumer.processing import DeadLetter, MessageProcessor
+from pragmatic_ddd.application.consumer.processing import MessageProcessor
 from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.ports.consumer import Failure
 from pragmatic_ddd_rocketmq.client import MessageCallback, NativeLibrary
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
-from pragmatic_ddd_rocketmq.messages import ReceivedMessage, copied, inbound, message_id_of
+from pragmatic_ddd_rocketmq.messages import copied, message_id_of, without_terminator
 from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq.process import (
     HelperThread,
@@ -38,6 +39,7 @@ from pragmatic_ddd_rocketmq.process import (
 from pragmatic_ddd_rocketmq.topology import NameServers, background_client
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
 from pragmatic_ddd_rocketmq_remoting.diagnosis import USE_GRPC
+from pragmatic_ddd_rocketmq_remoting.events import ReceivedMessage, inbound
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials, RequestCode
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
 
@@ -77,7 +79,7 @@ class NativeConsumer:
         group: The consumer group.
         topics: The topics. One that is created later is discovered up to a minute late.
         processor: Handles, retries and dead-letters messages.
-        dead_letter: Writes a dead letter.
+        write_dead_letter: Writes a dead letter, and returns when the broker has confirmed it.
         properties: The names of the message properties to read.
         threads: The number of queues that are handled concurrently.
         credentials: The account, if any.
@@ -89,7 +91,7 @@ class NativeConsumer:
     group: str
     topics: Sequence[str]
     processor: MessageProcessor
-    dead_letter: DeadLetter[ReceivedMessage]
+    write_dead_letter: Callable[[ReceivedMessage, Failure], None]
     properties: Sequence[str] = ()
     threads: int = attrs.field(default=8, validator=validators.ge(1))
     credentials: Credentials | None = None
@@ -238,8 +240,11 @@ class NativeConsumer:
             message_id = message_id_of(self.library.functions, handle)
             if not taking or time.monotonic() < self._retry_at.get(message_id, 0.0):
                 return _RECONSUME_LATER
-            message = inbound(copied(self.library.functions, handle, self.properties))
-            retry_at = self.processor.attempt(message, self.dead_letter)
+            raw = copied(self.library.functions, handle, self.properties)
+            message = inbound(without_terminator(raw), raw)
+            retry_at = self.processor.attempt(
+                message, lambda _, failure: self.write_dead_letter(raw, failure)
+            )
             if retry_at is None:
                 self.processor.settle([message])
                 return _CONSUME_SUCCESS

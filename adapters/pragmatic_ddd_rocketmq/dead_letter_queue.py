@@ -9,11 +9,12 @@ from pragmatic_ddd.application.arguments import of_type
 from pragmatic_ddd.application.events.dead_letters import required_group
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq.config import RocketMqConfig, remoting_client
-from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError, RejectedMessageError
+from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError
 from pragmatic_ddd_rocketmq.messages import OutgoingMessage, redrive_copy
 from pragmatic_ddd_rocketmq.sender import BuiltinSender
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.dead_letter_queue import RemotingDeadLetterQueue, SendCopies
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 
 @attrs.frozen

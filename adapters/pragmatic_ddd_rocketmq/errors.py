@@ -22,6 +22,7 @@ from pragmatic_ddd.errors import (
     MissingDependencyError,
     PartitionUnavailableError,
 )
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 _SEND_OK = 0
 _SEND_STATUSES = {
@@ -39,10 +40,6 @@ class RocketMqStartError(InfrastructureError):
     """A client could not be started. It holds no resources and may be started again."""
 
     retryable = True
-
-
-class RejectedMessageError(ValueError):
-    """A message violates a limit of RocketMQ, so no retry can succeed."""
 
 
 class NotSentError(Exception):

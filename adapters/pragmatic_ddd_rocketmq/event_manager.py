@@ -16,10 +16,10 @@ from pragmatic_ddd.application.events import (
     Addressee,
     EventConsumption,
     ReceivedEvent,
-    Redeliveries,
 )
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.events.cluster_health import ClusterHealth
+from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import EventPublishError, PartitionUnavailableError
@@ -31,18 +31,12 @@ from pragmatic_ddd_rocketmq.client import NativeLibrary
 from pragmatic_ddd_rocketmq.config import RocketMqConfig, remoting_client
 from pragmatic_ddd_rocketmq.consumer import ConsumerAccess, NativeConsumer
 from pragmatic_ddd_rocketmq.dead_letter_queue import RocketMqDeadLetterQueue
-from pragmatic_ddd_rocketmq.dead_letters import SUFFIX, DeadLetters
-from pragmatic_ddd_rocketmq.errors import (
-    NotConfirmedError,
-    NotSentError,
-    RejectedMessageError,
-    translated,
-)
+from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError, translated
 from pragmatic_ddd_rocketmq.messages import (
     MAX_BODY_BYTES,
-    PROPERTIES,
     OutgoingMessage,
     checked_topic,
+    dead_letter,
     outgoing,
 )
 from pragmatic_ddd_rocketmq.process import reject_after_fork
@@ -55,8 +49,12 @@ from pragmatic_ddd_rocketmq.selection import (
 )
 from pragmatic_ddd_rocketmq.sender import BuiltinSender
 from pragmatic_ddd_rocketmq.topology import Routes
+from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck
+from pragmatic_ddd_rocketmq_remoting.events import PROPERTIES
+from pragmatic_ddd_rocketmq_remoting.settings import redeliveries_of
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 _logger = logging.getLogger(__name__)
 
@@ -201,7 +199,7 @@ class RocketMqEventManager(ConfiguredEventManager):
             client=remoting_client(self.config),
             prefix=self.config_prefix,
             event_topics=topics,
-            other_topics=[] if group is None else [group + SUFFIX],
+            other_topics=[] if group is None else [group + DEAD_LETTER_SUFFIX],
             group=group,
             max_body_bytes=MAX_BODY_BYTES,
             uses_proxy=False,
@@ -211,7 +209,9 @@ class RocketMqEventManager(ConfiguredEventManager):
     def create_topics(self, topics: Collection[str], options: TopicOptions) -> list[SetupResult]:
         """Create these topics, the group and its topic; see ``Application.create_topics``."""
         group = self.config.consumer_group
-        types = dict.fromkeys([*topics, *([] if group is None else [group + SUFFIX])], "FIFO")
+        types = dict.fromkeys(
+            [*topics, *([] if group is None else [group + DEAD_LETTER_SUFFIX])], "FIFO"
+        )
         return create_topics(remoting_client(self.config), types, group, options, uses_proxy=False)
 
     @property
@@ -322,10 +322,8 @@ class RocketMqEventManager(ConfiguredEventManager):
         group = self.config.consumer_group
         if library is None or group is None:
             return None
-        redeliveries = Redeliveries(
-            max_attempts=self.config.max_reconsume_times + 1,
-            first_pause=self.config.reconsume_backoff_base,
-            longest_pause=self.config.reconsume_backoff_cap,
+        writer = DeadLetterWriter(
+            group=group, max_body_bytes=MAX_BODY_BYTES, build=dead_letter, send=producer.send
         )
         consumer = NativeConsumer(
             library=library,
@@ -334,10 +332,10 @@ class RocketMqEventManager(ConfiguredEventManager):
             topics=topics,
             processor=MessageProcessor(
                 consumption=self._consumption_of(group, producer),
-                redeliveries=redeliveries,
+                redeliveries=redeliveries_of(self.config),
                 logger=_logger,
             ),
-            dead_letter=DeadLetters(producer=producer, group=group).send,
+            write_dead_letter=writer.write,
             properties=PROPERTIES,
             threads=self.config.consumer_threads,
             credentials=self.config.credentials,

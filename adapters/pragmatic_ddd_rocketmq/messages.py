@@ -1,18 +1,8 @@
-"""Converts events to and from RocketMQ messages, and validates them before they are sent.
-
-::
-
-    body             the stored payload, byte for byte
-    __SHARDINGKEY    the aggregate id, which selects the queue
-    KEYS, TAGS       the event id and type, for the broker's tools and filters
-    ce_...           one property per CloudEvents attribute
-"""
+"""Converts events to and from RocketMQ messages, and validates them before they are sent."""
 
 import ctypes
-import datetime as dt
 import functools
 import re
-import urllib.parse
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -21,40 +11,35 @@ import attrs
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
-    ReceivedEvent,
-    attributes_of,
-    received_event,
 )
 from pragmatic_ddd.application.events.wire_format import (
-    ATTRIBUTES,
-    DEAD_LETTER_AT,
     DEFAULT_SOURCE,
-    TYPE,
 )
-from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_rocketmq.errors import RejectedMessageError
+from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import MAX_WORD_LENGTH, Letter
+from pragmatic_ddd_rocketmq_remoting.events import (
+    QueueName,
+    ReceivedMessage,
+    key_of,
+    properties_of,
+    tag_of,
+)
 from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY
+from pragmatic_ddd_rocketmq_remoting.validation import (
+    RejectedMessageError,
+    check_body,
+    check_text,
+    check_word,
+)
+from pragmatic_ddd_rocketmq_remoting.validation import checked_topic as checked_topic  # noqa: PLC0414  # released here
 
 MAX_BODY_BYTES = 4 * 1024 * 1024 - 64 * 1024  # the broker's 4 MiB count after compression
 MAX_PROPERTIES_BYTES = 31 * 1024  # of the broker's 32 KiB: client and broker add their own
-MAX_TOPIC_LENGTH = 127
 MAX_DELAY_LEVEL = 18
 
 _SEPARATORS_BYTES = 2  # one after the name, one after the value
-_TOPIC = re.compile(r"[%a-zA-Z0-9_-]+")
-_CONTROL = re.compile(r"[\x00-\x1f\x7f]")
-_SYSTEM_TOPICS = frozenset(
-    {
-        "OFFSET_MOVED_EVENT",
-        "SCHEDULE_TOPIC_XXXX",
-        "SELF_TEST_TOPIC",
-        "TBW102",
-        "TRANS_CHECK_MAX_TIME_TOPIC",
-    }
-)
-_SYSTEM_PREFIXES = ("RMQ_SYS_", "rmq_sys_", "%RETRY%", "%DLQ%")
+_check_text = functools.partial(check_text, control=re.compile(r"[\x00-\x1f\x7f]"))
 
 # Reserved by the client and the broker (MessageConst of RocketMQ 5.3).
 _SYSTEM_PROPERTIES = frozenset(
@@ -119,28 +104,6 @@ _SYSTEM_PROPERTIES = frozenset(
 
 _GET_BODY = "_ZNK8rocketmq9MQMessage7getBodyB5cxx11Ev"  # MQMessage::getBody(), with libstdc++
 
-PREFIX = "ce_"
-PROPERTIES = (*(PREFIX + name for name in ATTRIBUTES), DEAD_LETTER_AT)
-
-_PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
-_NOT_IN_TAGS = re.compile(r"[\s|]+")
-
-
-@functools.lru_cache(maxsize=1024)  # errors are not cached
-def checked_topic(topic: str) -> str:
-    """Validate a topic name and return it. Use this as a topic resolver's ``broker_rule``.
-
-    Raises:
-        ValueError: The name is invalid or reserved.
-    """
-    if len(topic) > MAX_TOPIC_LENGTH or not _TOPIC.fullmatch(topic):
-        raise RejectedMessageError(
-            f"topic {topic!r}: must be 1 to {MAX_TOPIC_LENGTH} letters, digits, '%', '_' or '-'"
-        )
-    if topic in _SYSTEM_TOPICS or topic.startswith(_SYSTEM_PREFIXES):
-        raise RejectedMessageError(f"topic {topic!r} is reserved by RocketMQ")
-    return topic
-
 
 @attrs.frozen(kw_only=True)
 class OutgoingMessage:
@@ -168,7 +131,7 @@ class OutgoingMessage:
 
     def __attrs_post_init__(self) -> None:
         checked_topic(self.topic)
-        _check_body(self.body, allow_nul=self.allow_nul)
+        check_body(self.body, MAX_BODY_BYTES, allow_nul=self.allow_nul)
         size = _checked_names(tuple(self.properties)).size_bytes + self._checked_texts_bytes()
         if size > MAX_PROPERTIES_BYTES:
             raise RejectedMessageError(
@@ -198,7 +161,7 @@ class OutgoingMessage:
             size_bytes = len(text)
         else:
             size_bytes = self._checked_unusual_texts_bytes()
-        _check_word("key", self.key)
+        check_word("key", self.key)
         _check_tag(self.tag)
         return size_bytes
 
@@ -233,73 +196,11 @@ def _checked_names(names: tuple[str, ...]) -> _Names:
     return _Names(encoded, sum(sizes))
 
 
-def _check_body(body: bytes, *, allow_nul: bool) -> None:
-    if not body:
-        raise RejectedMessageError("body: must not be empty")
-    if len(body) > MAX_BODY_BYTES:
-        raise RejectedMessageError(f"body: {len(body)} bytes, at most {MAX_BODY_BYTES} can be sent")
-    if not allow_nul and b"\0" in body:
-        raise RejectedMessageError(
-            "body: contains a NUL byte, at which native consumers truncate it"
-        )
-
-
 @functools.lru_cache(maxsize=1024)  # errors are not cached
 def _check_tag(tag: str) -> None:
-    _check_word("tag", tag)
+    check_word("tag", tag)
     if "|" in tag:
         raise RejectedMessageError(f"tag {tag!r}: must not contain '|', which separates tags")
-
-
-def _check_word(what: str, text: str) -> None:
-    if text.split() != [text]:
-        raise RejectedMessageError(f"{what} {text!r}: must be one word, without whitespace")
-
-
-def _check_text(what: str, text: str) -> None:
-    if _CONTROL.search(text):
-        raise RejectedMessageError(f"{what} {text!r}: contains a control character")
-    try:
-        text.encode()
-    except UnicodeEncodeError as error:
-        raise RejectedMessageError(f"{what} {text!r}: cannot be encoded as UTF-8") from error
-
-
-@attrs.frozen(kw_only=True)
-class ReceivedMessage:
-    """A received message.
-
-    Attributes:
-        message_id: The id assigned by the sending client. It changes with every resend.
-        topic: The topic.
-        body: The body.
-        sharding_key: The ordering key, or an empty string.
-        keys: The lookup keys, separated by spaces.
-        tag: The tag.
-        properties: The requested properties that are present.
-        queue_id: The queue's number on its broker.
-        queue_offset: The offset in that queue.
-        stored_at: When the broker stored it, on the broker's clock.
-    """
-
-    message_id: str
-    topic: str
-    body: bytes = attrs.field(repr=False)
-    sharding_key: str = ""
-    keys: str = ""
-    tag: str = ""
-    properties: Mapping[str, str] = attrs.field(factory=dict, repr=False)
-    queue_id: int = 0
-    queue_offset: int = 0
-    stored_at: dt.datetime
-
-    @property
-    def where(self) -> str:
-        """A description of the message for logs and errors."""
-        return (
-            f"message {self.message_id} of {self.topic} (queue {self.queue_id}, "
-            f"offset {self.queue_offset})"
-        )
 
 
 def message_id_of(native: Any, handle: int) -> str:  # noqa: ANN401 - ctypes.CDLL
@@ -318,15 +219,15 @@ def copied(native: Any, handle: int, properties: Iterable[str]) -> ReceivedMessa
     found = ((name, _text(native.GetMessageProperty(handle, name.encode()))) for name in properties)
     return ReceivedMessage(
         message_id=message_id_of(native, handle),
-        topic=_text(native.GetMessageTopic(handle)),
+        queue=QueueName(
+            _text(native.GetMessageTopic(handle)), "", native.GetMessageQueueId(handle)
+        ),
         body=_body(native, handle),
         sharding_key=_text(native.GetMessageProperty(handle, SHARDING_KEY.encode())),
-        keys=_text(native.GetMessageKeys(handle)),
+        keys=tuple(_text(native.GetMessageKeys(handle)).split()),
         tag=_text(native.GetMessageTags(handle)),
         properties={name: value for name, value in found if value},
-        queue_id=native.GetMessageQueueId(handle),
         queue_offset=native.GetMessageQueueOffset(handle),
-        stored_at=_time(native.GetMessageStoreTimestamp(handle)),
     )
 
 
@@ -357,10 +258,6 @@ def _text(raw: bytes | None) -> str:
     return (raw or b"").decode(errors="replace")
 
 
-def _time(milliseconds: int) -> dt.datetime:
-    return dt.datetime(1970, 1, 1, tzinfo=dt.UTC) + dt.timedelta(milliseconds=milliseconds)
-
-
 def outgoing(
     message: OutboxMessage,
     topic: str,
@@ -370,14 +267,13 @@ def outgoing(
     delay_level: int = 0,
 ) -> OutgoingMessage:
     """Return the message for an event, or raise ``RejectedMessageError`` if it is invalid."""
-    attributes = attributes_of(message, addressee, source=source)
     return OutgoingMessage(
         topic=topic,
         body=message.payload,
         sharding_key=message.aggregate_id,
-        key=_key(message.message_id),
-        tag=_tag(message.event_type),
-        properties={_PROPERTY_OF[name]: value for name, value in attributes.items()},
+        key=key_of(message.message_id),
+        tag=tag_of(message.event_type),
+        properties=properties_of(message, addressee, source),
         delay_level=delay_level,
     )
 
@@ -389,51 +285,26 @@ def redrive_copy(letter: ConsumerDeadLetter, properties: Mapping[str, str]) -> O
         body=letter.payload,
         allow_nul=True,
         sharding_key=letter.aggregate_id,
-        key=_key(letter.message_id),
-        tag=_tag(letter.event_type),
+        key=key_of(letter.message_id),
+        tag=tag_of(letter.event_type),
         properties=properties,
     )
 
 
-def event_type_of(message: ReceivedMessage) -> str:
-    """Return the message's event type, or an empty string if it is not an event."""
-    return message.properties.get(_PROPERTY_OF[TYPE], "")
+def without_terminator(message: ReceivedMessage) -> ReceivedMessage:
+    """Cut the body at its first NUL, because a producer in C may include the terminator."""
+    body, found, _ = message.body.partition(b"\0")
+    return attrs.evolve(message, body=body) if found else message
 
 
-def received(message: ReceivedMessage) -> ReceivedEvent:
-    """Parse a message's attributes, or raise ``EventDeserializationError``."""
-    attributes = {
-        name: message.properties[prefixed]
-        for name, prefixed in _PROPERTY_OF.items()
-        if prefixed in message.properties
-    }
-    body = message.body.partition(b"\0")[0]  # a producer in C may include the terminator
-    return received_event(
-        attributes,
-        body,
-        where=message.where,
-        topic=message.topic,
-        redriven=DEAD_LETTER_AT in message.properties,
+def dead_letter(parts: Letter) -> OutgoingMessage:
+    """Return the message for a dead letter, or raise ``RejectedMessageError``."""
+    return OutgoingMessage(
+        topic=parts.topic,
+        body=parts.body,
+        allow_nul=True,
+        sharding_key=parts.sharding_key[:MAX_WORD_LENGTH],
+        key=parts.key,
+        tag=parts.tag,
+        properties=parts.properties,
     )
-
-
-def inbound(message: ReceivedMessage) -> InboundMessage[ReceivedMessage]:
-    """Return a message as the processor needs it."""
-    return InboundMessage(
-        raw=message,
-        key=message.message_id,
-        lane=(message.topic, message.queue_id),
-        description=message.where,
-        event_type=event_type_of(message),
-        read=lambda: received(message),
-    )
-
-
-def _key(message_id: str) -> str:
-    # A space would split the key. A lone surrogate is rejected later, with the property's name.
-    return urllib.parse.quote(message_id, safe="-_.:~", errors="surrogatepass")
-
-
-@functools.lru_cache(maxsize=1024)
-def _tag(event_type: str) -> str:
-    return _NOT_IN_TAGS.sub("_", event_type)

@@ -36,7 +36,6 @@ from pragmatic_ddd_rocketmq.errors import (
     NoRouteError,
     NotConfirmedError,
     NotSentError,
-    RejectedMessageError,
     SendError,
     UnexpectedResponseError,
 )
@@ -48,6 +47,7 @@ from pragmatic_ddd_rocketmq.topology import queue_of
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, Response
 from pragmatic_ddd_rocketmq_remoting.routes import Broker, Route
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 _MAX_PIPELINED = 64  # a broker stops reading if too many of its responses are unread
 _MAX_ID = 1 << 31

@@ -1,7 +1,6 @@
 """Configuration of the gRPC event manager: the keys ``rocketmq-grpc.*``."""
 
 import datetime as dt
-import re
 import ssl
 from typing import Any, Self
 
@@ -11,7 +10,6 @@ from attrs import validators
 from pragmatic_ddd.application.arguments import (
     between,
     check_type,
-    of_type,
     optional_secret,
     redacted_address,
     safe_repr,
@@ -19,38 +17,24 @@ from pragmatic_ddd.application.arguments import (
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd_rocketmq_grpc.client import Connection, Endpoints, load_client_library
-from pragmatic_ddd_rocketmq_grpc.dead_letters import SUFFIX
-from pragmatic_ddd_rocketmq_grpc.messages import (
-    MAX_DELAY,
-    MAX_TOPIC_LENGTH,
-    checked_topic,
-)
+from pragmatic_ddd_rocketmq_grpc.messages import MAX_DELAY, checked_topic
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials
 from pragmatic_ddd_rocketmq_remoting.routes import NameServers, is_name_servers
+from pragmatic_ddd_rocketmq_remoting.settings import (
+    is_backoff,
+    is_group,
+    is_namespace,
+    is_send_timeout,
+    is_shutdown_timeout,
+)
 
 _ZERO = dt.timedelta()
-_MILLISECOND = dt.timedelta(milliseconds=1)
-_MAX_DURATION = dt.timedelta(minutes=10)
 _MIN_POLL = dt.timedelta(milliseconds=100)
 _MAX_POLL = dt.timedelta(seconds=20)
 _MIN_INVISIBLE = dt.timedelta(seconds=10)
 _MAX_INVISIBLE = dt.timedelta(hours=12)
-_MAX_GROUP_LENGTH = MAX_TOPIC_LENGTH - len(SUFFIX)
-_GROUP = re.compile(r"[a-zA-Z0-9_-]+")
-_NAMESPACE = re.compile(r"[a-zA-Z0-9_-]*")
 _DELAY_SUFFIX = "-delay"
-
-
-def _group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
-    if value is None:
-        return
-    check_type(attribute.name, value, str)
-    if len(value) > _MAX_GROUP_LENGTH or not _GROUP.fullmatch(value):
-        raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: must be 1 to {_MAX_GROUP_LENGTH} letters, "
-            f"digits, '_' or '-'"
-        )
 
 
 def _endpoints(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
@@ -59,14 +43,6 @@ def _endpoints(_: object, attribute: "attrs.Attribute[str]", value: str) -> None
         Endpoints.parse(value)
     except ValueError as error:
         raise ValueError(f"{attribute.name} = {redacted_address(value)}: {error}") from error
-
-
-def _namespace(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
-    check_type(attribute.name, value, str)
-    if not _NAMESPACE.fullmatch(value):
-        raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: must contain only letters, digits, '_' or '-'"
-        )
 
 
 def _topic(_: object, attribute: "attrs.Attribute[Any]", value: str | None) -> None:
@@ -115,10 +91,10 @@ class RocketMqGrpcConfig:
     """
 
     endpoints: str = attrs.field(validator=_endpoints)
-    namespace: str = attrs.field(default="", validator=_namespace)
-    consumer_group: str | None = attrs.field(default=None, validator=_group)
+    namespace: str = attrs.field(default="", validator=is_namespace)
+    consumer_group: str | None = attrs.field(default=None, validator=is_group)
     send_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=3), validator=between(_MILLISECOND, _MAX_DURATION)
+        default=dt.timedelta(seconds=3), validator=is_send_timeout
     )
     sends_side_by_side: int = attrs.field(default=64, validator=between(1, 1024))
     invisible_time: dt.timedelta = attrs.field(
@@ -129,18 +105,16 @@ class RocketMqGrpcConfig:
     )
     max_reconsume_times: int = attrs.field(default=16, validator=between(0, 1000))
     reconsume_backoff_base: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=1),
-        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
+        default=dt.timedelta(seconds=1), validator=is_backoff
     )
     reconsume_backoff_cap: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=30),
-        validator=[of_type(dt.timedelta), validators.gt(_ZERO), validators.le(_MAX_DURATION)],
+        default=dt.timedelta(seconds=30), validator=is_backoff
     )
     consumer_threads: int = attrs.field(default=8, validator=between(1, 256))
     delay: dt.timedelta = attrs.field(default=_ZERO, validator=between(_ZERO, MAX_DELAY))
     delay_topic: str | None = attrs.field(default=None, validator=_topic)
     shutdown_timeout: dt.timedelta = attrs.field(
-        default=dt.timedelta(seconds=10), validator=between(_ZERO, _MAX_DURATION)
+        default=dt.timedelta(seconds=10), validator=is_shutdown_timeout
     )
     check_at_start: bool = False
     tls: bool = False

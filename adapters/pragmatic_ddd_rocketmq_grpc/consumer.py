@@ -19,9 +19,10 @@ from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd_rocketmq_grpc.client import SHUTDOWN_TIMEOUT
 from pragmatic_ddd_rocketmq_grpc.errors import INTERNAL_ERROR
 from pragmatic_ddd_rocketmq_grpc.leases import MARGIN_SECONDS, RESPONSE_TIMEOUT, Leases
-from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage, Queue, ReceivedMessage, inbound
+from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage
 from pragmatic_ddd_rocketmq_grpc.polling import Poller
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver, ReceivingError
+from pragmatic_ddd_rocketmq_remoting.events import QueueName, ReceivedMessage, inbound
 
 _logger = logging.getLogger(__name__)
 
@@ -131,9 +132,9 @@ class GrpcSource:
             # The proxy delivers a queue again only if its earlier messages are no longer leased.
             self._revoke({each.message.queue for each in batch.messages})
             self._leases.add(batch.messages, since=batch.arrived_at)
-            self._lanes.add([inbound(each) for each in batch.messages])
+            self._lanes.add([inbound(each.message, each) for each in batch.messages])
 
-    def _revoke(self, queues: Collection[Queue]) -> None:
+    def _revoke(self, queues: Collection[QueueName]) -> None:
         self._leases.forget([each.raw for each in self._lanes.revoke(queues)])
 
     def _is_ordered(self) -> bool:

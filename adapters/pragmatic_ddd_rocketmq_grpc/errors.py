@@ -24,6 +24,7 @@ from pragmatic_ddd.errors import (
     MissingDependencyError,
     PartitionUnavailableError,
 )
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 OK: Final = "OK"
 INTERNAL_ERROR: Final = (
@@ -103,10 +104,6 @@ class RocketMqGrpcStartError(InfrastructureError):
     """A client could not be started. It holds no resources and may be started again."""
 
     retryable = True
-
-
-class RejectedMessageError(ValueError):
-    """A message violates a limit of RocketMQ, so no retry can succeed."""
 
 
 class UndeliverableError(Exception):

@@ -16,7 +16,6 @@ from pragmatic_ddd.application.events import (
     Addressee,
     EventConsumption,
     ReceivedEvent,
-    Redeliveries,
 )
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
@@ -31,26 +30,29 @@ from pragmatic_ddd_rocketmq_grpc.client import Connection
 from pragmatic_ddd_rocketmq_grpc.config import RocketMqGrpcConfig, connection_of, remoting_client
 from pragmatic_ddd_rocketmq_grpc.consumer import GrpcSource
 from pragmatic_ddd_rocketmq_grpc.dead_letter_queue import RocketMqGrpcDeadLetterQueue
-from pragmatic_ddd_rocketmq_grpc.dead_letters import DeadLetters
 from pragmatic_ddd_rocketmq_grpc.diagnosis import diagnose, topic_types
 from pragmatic_ddd_rocketmq_grpc.errors import (
     SEND_ERRORS,
     AccessDeniedError,
-    RejectedMessageError,
     RocketMqGrpcStartError,
     SendError,
     translated,
 )
 from pragmatic_ddd_rocketmq_grpc.messages import (
+    MAX_BODY_BYTES,
     HeldMessage,
     OutgoingMessage,
     checked_topic,
+    dead_letter,
     outgoing,
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
+from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
+from pragmatic_ddd_rocketmq_remoting.settings import redeliveries_of
 from pragmatic_ddd_rocketmq_remoting.start_positions import log_start_positions
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 _logger = logging.getLogger(__name__)
 
@@ -248,6 +250,14 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             invisible_time=self.config.invisible_time,
             long_poll=self.config.long_poll,
         )
+        writer = DeadLetterWriter(
+            group=group, max_body_bytes=MAX_BODY_BYTES, build=dead_letter, send=producer.send
+        )
+        processor = MessageProcessor(
+            consumption=self._consumption_of(group, producer),
+            redeliveries=redeliveries_of(self.config),
+            logger=_logger,
+        )
         receiver.start()
         try:
             self._check_access(receiver)
@@ -255,11 +265,11 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             source = GrpcSource(
                 receiver=receiver,
                 capacity=self.config.consumer_threads,
-                write_dead_letter=DeadLetters(producer=producer, group=group).send,
+                write_dead_letter=writer.write,
             )
             engine = ConsumerEngine(
                 sources=[source],
-                processor=self._processor_of(group, producer),
+                processor=processor,
                 threads=self.config.consumer_threads,
                 close_timeout=source.close_timeout,
             )
@@ -300,15 +310,6 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             raise ConfigurationError([problem])
         if is_ordered is None and self.config.check_at_start:
             raise RocketMqGrpcStartError(f"the proxy at {self.config.endpoints} did not respond")
-
-    def _processor_of(self, group: str, producer: Producer) -> MessageProcessor:
-        redeliveries = Redeliveries(
-            max_attempts=self.config.max_reconsume_times + 1,
-            first_pause=self.config.reconsume_backoff_base,
-            longest_pause=self.config.reconsume_backoff_cap,
-        )
-        consumption = self._consumption_of(group, producer)
-        return MessageProcessor(consumption=consumption, redeliveries=redeliveries, logger=_logger)
 
     def _consumption_of(self, group: str, producer: Producer) -> EventConsumption:
         topic = self.config.delay_topic_of(group)

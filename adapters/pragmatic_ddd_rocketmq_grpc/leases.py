@@ -17,8 +17,9 @@ from typing import Final
 
 import attrs
 
-from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage, Queue
+from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver, ReceivingError
+from pragmatic_ddd_rocketmq_remoting.events import QueueName
 
 _logger = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ class Leases:
         for message in filter(HeldMessage.is_leased, messages):
             self._track(self.receiver.extend(message, _RELEASE_DELAY), message, _on_released)
 
-    def maintain(self) -> set[Queue]:
+    def maintain(self) -> set[QueueName]:
         """Renew leases that are half over, repeat acknowledgements, and return the lost queues."""
         now, invisible = time.monotonic(), self.receiver.invisible_time
         soon = now + invisible.total_seconds() / 2

@@ -1,12 +1,4 @@
-"""Converts events to and from RocketMQ messages, and validates them before they are sent.
-
-::
-
-    body             the stored payload, byte for byte
-    message group    the aggregate id, which selects the queue
-    keys, tag        the event id and type, for the broker's tools and filters
-    ce_...           one property per CloudEvents attribute
-"""
+"""Converts events to and from RocketMQ messages, and validates them before they are sent."""
 
 import base64
 import datetime as dt
@@ -15,7 +7,6 @@ import hashlib
 import re
 import struct
 import time
-import urllib.parse
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
@@ -24,22 +15,28 @@ import attrs
 from pragmatic_ddd.application.events import (
     EVERYBODY,
     Addressee,
-    ReceivedEvent,
-    attributes_of,
-    received_event,
 )
 from pragmatic_ddd.application.events.wire_format import (
-    ATTRIBUTES,
-    DEAD_LETTER_AT,
     DEFAULT_SOURCE,
-    TYPE,
 )
-from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd.ports.consumer import InboundMessage
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
-from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
+from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import Letter
+from pragmatic_ddd_rocketmq_remoting.events import (
+    QueueName,
+    ReceivedMessage,
+    key_of,
+    properties_of,
+    tag_of,
+)
 from pragmatic_ddd_rocketmq_remoting.messages import decompress
+from pragmatic_ddd_rocketmq_remoting.validation import (
+    RejectedMessageError,
+    check_body,
+    check_text,
+    check_word,
+)
+from pragmatic_ddd_rocketmq_remoting.validation import checked_topic as checked_topic  # noqa: PLC0414  # released here
 
 MAX_GROUP_BYTES: Final = 63
 
@@ -54,28 +51,11 @@ _ALL_FIRST: Final = _FIRST * sum(_BASE**power for power in range(_DIGITS))
 MAX_BODY_BYTES: Final = 4 * 1024 * 1024
 MAX_PROPERTIES_BYTES: Final = 16 * 1024  # names, values, key and tag
 MAX_PROPERTIES: Final = 128
-MAX_TOPIC_LENGTH: Final = 127
 MAX_DELAY: Final = dt.timedelta(days=1)
 
-_TOPIC = re.compile(r"[%a-zA-Z0-9_-]+")
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
-_SYSTEM_TOPICS = frozenset(
-    {
-        "OFFSET_MOVED_EVENT",
-        "SCHEDULE_TOPIC_XXXX",
-        "SELF_TEST_TOPIC",
-        "TBW102",
-        "TRANS_CHECK_MAX_TIME_TOPIC",
-    }
-)
-_SYSTEM_PREFIXES = ("RMQ_SYS_", "rmq_sys_", "%RETRY%", "%DLQ%")
+_check_text = functools.partial(check_text, control=re.compile(r"[\x00-\x1f\x7f-\x9f]"))
 
 _COMPRESSED = 2  # Encoding.GZIP, which the proxy reports for every compression format
-
-PREFIX = "ce_"
-
-_PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
-_NOT_IN_TAGS = re.compile(r"[\s|]+")
 
 
 def message_group(aggregate_id: str) -> str:
@@ -130,22 +110,6 @@ def _text_of(number: int) -> str:
     return "".join(reversed(digits))
 
 
-@functools.lru_cache(maxsize=1024)  # errors are not cached
-def checked_topic(topic: str) -> str:
-    """Validate a topic name and return it. Use this as a topic resolver's ``broker_rule``.
-
-    Raises:
-        ValueError: The name is invalid or reserved.
-    """
-    if len(topic) > MAX_TOPIC_LENGTH or not _TOPIC.fullmatch(topic):
-        raise RejectedMessageError(
-            f"topic {topic!r}: must be 1 to {MAX_TOPIC_LENGTH} letters, digits, '%', '_' or '-'"
-        )
-    if topic in _SYSTEM_TOPICS or topic.startswith(_SYSTEM_PREFIXES):
-        raise RejectedMessageError(f"topic {topic!r} is reserved by RocketMQ")
-    return topic
-
-
 @attrs.frozen(kw_only=True)
 class OutgoingMessage:
     """A message to send. The constructor raises ``RejectedMessageError`` if it is invalid.
@@ -172,32 +136,19 @@ class OutgoingMessage:
 
     def __attrs_post_init__(self) -> None:
         checked_topic(self.topic)
-        self._check_body()
+        check_body(self.body, MAX_BODY_BYTES, allow_nul=self.allow_nul)
         if (self.message_group is None) is (self.deliver_at is None):
             raise RejectedMessageError("expected either a message group or a delivery time")
         if self.message_group is not None:
             _check_group(self.message_group)
         self._check_texts()
 
-    def _check_body(self) -> None:
-        if not self.body:
-            raise RejectedMessageError("body: must not be empty")
-        if len(self.body) > MAX_BODY_BYTES:
-            raise RejectedMessageError(
-                f"body: {len(self.body)} bytes, at most {MAX_BODY_BYTES} can be sent"
-            )
-        if not self.allow_nul and b"\0" in self.body:
-            raise RejectedMessageError(
-                "body: contains a NUL byte, at which remoting consumers truncate it"
-            )
-
     def _check_texts(self) -> None:
         texts = (self.key, self.tag, *self.properties, *self.properties.values())
         joined = "".join(texts)
         if not (joined.isascii() and joined.isprintable()):  # one fast check for the usual case
             self._check_unusual_texts()
-        if self.key.split() != [self.key]:
-            raise RejectedMessageError(f"key {self.key!r}: must be one word, without whitespace")
+        check_word("key", self.key)
         if not self.tag.strip() or "|" in self.tag:
             raise RejectedMessageError(f"tag {self.tag!r}: must not be blank or contain '|'")
         if len(self.properties) > MAX_PROPERTIES:
@@ -234,66 +185,6 @@ def _check_size(texts: Iterable[str]) -> None:
         )
 
 
-def _check_text(what: str, text: str) -> None:
-    if _CONTROL.search(text):
-        raise RejectedMessageError(f"{what} {text!r}: contains a control character")
-    try:
-        text.encode()
-    except UnicodeEncodeError as error:
-        raise RejectedMessageError(f"{what} {text!r}: cannot be encoded as UTF-8") from error
-
-
-@attrs.frozen
-class Queue:
-    """One queue of a topic. Its messages are delivered in order, to one consumer at a time."""
-
-    topic: str
-    broker: str
-    number: int
-
-    def __str__(self) -> str:
-        return f"{self.topic}, queue {self.number} of {self.broker}"
-
-
-@attrs.frozen(kw_only=True)
-class ReceivedMessage:
-    """A received message.
-
-    Attributes:
-        message_id: The id assigned by the sending client. It changes with every resend.
-        queue: The queue.
-        queue_offset: The offset in that queue.
-        body: The body, decompressed unless ``body_error`` is set.
-        body_error: Why a compressed body could not be decompressed; otherwise empty.
-        message_group: The ordering key, or an empty string.
-        keys: The lookup keys.
-        tag: The tag.
-        properties: The user properties.
-        delivery_attempt: The number of deliveries including this one, whether handled or not.
-    """
-
-    message_id: str
-    queue: Queue
-    queue_offset: int
-    body: bytes = attrs.field(repr=False)
-    body_error: str = ""
-    message_group: str = ""
-    keys: tuple[str, ...] = ()
-    tag: str = ""
-    properties: Mapping[str, str] = attrs.field(factory=dict, repr=False)
-    delivery_attempt: int = 1
-
-    @property
-    def topic(self) -> str:
-        """The message's topic."""
-        return self.queue.topic
-
-    @property
-    def where(self) -> str:
-        """A description of the message for logs and errors."""
-        return f"message {self.message_id} of {self.queue}, offset {self.queue_offset}"
-
-
 @attrs.define(eq=False)
 class HeldMessage:
     """A message that is invisible to other consumers until its lease expires.
@@ -302,12 +193,14 @@ class HeldMessage:
         message: The message.
         receipt_handle: The lease's token. It changes with each extension.
         address: The endpoints of the proxy that delivered it.
+        deliveries: The number of deliveries including this one, whether handled or not.
         lease_until: When the lease expires, on the monotonic clock.
     """
 
     message: ReceivedMessage
     receipt_handle: str = attrs.field(repr=False)
     address: Any = attrs.field(repr=False)
+    deliveries: int = 1
     lease_until: float = 0.0
 
     def is_leased(self) -> bool:
@@ -327,18 +220,18 @@ def held(message: Any, broker: str, address: Any) -> HeldMessage:  # noqa: ANN40
     return HeldMessage(
         ReceivedMessage(
             message_id=system.message_id,
-            queue=Queue(message.topic.name, broker, system.queue_id),
+            queue=QueueName(message.topic.name, broker, system.queue_id),
             queue_offset=system.queue_offset,
             body=body,
             body_error=body_error,
-            message_group=system.message_group,
+            sharding_key=system.message_group,
             keys=tuple(system.keys),
             tag=system.tag,
             properties=dict(message.user_properties),
-            delivery_attempt=max(1, system.delivery_attempt),
         ),
         system.receipt_handle,
         address,
+        deliveries=max(1, system.delivery_attempt),
     )
 
 
@@ -355,14 +248,13 @@ def outgoing(
     Raises:
         RejectedMessageError: The event violates a limit of RocketMQ.
     """
-    attributes = attributes_of(message, addressee, source=source)
     return OutgoingMessage(
         topic=topic,
         body=message.payload,
         message_group=message_group(message.aggregate_id) if deliver_at is None else None,
-        key=_key(message.message_id),
-        tag=_tag(message.event_type),
-        properties={_PROPERTY_OF[name]: value for name, value in attributes.items()},
+        key=key_of(message.message_id),
+        tag=tag_of(message.event_type),
+        properties=properties_of(message, addressee, source),
         deliver_at=deliver_at,
     )
 
@@ -378,63 +270,21 @@ def redrive_copy(
         topic=letter.topic,
         body=letter.payload,
         message_group=None if is_delayed else message_group(letter.aggregate_id),
-        key=_key(letter.message_id),
-        tag=_tag(letter.event_type),
+        key=key_of(letter.message_id),
+        tag=tag_of(letter.event_type),
         properties=properties,
         deliver_at=dt.datetime.now(dt.UTC) if is_delayed else None,
     )
 
 
-def event_properties(properties: Mapping[str, str]) -> dict[str, str]:
-    """Return those of a message's properties that belong to the wire format."""
-    return {name: value for name, value in properties.items() if name.startswith(PREFIX)}
-
-
-def event_type_of(message: ReceivedMessage) -> str:
-    """Return the message's event type, or an empty string if it is not an event."""
-    return message.properties.get(_PROPERTY_OF[TYPE], "")
-
-
-def received(message: ReceivedMessage) -> ReceivedEvent:
-    """Parse a message's attributes.
-
-    Raises:
-        EventDeserializationError: A property is invalid, or the body cannot be decompressed.
-    """
-    if message.body_error:
-        raise EventDeserializationError(event_type_of(message), "", message.body_error)
-    attributes = {
-        name: message.properties[prefixed]
-        for name, prefixed in _PROPERTY_OF.items()
-        if prefixed in message.properties
-    }
-    return received_event(
-        attributes,
-        message.body,
-        where=message.where,
-        topic=message.topic,
-        redriven=DEAD_LETTER_AT in message.properties,
+def dead_letter(parts: Letter) -> OutgoingMessage:
+    """Return the message for a dead letter, or raise ``RejectedMessageError``."""
+    return OutgoingMessage(
+        topic=parts.topic,
+        body=parts.body,
+        allow_nul=True,
+        message_group=message_group(parts.sharding_key),
+        key=parts.key,
+        tag=parts.tag,
+        properties=parts.properties,
     )
-
-
-def inbound(raw: HeldMessage) -> InboundMessage[HeldMessage]:
-    """Return a message as the engine needs it."""
-    message = raw.message
-    return InboundMessage(
-        raw=raw,
-        key=message.message_id,
-        lane=message.queue,
-        description=message.where,
-        event_type=event_type_of(message),
-        read=lambda: received(message),
-    )
-
-
-def _key(message_id: str) -> str:
-    # A space would split the key. A lone surrogate is rejected later, with the property's name.
-    return urllib.parse.quote(message_id, safe="-_.:~", errors="surrogatepass")
-
-
-@functools.lru_cache(maxsize=1024)
-def _tag(event_type: str) -> str:
-    return _NOT_IN_TAGS.sub("_", event_type)

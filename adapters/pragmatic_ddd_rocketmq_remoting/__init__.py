@@ -1,6 +1,7 @@
-"""A small client of RocketMQ's remoting protocol, shared by both RocketMQ adapters. Not public.
+"""What both RocketMQ adapters share: wire format, dead letters and a remoting client. Not public.
 
-It reads a topic without consuming it, inspects brokers, and carries the built-in sender's requests.
+The client reads a topic without consuming it, inspects brokers, and carries the built-in sender's
+requests.
 
 .. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
 """

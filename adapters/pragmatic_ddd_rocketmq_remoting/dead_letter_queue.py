@@ -27,20 +27,16 @@ from pragmatic_ddd.application.events.dead_letters import (
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq_remoting.client import Client
+from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import ALTERED, ORIGINAL_TOPIC
+from pragmatic_ddd_rocketmq_remoting.events import PREFIX
 from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY, StoredMessage
 from pragmatic_ddd_rocketmq_remoting.queues import Queue, queues_of
 
 MessageT = TypeVar("MessageT")
 SendCopies: TypeAlias = Callable[[Sequence[MessageT]], Sequence[Exception | None]]
 
-ORIGINAL_TOPIC: Final = "dead_letter_topic"
-ORIGINAL_MESSAGE_ID: Final = "dead_letter_message_id"
-ORIGINAL_QUEUE: Final = "dead_letter_queue"
-ORIGINAL_OFFSET: Final = "dead_letter_offset"
-ALTERED: Final = "dead_letter_altered"
 RESOLVED: Final = "dead_letter_resolved"
 
-_PREFIX = "ce_"
 _SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
 
 
@@ -105,7 +101,7 @@ class RemotingDeadLetterQueue(ABC, Generic[MessageT]):
 
     def _copy_of(self, letter: ConsumerDeadLetter) -> MessageT:
         attributes, failed_at = redrive_attributes(letter, self.group)
-        properties = {_PREFIX + name: value for name, value in attributes.items()}
+        properties = {PREFIX + name: value for name, value in attributes.items()}
         return self._copy(letter, properties | {wire.DEAD_LETTER_AT: failed_at})
 
 
@@ -137,9 +133,9 @@ def _letter(queue: Queue, message: StoredMessage) -> ConsumerDeadLetter:
     return dead_letter_of(
         _id(queue, message),
         {
-            name.removeprefix(_PREFIX): value
+            name.removeprefix(PREFIX): value
             for name, value in properties.items()
-            if name.startswith(_PREFIX)
+            if name.startswith(PREFIX)
         },
         message.body,
         topic=properties.get(ORIGINAL_TOPIC, ""),

@@ -155,4 +155,4 @@ def processing(handler):
         logger=logging.getLogger(__name__),
         handle_batch=lambda batch: handler(batch[0].raw),
     )
-    return {"processor": processor, "dead_letter": lambda *_: None}
+    return {"processor": processor, "write_dead_letter": lambda *_: None}

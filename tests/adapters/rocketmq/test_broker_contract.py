@@ -20,9 +20,11 @@ from pragmatic_ddd.errors import EventPublishError, EventUnconfirmedError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, ContractOutbox
 from pragmatic_ddd.testing.event_manager import EventManagerContract
-from pragmatic_ddd_rocketmq import RocketMqEventManager, messages
-from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES, PREFIX
+from pragmatic_ddd_rocketmq import RocketMqEventManager
+from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq.producer import NativeProducer
+from pragmatic_ddd_rocketmq_remoting import validation
+from pragmatic_ddd_rocketmq_remoting.events import PREFIX
 from tests import servers
 from tests.adapters.rocketmq.shop import a_config, a_library, a_message, name_servers, unique
 from tests.adapters.rocketmq.shop import warm_up as warmed_up
@@ -212,9 +214,9 @@ class TestRocketMq(EventManagerContract, BrokerContract):
     ) -> Iterator[RocketMqEventManager]:
         """One that is answered NO_PERMISSION, by a broker that keeps no accounts."""
         topic = "SELF_TEST_TOPIC"  # the broker's own, to which no client may write
-        monkeypatch.setattr(messages, "_SYSTEM_TOPICS", ())  # so that it gets there
+        monkeypatch.setattr(validation, "_SYSTEM_TOPICS", ())  # so that it gets there
         yield broker.manager(topic=topic)
-        messages.checked_topic.cache_clear()
+        validation.checked_topic.cache_clear()
         assert not broker.messages(topic)
 
     @pytest.fixture

@@ -128,7 +128,7 @@ def test_a_wrong_part_is_named_when_the_event_manager_is_made(
         ({"name_server": "ns"}, "host:port"),
         ({"name_server": "ns:9876", "retry_times_when_send_failed": "2"}, "must be 0"),
         ({"name_server": "ns:9876", "producer_group": ""}, "producer_group"),
-        ({"name_server": "ns:9876", "producer_group": "DEFAULT_PRODUCER"}, "not one of"),
+        ({"name_server": "ns:9876", "producer_group": "DEFAULT_PRODUCER"}, "reserved by RocketMQ"),
         ({"name_server": "ns:9876", "consumer_group": "shop events"}, "consumer_group"),
         ({"name_server": "ns:9876", "consumer_group": "x" * 116}, "1 to 115"),
         ({"name_server": "ns:9876", "send_msg_timeout": "0s"}, "send_msg_timeout"),

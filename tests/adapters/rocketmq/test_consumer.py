@@ -133,10 +133,9 @@ message = handled[0]
 assert message.body == "Größe 😀".encode() * 3000
 assert message.message_id == receipt.message_id
 assert message.queue_offset == receipt.queue_offset
-assert (message.topic, message.sharding_key, message.keys, message.tag) == (
-    TOPIC, "Ö", "event-1", "shop.order.paid")
+assert (message.queue.topic, message.sharding_key, message.keys, message.tag) == (
+    TOPIC, "Ö", ("event-1",), "shop.order.paid")
 assert dict(message.properties) == {"tenant": "订单"}
-assert abs(message.stored_at.timestamp() - time.time()) < 60
 print("whole")
 """)
 

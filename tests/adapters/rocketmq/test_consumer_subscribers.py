@@ -171,7 +171,7 @@ time.sleep(100)
     assert any(line.startswith("ERROR") and "was dead-lettered" in line for line in consumer.output)
     body, sharding_key, keys, tag, properties = eval(letter.removeprefix("letter "))
     assert '"total": 1' in body
-    assert (sharding_key, keys, tag) == ("order-1", dead.event_id, "shop.order.paid")
+    assert (sharding_key, *keys, tag) == ("order-1", dead.event_id, "shop.order.paid")
     assert properties["ce_id"] == dead.event_id
     assert properties["dead_letter_topic"] == topic
     assert properties["dead_letter_attempts"] == "3"
@@ -203,15 +203,15 @@ def test_a_message_is_kept_where_it_cannot_be_made_a_dead_letter(
     events: RocketMqEventManager, topic: str
 ) -> None:
     wiring = """
-from pragmatic_ddd_rocketmq.dead_letters import DeadLetters
+from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rocketmq.errors import NotConfirmedError
-original, tries = DeadLetters.send, []
+original, tries = DeadLetterWriter.write, []
 def fail_first(self, message, failure):
     tries.append(message)
     if len(tries) < 3:
         raise NotConfirmedError("no confirmation")
     original(self, message, failure)
-DeadLetters.send = fail_first
+DeadLetterWriter.write = fail_first
 def fail(event):
     say("try", event.total)
     if event.total == 1:

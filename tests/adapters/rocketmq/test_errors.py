@@ -17,12 +17,12 @@ from pragmatic_ddd_rocketmq.errors import (
     NativeLibraryError,
     NotConfirmedError,
     NotSentError,
-    RejectedMessageError,
     RocketMqStartError,
     SendError,
     check_confirmed,
     translated,
 )
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """Events as RocketMQ messages, and back."""
 
-import datetime as dt
 from typing import Any
 
 import attrs
@@ -8,26 +7,24 @@ import pytest
 
 from pragmatic_ddd.application.events import Addressee
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_rocketmq.errors import RejectedMessageError
-from pragmatic_ddd_rocketmq.messages import (
-    OutgoingMessage,
+from pragmatic_ddd_rocketmq.messages import OutgoingMessage, outgoing
+from pragmatic_ddd_rocketmq_remoting.events import (
+    QueueName,
     ReceivedMessage,
     event_type_of,
-    outgoing,
     received,
 )
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 from tests.adapters.rocketmq.shop import a_stored_event
 
 
 def delivered(message: OutgoingMessage, **properties: str) -> ReceivedMessage:
     return ReceivedMessage(
         message_id="7F0000",
-        topic=message.topic,
+        queue=QueueName(message.topic, "", 2),
         body=message.body,
         properties={**message.properties, **properties},
-        queue_id=2,
         queue_offset=5,
-        stored_at=dt.datetime.now(dt.UTC),
     )
 
 
@@ -128,7 +125,7 @@ def test_a_property_that_makes_no_sense_makes_the_message_unreadable(name: str) 
     with pytest.raises(EventDeserializationError) as caught:
         received(message)
     assert name.removeprefix("ce_") in str(caught.value)
-    assert "message 7F0000 of shop-events (queue 2, offset 5)" in str(caught.value)
+    assert "message 7F0000 of shop-events, queue 2, offset 5" in str(caught.value)
 
 
 def test_it_is_known_where_it_came_from() -> None:

@@ -4,12 +4,12 @@ from typing import Any
 
 import pytest
 
-from pragmatic_ddd_rocketmq.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq.messages import (
     MAX_BODY_BYTES,
     MAX_PROPERTIES_BYTES,
     OutgoingMessage,
 )
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 from tests.adapters.rocketmq.shop import a_message
 
 

@@ -18,7 +18,7 @@ from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.testing.broker.binding import first_times
 from pragmatic_ddd.testing.event_manager import SubscriberCalls
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
-from pragmatic_ddd_rocketmq_grpc.dead_letters import (
+from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import (
     ORIGINAL_MESSAGE_ID,
     ORIGINAL_OFFSET,
     ORIGINAL_QUEUE,

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 import attrs
 import pytest
 
-from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
 from pragmatic_ddd_rocketmq_grpc.messages import MAX_BODY_BYTES, OutgoingMessage
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 from tests.adapters.rocketmq_grpc.shop import ROOM, a_connection, a_message, a_topic
 from tests.services.rocketmq_messages import stored_messages
 

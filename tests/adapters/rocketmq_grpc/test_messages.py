@@ -6,25 +6,24 @@ import pytest
 
 from pragmatic_ddd.application.events import Addressee
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_rocketmq_grpc.errors import RejectedMessageError
-from pragmatic_ddd_rocketmq_grpc.messages import (
-    OutgoingMessage,
-    Queue,
+from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage, outgoing
+from pragmatic_ddd_rocketmq_remoting.events import (
+    QueueName,
     ReceivedMessage,
     event_type_of,
-    outgoing,
     received,
 )
+from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 from tests.adapters.rocketmq_grpc.shop import a_stored_event
 
 
 def arrived(message: OutgoingMessage) -> ReceivedMessage:
     return ReceivedMessage(
         message_id="m-1",
-        queue=Queue(message.topic, "broker-a", 3),
+        queue=QueueName(message.topic, "broker-a", 3),
         queue_offset=17,
         body=message.body,
-        message_group=message.message_group or "",
+        sharding_key=message.message_group or "",
         properties={**message.properties, "__SHARDINGKEY": message.message_group or ""},
     )
 
@@ -75,7 +74,7 @@ def test_half_a_surrogate_is_refused_by_name() -> None:
 def test_what_cannot_be_read_says_which_message_it_is() -> None:
     message = ReceivedMessage(
         message_id="m-1",
-        queue=Queue("events", "broker-a", 3),
+        queue=QueueName("events", "broker-a", 3),
         queue_offset=17,
         body=b"{}",
         properties={"ce_type": "shop.order.paid"},
@@ -89,7 +88,7 @@ def test_what_cannot_be_read_says_which_message_it_is() -> None:
 
 def test_a_message_of_a_stranger_is_no_event() -> None:
     message = ReceivedMessage(
-        message_id="m-1", queue=Queue("events", "broker-a", 0), queue_offset=0, body=b"hello"
+        message_id="m-1", queue=QueueName("events", "broker-a", 0), queue_offset=0, body=b"hello"
     )
 
     assert event_type_of(message) == ""

@@ -1,0 +1,129 @@
+"""The wire format of events, which is the same in both adapters.
+
+::
+
+    body             the stored payload, byte for byte
+    sharding key     the aggregate id, which selects the queue; gRPC calls it the message group
+    keys, tag        the event id and type, for the broker's tools and filters
+    ce_...           one property per CloudEvents attribute
+"""
+
+import functools
+import re
+import urllib.parse
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+import attrs
+
+from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
+from pragmatic_ddd.application.events.wire_format import ATTRIBUTES, DEAD_LETTER_AT, TYPE
+from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd.ports.consumer import InboundMessage, RawT
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+
+PREFIX: Final = "ce_"
+SEPARATORS: Final = re.compile(r"[\s|]+")  # of keys and of tags
+
+_PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
+PROPERTIES: Final = (*_PROPERTY_OF.values(), DEAD_LETTER_AT)
+
+
+class QueueName(NamedTuple):
+    """Identifies a queue. The native client does not report the broker."""
+
+    topic: str
+    broker: str
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.topic}, queue {self.number}" + (f" of {self.broker}" if self.broker else "")
+
+
+@attrs.frozen(kw_only=True)
+class ReceivedMessage:
+    """A received message.
+
+    Attributes:
+        message_id: The id assigned by the sending client. It changes with every resend.
+        queue: The queue.
+        queue_offset: The offset in that queue.
+        body: The body, decompressed unless ``body_error`` is set.
+        body_error: Why a compressed body could not be decompressed; otherwise empty.
+        sharding_key: The ordering key, or an empty string.
+        keys: The lookup keys.
+        tag: The tag.
+        properties: The user properties.
+    """
+
+    message_id: str
+    queue: QueueName
+    queue_offset: int
+    body: bytes = attrs.field(repr=False)
+    body_error: str = ""
+    sharding_key: str = ""
+    keys: tuple[str, ...] = ()
+    tag: str = ""
+    properties: Mapping[str, str] = attrs.field(factory=dict, repr=False)
+
+    @property
+    def where(self) -> str:
+        """A description of the message for logs and errors."""
+        return f"message {self.message_id} of {self.queue}, offset {self.queue_offset}"
+
+
+def inbound(message: ReceivedMessage, raw: RawT) -> InboundMessage[RawT]:
+    """Return a message as the engine and the processor need it."""
+    return InboundMessage(
+        raw=raw,
+        key=message.message_id,
+        lane=message.queue,
+        description=message.where,
+        event_type=event_type_of(message),
+        read=lambda: received(message),
+    )
+
+
+def event_type_of(message: ReceivedMessage) -> str:
+    """Return the message's event type, or an empty string if it is not an event."""
+    return message.properties.get(_PROPERTY_OF[TYPE], "")
+
+
+def received(message: ReceivedMessage) -> ReceivedEvent:
+    """Parse a message's attributes.
+
+    Raises:
+        EventDeserializationError: A property is invalid, or the body cannot be decompressed.
+    """
+    if message.body_error:
+        raise EventDeserializationError(event_type_of(message), "", message.body_error)
+    attributes = {
+        name: message.properties[prefixed]
+        for name, prefixed in _PROPERTY_OF.items()
+        if prefixed in message.properties
+    }
+    return received_event(
+        attributes,
+        message.body,
+        where=message.where,
+        topic=message.queue.topic,
+        redriven=DEAD_LETTER_AT in message.properties,
+    )
+
+
+def properties_of(message: OutboxMessage, addressee: Addressee, source: str) -> dict[str, str]:
+    """Return the properties of an event's message."""
+    attributes = attributes_of(message, addressee, source=source)
+    return {_PROPERTY_OF[name]: value for name, value in attributes.items()}
+
+
+def key_of(message_id: str) -> str:
+    """Return an event's lookup key, which a space would split."""
+    # A lone surrogate is rejected later, with the property's name.
+    return urllib.parse.quote(message_id, safe="-_.:~", errors="surrogatepass")
+
+
+@functools.lru_cache(maxsize=1024)
+def tag_of(event_type: str) -> str:
+    """Return the tag of an event type."""
+    return SEPARATORS.sub("_", event_type)
