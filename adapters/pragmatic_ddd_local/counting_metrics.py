@@ -6,6 +6,7 @@ from collections import Counter
 import attrs
 
 from pragmatic_ddd.ports import Backlog, PublishPath
+from pragmatic_ddd.ports.metrics import StallReason
 
 _Labels = tuple[tuple[str, object], ...]
 
@@ -71,6 +72,9 @@ class CountingMetrics:
 
     def skipped_by_connector(self, count: int) -> None:
         self._add("skipped_by_connector", number=count)
+
+    def consumer_stalled(self, group: str, reason: StallReason, seconds: float) -> None:
+        self._add("consumer_stalled", number=int(seconds > 0), group=group, reason=reason)
 
     def _add(self, name: str, *, number: int = 1, **labels: object) -> None:
         with self._lock:

@@ -33,6 +33,7 @@ _MIN_RECONNECT_SECONDS = 0.2
 _MAX_RECONNECT_SECONDS = 2.0
 _REMINDER_SECONDS = 60.0
 _NOT_HELD_SECONDS = 0.1
+_RECEIVE = "receive"
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -108,7 +109,7 @@ class _SourceRunner(Generic[RawT]):
     reader: threading.Thread | None = attrs.field(default=None, init=False)
     handlers: list[threading.Thread] = attrs.field(factory=list, init=False)
     _failures_in_a_row: int = attrs.field(default=0, init=False)
-    _reported: tuple[bool, float] | None = attrs.field(default=None, init=False)
+    _next_reports: dict[tuple[bool, bool], float] = attrs.field(factory=dict, init=False)
 
     @property
     def _logger(self) -> logging.Logger:
@@ -135,7 +136,7 @@ class _SourceRunner(Generic[RawT]):
                 self._back_off(error)
             else:
                 if self._failures_in_a_row:
-                    self._failures_in_a_row, self._reported = 0, None
+                    self._failures_in_a_row, self._next_reports = 0, {}
                     self._logger.info("%s has resumed receiving", self.source.name)
         if not self.lanes.is_idle:
             self._logger.error(
@@ -147,15 +148,19 @@ class _SourceRunner(Generic[RawT]):
         except Exception:
             self._logger.exception("%s could not be closed", self.source.name)
 
-    def _back_off(self, error: BaseException) -> None:
-        """Log an outage when it starts, when its severity changes, and then once a minute."""
-        name, now = self.source.name, time.monotonic()
-        if not isinstance(error, SourceUnavailableError):
-            self._logger.error("%s failed; retrying", name, exc_info=error)
-        elif not self._reported or self._reported[0] != error.is_denied or self._reported[1] < now:
-            self._reported = error.is_denied, now + _REMINDER_SECONDS
+    def _report(self, action: str, error: SourceUnavailableError) -> None:
+        """Log an outage when it starts, and then once a minute."""
+        now, kind = time.monotonic(), (action == _RECEIVE, error.is_denied)
+        if now >= self._next_reports.get(kind, 0.0):
+            self._next_reports[kind] = now + _REMINDER_SECONDS
             level = logging.ERROR if error.is_denied else logging.WARNING
-            self._logger.log(level, "%s cannot receive; retrying: %s", name, error)
+            self._logger.log(level, "%s cannot %s; retrying: %s", self.source.name, action, error)
+
+    def _back_off(self, error: BaseException) -> None:
+        if isinstance(error, SourceUnavailableError):
+            self._report(_RECEIVE, error)
+        else:
+            self._logger.error("%s failed; retrying", self.source.name, exc_info=error)
         doubled = _MIN_RECONNECT_SECONDS * 2 ** min(self._failures_in_a_row, 10)
         self._failures_in_a_row += 1
         jitter = random.uniform(0.5, 1.0)  # noqa: S311  # not a secret
@@ -191,11 +196,7 @@ class _SourceRunner(Generic[RawT]):
         try:
             self.source.acknowledge(batch)
         except SourceUnavailableError as error:
-            self._logger.warning(
-                "%s was handled, but could not be acknowledged; retrying: %s",
-                batch[0].description,
-                error,
-            )
+            self._report(f"acknowledge {batch[0].description}", error)
             self.processor.settle(batch, expected_again=batch)
             return time.monotonic() + ERROR_BACKOFF_SECONDS
         self.processor.settle(batch, expected_again=lost)
