@@ -75,6 +75,17 @@ groups:
           summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }} has exhausted its retries"
           runbook_url: docs/how-to/runbook.md#dead-letters
 
+      # The default retries last six minutes, so this fires before the event is dead-lettered.
+      - alert: ConsumerStalled
+        expr: >-
+          max by (job, group, reason) (rate(pragmatic_ddd_consumer_stalled_seconds_total[2m])) > 0.9
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Consumer group {{ $labels.group }} of {{ $labels.job }} is stalled: {{ $labels.reason }}"
+          runbook_url: docs/how-to/runbook.md#stalled-consumer
+
       - alert: OutboxRelayStalled
         expr: time() - pragmatic_ddd_relay_last_round_timestamp_seconds > 120
         for: 1m

@@ -77,6 +77,11 @@ class Instruments:
         self.cdc_skipped = counter(
             "outbox_cdc_skipped", "Rows that the connector passed without sending them."
         )
+        self.stalled = counter(
+            "consumer_stalled_seconds",
+            "Time during which at least one message of a consumer was held up.",
+            ["group", "reason"],
+        )
         self._sends = counter("sends", "Sends to the broker.", ["event_type", "path", "result"])
         self._calls = counter(
             "subscriber_calls", "Calls to subscribers.", ["event_type", "subscriber", "result"]

@@ -17,7 +17,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 
 from pragmatic_ddd.application.arguments import check_non_blank, check_type
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
+from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath, StallReason
 from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
 from pragmatic_ddd_prometheus.instruments import instruments_of
 
@@ -120,6 +120,10 @@ class PrometheusMetrics(IEventMetrics):
     def skipped_by_connector(self, count: int) -> None:
         """Count rows that the connector passed without sending them."""
         self._instruments.cdc_skipped.inc(count)
+
+    def consumer_stalled(self, group: str, reason: StallReason, seconds: float) -> None:
+        """Add time during which a consumer's messages were held up."""
+        self._instruments.stalled.labels(group, reason).inc(seconds)
 
 
 def _multiprocess_registry() -> CollectorRegistry | None:

@@ -149,6 +149,24 @@ tests:
               summary: No relay reports metrics for mail
               runbook_url: docs/how-to/runbook.md#stalled-or-absent-relay
 
+  - name: one consumer keeps retrying, and another recovers after half a minute
+    interval: 30s
+    input_series:
+      - series: pragmatic_ddd_consumer_stalled_seconds_total{job="shop", instance="a", group="billing", reason="retry"}
+        values: 0x4 30+30x9 300x10
+      - series: pragmatic_ddd_consumer_stalled_seconds_total{job="shop", instance="a", group="mail", reason="retry"}
+        values: 0x4 30x20
+    alert_rule_test:
+      - {alertname: ConsumerStalled, eval_time: 4m}
+      - alertname: ConsumerStalled
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, group: billing, reason: retry, severity: warning}
+            exp_annotations:
+              summary: "Consumer group billing of shop is stalled: retry"
+              runbook_url: docs/how-to/runbook.md#stalled-consumer
+      - {alertname: ConsumerStalled, eval_time: 9m}
+
   - name: no relay has ever run
     interval: 1m
     alert_rule_test:
