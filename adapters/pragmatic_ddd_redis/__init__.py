@@ -20,4 +20,4 @@ __all__ = [
     "checked_topic",
 ]
 
-_moved_modules.register(__name__, {"streams": "topology"})
+_moved_modules.register(__name__, {"dead_letters": "dead_letter_writer", "streams": "topology"})

@@ -21,7 +21,7 @@ from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import ConsumerDeadLetter
 from pragmatic_ddd_redis.client import Command, RedisConnections, checked
 from pragmatic_ddd_redis.config import RedisConfig
-from pragmatic_ddd_redis.dead_letters import ORIGINAL_STREAM
+from pragmatic_ddd_redis.dead_letter_writer import ORIGINAL_STREAM
 from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError, describe
 from pragmatic_ddd_redis.messages import DATA, PREFIX
 from pragmatic_ddd_redis.producer import xadd

@@ -1,7 +1,7 @@
 """Delayed delivery: a copy of the event waits in ``pragmatic-ddd:<group>:delayed:<stream>``.
 
 All copies have the same delay, so the oldest is due first, and its id gives its age on the server's
-clock. The stream's worker appends due copies to the original stream.
+clock. The stream's owner appends due copies to the original stream.
 """
 
 import datetime as dt

@@ -2,13 +2,15 @@
 
 import contextlib
 import datetime as dt
+import functools
 import logging
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import ClassVar
 
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.consumer import ConsumerEngine, MessageProcessor
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events import (
     EVERYBODY,
@@ -16,16 +18,17 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
 )
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
-from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 from pragmatic_ddd_redis.client import RedisConnections
 from pragmatic_ddd_redis.config import NEWEST, RedisConfig
-from pragmatic_ddd_redis.consumer import GroupConsumer, GroupMembership, StreamWorker
+from pragmatic_ddd_redis.consumer import StreamSource, server_errors
+from pragmatic_ddd_redis.consumer import logger as consumer_logger
 from pragmatic_ddd_redis.dead_letter_queue import RedisDeadLetterQueue
-from pragmatic_ddd_redis.dead_letters import DeadLetters
+from pragmatic_ddd_redis.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_redis.delayed_delivery import DelayedCopies
 from pragmatic_ddd_redis.diagnosis import diagnose
 from pragmatic_ddd_redis.errors import (
@@ -35,6 +38,8 @@ from pragmatic_ddd_redis.errors import (
     RedisStartError,
     is_access_denied,
 )
+from pragmatic_ddd_redis.membership import GroupMembership
+from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.producer import Outgoing, OutgoingRun, StreamPublisher
 from pragmatic_ddd_redis.reader import StreamLease, StreamReader
 from pragmatic_ddd_redis.topology import checked_topic, lease_key, streams_of
@@ -69,7 +74,8 @@ class RedisStreamsEventManager(ConfiguredEventManager):
     topics: ITopicResolver = attrs.field(validator=implements(ITopicResolver))
     _connections: RedisConnections | None = attrs.field(default=None, init=False)
     _publisher: StreamPublisher | None = attrs.field(default=None, init=False)
-    _consumer: GroupConsumer | None = attrs.field(default=None, init=False)
+    _membership: GroupMembership | None = attrs.field(default=None, init=False)
+    _engine: ConsumerEngine[StreamEntry] | None = attrs.field(default=None, init=False)
 
     @property
     def longest_call(self) -> dt.timedelta:
@@ -111,10 +117,10 @@ class RedisStreamsEventManager(ConfiguredEventManager):
 
     def check_health(self) -> ComponentHealth:
         """Return the state of the consumers, without a call to the broker."""
-        consumer = self._consumer
-        if consumer is None:
+        engine, membership = self._engine, self._membership
+        if engine is None or membership is None:
             return ComponentHealth.not_live("no consumer is running")
-        return consumer.check_health()
+        return least_healthy([engine.check_health(), membership.check_health()])
 
     def dead_letter_queue(self) -> RedisDeadLetterQueue:
         """Return the group's dead letters, or raise ``ConfigurationError`` without a group."""
@@ -173,29 +179,28 @@ class RedisStreamsEventManager(ConfiguredEventManager):
             largest_body_bytes=self.config.largest_body_bytes,
             source=self.source,
         )
-        workers: list[StreamWorker] = []
-        consumer = None
-        group = self.config.consumer_group
-        if consumed_topics and group is not None:
-            consumer = self._new_consumer(connections, group, consumed_topics)
-            workers.extend(consumer.workers)
+        group = self.config.consumer_group or ""
+        readers = {
+            (topic, number): self._new_reader(connections, group, stream)
+            for topic in consumed_topics
+            for number, stream in enumerate(streams_of(topic, self.config.partitions))
+        }
         try:
-            self._check_server(publisher, workers)
+            self._check_server(publisher, readers.values())
             self._connections, self._publisher = connections, publisher
-            if consumer is not None:
-                self._consumer = consumer
-                consumer.start()
+            if readers:
+                self._start_consuming(connections, group, readers)
         except BaseException:
             self._disconnect()
             connections.close()
             raise
 
-    def _check_server(self, publisher: StreamPublisher, workers: Sequence[StreamWorker]) -> None:
+    def _check_server(self, publisher: StreamPublisher, readers: Iterable[StreamReader]) -> None:
         """Check the server and create the groups. An outage raises only with ``check_at_start``."""
         try:
             publisher.check()
-            for worker in workers:
-                worker.reader.create_group()
+            for reader in readers:
+                reader.create_group()
         except (NotSentError, NoReplyError, CommandError) as error:
             if self.config.check_at_start:
                 raise RedisStartError(f"Redis at {self.config.address}: {error}") from error
@@ -208,64 +213,63 @@ class RedisStreamsEventManager(ConfiguredEventManager):
         else:
             _logger.warning("Redis at %s is not ready yet: %s", address, error)
 
-    def _new_consumer(
-        self, connections: RedisConnections, group: str, topics: Sequence[str]
-    ) -> GroupConsumer:
+    def _new_reader(self, connections: RedisConnections, group: str, stream: str) -> StreamReader:
+        config, key = self.config, lease_key(group, stream)
+        return StreamReader(
+            connections=connections,
+            stream=stream,
+            group=group,
+            start_at="$" if config.new_group_starts_at == NEWEST else "0",
+            lease=StreamLease(connections=connections, key=key, duration=config.lease),
+            count=config.read_count,
+        )
+
+    def _start_consuming(
+        self,
+        connections: RedisConnections,
+        group: str,
+        readers: Mapping[tuple[str, int], StreamReader],
+    ) -> None:
+        """Join the group, with a source for each stream that this consumer could be assigned."""
         config = self.config
-        streams = [
-            (topic, number, stream)
-            for topic in topics
-            for number, stream in enumerate(streams_of(topic, config.partitions))
-        ]
-        leases = [
-            StreamLease(
-                connections=connections,
-                key=lease_key(group, stream),
-                duration=config.lease,
-            )
-            for _, _, stream in streams
-        ]
-        membership = GroupMembership(
+        membership = self._membership = GroupMembership(
             connections=connections,
             group=group,
-            topics=topics,
-            leases=leases,
+            topics=list(dict.fromkeys(topic for topic, _ in readers)),
+            leases=[reader.lease for reader in readers.values()],
             duration=config.lease,
         )
         delayed = self._new_delayed_copies(connections, group)
-        consumption = self._consumption(group, delay=None if delayed is None else delayed.keep)
-        redeliveries = Redeliveries(
-            max_attempts=config.max_attempts,
-            first_pause=config.retry_backoff_base,
-            longest_pause=config.retry_backoff_cap,
-        )
-        dead_letters = DeadLetters(
+        dead_letters = DeadLetterWriter(
             connections=connections, confirmation=config.confirmation, group=group
         )
-
-        def worker(topic: str, number: int, stream: str, lease: StreamLease) -> StreamWorker:
-            reader = StreamReader(
-                connections=connections,
-                stream=stream,
-                group=group,
-                start_at="$" if config.new_group_starts_at == NEWEST else "0",
-                lease=lease,
-                count=config.read_count,
-            )
-            return StreamWorker(
+        sources = [
+            StreamSource(
                 reader=reader,
-                lease=lease,
-                is_assigned=lambda: membership.has(topic, number),
-                acquire_interval_seconds=membership.interval_seconds,
                 topic=topic,
-                consumption=consumption,
-                redeliveries=redeliveries,
+                is_assigned=functools.partial(membership.has, topic, number),
+                acquire_interval_seconds=membership.interval_seconds,
+                max_crashes=config.max_attempts,
                 dead_letters=dead_letters,
                 delayed=delayed,
             )
-
-        workers = [worker(*stream, lease) for stream, lease in zip(streams, leases, strict=True)]
-        return GroupConsumer(membership=membership, workers=workers)
+            for (topic, number), reader in readers.items()
+        ]
+        delay = None if delayed is None else server_errors()(delayed.keep)
+        processor = MessageProcessor(
+            consumption=self._consumption(group, delay=delay),
+            redeliveries=Redeliveries(
+                max_attempts=config.max_attempts,
+                first_pause=config.retry_backoff_base,
+                longest_pause=config.retry_backoff_cap,
+            ),
+            logger=consumer_logger,
+        )
+        engine = self._engine = ConsumerEngine(
+            sources=sources, processor=processor, close_timeout=config.longest_call
+        )
+        membership.start()
+        engine.start()
 
     def _new_delayed_copies(
         self, connections: RedisConnections, group: str
@@ -285,10 +289,11 @@ class RedisStreamsEventManager(ConfiguredEventManager):
 
     def _disconnect(self) -> None:
         """Let handlers finish, and publish while they do; then disconnect."""
-        if self._consumer is not None:
-            self._consumer.close(within=self.config.shutdown_timeout)
-            self._consumer = None
-        self._publisher = None
+        if self._engine is not None:
+            self._engine.close(within=self.config.shutdown_timeout)
+        if self._membership is not None:
+            self._membership.leave()
+        self._engine = self._membership = self._publisher = None
         if self._connections is not None:
             self._connections.close()
             self._connections = None

@@ -229,10 +229,10 @@ class StreamReader:
             until=self.connections.deadline(blocking=timeout),
         )
 
-    def acknowledge(self, entry: StreamEntry) -> None:
-        """Acknowledge an entry, even if the lease has been lost."""
-        self.connections.execute("XACK", self.stream, self.group, entry.id)
-        self._last_acknowledged = entry.id
+    def acknowledge(self, *entries: StreamEntry) -> None:
+        """Acknowledge entries, even if the lease has been lost."""
+        self.connections.execute("XACK", self.stream, self.group, *(one.id for one in entries))
+        self._last_acknowledged = entries[-1].id
 
     def _beginning(self) -> str | bytes:
         if self.start_at != _END or self._last_acknowledged is None:

@@ -189,7 +189,7 @@ def test_a_failed_takeover_is_retried_before_any_entry_is_handled(
     manager.register_subscriber("desk", OrderPaid, lambda event: calls.add("desk", event))
     try:
         with manager:
-            _wait_for_text(caplog, "cannot read")
+            _wait_for_text(caplog, "cannot receive")
             _set_rights(client, account)
 
             calls.wait_for(2, _PATIENCE_SECONDS)
@@ -210,7 +210,7 @@ def test_an_entry_deleted_while_unacknowledged_is_logged_and_skipped(
     group: str,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The server is away when the first is acknowledged, so that all three are read again."""
+    """The lease expires during an outage, so that all three are read again."""
     calls, go_on = SubscriberCalls(), threading.Event()
 
     def wait(event: OrderPaid) -> None:
@@ -220,18 +220,19 @@ def test_an_entry_deleted_while_unacknowledged_is_logged_and_skipped(
     with an_event_manager(topic) as publisher:
         for total in (1, 2, 3):
             publisher.publish(OrderPaid(aggregate_id="order-1", total=total))
-    manager = an_event_manager(topic, url=url_at(gate.port), consumer_group=group)
+    lease = dt.timedelta(seconds=2)
+    manager = an_event_manager(topic, url=url_at(gate.port), consumer_group=group, lease=lease)
     manager.register_subscriber("desk", OrderPaid, wait)
     with manager:
         calls.wait_for(1, _PATIENCE_SECONDS)
         with gate.shut():
             client.xdel(topic, ids(client, topic)[1])
             go_on.set()
-            _wait_for_text(caplog, "cannot read")
+            _wait_for_text(caplog, "cannot receive")
         calls.wait_for(2, _PATIENCE_SECONDS)
 
     assert totals(calls) == [1, 3]
-    assert "was deleted before" in caplog.text
+    assert "were deleted before" in caplog.text
 
 
 def _wait_for_text(caplog: pytest.LogCaptureFixture, text: str) -> None:
@@ -288,10 +289,12 @@ def test_a_manager_leaves_no_threads_and_no_leases_behind(
         for number in range(9):
             manager.publish(OrderPaid(aggregate_id=f"order-{number}"))
         calls.wait_for(9, _PATIENCE_SECONDS)
-        assert manager._consumer is not None
-        workers = manager._consumer.workers
+        threads = [thread for thread in threading.enumerate() if group in thread.name]
 
-    assert all(worker.has_ended(0.0) for worker in workers)
+    assert len(threads) == 3 * 2 + 2  # a reader and a handler per stream, heartbeats, the monitor
+    for thread in threads:
+        thread.join(_PATIENCE_SECONDS)
+    assert not any(thread.is_alive() for thread in threads)
     assert list(client.scan_iter(f"pragmatic-ddd:{group}:*", count=1000)) == []
 
 

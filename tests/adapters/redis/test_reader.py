@@ -6,9 +6,11 @@ from collections.abc import Iterator
 import pytest
 import redis
 
+from pragmatic_ddd.application.consumer.lanes import Lanes
 from pragmatic_ddd.application.events import Failure
 from pragmatic_ddd_redis.client import RedisConnections
-from pragmatic_ddd_redis.dead_letters import DeadLetters
+from pragmatic_ddd_redis.consumer import StreamSource
+from pragmatic_ddd_redis.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.reader import CONSUMER, StreamLease, StreamReader
 from tests.adapters.redis.shop import a_config, connections, entries
@@ -140,7 +142,9 @@ def test_a_reader_that_lost_its_lease_cannot_dead_letter(
     (entry,) = read_all(stale)
     expire(client, stale)
     reader = a_taken_over_reader(reached, topic, group)
-    letters = DeadLetters(connections=reached, confirmation=a_config().confirmation, group=group)
+    letters = DeadLetterWriter(
+        connections=reached, confirmation=a_config().confirmation, group=group
+    )
     failure = Failure(ValueError("no"), attempts=3)
 
     assert not letters.send(entry, failure, stale.lease)
@@ -306,7 +310,9 @@ def test_a_dead_letter_is_written_even_if_its_group_was_deleted(
     add(client, topic, 1)
     reader = a_taken_over_reader(reached, topic, group)
     (entry,) = read_all(reader)
-    letters = DeadLetters(connections=reached, confirmation=a_config().confirmation, group=group)
+    letters = DeadLetterWriter(
+        connections=reached, confirmation=a_config().confirmation, group=group
+    )
     client.delete(topic)
 
     assert letters.send(entry, Failure(ValueError("no"), attempts=3), reader.lease)
@@ -350,3 +356,36 @@ def test_wait_returns_when_an_entry_is_available(
     reader.wait(dt.timedelta(minutes=10))
 
     assert read_numbers(reader) == [b"2"]
+
+
+def test_the_source_skips_an_entry_that_was_deleted_after_a_lost_reply(
+    client, reached, topic, group, caplog
+):
+    add(client, topic, 1, 2, 3)
+    reader, lanes = a_reader(reached, topic, group), Lanes()
+    source = StreamSource(
+        reader=reader,
+        topic=topic,
+        is_assigned=lambda: True,
+        acquire_interval_seconds=0.01,
+        max_crashes=1,
+        dead_letters=None,
+        delayed=None,
+    )
+    source.open(lanes)
+    source.receive()  # takes the stream over
+    client.xdel(topic, read_all(reader)[1].id)
+    reader.rewind()
+
+    handled = []
+    for _ in range(3):
+        source.receive()
+        if lanes.runnable:
+            batch = lanes.take(10)
+            handled += [message.raw.fields[b"n"] for message in batch]
+            source.acknowledge(batch)
+            lanes.finish(batch)
+
+    assert handled == [b"1", b"3"]
+    assert "was deleted before" in caplog.text
+    assert client.xpending(topic, group)["pending"] == 0

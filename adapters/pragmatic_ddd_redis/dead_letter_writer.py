@@ -24,7 +24,7 @@ _MAX_SCRIPT_ARGUMENTS = 7000  # Lua's unpack fails near 8000
 
 
 @attrs.frozen(kw_only=True)
-class DeadLetters:
+class DeadLetterWriter:
     """Writes dead letters with the configured durability."""
 
     connections: RedisConnections
