@@ -20,6 +20,9 @@ _BACKOFF_SECONDS = 0.5
 _SHUTDOWN_SECONDS = 5.0
 _POLL_SECONDS = 0.05
 
+# Normal during a rebalance. If the partitions turn out to be lost, that has its own warning.
+_REBALANCING = frozenset({KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION})
+
 
 @attrs.define(eq=False)
 class AssignedPartition:
@@ -77,7 +80,8 @@ class OffsetCommitter:
                 partition.committed = each.offset
         if cause := error or _first_error(offsets):
             self._not_before = time.monotonic() + _BACKOFF_SECONDS
-            _logger.warning(
+            _logger.log(
+                logging.DEBUG if cause.code() in _REBALANCING else logging.WARNING,
                 "%s could not commit; the commit will be retried, or the records redelivered: %s",
                 self.name,
                 cause.str(),

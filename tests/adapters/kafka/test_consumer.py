@@ -199,6 +199,33 @@ def test_a_handler_that_never_ends_does_not_hold_up_the_end(
     assert stage.committed() == 2
 
 
+def test_clean_restarts_during_a_backoff_dead_letter_nothing(stage: Stage) -> None:
+    attempts: list[int] = []
+
+    def fail(event: OrderPaid) -> None:
+        attempts.append(event.total)
+        raise ValueError("not yet")
+
+    backoff = 300 * SECOND
+    stage.settings = {
+        "max_attempts": 2,
+        "retry_backoff_base": backoff,
+        "retry_backoff_cap": backoff,
+    }
+    stage.publish(["order-1"], range(3))
+    for _ in range(3):
+        attempts.clear()
+        with stage.join("a", fail):
+            wait_until(lambda: attempts)
+        assert attempts == [0]
+
+    stage.join("b")
+
+    stage.recorded.wait_for(3)
+    assert stage.recorded.numbers()["order-1"] == [0, 1, 2]
+    assert stage.topics.read(f"{stage.group}-dead-letter") == []
+
+
 def test_a_group_may_begin_at_the_end(stage: Stage) -> None:
     stage.publish(["order-1"], range(3))
     stage.join("a", auto_offset_reset="latest")

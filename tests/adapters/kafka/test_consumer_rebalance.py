@@ -1,6 +1,7 @@
 """Members of a group that come and go while events are handled."""
 
 import datetime as dt
+import itertools
 import logging
 import threading
 import time
@@ -16,31 +17,29 @@ pytestmark = pytest.mark.service("kafka")
 SECOND = dt.timedelta(seconds=1)
 
 
-def test_members_that_come_and_go_handle_everything_once_and_in_order(stage: Stage) -> None:
-    """A partition that moves is handed over with what is done committed: nothing comes twice."""
-    aggregates = [f"order-{number}" for number in range(20)]
+def test_clean_rebalances_repeat_nothing_and_log_no_warning(
+    stage: Stage, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Events keep arriving, so the members also commit in the middle of each rebalance."""
+    aggregates, numbers = stage.one_of_each_partition(), itertools.count()
 
-    def slowly(_: OrderPaid) -> None:
-        time.sleep(0.002)
+    def is_shared_by(*members: str) -> bool:
+        handled_by = _share(stage, aggregates, next(numbers))
+        time.sleep(0.15)  # an idle member commits
+        return handled_by == set(members)
 
-    first = stage.join("a", slowly)
-    stage.publish(aggregates, range(20))
-    stage.recorded.wait_for(50)
-    stage.join("b", slowly)
-    published = 20
-    while stage.recorded.members() != {"a", "b"}:  # however long that takes, there is work
-        stage.publish(aggregates, [published])
-        stage.recorded.wait_for(len(aggregates) * published)
-        published += 1
-        assert published < 2_000, "b gets nothing"
+    first = stage.join("a")
+    wait_until(lambda: is_shared_by("a"))
+    stage.join("b")
+    wait_until(lambda: is_shared_by("a", "b"))
+    stage.join("c")
+    wait_until(lambda: is_shared_by("a", "b", "c"))
     first.shutdown()
-    stage.join("c", slowly)
-    stage.publish(aggregates, range(published, published + 20))
-    published += 20
+    wait_until(lambda: is_shared_by("b", "c"))
 
-    stage.recorded.wait_for(len(aggregates) * published)
-    for of in aggregates:
-        assert stage.recorded.numbers()[of] == list(range(published))
+    expected = list(range(next(numbers)))
+    assert stage.recorded.numbers() == dict.fromkeys(aggregates, expected)
+    assert [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING] == []
 
 
 @pytest.mark.slow
@@ -171,7 +170,7 @@ def _share(stage: Stage, aggregates: list[str], number: int) -> set[str]:
     """Publish one event of each aggregate, and return who handles them."""
     begun = len(stage.recorded.calls)
     stage.publish(aggregates, [number])
-    wait_until(lambda: len(stage.recorded.calls) == begun + 3)
+    wait_until(lambda: len(stage.recorded.calls) >= begun + 3)
     return {who for who, _, _ in stage.recorded.calls[begun:]}
 
 
