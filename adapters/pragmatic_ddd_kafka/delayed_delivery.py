@@ -12,7 +12,9 @@ import attrs
 
 from pragmatic_ddd.application.events import ReceivedEvent
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
+from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.subscribers import Subscriber
+from pragmatic_ddd_kafka.errors import NotConfirmedError, UnreachableError
 from pragmatic_ddd_kafka.messages import ReceivedRecord, outgoing
 from pragmatic_ddd_kafka.producer import KafkaProducer
 from pragmatic_ddd_kafka.topology import delay_topic
@@ -33,10 +35,19 @@ class DelayedCopies:
         return delay_topic(self.group)
 
     def keep(self, received: ReceivedEvent, _: Subscriber) -> None:
-        """Send a copy and wait for its confirmation, or raise a ``SendError``."""
-        self.producer.send(
-            outgoing(received.message, self.topic, received.addressee, source=self.source)
-        )
+        """Send a copy and wait for its confirmation.
+
+        Raises:
+            SourceUnavailableError: The cluster is unreachable or did not respond.
+            RejectedMessageError: The broker rejected the copy.
+            RejectedTopicError: The delay topic is missing or forbidden.
+        """
+        copy = outgoing(received.message, self.topic, received.addressee, source=self.source)
+        try:
+            self.producer.send(copy)
+        except (UnreachableError, NotConfirmedError) as error:
+            reason = f"cannot send a delayed copy to {self.topic}: {error}"
+            raise SourceUnavailableError(reason) from error
 
     def seconds_left(self, record: ReceivedRecord) -> float:
         """Return the remaining delay of a copy, or 0 for any other record.

@@ -1,13 +1,16 @@
-"""When a delayed copy is due."""
+"""When a delayed copy is due, and which errors in sending it use an attempt."""
 
 import datetime as dt
 import time
 
 import pytest
 
+from pragmatic_ddd.application.events import EVERYBODY, ReceivedEvent
+from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
+from pragmatic_ddd_kafka.errors import RejectedTopicError
 from pragmatic_ddd_kafka.messages import ReceivedRecord
-from tests.adapters.kafka.shop import a_producer
+from tests.adapters.kafka.shop import a_producer, a_stored_event, unique
 
 DELAY = dt.timedelta(seconds=30)
 
@@ -42,3 +45,24 @@ def test_a_copy_without_a_time_is_due() -> None:
     )
 
     assert copies.seconds_left(ReceivedRecord(topic="shop-delay", partition=0, offset=0)) == 0
+
+
+def send_a_copy(**settings: object) -> None:
+    producer = a_producer(**settings)
+    producer.start()
+    copies = DelayedCopies(producer=producer, group=unique("shop"), delay=DELAY)
+    try:
+        copies.keep(ReceivedEvent(message=a_stored_event(), addressee=EVERYBODY), None)  # type: ignore[arg-type]  # unused
+    finally:
+        producer.close(within=dt.timedelta())
+
+
+def test_unreachable_broker_is_an_outage() -> None:
+    with pytest.raises(SourceUnavailableError, match="cannot send a delayed copy"):
+        send_a_copy(bootstrap_servers="127.0.0.1:1", send_timeout=dt.timedelta(milliseconds=100))
+
+
+@pytest.mark.service("kafka")
+def test_missing_delay_topic_is_an_ordinary_error() -> None:
+    with pytest.raises(RejectedTopicError):
+        send_a_copy(send_timeout=dt.timedelta(seconds=30))
