@@ -7,13 +7,11 @@ markers, then for the letters that they do not name.
 
 import contextlib
 import datetime as dt
-import time
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from functools import partial
 from typing import Final
 
 import attrs
-from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from pragmatic_ddd.application.arguments import is_callable, of_type
 from pragmatic_ddd.application.events.dead_letters import (
@@ -27,14 +25,7 @@ from pragmatic_ddd.application.events.dead_letters import (
 from pragmatic_ddd.application.events.wire_format import DATACONTENTTYPE, DEAD_LETTER_AT
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports import ConsumerDeadLetter
-from pragmatic_ddd_kafka.client import (
-    LastError,
-    OAuthCallback,
-    Properties,
-    oauth_properties,
-    producer_properties,
-    reader_properties,
-)
+from pragmatic_ddd_kafka.client import OAuthCallback, oauth_properties, producer_properties
 from pragmatic_ddd_kafka.config import KafkaConfig
 from pragmatic_ddd_kafka.dead_letter_writer import ORIGINAL_TOPIC
 from pragmatic_ddd_kafka.messages import (
@@ -46,12 +37,11 @@ from pragmatic_ddd_kafka.messages import (
     header_of,
 )
 from pragmatic_ddd_kafka.producer import KafkaProducer
+from pragmatic_ddd_kafka.topic_reader import TopicReader, open_reader
 from pragmatic_ddd_kafka.topology import checked_topic, dead_letter_topic, delay_topic
 
 RESOLVED: Final = "dead_letter_resolved"
 
-_END_OF_PARTITION: Final = KafkaError._PARTITION_EOF  # noqa: SLF001 - a public constant
-_POLL_SECONDS: Final = 0.1
 
 _Stored = StoredLetter[ReceivedRecord]
 
@@ -101,20 +91,8 @@ class KafkaDeadLetterQueue:
     def _topic(self) -> str:
         return dead_letter_topic(self.group)
 
-    @property
-    def _oauth(self) -> Properties:
-        return oauth_properties(self.config, self.oauth_callback)
-
-    @contextlib.contextmanager
-    def _reader(self) -> Iterator["_TopicReader"]:
-        last_error = LastError()
-        properties = reader_properties(self.config, self.group) | self._oauth
-        try:
-            client = Consumer(properties | {"error_cb": last_error.note})
-            with contextlib.closing(client):  # which also delivers errors, such as a failed login
-                yield _TopicReader(client, self._topic, self.config.send_timeout)
-        except KafkaException as error:
-            raise self._error(f"cannot read {self._topic}", last_error.explain(error)) from error
+    def _reader(self) -> contextlib.AbstractContextManager[TopicReader]:
+        return open_reader(self.config, self.group, self._topic, self.oauth_callback)
 
     def _letters(self) -> Generator[_Stored, None, None]:
         with self._reader() as reader:
@@ -157,9 +135,8 @@ class KafkaDeadLetterQueue:
     @contextlib.contextmanager
     def _producer(self) -> Iterator[KafkaProducer]:
         properties = producer_properties(self.config) | {"allow.auto.create.topics": False}
-        producer = KafkaProducer(
-            properties=properties | self._oauth, send_timeout=self.config.send_timeout
-        )
+        properties |= oauth_properties(self.config, self.oauth_callback)
+        producer = KafkaProducer(properties=properties, send_timeout=self.config.send_timeout)
         producer.start()
         try:
             yield producer
@@ -207,56 +184,6 @@ class KafkaDeadLetterQueue:
 
     def _error(self, what: str, cause: object) -> InfrastructureError:
         return InfrastructureError(f"Kafka at {self.config.bootstrap_servers}: {what}: {cause}")
-
-
-@attrs.frozen
-class _TopicReader:
-    """Reads ranges of a topic completely, or raises ``KafkaException``."""
-
-    client: Consumer
-    topic: str
-    timeout: dt.timedelta
-
-    def partitions(self) -> list[int]:
-        """Return the topic's partitions; none if it does not exist."""
-        seconds = self.timeout.total_seconds()
-        self.client.poll(0)  # older clients call the OAuth callback only when polled
-        found = self.client.list_topics(self.topic, timeout=seconds).topics[self.topic]
-        if found.error is not None and found.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
-            raise KafkaException(found.error)
-        return sorted(found.partitions)
-
-    def offsets(self) -> dict[int, range]:
-        """Return the current offsets of each partition that has records."""
-        seconds, offsets = self.timeout.total_seconds(), {}
-        for number in self.partitions():
-            partition = TopicPartition(self.topic, number)
-            offsets[number] = range(*self.client.get_watermark_offsets(partition, timeout=seconds))
-        return {number: found for number, found in offsets.items() if found}
-
-    def records(self, partition: int, offsets: range) -> Iterator[ReceivedRecord]:
-        """Yield a partition's records in that range."""
-        self.client.assign([TopicPartition(self.topic, partition, offsets.start)])
-        while (record := self._next()) is not None and record.offset < offsets.stop:
-            yield record
-            if record.offset == offsets[-1]:
-                return
-
-    def _next(self) -> ReceivedRecord | None:
-        """Return the next record, or ``None`` at the end of the partition."""
-        deadline = time.monotonic() + self.timeout.total_seconds()
-        while time.monotonic() < deadline:
-            message = self.client.poll(_POLL_SECONDS)
-            if message is None:
-                continue
-            error = message.error()
-            if error is None:
-                return ReceivedRecord.of(message)
-            if error.code() == _END_OF_PARTITION:
-                return None
-            if error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # the group is not used
-                raise KafkaException(error)
-        raise KafkaException(KafkaError(KafkaError.REQUEST_TIMED_OUT))
 
 
 def _id(record: ReceivedRecord) -> str:

@@ -1,0 +1,85 @@
+"""Reads a topic without joining a group or committing an offset."""
+
+import contextlib
+import datetime as dt
+import time
+from collections.abc import Iterator
+from typing import Final
+
+import attrs
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
+
+from pragmatic_ddd.errors import InfrastructureError
+from pragmatic_ddd_kafka.client import LastError, OAuthCallback, oauth_properties, reader_properties
+from pragmatic_ddd_kafka.config import KafkaConfig
+from pragmatic_ddd_kafka.messages import ReceivedRecord
+
+_END_OF_PARTITION: Final = KafkaError._PARTITION_EOF  # noqa: SLF001 - a public constant
+_POLL_SECONDS: Final = 0.1
+
+
+@attrs.frozen
+class TopicReader:
+    """Reads ranges of a topic completely, or raises ``KafkaException``."""
+
+    client: Consumer
+    topic: str
+    timeout: dt.timedelta
+
+    def partitions(self) -> list[int]:
+        """Return the topic's partitions; none if it does not exist."""
+        seconds = self.timeout.total_seconds()
+        self.client.poll(0)  # older clients call the OAuth callback only when polled
+        found = self.client.list_topics(self.topic, timeout=seconds).topics[self.topic]
+        if found.error is not None and found.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+            raise KafkaException(found.error)
+        return sorted(found.partitions)
+
+    def offsets(self) -> dict[int, range]:
+        """Return the current offsets of each partition that has records."""
+        seconds, offsets = self.timeout.total_seconds(), {}
+        for number in self.partitions():
+            partition = TopicPartition(self.topic, number)
+            offsets[number] = range(*self.client.get_watermark_offsets(partition, timeout=seconds))
+        return {number: found for number, found in offsets.items() if found}
+
+    def records(self, partition: int, offsets: range) -> Iterator[ReceivedRecord]:
+        """Yield a partition's records in that range."""
+        self.client.assign([TopicPartition(self.topic, partition, offsets.start)])
+        while (record := self._next()) is not None and record.offset < offsets.stop:
+            yield record
+            if record.offset == offsets[-1]:
+                return
+
+    def _next(self) -> ReceivedRecord | None:
+        """Return the next record, or ``None`` at the end of the partition."""
+        deadline = time.monotonic() + self.timeout.total_seconds()
+        while time.monotonic() < deadline:
+            message = self.client.poll(_POLL_SECONDS)
+            if message is None:
+                continue
+            error = message.error()
+            if error is None:
+                return ReceivedRecord.of(message)
+            if error.code() == _END_OF_PARTITION:
+                return None
+            if error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # the group is not used
+                raise KafkaException(error)
+        raise KafkaException(KafkaError(KafkaError.REQUEST_TIMED_OUT))
+
+
+@contextlib.contextmanager
+def open_reader(
+    config: KafkaConfig, group: str, topic: str, oauth_callback: OAuthCallback | None
+) -> Iterator[TopicReader]:
+    """Connect for the duration of the block, and translate errors to ``InfrastructureError``."""
+    last_error = LastError()
+    properties = reader_properties(config, group) | oauth_properties(config, oauth_callback)
+    try:
+        client = Consumer(properties | {"error_cb": last_error.note})
+        with contextlib.closing(client):  # which also delivers errors, such as a failed login
+            yield TopicReader(client, topic, config.send_timeout)
+    except KafkaException as error:
+        raise InfrastructureError(
+            f"Kafka at {config.bootstrap_servers}: cannot read {topic}: {last_error.explain(error)}"
+        ) from error
