@@ -23,6 +23,10 @@ _HAS_GRPC_CLIENT = any(importlib.metadata.distributions(name="rocketmq-python-cl
 
 pytest.register_assert_rewrite("pragmatic_ddd.testing")
 
+# By default, Hypothesis fails a test if one example takes 200 ms, as it may on a loaded machine.
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
+
 
 def pytest_configure(config: pytest.Config) -> None:
     """Restore the SIGINT handler and give subprocesses a bytecode cache.
@@ -58,9 +62,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Mark the redundant variants ``slow``, and reject that marker on a cited test."""
     for item in items:
-        if is_redundant(item.nodeid) and item.originalname not in _cited_tests():
+        if is_redundant(item.nodeid) and _citation(item) not in _cited_tests():
             item.add_marker(pytest.mark.slow)
-    slow = {item.originalname for item in items if item.get_closest_marker("slow")}
+    slow = {_citation(item) for item in items if item.get_closest_marker("slow")}
     if slow and (cited := slow & _cited_tests()):
         raise pytest.UsageError(
             "tests cited in the documentation or guards.toml must run in CI; "
@@ -68,12 +72,20 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
         )
 
 
+def _citation(item: pytest.Function) -> str:
+    """Return the name of a test. A contract test has many bindings, so include its class."""
+    if item.cls and item.function.__module__.startswith("pragmatic_ddd.testing"):
+        return f"{item.cls.__name__}::{item.originalname}"
+    return item.originalname
+
+
 @functools.cache
 def _cited_tests() -> set[str]:
-    """Return the names of the tests that the documentation or a guard cites."""
+    """Return the tests that the documentation or a guard cites, with and without their class."""
     patterns = ("*.md", "docs/**/*.md", "examples/**/*.md", "tests/**/*.md", "tests/**/guards.toml")
     texts = (path.read_text("utf-8") for pattern in patterns for path in _ROOT.glob(pattern))
-    return {name for text in texts for name in re.findall(r"(?:::|`)(test_\w+)", text)}
+    found = re.findall(r"(Test\w+)?(?:::|`)(test_\w+)", "\n".join(texts))
+    return {each for binding, name in found for each in (name, f"{binding}::{name}")}
 
 
 def pytest_collection_finish() -> None:

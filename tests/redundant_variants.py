@@ -2,49 +2,76 @@
 
 A ``slow`` marker on an inherited test or a shared fixture would apply to every binding, so
 ``conftest.py`` marks these by node id. It never marks a test that the documentation or a guard
-cites. Each comment names what keeps the behaviour in CI.
+cites; of a contract test, it keeps the cited bindings. Each comment names what keeps the behaviour
+in CI.
 """
 
 import re
 
-_BROKER_CONTRACT = r"adapters/(kafka|rabbitmq|rocketmq|rocketmq_grpc)/test_broker_contract.py"
+_ALL_BROKERS_BUT_REDIS = "adapters/(kafka|rabbitmq|rocketmq|rocketmq_grpc)/test_broker_contract.py"
+_DEPENDS_ON_ISOLATION = (
+    "test_two_claimers_|test_concurrent_claimers_|test_reserved_row_is_due_|test_rollback_discards_"
+)
+_DEPENDS_ON_DRIVER = "test_every_message_field_|test_unicode_payload_|test_mark_sent_"
 
 # A file under tests/, and the start of the rest of a node id. Both are regular expressions.
-_VARIANTS = {
-    # CI has each database at its default isolation level, MariaDB at READ COMMITTED, and asyncpg.
+VARIANTS = {
+    # CI has the whole contract once for each database, and on asyncpg.
     "contracts/test_outbox_store.py": [
-        "TestPostgreSql(RepeatableRead|Serializable)::",
-        "Test(Aiomysql|Aiosqlite|Asyncmy|AsyncPsycopg)::",
+        rf"Test\w+(RepeatableRead|Serializable)::(?!{_DEPENDS_ON_ISOLATION})",
+        f"Test(Aiomysql|Aiosqlite|Asyncmy|AsyncPsycopg)::(?!{_DEPENDS_ON_DRIVER})",
     ],
     # CI has PostgreSQL at the levels below and above it.
     "contracts/test_inbox.py": [r"Test\w+OnPostgreSql::\w+\[.*REPEATABLE READ"],
-    # The core does this for every broker. CI has it in process and on Redis.
-    _BROKER_CONTRACT: [
-        r"\w+::test_a_code_is_taken_once_for_an_event",
-        r"\w+::test_a_condition_",
-        r"\w+::test_a_coroutine_function_is_no_handler",
-        r"\w+::test_a_successor_",
-        r"\w+::test_an_event_of_a_newer_version_is_tried_again",
+    # The core does this for every broker. CI has it on Redis.
+    _ALL_BROKERS_BUT_REDIS: [
+        # Registration
+        r"\w+::test_circular_dependencies_are_rejected",
+        r"\w+::test_coroutine_function_is_rejected_as_a_handler",
+        r"\w+::test_start_fails_if_a_dependency_is_not_registered",
+        r"\w+::test_subscriber_code_must_be_unique_per_event_type",
         r"\w+::test_subscribers_and_their_dependencies_can_be_listed",
-        r"\w+::test_subscribers_that_would_wait_for_each_other_are_refused",
-        # Each broker keeps test_a_delayed_subscriber_is_called_later_and_blocks_nobody.
+        r"\w+::test_subscribing_after_start_is_rejected",
+        # Conditions and dependencies. Each broker keeps test_only_this_skips_the_dependents.
+        r"\w+::test_addressed_event_reaches_the_subscriber_and_its_dependents",
+        r"\w+::test_condition_",
+        r"\w+::test_subscriber_is_called_",
+        # Ignored events. Each broker keeps test_message_without_event_attributes_is_ignored.
+        r"\w+::test_event_addressed_to_an_unknown_subscriber_is_ignored",
+        r"\w+::test_event_without_subscribers_is_ignored",
+        r"\w+::test_subscribers_of_other_events_are_not_called",
+        # Each broker keeps test_event_is_dead_lettered_after_max_attempts.
+        r"\w+::test_event_with_a_newer_version_is_retried",
+        # Each broker keeps test_delayed_subscriber_runs_later_without_blocking_other_events.
         r"\w+::test_a_delayed_subscriber_is_called$",
+        # These apply only in process: they skip themselves after the topic has been created.
+        r"\w+::test_failed_subscriber_does_not_block_independent_subscribers",
+        r"\w+::test_publish_fails_if_a_root_subscriber_fails",
+        r"\w+::test_publishing_for_an_unknown_subscriber_is_an_error",
+        r"\w+::test_shutdown_waits_for_accepted_events",
+        r"\w+::test_undecodable_payload_raises_deserialization_error",
+        r"\w+::test_unknown_event_type_or_version_raises_unknown_event_type_error",
+    ],
+    # The consumer engine does this. CI has it on Redis and on the native RocketMQ client.
+    "adapters/(kafka|rabbitmq|rocketmq_grpc)/test_broker_contract.py": [
+        r"\w+::test_retry_skips_subscribers_that_already_succeeded",
     ],
     "adapters/kafka/test_broker_contract.py": [
         # test_silent_broker.py has these.
-        r"TestKafka::test_(publishing_fails|many_messages_fail)_in_time_while_the_broker_is_silent",
-        # test_consuming_goes_on_by_itself_when_the_broker_is_back makes the same assertions.
-        "TestKafka::test_publishing_fails_in_time_while_the_broker_is_away",
+        "TestKafka::test_publish_fails_in_time_while_the_broker_is_unresponsive",
+        "TestKafka::test_publish_many_fails_in_time_while_the_broker_is_unresponsive",
+        # test_consumer_resumes_automatically_after_an_outage makes the same assertions.
+        "TestKafka::test_publish_fails_in_time_while_the_broker_is_down",
         # test_consumer_rebalance.py has this.
-        "TestKafka::test_order_survives_members_that_come_and_go",
+        "TestKafka::test_order_is_preserved_when_consumers_join_and_leave",
     ],
     # Repeats at random the cut of test_a_record_whose_acknowledgement_was_lost_is_stored_once.
     "adapters/kafka/test_cut_connection.py": ["test_nothing_is_lost_or_overtaken_"],
     # Each waits 30 s for the native client to reconnect. CI keeps one such test,
-    # test_what_was_in_hand_in_an_outage_is_settled_after_it, and both of these over gRPC.
+    # test_outage_during_a_handler_loses_and_reorders_no_event, and both of these over gRPC.
     "adapters/rocketmq/test_broker_contract.py": [
-        "TestRocketMq::test_consuming_goes_on_by_itself_when_the_broker_is_back",
-        "TestRocketMq::test_one_that_cannot_start_may_be_started_again",
+        "TestRocketMq::test_consumer_resumes_automatically_after_an_outage",
+        "TestRocketMq::test_start_can_be_retried_after_an_outage",
     ],
     # These repeat tests of the broker contract in a child process.
     "adapters/rocketmq/test_consumer_subscribers.py": [
@@ -56,11 +83,11 @@ _VARIANTS = {
     ],
     # test_consumer.py checks the order when a member is killed or suspended.
     "adapters/rocketmq_grpc/test_broker_contract.py": [
-        "TestRocketMqGrpc::test_order_survives_members_that_come_and_go",
+        "TestRocketMqGrpc::test_order_is_preserved_when_consumers_join_and_leave",
     ],
     # CI has every way to exit on SQLite, and a normal exit on each database.
     "adapters/sqlalchemy/connections/test_forking_processes.py": [
-        r"test_what_is_queued_at_the_end_\w+\[(postgresql|mariadb)-(?!the end of the script)",
+        r"test_queued_events_are_sent_\w+\[(postgresql|mariadb)-(?!the end of the script)",
     ],
     # The logic is in Python, not in SQL. CI has it on SQLite and PostgreSQL.
     r"adapters/sqlalchemy/(session/test_tracking\w*|store/test_event_evolution).py": [
@@ -73,7 +100,7 @@ _VARIANTS = {
     "adapters/app/test_(async|retention).py": [r"\w+\[.*\+(aiomysql|psycopg_async)"],
 }
 _PATTERN = re.compile(
-    "|".join(f"tests/{file}::{test}" for file, tests in _VARIANTS.items() for test in tests)
+    "|".join(f"tests/{file}::{test}" for file, tests in VARIANTS.items() for test in tests)
 )
 
 

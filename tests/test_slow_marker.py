@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from tests.acceptance.guards.guard import Guard
+from tests.redundant_variants import VARIANTS
 from tests.script import ROOT, child_environment
 
 
@@ -34,9 +35,9 @@ def test_only_a_test_that_is_not_cited_can_be_slow(tmp_path, name, status):
     assert (name in done.stderr) == (status == pytest.ExitCode.USAGE_ERROR)
 
 
-def test_a_redundant_variant_is_slow_unless_its_test_is_cited():
+def test_a_redundant_binding_is_slow_even_for_a_test_that_is_cited_on_another_binding():
     file = "tests/contracts/test_outbox_store.py"
-    cited = {guard.test.rpartition("::")[2] for guard in Guard.all() if guard.test.startswith(file)}
+    cited = {guard.test.partition("[")[0] for guard in Guard.all() if guard.test.startswith(file)}
     options = ["--collect-only", "-q", "-p", "no:cacheprovider", "-m", "not slow"]
 
     done = subprocess.run(
@@ -48,8 +49,25 @@ def test_a_redundant_variant_is_slow_unless_its_test_is_cited():
         check=True,
     )
 
-    kept, reduced = (
-        set(re.findall(rf"::{binding}::(\w+)", done.stdout))
-        for binding in ("TestPostgreSql", "TestAiomysql")
-    )
-    assert cited <= reduced < kept
+    selected = {line.partition("[")[0] for line in done.stdout.splitlines()}
+    test = "test_a_claim_lasts_as_long_as_its_lease"
+    assert f"{file}::TestPostgreSql::{test}" in cited
+    assert cited <= selected
+    assert f"{file}::TestAiomysql::{test}" not in selected
+
+
+def test_every_redundant_variant_names_an_existing_test():
+    """Otherwise renaming a test would silently bring its variants back into CI."""
+    files = {str(path.relative_to(ROOT / "tests")): path for path in ROOT.glob("tests/**/*.py")}
+    contracts = "".join(path.read_text() for path in ROOT.glob("pragmatic_ddd/testing/**/*.py"))
+    missing = []
+    for file, tests in VARIANTS.items():
+        source = "".join(path.read_text() for name, path in files.items() if re.match(file, name))
+        if not source:
+            missing.append(file)
+        if "Contract" in source:
+            source += contracts
+        names = re.findall(r"test_\w+", " ".join(tests))
+        missing += [f"{file}::{name}" for name in names if f"def {name}" not in source]
+
+    assert missing == []
