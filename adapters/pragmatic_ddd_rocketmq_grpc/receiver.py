@@ -189,7 +189,7 @@ class ConsumerCalls:
         request = self.connection.library.protocol.AckMessageRequest()
         request.group.name = self.group
         request.group.resource_namespace = self.connection.namespace
-        request.topic.name = message.message.topic
+        request.topic.name = message.message.queue.topic
         request.topic.resource_namespace = self.connection.namespace
         entry = request.entries.add()
         entry.message_id = message.message.message_id
@@ -203,7 +203,7 @@ class ConsumerCalls:
         request = self.connection.library.protocol.ChangeInvisibleDurationRequest()
         request.group.name = self.group
         request.group.resource_namespace = self.connection.namespace
-        request.topic.name = message.message.topic
+        request.topic.name = message.message.queue.topic
         request.topic.resource_namespace = self.connection.namespace
         request.message_id = message.message.message_id
         request.receipt_handle = message.receipt_handle
