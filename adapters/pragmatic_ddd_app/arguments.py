@@ -1,6 +1,8 @@
 """Checks and defaults for the arguments of ``Application``."""
 
+import importlib.util
 from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -13,14 +15,16 @@ from pragmatic_ddd.application.configuration import (
 )
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
-from pragmatic_ddd.ports import (
-    IConfigurationSource,
-    IEventSerializer,
-)
+from pragmatic_ddd.ports import IConfigurationSource, IEventSerializer
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.connections.engine import check_same_database
+
+if TYPE_CHECKING:
+    from pragmatic_ddd_opentelemetry import Tracing
+
+ALL_ROLES = ("write", "relay", "consume")
 
 _DEFAULTS = MappingConfigurationSource({"outbox.poll-interval": "1s"})
 
@@ -37,11 +41,6 @@ def sync_engine_of(engine: object) -> sa.Engine:
     if engine.dialect.is_async:
         raise TypeError(f"engine: {engine.driver} is an async driver, so use create_async_engine()")
     return engine
-
-
-def async_engine_of(engine: object) -> AsyncEngine | None:
-    """Return the engine if it is async."""
-    return engine if isinstance(engine, AsyncEngine) else None
 
 
 def check_metadata(metadata: object) -> None:
@@ -75,6 +74,28 @@ def checked_events(events: object) -> tuple[type[DomainEvent], ...]:
     return found
 
 
+def checked_roles(roles: object, *, has_broker: bool) -> frozenset[str]:
+    """Return the roles in a collection or a comma-separated string.
+
+    Raises:
+        ConfigurationError: A role is unknown, or the combination cannot deliver events.
+    """
+    if isinstance(roles, str):
+        roles = [one.strip() for one in roles.split(",")]
+    names = list(roles) if isinstance(roles, Iterable) else [roles]
+    if unknown := [one for one in names if one not in ALL_ROLES]:
+        problem = f"roles must be among {', '.join(ALL_ROLES)}, got {unknown[0]!r}"
+        raise ConfigurationError([problem])
+    if not has_broker and ("relay" in names) != ("consume" in names):
+        problem = (
+            "roles: without a broker, the relay calls the subscribers, so a process must take "
+            "both relay and consume, or neither"
+        )
+        raise ConfigurationError([problem])
+    # An eager publisher would call the subscribers here too.
+    return frozenset(map(str, names) if has_broker or "consume" in names else ())
+
+
 def settings_source(
     given: Mapping[str, object] | IConfigurationSource | None,
 ) -> IConfigurationSource:
@@ -84,6 +105,17 @@ def settings_source(
         return LayeredConfigurationSource([overrides, EnvironmentConfigurationSource(), _DEFAULTS])
     check_port("settings", given, IConfigurationSource)
     return LayeredConfigurationSource([given, _DEFAULTS])
+
+
+def tracing_for(*, is_enabled: bool) -> "Tracing | None":
+    """Return OpenTelemetry tracing, unless it is disabled or its API is not installed."""
+    check_type("tracing", is_enabled, bool)
+    # The namespace package may exist without the API.
+    if is_enabled and all(map(importlib.util.find_spec, ["opentelemetry", "opentelemetry.trace"])):
+        from pragmatic_ddd_opentelemetry import Tracing  # an optional extra
+
+        return Tracing()
+    return None
 
 
 def serializer_for(

@@ -108,12 +108,6 @@ class Broker:
     topics: ITopicResolver
 
     @property
-    def group(self) -> str | None:
-        """The consumer group, if one is set."""
-        group: str | None = self.config.consumer_group
-        return group
-
-    @property
     def size_limit(self) -> tuple[int, str]:
         """The largest payload that the broker accepts, and how to send a larger one."""
         if hasattr(self.config, "largest_body_bytes"):

@@ -1,18 +1,17 @@
 """An application's mode, and its connector for change data capture, which is imported on demand."""
 
 import sys
-from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from pragmatic_ddd.application.configuration import (
     LayeredConfigurationSource,
     MappingConfigurationSource,
 )
-from pragmatic_ddd.application.outbox import OutboxRelayConfig
+from pragmatic_ddd.application.outbox import ConfirmationLoop, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.config import checked_mode
-from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IConfigurationSource, IEventMetrics, OutboxMode
+from pragmatic_ddd_app.messaging import Messaging
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from pragmatic_ddd_sqlalchemy.store.cdc import LARGEST_RECORD_BYTES
 
@@ -83,17 +82,14 @@ def database_problem(store: SqlAlchemyOutboxStore) -> str | None:
 
 
 def connector_for(
-    store: SqlAlchemyOutboxStore,
-    settings: IConfigurationSource,
-    manager: Any,  # noqa: ANN401  # importing KafkaEventManager requires its client
-    events: Sequence[type[DomainEvent]],
-    metrics: IEventMetrics,
+    store: SqlAlchemyOutboxStore, settings: IConfigurationSource, messaging: Messaging
 ) -> "CdcConnector":
     """Return the connector that sends what an event manager would.
 
     Raises:
         ConfigurationError: The database or the broker is not supported, or a setting is invalid.
     """
+    manager: Any = messaging.inspected  # importing KafkaEventManager requires its client
     if problem := database_problem(store) or broker_problem(manager):
         raise ConfigurationError([problem])
     from pragmatic_ddd_cdc import CdcConfig, CdcConnector  # needs the kafka extra
@@ -103,22 +99,23 @@ def connector_for(
         settings=CdcConfig.bind(settings),
         kafka=manager.config,
         topics=manager.topics,
-        event_types=[one.event_type for one in events],
-        event_aliases=[alias for one in events for alias in one.event_aliases],
+        event_types=[one.event_type for one in messaging.events],
+        event_aliases=[alias for one in messaging.events for alias in one.event_aliases],
         source=manager.source,
         oauth_callback=manager.oauth_callback,
-        metrics=metrics,
+        metrics=messaging.metrics,
     )
 
 
-def check_can_confirm(connector: "CdcConnector") -> None:
-    """Raise ``ConfigurationError`` if the relay role cannot ask Kafka Connect for its progress."""
+def confirmation_for(connector: "CdcConnector", metrics: IEventMetrics) -> ConfirmationLoop:
+    """Return the loop that confirms what a connector has sent, or raise ``ConfigurationError``."""
     if connector.settings.connect_url is None:
         problem = (
             f"outbox.mode is {connector.store.mode}, so the relay role must ask Kafka Connect what "
             "it has sent: set cdc.connect-url (CDC_CONNECT_URL), as in http://connect:8083"
         )
         raise ConfigurationError([problem])
+    return ConfirmationLoop(confirm=connector.confirm, close=connector.close, metrics=metrics)
 
 
 def _is_kafka(manager: object) -> bool:

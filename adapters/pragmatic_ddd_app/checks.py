@@ -1,70 +1,71 @@
 """The checks of ``pragmatic-ddd doctor`` that need an application's code and settings."""
 
 import contextlib
+import datetime as dt
 import functools
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper
 
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import ICreatesTopics, IDiagnoses
 from pragmatic_ddd.application.configuration.sources import keys_of
 from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
-from pragmatic_ddd.application.outbox import EagerPoolConfig, EventEncoding, OutboxRelayConfig
-from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
+from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError, UnknownEventTypeError
-from pragmatic_ddd.ports import IConfigurationSource, IEventManager, OutboxMode
+from pragmatic_ddd.ports import OutboxMode
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
-from pragmatic_ddd_app.brokers import Broker
+from pragmatic_ddd_app.administration import Administration
+from pragmatic_ddd_app.arguments import checked_roles
 from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
-from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
-from pragmatic_ddd_app.inbox_groups import InboxUse
 from pragmatic_ddd_app.retention import InboxConfig
 from pragmatic_ddd_app.subscriber_checks import delay_problems, inbox_problems
-from pragmatic_ddd_app.subscribers import Subscription
-from pragmatic_ddd_app.topics import TopicUse
 from pragmatic_ddd_app.unknown_settings import KeyRecorder, unknown_settings
 from pragmatic_ddd_local import LocalEventManagerConfig
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
+from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import row_checks
 from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, Check, CheckResult, DatabaseChecks
 from pragmatic_ddd_sqlalchemy.operations.server_checks import CheckSkippedError, Problem, warning
 from pragmatic_ddd_sqlalchemy.rows import message_of
-
-if TYPE_CHECKING:
-    from pragmatic_ddd_cdc import CdcConnector
 
 _INDEX = re.compile(r"\[[^]]*\]")
 _MIB = 1024 * 1024
 _MAX_COUNTED_LETTERS = 100
 
 
-@attrs.frozen(kw_only=True, slots=False)
 class ApplicationChecks:
-    """Adds an application's checks to those of its database, for one run.
+    """Adds an application's checks to those of its database; see ``Application.run_checks``."""
 
-    Attributes:
-        manager: An event manager, which is not started.
-        connector: Returns the application's connector, or raises ``ConfigurationError``.
-        on_progress: Called with the number of rows decoded so far, and the total.
-    """
-
-    database: DatabaseChecks
-    metadata: sa.MetaData
-    events: Sequence[type[DomainEvent]]
-    subscriptions: Sequence[Subscription]
-    inboxes: Sequence[InboxUse] = ()
-    settings: IConfigurationSource
-    encoding: EventEncoding
-    broker: Broker | None
-    manager: IEventManager
-    dead_letters: ConsumerDeadLetters | None
-    connector: Callable[[], "CdcConnector"]
-    on_progress: Callable[[int, int], object] | None
+    def __init__(
+        self,
+        administration: Administration,
+        roles: object,
+        long_transaction: dt.timedelta,
+        on_progress: Callable[[int, int], object] | None,
+    ) -> None:
+        self.administration, self.on_progress = administration, on_progress
+        self.wiring = wiring = administration.wiring
+        self.messaging, self.subscriptions = wiring.messaging, administration.subscriptions
+        self.manager = wiring.messaging.inspected
+        self.roles = wiring.roles if roles is None else checked_roles(roles, has_broker=True)
+        self.consumers = self.subscriptions.run_by(self.roles)
+        segments = [one for one in administration.tables() if one.info[DDL] == "id_segment_ddl"]
+        self.database = DatabaseChecks(
+            wiring.store,
+            tables=[*wiring.tables(self.roles), *self.subscriptions.tables(self.roles), *segments],
+            roles=self.roles,
+            config=wiring.relay_config,
+            long_transaction=long_transaction,
+            writer=wiring.engine,
+        )
 
     def run(self, skip: Collection[str]) -> list[CheckResult]:
         """Return a result for every check."""
@@ -83,33 +84,30 @@ class ApplicationChecks:
             skip = [*skip, "topics"]
         return self.database.run_with(checks, skip)
 
-    @property
-    def _consumes(self) -> bool:
-        return "consume" in self.database.roles and bool(self.subscriptions)
-
     def _dead_letters(self, *, asks_broker: bool) -> Iterator[Problem]:
         yield from self.database.read(row_checks.dead_letter_problems, self.database.store.table)
-        if self.dead_letters is None or not asks_broker or not self._consumes:
+        queue = self.administration.dead_letters()
+        if queue is None or not asks_broker or not self.consumers:
             return
         self._skip_if_broker_is_down()
         if getattr(self.manager, "diagnoses_dead_letters", False):
             yield from self._from_broker("dead-letters")
             return
-        group = self.dead_letters.group
         try:
-            letters = self.dead_letters.search(limit=_MAX_COUNTED_LETTERS)
+            letters = queue.search(limit=_MAX_COUNTED_LETTERS)
         except PragmaticError as error:  # a consumer needs no permission or setting to read them
-            reason = f"cannot read the dead letters of group {group}: {error}"
+            reason = f"cannot read the dead letters of group {queue.group}: {error}"
             raise CheckSkippedError(reason) from error
         if letters:
-            count = row_checks.counted(len(letters), "dead letter")
+            first, count = letters[0], row_checks.counted(len(letters), "dead letter")
             more = " or more" if len(letters) == _MAX_COUNTED_LETTERS else ""
             yield warning(
-                f"group {group} has {count}{more}, such as {letters[0].id}: {letters[0].error}",
+                f"group {queue.group} has {count}{more}, such as {first.id}: {first.error}",
                 "see the cause with `pragmatic-ddd dead-letters list`, then redrive or discard",
             )
 
     def _aggregates(self) -> Iterator[Problem]:
+        metadata = self.wiring.metadata
         mapped: list[Mapper[Any] | None] = [
             sa.inspect(cls, raiseerr=False) for cls in dict.fromkeys(_subclasses(AggregateRoot))
         ]
@@ -117,7 +115,7 @@ class ApplicationChecks:
             mapper
             for mapper in mapped
             if mapper is not None
-            and any(getattr(table, "metadata", None) is self.metadata for table in mapper.tables)
+            and any(getattr(table, "metadata", None) is metadata for table in mapper.tables)
         ]
         if not mappers:
             raise CheckSkippedError("no aggregate is mapped to a table in metadata")
@@ -132,35 +130,35 @@ class ApplicationChecks:
                 )
 
     def _settings(self) -> Iterator[Problem]:
-        recorder = KeyRecorder(self.settings)
+        settings, events = self.wiring.settings, self.messaging.events
+        recorder = KeyRecorder(settings)
         for config in (OutboxRelayConfig, EagerPoolConfig, InboxConfig):
             config.bind(recorder)
-        for other in (LocalEventManagerConfig, getattr(self.manager, "config", None)):
+        for other in (LocalEventManagerConfig, self.messaging.config):
             if other is not None and hasattr(other, "bind"):
                 with contextlib.suppress(ConfigurationError):  # its address may be an argument
                     other.bind(recorder)
         with contextlib.suppress(ConfigurationError):  # the check cdc reports it
-            self.connector().settings.bind(recorder)
+            self.wiring.connector().settings.bind(recorder)
         names = [
             "default",
-            *(one.event_type for one in self.events),
-            *(f"subscriber.{one.name}" for one in self.subscriptions),
+            *(one.event_type for one in events),
+            *(f"subscriber.{one.name}" for one in self.subscriptions.declared),
         ]
         valid = {*recorder.asked, *(f"event.topic.{name}" for name in names)}
-        serializer = self.encoding.serializer
+        serializer = self.messaging.serializer
         if isinstance(serializer, IEventTypeCatalogue):  # an alias may have its own topic
-            keys = map(str, keys_of(self.settings))
+            keys = map(str, keys_of(settings))
             valid.update(key for key in keys if serializer.knows(key.removeprefix("event.topic.")))
-        for one in java_topic_keys(self.settings, self.events):
+        for one in java_topic_keys(settings, events):
             valid.add(one.key)
             if not one.is_replaced:
                 yield warning(one.problem, one.fix)
-        yield from unknown_settings(self.settings, valid)
+        yield from unknown_settings(settings, valid)
 
     def _subscribers(self) -> Iterator[Problem]:
-        if self._consumes:
-            yield from delay_problems(self.subscriptions, self.manager, self.settings)
-            yield from inbox_problems(self.inboxes, self.database)
+        yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
+        yield from inbox_problems(self.subscriptions.inbox_uses(self.roles), self.database)
 
     def _cdc(self, *, asks_broker: bool) -> Iterator[Problem]:
         store = self.database.store
@@ -168,9 +166,9 @@ class ApplicationChecks:
         if reason and store.mode is OutboxMode.RELAY:
             raise CheckSkippedError("change data capture is not in use")
         try:
-            connector = self.connector()
+            connector = self.wiring.connector()
         except ConfigurationError as error:
-            for text in error.problems if is_in_use(store, self.settings) else ():
+            for text in error.problems if is_in_use(store, self.wiring.settings) else ():
                 problem, _, fix = text.partition(": ") if reason else (text, "", "correct it")
                 yield Problem(problem, fix)
             return
@@ -181,24 +179,17 @@ class ApplicationChecks:
 
     @functools.cached_property
     def _broker_findings(self) -> Sequence[Finding] | None:
-        if not hasattr(self.manager, "diagnose"):
+        manager = self.messaging.administrator(consumes=bool(self.consumers))
+        if not offers(manager, IDiagnoses):
             return None
-        use = TopicUse(
-            events=self.events,
-            subscriptions=self.subscriptions if self._consumes else (),
-            broker=self.broker,
-            manager=self.manager,
-            serializer=self.encoding.serializer,
-        )
-        manager = use.administrator()
         try:
-            topics = use.names()
+            topics = self.subscriptions.topics(self.roles, published=True)
         except PragmaticError as error:
             fix = "give every event a valid topic"
             unrouted = Finding(check="topics", severity=Severity.ERROR, problem=str(error), fix=fix)
             return [unrouted, *manager.diagnose([])]
         findings = manager.diagnose(topics)
-        return list(map(_with_command, findings) if hasattr(manager, "create_topics") else findings)
+        return list(map(_with_command, findings) if offers(manager, ICreatesTopics) else findings)
 
     def _from_broker(self, check: str) -> Iterator[Problem]:
         findings = self._broker_findings
@@ -222,18 +213,13 @@ class ApplicationChecks:
                 yield from self._from_broker("size-limits")
         except CheckSkippedError as error:
             skipped = error
-        yield from self.database.read(_packet_problems, self.encoding.largest_payload_bytes)
-        if limit := self._broker_limit():
+        largest = self.wiring.outbox.encoding.largest_payload_bytes
+        yield from self.database.read(_packet_problems, largest)
+        if limit := self.messaging.size_limit:
             table = self.database.store.table
             yield from self.database.read(row_checks.oversized_rows, table, *limit)
         if skipped is not None:
             raise skipped
-
-    def _broker_limit(self) -> tuple[int, str] | None:
-        if self.broker is not None:
-            return self.broker.size_limit
-        size = getattr(getattr(self.manager, "config", None), "largest_body_bytes", None)
-        return (size, "increase largest_body_bytes and the broker's own limit") if size else None
 
     def _decoding(self) -> Iterator[Problem]:
         table = self.database.store.table
@@ -244,7 +230,7 @@ class ApplicationChecks:
         for page in pages:
             for values in self.database.read(row_checks.unsent_messages, table, page):
                 try:
-                    self.encoding.decode(message_of(values))
+                    self.wiring.outbox.encoding.decode(message_of(values))
                 except Exception as error:  # noqa: BLE001  # reported; a serializer is user code
                     message_id, *_, name, version, _, _ = values
                     # Not the error's text, which may contain each row's own value.

@@ -1,4 +1,4 @@
-"""The health of an application, and the endpoints ``/healthz``, ``/readyz`` and ``/metrics``."""
+"""The endpoints ``/healthz``, ``/readyz`` and ``/metrics``."""
 
 import contextlib
 import json
@@ -10,11 +10,9 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 
 from pragmatic_ddd.application.arguments import check_non_blank, safe_repr
-from pragmatic_ddd.application.health import ComponentHealth, HealthReport
+from pragmatic_ddd.application.health import HealthReport
 from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd.ports import IEventManager
-from pragmatic_ddd_app.runtime import Runtime
 
 _logger = logging.getLogger(__name__)
 
@@ -23,21 +21,6 @@ HealthResponse = tuple[bytes, int, dict[str, str]]
 _MAX_PORT = 65_535
 _STOP_POLL_SECONDS = 0.1
 _TEXT = "text/plain; charset=utf-8"
-
-
-def health_of(runtime: object, *, is_running: bool, has_subscribers: bool) -> HealthReport:
-    """Return the state of the parts that this process runs."""
-    if not is_running:
-        return HealthReport({"application": ComponentHealth.not_live("not running")})
-    components = {"application": ComponentHealth.ready()}
-    if isinstance(runtime, Runtime):  # a test runtime has no threads
-        if runtime.relay is not None:
-            components["relay"] = runtime.relay.check_health()
-        if runtime.confirmation is not None:
-            components["confirmation"] = runtime.confirmation.check_health()
-        if has_subscribers and "consume" in runtime.roles:
-            components["consumers"] = _consumer_health(runtime.container.resolve(IEventManager))
-    return HealthReport(components)
 
 
 def respond(path: str, health: Callable[[], HealthReport], metrics: object) -> HealthResponse:
@@ -130,12 +113,3 @@ class _Handler(BaseHTTPRequestHandler):
 
     def log_message(self, format: str, *args: object) -> None:  # noqa: A002  # the base's name
         _logger.debug(format, *args)
-
-
-def _consumer_health(manager: object) -> ComponentHealth:
-    """Call an event manager's optional ``check_health`` method."""
-    check = getattr(manager, "check_health", None)
-    health = None if check is None else check()
-    if isinstance(health, ComponentHealth):
-        return health
-    return ComponentHealth.ready("started; not monitored")

@@ -134,10 +134,9 @@ class InboxUse:
 
 
 def inbox_uses(
-    subscriptions: Sequence[Subscription], context: HandlerContext, manager: object
+    subscriptions: Sequence[Subscription], context: HandlerContext, group: str | None
 ) -> list[InboxUse]:
     """Return the tables in which subscribers record events, if there is anything to check."""
-    group = getattr(getattr(manager, "config", None), "consumer_group", None)
     if group is None and context.namespace is None:
         return []
     uses: dict[tuple[sa.Table, int], InboxUse] = {}

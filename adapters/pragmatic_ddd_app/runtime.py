@@ -2,163 +2,144 @@
 
 import contextlib
 import datetime as dt
+import functools
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Literal, get_args
 
-import attrs
 import punq
 
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import IReportsHealth, IWaitsUntilIdle
+from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublisher, OutboxRelay
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd.ports import IEventManager, Reservation, StoredMessage
-from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
+from pragmatic_ddd_app.cdc import confirmation_for, database_problem
+from pragmatic_ddd_app.inbox_groups import InboxGroupMonitor
+from pragmatic_ddd_app.notifier import Senders
+from pragmatic_ddd_app.retention import InboxPurge
+from pragmatic_ddd_app.subscriptions import Subscriptions
+from pragmatic_ddd_app.wiring import Wiring
 
 _logger = logging.getLogger(__name__)
-
-Role = Literal["write", "relay", "consume"]
-ALL_ROLES: tuple[Role, ...] = get_args(Role)
 
 _POLL_SECONDS = 0.01
 
 
-def checked_roles(roles: object, *, has_broker: bool) -> frozenset[str]:
-    """Return the roles in a collection or a comma-separated string.
-
-    Raises:
-        ConfigurationError: A role is unknown, or the combination cannot deliver events.
-    """
-    if isinstance(roles, str):
-        roles = [one.strip() for one in roles.split(",")]
-    names = list(roles) if isinstance(roles, Iterable) else [roles]
-    if unknown := [one for one in names if one not in ALL_ROLES]:
-        problem = f"roles must be among {', '.join(ALL_ROLES)}, got {unknown[0]!r}"
-        raise ConfigurationError([problem])
-    if not has_broker and ("relay" in names) != ("consume" in names):
-        problem = (
-            "roles: without a broker, the relay calls the subscribers, so a process must take "
-            "both relay and consume, or neither"
-        )
-        raise ConfigurationError([problem])
-    # An eager publisher would call the subscribers here too.
-    return frozenset(map(str, names) if has_broker or "consume" in names else ())
-
-
-@attrs.define(eq=False)
 class Runtime:
     """Starts the parts that a process's roles need, and stops them in reverse order.
 
-    Attributes:
-        roles: The roles of this process.
-        container: Provides the event manager, the relay and the eager publisher.
-        store: The outbox store, whose pool is closed last.
-        validate: Checks the database before anything starts.
-        confirmation: Confirms what a connector has sent, if this process is to do so.
-        inbox_groups: Entered before the consumers start, and exited after they have stopped.
-        process_id: The process that created it. A forked child has none of its threads.
+    With ``starts_relay=False``, the caller resolves the relay from ``container`` and runs it.
     """
 
-    roles: Collection[str]
-    container: punq.Container
-    store: SqlAlchemyOutboxStore
-    validate: Callable[[], None]
-    confirmation: ConfirmationLoop | None = None
-    inbox_groups: contextlib.AbstractContextManager[object] = attrs.Factory(contextlib.nullcontext)
-    process_id: int = attrs.field(factory=os.getpid, init=False)
-    relay: OutboxRelay | None = attrs.field(default=None, init=False)
-    eager: EagerOutboxPublisher | None = attrs.field(default=None, init=False)
-    _started: contextlib.ExitStack | None = attrs.field(default=None, init=False)
+    def __init__(
+        self,
+        wiring: Wiring,
+        subscriptions: Subscriptions,
+        roles: frozenset[str],
+        *,
+        starts_relay: bool = True,
+    ) -> None:
+        self._wiring, self._subscriptions, self._roles = wiring, subscriptions, roles
+        self._starts_relay = starts_relay and "relay" in roles
+        self.manager = wiring.messaging.new_event_manager()
+        subscriptions.prepare(self.manager, roles)
+        self._confirmation: ConfirmationLoop | None = None
+        if roles and not wiring.sends:
+            checked = wiring.connector()  # checks the database and the broker in every role
+            if "relay" in roles:
+                self._confirmation = confirmation_for(checked, wiring.messaging.metrics)
+        self.senders = wiring.notifier.senders = Senders()
+        self._started: contextlib.ExitStack | None = None
+
+    @functools.cached_property
+    def container(self) -> punq.Container:
+        """Provides the relay and the eager publisher."""
+        return self._wiring.new_container(self.manager)
 
     @property
     def is_running(self) -> bool:
         """Whether it has been started in this process, and not shut down."""
-        return self._started is not None and self.process_id == os.getpid()
+        return self._started is not None and self.senders.process_id == os.getpid()
 
     def start(self) -> None:
         """Start everything, or nothing if a part fails."""
+        wiring, subscriptions, roles = self._wiring, self._subscriptions, self._roles
+        wiring.outbox.attach(wiring.engine)  # another application may have been created since
         with contextlib.ExitStack() as stack:
-            stack.callback(self.store.close)
-            self.validate()
-            stack.enter_context(self.inbox_groups)
-            if self.roles:
-                relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
-                manager: IEventManager = self.container.resolve(IEventManager)
-                manager.start()
-                stack.callback(manager.shutdown)
-                if "relay" in self.roles:
-                    self.relay = stack.enter_context(relay)
-                if self.confirmation is not None:
-                    stack.enter_context(self.confirmation)
-                if "write" in self.roles:
-                    eager: EagerOutboxPublisher = self.container.resolve(EagerOutboxPublisher)
-                    if self.relay is None and self.store.notify:
-                        eager.wake_relay = self.store.notify_relays
-                    self.eager = stack.enter_context(eager)
+            stack.callback(wiring.store.close)
+            self._validate()
+            uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
+            stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
+            if roles:
+                self._start_messaging(stack)
+            if (retention := subscriptions.inbox.retention) and subscriptions.tables(roles):
+                table, namespace = subscriptions.context.inbox_table, subscriptions.inbox.namespace
+                stack.enter_context(InboxPurge(limited, table, retention, namespace))
             self._started = stack.pop_all()
-        _logger.info(
-            "application started with the roles: %s", ", ".join(sorted(self.roles)) or "none"
-        )
+        _logger.info("application started with the roles: %s", ", ".join(sorted(roles)) or "none")
 
     def shutdown(self) -> None:
         """Stop everything, within the parts' own timeouts."""
         started, self._started = self._started, None
-        if started is not None and self.process_id == os.getpid():
+        if started is not None and self.senders.process_id == os.getpid():
             started.close()
+
+    def health(self) -> dict[str, ComponentHealth]:
+        """Return the state of each part that runs."""
+        parts = {"relay": self.senders.relay, "confirmation": self._confirmation}
+        found = {name: part.check_health() for name, part in parts.items() if part is not None}
+        if self._subscriptions.run_by(self._roles):
+            health = self.manager.check_health() if offers(self.manager, IReportsHealth) else None
+            if not isinstance(health, ComponentHealth):
+                health = ComponentHealth.ready("started; not monitored")
+            found["consumers"] = health
+        return found
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
         """Wait until the outbox has no pending, claimed or unconfirmed message."""
         end = time.monotonic() + timeout.total_seconds()
-        while (rows := self.store.backlog()).pending or rows.processing or rows.unconfirmed:
+        while (rows := self._wiring.store.backlog()).pending or rows.processing or rows.unconfirmed:
             if time.monotonic() > end:
                 return False
             time.sleep(_POLL_SECONDS)
         # In process, dependent and delayed subscribers run after their message is marked as sent.
-        wait = getattr(self.container.resolve(IEventManager), "wait_until_idle", None)
-        return wait is None or bool(wait(dt.timedelta(seconds=max(0, end - time.monotonic()))))
+        left = dt.timedelta(seconds=max(0, end - time.monotonic()))
+        return not offers(self.manager, IWaitsUntilIdle) or bool(self.manager.wait_until_idle(left))
 
+    def _start_messaging(self, stack: contextlib.ExitStack) -> None:
+        relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
+        self.manager.start()
+        stack.callback(self.manager.shutdown)
+        if self._starts_relay:
+            self.senders.relay = stack.enter_context(relay)
+        if self._confirmation is not None:
+            stack.enter_context(self._confirmation)
+        if "write" in self._roles:
+            eager: EagerOutboxPublisher = self.container.resolve(EagerOutboxPublisher)
+            if self.senders.relay is None and self._wiring.store.notify:
+                eager.wake_relay = self._wiring.store.notify_relays
+            self.senders.eager = stack.enter_context(eager)
 
-@attrs.define(eq=False)
-class CommitNotifier:
-    """Passes committed events to this process's eager publisher, or else wakes its relay.
-
-    Attributes:
-        expects_start: Whether to log a warning for events that are stored before ``start``.
-        runtime: The latest runtime, which may have been shut down or inherited through a fork.
-    """
-
-    expects_start: bool
-    runtime: Runtime | None = None
-    _warned_in: int = attrs.field(default=0, init=False)
-
-    def reserve(self, count: int) -> Reservation | None:
-        eager = self._eager()
-        return None if eager is None else eager.reserve(count)
-
-    def cancel(self, reservation: Reservation) -> None:
-        if (eager := self._eager()) is not None:
-            eager.cancel(reservation)
-
-    def announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
-        runtime = self.runtime
-        if runtime is None or runtime.process_id != os.getpid():
-            self._warn_once()
-        elif runtime.eager is not None:
-            runtime.eager.announce(stored, reservation)
-        elif runtime.relay is not None:
-            runtime.relay.wake()
-
-    def _eager(self) -> EagerOutboxPublisher | None:
-        runtime = self.runtime
-        return None if runtime is None or runtime.process_id != os.getpid() else runtime.eager
-
-    def _warn_once(self) -> None:
-        if self.expects_start and self._warned_in != os.getpid():
-            self._warned_in = os.getpid()
-            _logger.warning(
-                "events were stored, but the application is not running in this process, so they "
-                "wait for a relay: start it with `with app`, `async with app` or app.lifespan (in "
-                "a forking server, after the fork), or pass roles=[] if another process publishes "
-                "them"
+    def _validate(self) -> None:
+        wiring, roles = self._wiring, self._roles
+        if not wiring.sends and (reason := database_problem(wiring.store)):
+            raise ConfigurationError([reason])
+        if roles and wiring.store.has_single_connection:
+            problem = (
+                "engine has a single connection (in-memory SQLite or StaticPool), which background "
+                "threads cannot share: use a file, as in sqlite:///shop.db, or in tests the "
+                "outbox_tester fixture"
             )
+            raise ConfigurationError([problem])
+        if roles and wiring.messaging.misses_broker:
+            problem = "topic or group is set, but broker is None"
+            if not self._subscriptions.declared:
+                advice = "pass the broker's URL, or roles=[] to keep the events in the outbox"
+                raise ConfigurationError([f"{problem}, so no one would receive events: {advice}"])
+            _logger.warning("%s: events reach only the subscribers in this process", problem)
+        store = wiring.limited_store()
+        for table in wiring.tables(roles) + self._subscriptions.tables(roles):
+            store.validate_schema(table)
+        if wiring.sends and not roles.isdisjoint({"write", "relay"}):
+            store.check_may_send()

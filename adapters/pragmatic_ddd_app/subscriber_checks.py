@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import sqlalchemy as sa
 
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import ILimitsDelays
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import Delivery, IConfigurationSource
@@ -23,7 +25,7 @@ def delay_problems(
     subscriptions: Sequence[Subscription], manager: object, settings: IConfigurationSource
 ) -> Iterator[Problem]:
     """Find the delayed subscribers that may run early."""
-    limitation = getattr(manager, "delay_limitation", None)
+    limitation = manager.delay_limitation if offers(manager, ILimitsDelays) else None
     if not isinstance(limitation, DelayLimitation):
         return
     fix = limitation.fix

@@ -11,7 +11,7 @@ import typer
 
 from pragmatic_ddd.application.configuration.setting_types import duration
 from pragmatic_ddd.application.diagnosis import Severity
-from pragmatic_ddd_app.runtime import ALL_ROLES, checked_roles
+from pragmatic_ddd_app.arguments import ALL_ROLES, checked_roles
 from pragmatic_ddd_cli import options
 from pragmatic_ddd_cli.targets import Target, opened
 from pragmatic_ddd_cli.terminal import (

@@ -45,6 +45,11 @@ class RecordedRows:
     _sent: set[str] = attrs.field(factory=set, init=False)
     _begun: "WeakSet[sa.Connection]" = attrs.field(factory=WeakSet, init=False)
 
+    @property
+    def holds_connection(self) -> bool:
+        """Whether the test's transaction is open, so that the engine must not be disposed of."""
+        return self.connection is not None and not self.connection.closed
+
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
         """Record the store's inserts, and delete the undelivered rows afterwards."""

@@ -22,8 +22,10 @@ from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
 from pragmatic_ddd.application.events.dispatch import summary
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import is_async
-from pragmatic_ddd.ports import StoredMessage
+from pragmatic_ddd.ports import OutboxMode, StoredMessage
 from pragmatic_ddd_app import Application
+from pragmatic_ddd_app.lifecycle import Lifecycle
+from pragmatic_ddd_app.notifier import Senders
 from pragmatic_ddd_pytest.joining import sessions_joined_to
 from pragmatic_ddd_pytest.rows import RecordedRows
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
@@ -47,13 +49,27 @@ class OutboxTester:
 
     def __init__(self, app: Application[Any]) -> None:
         check_type("app", app, Application)
-        self._app = app
+        own = app._lifecycle  # noqa: SLF001
+        if isinstance(own, _TestLifecycle):
+            raise RuntimeError("this application already has a tester: call outbox_tester once")  # noqa: TRY004
+        if app.is_running:
+            raise RuntimeError(
+                "the application is already running: call outbox_tester(app) before it starts, "
+                "for example by making the fixture of the test client depend on it"
+            )
+        self._app, self._messaging, self._subscriptions = (
+            app,
+            own.wiring.messaging,
+            own.subscriptions,
+        )
         self._rows = RecordedRows(app.store)
-        self._runtime = _TestRuntime(self._rows, self._dispatcher, self._deliver_all)
+        self._lifecycle = _TestLifecycle(
+            app, own.wiring, own.subscriptions, self._rows, self._dispatcher, self._deliver_all
+        )
         self._delivered: list[DomainEvent] = []
         self._is_broker_down = False
         self._cleanup = contextlib.ExitStack()
-        self._wiring = self._cleanup.enter_context(app._under_test(self._runtime))  # noqa: SLF001
+        self._cleanup.enter_context(_replacing_lifecycle(app, self._lifecycle))
         self._cleanup.enter_context(self._rows.recording())
 
     def committed(self) -> list[DomainEvent]:
@@ -80,7 +96,7 @@ class OutboxTester:
             Exception: The first error of a handler or a condition. Its event stays pending.
         """
         __tracebackhide__ = True
-        functions = [(one.handler, one.condition) for one in self._wiring.subscriptions]
+        functions = [(one.handler, one.condition) for one in self._subscriptions.declared]
         if any(is_async(one) for pair in functions for one in pair if one is not None):
             _check_not_on_loop("deliver")
         return self._run("deliver", functools.partial(self._deliver, events, duplicates=duplicates))
@@ -139,18 +155,18 @@ class OutboxTester:
         if not isinstance(self._app.engine, AsyncEngine):
             return work()
         _check_not_on_loop(method)
-        if self._runtime.loop is not None:
-            return call_on(self._runtime.loop, greenlet_spawn(work))
+        if self._lifecycle.loop is not None:
+            return call_on(self._lifecycle.loop, greenlet_spawn(work))
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
             try:
                 return runner.run(greenlet_spawn(work))
             finally:  # pooled connections must not outlive their loop
-                if not (self._app.store.has_single_connection or self._runtime.holds_connection):
+                if not (self._app.store.has_single_connection or self._rows.holds_connection):
                     runner.run(self._app.engine.dispose())
 
     async def _run_async(self, work: Callable[[], T]) -> T:
         __tracebackhide__ = True
-        loop = self._runtime.loop
+        loop = self._lifecycle.loop
         if loop is None or loop is asyncio.get_running_loop():
             return await greenlet_spawn(work)
         return await asyncio.wrap_future(
@@ -199,20 +215,20 @@ class OutboxTester:
 
     def _dispatcher(self) -> Dispatcher:
         """Register the subscribers anew, because a test may declare more of them."""
-        context = self._wiring.context
-        loop = asyncio.get_running_loop() if can_await() else self._runtime.loop
+        context = self._subscriptions.context
+        loop = asyncio.get_running_loop() if can_await() else self._lifecycle.loop
         if loop is not None and (can_await() or loop is not running_loop()):
             context = attrs.evolve(context, loop=lambda: loop)
         registry = SubscriberRegistry()
-        for subscription in self._wiring.subscriptions:
+        for subscription in self._subscriptions.declared:
             subscription.register(registry, context)
         registry.close()
-        return Dispatcher(registry, self._wiring.metrics)
+        return Dispatcher(registry, self._messaging.metrics)
 
     def _received(self, event: DomainEvent) -> DomainEvent:
         if not isinstance(event, DomainEvent):
             raise TypeError(f"events must be events, one per argument, got {safe_repr(event)}")
-        serializer = self._wiring.serializer
+        serializer = self._messaging.serializer
         return serializer.deserialize(
             serializer.serialize(event),
             event_type=event.event_type,
@@ -224,36 +240,59 @@ class OutboxTester:
 
     def _event(self, row: StoredMessage) -> DomainEvent:
         message = row.message
-        event = self._wiring.serializer.deserialize(
+        event = self._messaging.serializer.deserialize(
             message.payload, event_type=message.event_type, event_version=message.event_version
         )
         return with_origin(event, message)
 
 
 @attrs.define(eq=False)
-class _TestRuntime:
-    """What the application starts during a test: nothing. It notes the event loop."""
+class _TestLifecycle(Lifecycle):
+    """Starts no thread and contacts no broker. It only notes the event loop."""
 
     rows: RecordedRows
     check_subscribers: Callable[[], object]
     deliver_all: Callable[[], bool]
-    is_running: bool = False
     loop: asyncio.AbstractEventLoop | None = None
+    _is_started: bool = False
 
     @property
-    def holds_connection(self) -> bool:
-        return self.rows.connection is not None and not self.rows.connection.closed
-
-    def start(self, loop: asyncio.AbstractEventLoop | None) -> None:
-        self.check_subscribers()
-        self.is_running, self.loop = True, loop
+    def is_running(self) -> bool:
+        return self._is_started
 
     def shutdown(self) -> None:
-        self.is_running, self.loop = False, None
+        super().shutdown()
+        self._is_started, self.loop = False, None
 
-    def wait_until_idle(self, timeout: dt.timedelta) -> bool:
+    async def off_loop(self, function: Callable[[], None]) -> None:
+        function()
+
+    async def dispose_engine(self) -> None:
+        if not self.rows.holds_connection:
+            await super().dispose_engine()
+
+    def _launch(self, roles: frozenset[str], loop: asyncio.AbstractEventLoop | None) -> None:
+        del roles
+        self.check_subscribers()
+        self._is_started, self.loop = True, loop
+
+    def _wait(self, timeout: dt.timedelta) -> bool:
         del timeout
         return self.deliver_all()
+
+
+@contextlib.contextmanager
+def _replacing_lifecycle(app: Application[Any], lifecycle: Lifecycle) -> Iterator[None]:
+    app.outbox.attach(app.engine)  # another application may have been created since
+    own, notifier, mode = app._lifecycle, lifecycle.wiring.notifier, app.store.mode  # noqa: SLF001
+    app._lifecycle, notifier.senders = lifecycle, Senders()  # noqa: SLF001
+    if mode is OutboxMode.CDC:  # no connector confirms a test's rows
+        app.store.mode = OutboxMode.SWITCHING
+    try:
+        yield
+    finally:
+        app.shutdown()
+        app._lifecycle, notifier.senders, app.store.mode = own, Senders(process_id=0), mode  # noqa: SLF001
 
 
 def _dispatch(dispatcher: Dispatcher, event: DomainEvent) -> None:

@@ -1,0 +1,43 @@
+"""What an operator reaches through an application, which need not be running."""
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import ICreatesTopics, IHasDeadLetterQueue
+from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
+from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
+from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
+from pragmatic_ddd_app.subscriptions import Subscriptions
+from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_sqlalchemy.errors import DDL
+
+
+@attrs.frozen
+class Administration:
+    """Tables, topics and dead letters. ``ApplicationChecks`` adds the checks of ``doctor``."""
+
+    wiring: Wiring
+    subscriptions: Subscriptions
+
+    def tables(self) -> list[sa.Table]:
+        defined = [one for one in self.wiring.metadata.tables.values() if DDL in one.info]
+        return list(dict.fromkeys([self.wiring.store.table, *defined]))
+
+    def dead_letters(self) -> ConsumerDeadLetters | None:
+        manager = self.wiring.messaging.inspected
+        if self.wiring.messaging.group is not None and offers(manager, IHasDeadLetterQueue):
+            return ConsumerDeadLetters(manager.dead_letter_queue())
+        return None
+
+    def create_topics(self, options: TopicOptions) -> list[SetupResult]:
+        messaging, store = self.wiring.messaging, self.wiring.store
+        manager = messaging.administrator(consumes=bool(self.subscriptions.declared))
+        results: list[SetupResult] = []
+        if offers(manager, ICreatesTopics):
+            topics = self.subscriptions.topics(["consume"], published=True)
+            results += manager.create_topics(topics, options)
+        is_possible = not (database_problem(store) or broker_problem(messaging.inspected))
+        if is_possible and is_in_use(store, self.wiring.settings):
+            results += self.wiring.connector().create_topics(options)
+        return results

@@ -1,0 +1,99 @@
+"""An application's events, and the only place that creates its event managers."""
+
+from collections.abc import Callable, Iterable, Mapping
+
+import attrs
+
+from pragmatic_ddd.application.arguments import check_port
+from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import (
+    IConfigurationSource,
+    IEventManager,
+    IEventMetrics,
+    IEventSerializer,
+    ITopicResolver,
+)
+from pragmatic_ddd_app.arguments import checked_events, serializer_for, settings_source
+from pragmatic_ddd_app.brokers import Broker, broker_at
+from pragmatic_ddd_local import (
+    InMemoryEventManager,
+    LocalEventManagerConfig,
+    ThreadPoolEventManager,
+)
+
+
+class Messaging:
+    """The parts that do not depend on the database. It takes the arguments of ``Application``.
+
+    Attributes:
+        inspected: An event manager for reading settings and for administration. It is not started.
+        config: Its config object, if it has one.
+        group: Its consumer group, if it has one.
+        has_broker: Whether events leave the process.
+        misses_broker: Whether a topic or a group was passed without a broker.
+    """
+
+    def __init__(
+        self,
+        *,
+        events: Iterable[type[DomainEvent]],
+        settings: Mapping[str, object] | IConfigurationSource | None,
+        serializer: IEventSerializer | None,
+        metrics: IEventMetrics | None,
+        broker: str | None,
+        topic: str | ITopicResolver | None,
+        group: str | None,
+        source: str,
+        event_manager: IEventManager | Callable[[IEventSerializer], IEventManager] | None,
+    ) -> None:
+        self.events, self.settings = checked_events(events), settings_source(settings)
+        self.serializer = serializer_for(serializer, self.events)
+        self.metrics = NoMetrics() if metrics is None else metrics
+        check_port("metrics", self.metrics, IEventMetrics)
+        self._source, self._given = source, event_manager
+        self.broker: Broker | None = None
+        if broker is not None:
+            if event_manager is not None:
+                raise ConfigurationError(["pass either broker or event_manager, not both"])
+            self.broker = broker_at(
+                broker, topic=topic, group=group, events=self.events, settings=self.settings
+            )
+        self.inspected = manager = self.new_event_manager()
+        self.config: object = getattr(manager, "config", None)
+        self.group: str | None = getattr(self.config, "consumer_group", None)
+        self.has_broker = not isinstance(manager, InMemoryEventManager | ThreadPoolEventManager)
+        self.misses_broker = broker is None and event_manager is None and bool(topic or group)
+
+    @property
+    def size_limit(self) -> tuple[int, str] | None:
+        """The largest payload that the broker accepts, and how to send a larger one."""
+        if self.broker is not None:
+            return self.broker.size_limit
+        size = getattr(self.config, "largest_body_bytes", None)
+        return (size, "increase largest_body_bytes and the broker's own limit") if size else None
+
+    def new_event_manager(self) -> IEventManager:
+        """Return the event manager for one start."""
+        if self.broker is not None:
+            return self.broker.event_manager(self.serializer, self.metrics, self._source)
+        if self._given is None:
+            config = LocalEventManagerConfig.bind(self.settings)
+            return ThreadPoolEventManager(self.serializer, config, self.metrics)
+        manager = self._given(self.serializer) if callable(self._given) else self._given
+        check_port("event_manager", manager, IEventManager)
+        return manager
+
+    def administrator(self, *, consumes: bool) -> IEventManager:
+        """Return an event manager to inspect, without a consumer group unless it consumes."""
+        if self.broker is None or consumes:
+            return self.inspected
+        config = attrs.evolve(self.broker.config, consumer_group=None)
+        publisher = attrs.evolve(self.broker, config=config)
+        return publisher.event_manager(self.serializer, self.metrics, self._source)
+
+    def topics(self, routes: Iterable[tuple[str, str | None]]) -> list[str]:
+        """Return the topics for pairs of event name and subscriber, or raise ``PragmaticError``."""
+        resolver: ITopicResolver | None = getattr(self.inspected, "topics", None)
+        return sorted({resolver.resolve(name, subscriber=to) for name, to in routes if resolver})

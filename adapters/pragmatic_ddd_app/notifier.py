@@ -1,0 +1,65 @@
+"""Passes committed events to this process's eager publisher, or else wakes its relay."""
+
+import logging
+import os
+from collections.abc import Sequence
+
+import attrs
+
+from pragmatic_ddd.application.outbox import EagerOutboxPublisher, OutboxRelay
+from pragmatic_ddd.ports import Reservation, StoredMessage
+
+_logger = logging.getLogger(__name__)
+
+
+@attrs.define(eq=False)
+class Senders:
+    """What one start has launched, and its process. A forked child has none of the threads."""
+
+    relay: OutboxRelay | None = None
+    eager: EagerOutboxPublisher | None = None
+    process_id: int = attrs.field(factory=os.getpid)
+
+
+@attrs.define(eq=False)
+class CommitNotifier:
+    """Connects the outbox to the senders of the latest start, which may have been shut down.
+
+    Attributes:
+        expects_start: Whether to log a warning for events that are stored before ``start``.
+    """
+
+    expects_start: bool
+    senders: Senders = attrs.Factory(lambda: Senders(process_id=0))
+    _warned_in: int = attrs.field(default=0, init=False)
+
+    def reserve(self, count: int) -> Reservation | None:
+        eager = self._eager()
+        return None if eager is None else eager.reserve(count)
+
+    def cancel(self, reservation: Reservation) -> None:
+        if (eager := self._eager()) is not None:
+            eager.cancel(reservation)
+
+    def announce(self, stored: Sequence[StoredMessage], reservation: Reservation | None) -> None:
+        senders = self.senders
+        if senders.process_id != os.getpid():
+            self._warn_once()
+        elif senders.eager is not None:
+            senders.eager.announce(stored, reservation)
+        elif senders.relay is not None:
+            senders.relay.wake()
+
+    def _eager(self) -> EagerOutboxPublisher | None:
+        senders = self.senders
+        return senders.eager if senders.process_id == os.getpid() else None
+
+    def _warn_once(self) -> None:
+        if self.expects_start and self._warned_in != os.getpid():
+            self._warned_in = os.getpid()
+            _logger.warning(
+                "events were stored, but the application is not running in this process, so they "
+                "wait for a relay: start it with `with app`, `async with app` or app.lifespan (in "
+                "a forking server, after the fork), or pass roles=[] if another process publishes "
+                "them"
+            )

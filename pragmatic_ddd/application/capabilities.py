@@ -1,0 +1,80 @@
+"""The optional members of an event manager. It need not inherit from these protocols."""
+
+import datetime as dt
+from abc import abstractmethod
+from collections.abc import Collection, Iterable, Sequence
+from typing import Protocol
+
+from pragmatic_ddd.application.diagnosis import Finding
+from pragmatic_ddd.application.events.delays import DelayLimitation
+from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
+from pragmatic_ddd.ports.consumer import ConsumerLag
+from pragmatic_ddd.ports.dead_letters import IDeadLetterQueue
+
+
+class IHasDeadLetterQueue(Protocol):
+    """Supports the ``dead-letters`` commands and the console's consumer pages."""
+
+    @abstractmethod
+    def dead_letter_queue(self) -> IDeadLetterQueue:
+        """Return the dead letters of the consumer group. It works without a start."""
+
+
+class IDiagnoses(Protocol):
+    """Supports the ``broker`` and ``topics`` checks of ``doctor``."""
+
+    @abstractmethod
+    def diagnose(self, topics: Collection[str]) -> Sequence[Finding]:
+        """Check the broker and these topics, without a start and without changing anything."""
+
+
+class IReportsLag(Protocol):
+    """Supports the ``consumer-lag`` check of ``doctor``."""
+
+    @abstractmethod
+    def consumer_lag(self, topics: Collection[str]) -> Sequence[ConsumerLag]:
+        """Return what the consumer group has not acknowledged. It works without a start."""
+
+
+class ICreatesTopics(Protocol):
+    """Supports ``topics create``."""
+
+    @abstractmethod
+    def create_topics(
+        self, topics: Collection[str], options: TopicOptions
+    ) -> Sequence[SetupResult]:
+        """Create the missing topics and the consumer group. It works without a start."""
+
+
+class IReportsHealth(Protocol):
+    """Supplies the ``consumers`` component of the health report."""
+
+    @abstractmethod
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the consumers, without blocking."""
+
+
+class IWaitsUntilIdle(Protocol):
+    """May run subscribers after it has confirmed their message."""
+
+    @abstractmethod
+    def wait_until_idle(self, timeout: dt.timedelta) -> bool:
+        """Wait until no subscriber is running or queued; return ``False`` on timeout."""
+
+
+class ILimitsDelays(Protocol):
+    """May run ``DELAYED`` subscribers early."""
+
+    @property
+    @abstractmethod
+    def delay_limitation(self) -> DelayLimitation | None:
+        """The reason, or ``None`` if the delay is guaranteed."""
+
+
+class IExpectsSubscribers(Protocol):
+    """Must know which events are consumed, even in a process that only publishes."""
+
+    @abstractmethod
+    def expect_subscribers(self, event_types: Iterable[str]) -> None:
+        """Take the names of all events that the service subscribes to."""
