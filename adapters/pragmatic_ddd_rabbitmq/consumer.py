@@ -25,7 +25,13 @@ from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.errors import EventDeserializationError, SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, ILanes, InboundMessage
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
-from pragmatic_ddd_rabbitmq.config import RabbitMqConfig
+from pragmatic_ddd_rabbitmq.config import QUORUM, RabbitMqConfig
+from pragmatic_ddd_rabbitmq.crash_markers import (
+    MAX_CRASHES,
+    CrashMarkers,
+    PoisonMessageError,
+    missing_permission,
+)
 from pragmatic_ddd_rabbitmq.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rabbitmq.errors import (
     ACCESS_REFUSED,
@@ -35,7 +41,7 @@ from pragmatic_ddd_rabbitmq.errors import (
 )
 from pragmatic_ddd_rabbitmq.messages import ReceivedMessage, event_of, received
 from pragmatic_ddd_rabbitmq.preparation import GroupPreparation
-from pragmatic_ddd_rabbitmq.topology import GroupTopology, TopologyMode
+from pragmatic_ddd_rabbitmq.topology import GroupTopology, TopologyMode, delivery_limit_policy
 
 _logger = logging.getLogger(__name__)
 
@@ -44,20 +50,6 @@ _WAIT_SECONDS: Final = 1.0
 _SHUTDOWN_WAIT_SECONDS: Final = 0.1
 
 _Message = InboundMessage[ReceivedMessage]
-
-
-class ReturnedTooOftenError(Exception):
-    """A message was requeued repeatedly because its consumer crashed or hung."""
-
-    def __init__(self, returns: int) -> None:
-        super().__init__(returns)
-        self.returns = returns
-
-    def __str__(self) -> str:
-        return (
-            f"possible poison message: requeued {self.returns} times without an acknowledgement, "
-            f"the last time while handled alone; its consumer crashed or lost the connection"
-        )
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -72,8 +64,17 @@ class QueueSource:
     _link: BrokerLink | None = attrs.field(default=None, init=False)
     _session: int = attrs.field(default=0, init=False)  # counts the closed connections
     _delivery_limit: int | None = attrs.field(default=None, init=False)
+    _has_warned: bool = attrs.field(default=False, init=False)  # of the delivery limit
+    _has_connected: bool = attrs.field(default=False, init=False)
+    _markers: CrashMarkers = attrs.field(init=False, repr=False)
     _arrived: list[ReceivedMessage] = attrs.field(factory=list, init=False, repr=False)
     _to_acknowledge: deque[_Message] = attrs.field(factory=deque, init=False, repr=False)
+
+    def __attrs_post_init__(self) -> None:
+        timeout = self.config.connect_timeout.total_seconds()
+        self._markers = CrashMarkers(
+            group=self.topology.group, connector=self.connector, timeout_seconds=timeout
+        )
 
     @property
     def name(self) -> str:
@@ -105,7 +106,8 @@ class QueueSource:
             link.poll()
             link.check()
             arrived, self._arrived = self._arrived, []
-            self._lanes.add([self._inbound(message) for message in arrived])
+            self._warn_if_near_limit(link, arrived)
+            self._lanes.add([self._inbound(link, message) for message in arrived])
         except LinkLostError as lost:
             self._disconnect()
             is_denied = isinstance(lost, LoginRejectedError) or lost.code == ACCESS_REFUSED
@@ -131,9 +133,12 @@ class QueueSource:
 
     def dead_letter(self, message: _Message, failure: Failure) -> None:
         self.dead_letters.send(message.raw, failure)
+        if isinstance(failure.error, PoisonMessageError):
+            self._markers.forget(message.key)
 
     def close(self) -> None:
         try:
+            self._markers.close()  # before another consumer can receive the message
             if self._link is not None:
                 self._send_acknowledgements(self._link)
         finally:
@@ -151,6 +156,9 @@ class QueueSource:
             self._delivery_limit = preparation.prepare(link, deadline)
             self._arrived = []
             with link.synchronous(deadline) as channel:
+                if not self._has_connected and self.topology.queue_type == QUORUM.name:
+                    for finding in missing_permission(channel, self.topology.group):
+                        _logger.warning("%s; %s", finding.problem, finding.fix)
                 channel.basic_qos(0, self.config.prefetch, a_global=False)
                 for queue in self.topology.queues:
                     channel.basic_consume(
@@ -161,7 +169,7 @@ class QueueSource:
         except BaseException:
             link.fail(LinkLostError("the consumer failed to start"))
             raise
-        self._link = link
+        self._link, self._has_connected = link, True
         _logger.info("%s is connected", link.name)
         return link
 
@@ -175,27 +183,45 @@ class QueueSource:
     def _on_message(self, queue: str, message: Any) -> None:  # noqa: ANN401  # py-amqp is untyped
         self._arrived.append(received(message, queue=queue, session=self._session))
 
-    def _inbound(self, message: ReceivedMessage) -> _Message:
-        # Stay below the broker's limit, which would also hit the healthy prefetched messages.
-        max_returns = self.config.max_attempts
-        if self._delivery_limit is not None:
-            max_returns = min(max_returns, self._delivery_limit - 1)
-        is_suspect = message.returns >= max_returns
-        rejection: Exception | None = None
-        if message.delivery_tag == 1 and message.returns > max_returns:
-            rejection = ReturnedTooOftenError(message.returns)
-        elif message.unreadable:
-            rejection = EventDeserializationError(str(message), "properties", message.unreadable)
-        return InboundMessage(
+    def _inbound(self, link: BrokerLink, message: ReceivedMessage) -> _Message:
+        key, description = message.key, str(message)
+        inbound = InboundMessage(
             raw=message,
-            key=message.key,
+            key=key,
             lane=message.lane,
-            description=str(message),
+            description=description,
             event_type=message.event_type,
             read=functools.partial(event_of, message),
-            is_exclusive=is_suspect or not message.lane,  # it could belong to any aggregate
-            is_last_attempt=is_suspect,
-            rejection=rejection,
+            is_exclusive=not message.lane,  # it could belong to any aggregate
+        )
+        if message.unreadable:
+            error = EventDeserializationError(description, "properties", message.unreadable)
+            return attrs.evolve(inbound, rejection=error)
+        if not self._is_suspect(message):
+            return inbound
+        if (crashes := self._markers.crashes(link, key)) >= MAX_CRASHES:
+            return attrs.evolve(inbound, rejection=PoisonMessageError())
+        marking = functools.partial(self._markers.marking, key, crashes)
+        return attrs.evolve(inbound, is_exclusive=True, around_attempt=marking)
+
+    def _is_suspect(self, message: ReceivedMessage) -> bool:
+        """Act before the broker's limit, which would also hit the healthy prefetched messages."""
+        limit = self._delivery_limit
+        is_near_limit = limit is not None and message.returns >= limit - MAX_CRASHES
+        return is_near_limit or message.returns >= self.config.max_attempts
+
+    def _warn_if_near_limit(self, link: BrokerLink, messages: Sequence[ReceivedMessage]) -> None:
+        limit = self._delivery_limit
+        if limit is None or self._has_warned or all(one.returns < limit // 2 for one in messages):
+            return
+        self._has_warned = True
+        group, queues = self.topology.group, list(self.topology.queue_arguments())
+        _logger.warning(
+            "%s: messages are being requeued repeatedly; restarts count too. Unless the queues "
+            "have a higher delivery limit, RabbitMQ dead-letters them after %s requeues. Run: %s",
+            self.name,
+            limit,
+            delivery_limit_policy(group, queues, link.connection.virtual_host),
         )
 
     def _send_acknowledgements(self, link: BrokerLink) -> None:
@@ -231,5 +257,5 @@ def engine_of(
         sources=[source],
         processor=processor,
         threads=config.consumer_threads,
-        close_timeout=config.connect_timeout + dt.timedelta(seconds=_CLOSE_SECONDS),
+        close_timeout=2 * config.connect_timeout + dt.timedelta(seconds=_CLOSE_SECONDS),
     )

@@ -15,6 +15,7 @@ from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
 from pragmatic_ddd_rabbitmq.config import QUORUM, RabbitMqConfig
+from pragmatic_ddd_rabbitmq.crash_markers import missing_permission
 from pragmatic_ddd_rabbitmq.errors import LinkLostError
 from pragmatic_ddd_rabbitmq.topology import (
     DEFAULT_DELIVERY_LIMIT,
@@ -23,6 +24,7 @@ from pragmatic_ddd_rabbitmq.topology import (
     GroupTopology,
     TopologyMode,
     delivery_limit_policy,
+    exists,
     is_name_clash,
     spare_channel,
 )
@@ -50,6 +52,8 @@ def diagnose(
                 if config.consumer_group is not None:
                     topology = config.topology_of(config.consumer_group)
                     findings += _group(link, config, topology)
+                    if has_subscribers and topology.queue_type == QUORUM.name:
+                        findings += missing_permission(channel, topology.group)
                     findings += _dead_letters(channel, topology)
                 return findings
         finally:
@@ -80,7 +84,7 @@ def _exchanges(
 def _topic(channel: AmqpChannel, config: RabbitMqConfig, topic: str) -> Iterator[Finding]:
     if config.topology is not TopologyMode.DECLARE:
         yield from _required(channel, "exchange", topic)
-    elif _exists(channel, "exchange", topic):
+    elif exists(channel, "exchange", topic):
         try:
             with spare_channel(channel) as spare:
                 spare.exchange_declare(topic, "topic", durable=True, auto_delete=False)
@@ -110,7 +114,7 @@ def _group(link: BrokerLink, config: RabbitMqConfig, topology: GroupTopology) ->
         topology.queue_type == QUORUM.name and link.server_version >= FIRST_WITH_DELIVERY_LIMIT
     )
     limited = []
-    for queue in filter(partial(_exists, channel, "queue"), queues):
+    for queue in filter(partial(exists, channel, "queue"), queues):
         with contextlib.suppress(AccessRefused):  # check and trust need no configure permission
             first = topology.mismatch(channel, queue, is_unlimited=has_limit)
             mismatch = has_limit and first and topology.mismatch(channel, queue, is_unlimited=False)
@@ -122,14 +126,14 @@ def _group(link: BrokerLink, config: RabbitMqConfig, topology: GroupTopology) ->
         policy = delivery_limit_policy(topology.group, limited, link.connection.virtual_host)
         yield _warning(
             problem=f"queues {', '.join(limited)} have no x-delivery-limit; without a policy, "
-            f"RabbitMQ removes a message after {DEFAULT_DELIVERY_LIMIT} requeues",
+            f"RabbitMQ removes a message after {DEFAULT_DELIVERY_LIMIT} requeues, even by restarts",
             fix=f"unless their policy sets delivery-limit, run: {policy}",
         )
 
 
 def _group_exchange(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Finding]:
     with contextlib.suppress(AccessRefused):
-        if _exists(channel, "exchange", topology.group) and topology.is_named_like_topic(channel):
+        if exists(channel, "exchange", topology.group) and topology.is_named_like_topic(channel):
             yield _error(
                 problem=f"consumer group {topology.group} has the name of an existing topic "
                 f"exchange, so no consumer starts",
@@ -165,7 +169,7 @@ def _different(queue: str, mismatch: str, *, is_declared: bool) -> Iterator[Find
 
 
 def _unused_queues(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Finding]:
-    for queue in filter(partial(_exists, channel, "queue"), topology.unused_queues):
+    for queue in filter(partial(exists, channel, "queue"), topology.unused_queues):
         yield _error(
             problem=f"queue {queue} exists, but is not consumed with rabbitmq.queues = "
             f"{topology.queue_count}",
@@ -175,21 +179,6 @@ def _unused_queues(channel: AmqpChannel, topology: GroupTopology) -> Iterator[Fi
 
 
 def _required(channel: AmqpChannel, kind: str, name: str) -> Iterator[Finding]:
-    if _exists(channel, kind, name) is False:
+    if exists(channel, kind, name) is False:
         fix = "create it, or start a consumer once with rabbitmq.topology = declare"
         yield _error(problem=f"{kind} {name} does not exist", fix=fix)
-
-
-def _exists(channel: AmqpChannel, kind: str, name: str) -> bool | None:
-    """Return whether an exchange or queue exists, or ``None`` if the user may not ask."""
-    try:
-        with spare_channel(channel) as spare:
-            if kind == "queue":
-                spare.queue_declare(name, passive=True)
-            else:
-                spare.exchange_declare(name, "", passive=True, auto_delete=False)
-    except NotFound:
-        return False
-    except AccessRefused:
-        return None
-    return True

@@ -13,6 +13,7 @@
 
 import datetime as dt
 import functools
+import hashlib
 import re
 from collections.abc import Mapping
 from typing import Any, Final
@@ -173,10 +174,11 @@ class ReceivedMessage:
 
     @property
     def key(self) -> str:
-        """Identifies the message across attempts. Delayed copies of one event differ in it."""
+        """Identifies the message across redeliveries. Delayed copies of one event differ in it."""
         attributes = self.attributes
         if ID not in attributes:
-            return f"{self.queue} {self.session} {self.delivery_tag}"
+            properties = ascii((self.message_id, sorted(attributes.items())))
+            return hashlib.sha256(properties.encode() + self.body).hexdigest()
         return (
             f"{attributes[ID]} {attributes.get(SUBSCRIBER, '')} {attributes.get(CONSUMERGROUP, '')}"
         )

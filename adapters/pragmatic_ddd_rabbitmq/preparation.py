@@ -4,7 +4,6 @@ import logging
 from typing import Final
 
 import attrs
-from amqp.exceptions import NotFound
 
 from pragmatic_ddd_rabbitmq.client import BrokerLink
 from pragmatic_ddd_rabbitmq.errors import (
@@ -20,6 +19,7 @@ from pragmatic_ddd_rabbitmq.topology import (
     GroupTopology,
     TopologyMode,
     delivery_limit_policy,
+    exists,
     is_name_clash,
 )
 
@@ -78,7 +78,9 @@ class GroupPreparation:
         if self.mode is not TopologyMode.DECLARE:
             return
         for queue in self.topology.unused_queues:
-            if _exists(link, queue, deadline):
+            with link.synchronous(deadline) as channel:
+                is_left = exists(channel, "queue", queue)
+            if is_left:
                 reason = (
                     f"queue {queue!r} exists, but group {self.topology.group!r} does not consume "
                     f"it with rabbitmq.queues = {self.topology.queue_count}, so its events would "
@@ -106,18 +108,6 @@ class GroupPreparation:
             )
             link.fail(LinkLostError(reason))
             raise LinkLostError(reason)
-
-
-def _exists(link: BrokerLink, queue: str, deadline: float) -> bool:
-    """Use a separate channel, because the broker closes it if the queue is missing."""
-    with link.synchronous(deadline):
-        channel = link.connection.channel()
-        try:
-            channel.queue_declare(queue, passive=True)
-        except NotFound:
-            return False
-        channel.close()
-    return True
 
 
 def _hint(lost: LinkLostError) -> str:

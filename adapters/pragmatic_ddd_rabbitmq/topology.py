@@ -21,7 +21,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import attrs
-from amqp.exceptions import PreconditionFailed
+from amqp.exceptions import AccessRefused, ChannelError, NotFound, PreconditionFailed
 
 from pragmatic_ddd.application.events.wire_format import SUBJECT
 from pragmatic_ddd_rabbitmq.messages import PREFIX
@@ -261,8 +261,27 @@ class GroupTopology:
 def spare_channel(channel: AmqpChannel) -> Iterator[AmqpChannel]:
     """Provide another channel for a request whose rejection would close ``channel``."""
     spare = channel.connection.channel()
-    yield spare
+    try:
+        yield spare
+    except ChannelError:
+        spare.collect()  # frees its number: a connection has only 2047
+        raise
     spare.close()
+
+
+def exists(channel: AmqpChannel, kind: str, name: str) -> bool | None:
+    """Return whether an exchange or queue exists, or ``None`` if the user may not ask."""
+    try:
+        with spare_channel(channel) as spare:
+            if kind == "queue":
+                spare.queue_declare(name, passive=True)
+            else:
+                spare.exchange_declare(name, "", passive=True, auto_delete=False)
+    except NotFound:
+        return False
+    except AccessRefused:
+        return None
+    return True
 
 
 def delivery_limit_policy(group: str, queues: Sequence[str], virtual_host: str) -> str:

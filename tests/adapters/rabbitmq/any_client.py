@@ -9,6 +9,7 @@ import attrs
 
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress
 from tests import servers
+from tests.adapters.rabbitmq.waiting import wait_until
 
 
 @attrs.frozen
@@ -98,15 +99,15 @@ class AnyClient:
                 found.append(Found(bytes(message.body or b""), headers, properties, key))
         return found  # closing the channel has given them back
 
-    def take_and_give_back(self, queue: str) -> None:
-        """Take everything from a queue and go away with it, as a process does that dies."""
+    def requeue(self, queue: str, count: int) -> None:
+        """Receive all ``count`` messages of a queue, then close the channel to requeue them."""
+        wait_until(lambda: self.ready(queue) == count, lambda: self.ready(queue))
         with self._channel() as channel:
             taken: list[object] = []
-            channel.basic_qos(0, 100, a_global=False)
-            count = self.ready(queue)
+            channel.basic_qos(0, count, a_global=False)
             channel.basic_consume(queue, callback=taken.append)
             while len(taken) < count:
-                self._connection.drain_events(timeout=5)
+                self._connection.drain_events(timeout=20)
 
     def bind(self, queue: str, exchange: str, routing_key: str = "") -> None:
         with self._channel() as channel:

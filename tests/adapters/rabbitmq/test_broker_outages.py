@@ -8,6 +8,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import attrs
@@ -19,7 +20,7 @@ from pragmatic_ddd.errors import (
     EventUnconfirmedError,
 )
 from pragmatic_ddd.ports import OutboxMessage, Receipt
-from pragmatic_ddd_rabbitmq import RabbitMqEventManager
+from pragmatic_ddd_rabbitmq import RabbitMqEventManager, TopologyMode
 from tests.adapters.rabbitmq.shop import (
     OrderPaid,
     a_stored_event,
@@ -28,6 +29,12 @@ from tests.adapters.rabbitmq.shop import (
     stored,
 )
 from tests.adapters.rabbitmq.space import Space, a_space
+from tests.adapters.rabbitmq.test_redeliveries import (
+    a_consumer,
+    assert_a_slow_handler_runs_once,
+    dead_letters,
+    fill_queue,
+)
 from tests.adapters.rabbitmq.waiting import wait_until
 from tests.services.disposable import disposable
 from tests.services.service import Service
@@ -291,6 +298,31 @@ def test_a_broker_that_is_frozen_while_it_is_consumed_from_brings_every_event_in
         wait_until(lambda: 20 in handled, lambda: handled, within=60)
 
     assert list(dict.fromkeys(handled)) == list(range(21))
+
+
+def test_a_handler_that_outlasts_the_consumer_timeout_runs_once(
+    own_broker: Service, own_space: Space, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert_a_slow_handler_runs_once(partial(_control, own_broker, "eval"), own_space, caplog)
+
+
+def test_without_the_configure_permission_requeued_events_are_handled_with_a_warning(
+    own_broker: Service, own_space: Space, caplog: pytest.LogCaptureFixture
+) -> None:
+    _control(own_broker, "set_permissions", "restricted", "^$", ".*", ".*")
+    fill_queue(own_space, "a", "b", requeues=4)
+    handled: list[OrderPaid] = []
+    url = own_broker.url.replace("guest", "restricted")
+    consumer = a_consumer(own_space, handled.append, url=url, topology=TopologyMode.TRUST)
+
+    with consumer:
+        wait_until(lambda: len(handled) == 2)
+
+    assert dead_letters(own_space) == []
+    (warning,) = caplog.messages
+    (finding,) = consumer.diagnose([own_space.exchange])
+    assert f"configure permission on {own_space.group}-attempt-.*" in finding.fix
+    assert finding.fix in warning
 
 
 @pytest.mark.slow

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
-from tests.adapters.rabbitmq.shop import a_config
+from pragmatic_ddd_rabbitmq.topology import exists
+from tests.adapters.rabbitmq.shop import a_config, unique
 
 pytestmark = pytest.mark.service("rabbitmq")
 
@@ -20,6 +21,14 @@ def link() -> Iterator[BrokerLink]:
     made = Connector.of(config).connect("test", time.monotonic() + 5)
     yield made
     made.close(time.monotonic() + 5)
+
+
+def test_a_rejected_request_does_not_use_up_a_channel(link: BrokerLink) -> None:
+    with link.synchronous(time.monotonic() + 30) as channel:
+        before = set(link.connection.channels)
+        assert [exists(channel, "queue", unique("missing")) for _ in range(3)] == [False] * 3
+
+    assert set(link.connection.channels) == before
 
 
 def test_what_came_together_with_an_answer_is_seen_in_the_next_turn(link: BrokerLink) -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_rabbitmq import RabbitMqConfig, RabbitMqEventManager
+from pragmatic_ddd_rabbitmq.messages import outgoing
 from tests import servers
 from tests.adapters.rabbitmq.shop import (
     OrderPaid,
@@ -445,26 +446,44 @@ def test_events_that_nobody_wants_do_not_come(members: ExitStack, space: Space) 
     assert space.client.ready(space.everything) == 2
 
 
-def test_who_came_back_too_often_is_given_up_and_the_others_are_not(
+def test_a_delayed_copy_that_cannot_be_sent_uses_no_attempt(
     members: ExitStack, space: Space, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A message that ends its process comes back each time; those behind it come with it."""
     warehouse = Warehouse()
-    publisher = members.enter_context(an_event_manager(space.exchange))
-    a_member(ExitStack(), space, Warehouse()).shutdown()  # makes the queue
-    publish(publisher, 1, of="order-1")
-    publish(publisher, 2, of="order-2")
-    for _ in range(4):
-        space.client.take_and_give_back(space.group)
+    delay, name = dt.timedelta(milliseconds=300), f"{space.group}-delay-300"
+    events = an_event_manager(
+        space.exchange, consumer_group=space.group, delay=delay, max_attempts=1
+    )
+    events.register_subscriber("later", OrderPaid, warehouse.handle, delivery=Delivery.DELAYED)
+    members.enter_context(events)
+    space.client.delete([], [name])
 
-    with caplog.at_level(logging.ERROR):
-        a_member(members, space, warehouse)
-        wait_until(lambda: bool(warehouse.done), lambda: warehouse.begun)
+    publish(events, 1)
+    wait_until(lambda: "could not send its delayed copy" in caplog.text)
+    space.client.exchange(name, "fanout")
+    space.client.bind(name, name)
 
-    assert warehouse.begun == [("order-2", 2)]
-    (letter,) = space.client.messages(f"{space.group}-dead-letter")
-    assert letter.headers["cloudEvents_subject"] == "order-1"
-    assert "possible poison message" in letter.headers["dead_letter_error"]
+    wait_until(lambda: warehouse.numbers("order-1") == [1])
+    assert space.client.ready(f"{space.group}-dead-letter") == 0
+
+
+def test_a_message_without_an_aggregate_waits_for_the_running_handlers(
+    members: ExitStack, space: Space
+) -> None:
+    gate = threading.Event()
+    warehouse = Warehouse(gates={("order-1", 1): gate})
+    events = a_member(members, space, warehouse)
+    publish(events, 1)
+    wait_until(lambda: bool(warehouse.begun))
+
+    message = outgoing(stored(an_order_paid(2)), space.exchange)
+    headers = {name: text for name, text in message.headers.items() if "subject" not in name}
+    space.client.publish(space.exchange, message.routing_key, message.body, headers)
+    wait_until(lambda: events._source is not None and events._source._lanes.size("") == 1)
+    gate.set()
+
+    wait_until(lambda: warehouse.numbers("order-1") == [1, 2], lambda: warehouse.begun)
+    assert not warehouse.overlaps
 
 
 def test_the_config_says_what_sent_means(space: Space) -> None:

@@ -141,13 +141,14 @@ def test_a_missing_attribute_is_named_with_the_message() -> None:
         event_of(came(attrs.evolve(message, headers=headers)))
 
 
-def test_what_is_no_event_has_no_type_and_an_identity_all_the_same() -> None:
+def test_a_message_without_attributes_has_a_key_that_survives_redelivery() -> None:
     message = came(outgoing(a_stored_event(), "e"))
     foreign = attrs.evolve(message, attributes={}, headers={})
 
-    assert foreign.event_type == ""
-    assert foreign.key == "warehouse 2 7"
-    assert foreign.lane == ""
+    assert foreign.event_type == foreign.lane == ""
+    assert foreign.key == attrs.evolve(foreign, session=3, delivery_tag=1, returns=1).key
+    assert foreign.key != attrs.evolve(foreign, body=b"other").key
+    assert foreign.key != attrs.evolve(foreign, attributes={"subject": "other"}).key
 
 
 def test_a_quorum_queue_says_how_often_a_message_came_back() -> None:

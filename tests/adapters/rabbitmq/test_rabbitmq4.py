@@ -9,7 +9,7 @@ import pytest
 
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd_rabbitmq import RabbitMqStartError, TopologyMode
-from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager, an_order_paid
+from tests.adapters.rabbitmq.shop import an_event_manager, an_order_paid
 from tests.adapters.rabbitmq.space import a_space
 from tests.adapters.rabbitmq.test_dead_letter_queue import (
     a_queue,
@@ -17,6 +17,14 @@ from tests.adapters.rabbitmq.test_dead_letter_queue import (
     put_letters,
 )
 from tests.adapters.rabbitmq.test_dead_letters import MESSAGES, assert_dead_lettered
+from tests.adapters.rabbitmq.test_redeliveries import (
+    a_consumer,
+    assert_a_slow_handler_runs_once,
+    assert_only_the_poison_message_is_dead_lettered,
+    crash,
+    dead_letters,
+    fill_queue,
+)
 from tests.adapters.rabbitmq.waiting import wait_until
 from tests.dead_letter_queues import ids_of, no_progress, wait_for_letters
 from tests.services.disposable import disposable
@@ -46,12 +54,8 @@ def run(broker, command):
     subprocess.run(["sh", "-c", command], env=environment, check=True, timeout=120)
 
 
-def a_consumer(space, handler=print, **changes):
-    timeout = dt.timedelta(seconds=30)
-    settings = {"url": space.client.url, "connect_timeout": timeout, "confirm_timeout": timeout}
-    events = an_event_manager(space.exchange, consumer_group=space.group, **settings | changes)
-    events.register_subscriber("stock", OrderPaid, handler)
-    return events
+def evaluate(broker, code):
+    run(broker, f"rabbitmqctl eval '{code}'")
 
 
 def fail(_):
@@ -109,27 +113,33 @@ def test_an_existing_queue_that_differs_otherwise_still_fails_the_start(space):
         a_consumer(space).start()
 
 
-@pytest.mark.parametrize(
-    ("existing", "crashes", "dead"), [(False, 25, []), (False, 26, ["a"]), (True, 20, ["a"])]
-)
-def test_crashes_do_not_dead_letter_healthy_events(space, existing, crashes, dead):
-    if existing:
+@pytest.mark.parametrize(("is_limited", "requeues"), [(False, 26), (True, 20)])
+def test_requeues_do_not_dead_letter_healthy_events(space, is_limited, requeues, caplog):
+    if is_limited:
         declare_without_delivery_limit(space)
-    with a_consumer(space):
-        pass
-    with an_event_manager(space.exchange, url=space.client.url) as events:
-        events.publish_all([an_order_paid(of=name) for name in "abc"])
-    for _ in range(crashes):
-        wait_for(space, space.group, 3)
-        space.client.take_and_give_back(space.group)
+    fill_queue(space, *"abc", requeues=requeues)
 
     handled = []
     with a_consumer(space, lambda event: handled.append(event.aggregate_id), max_attempts=25):
-        wait_until(lambda: "c" in handled)
+        wait_until(lambda: len(handled) == 3)
 
-    letters = space.client.messages(f"{space.group}-dead-letter")
-    assert [letter.headers["cloudEvents_subject"] for letter in letters] == dead
-    assert dead + handled == ["a", "b", "c"]
+    assert handled == ["a", "b", "c"]
+    assert dead_letters(space) == []
+    assert caplog.text.count("restarts count too") == int(is_limited)
+
+
+def test_a_poison_message_is_dead_lettered_before_the_delivery_limit_hits_healthy_ones(space):
+    declare_without_delivery_limit(space)
+    fill_queue(space, "poison", "after", requeues=17)
+
+    for _ in range(3):
+        crash(space, max_attempts=50)
+
+    assert_only_the_poison_message_is_dead_lettered(space, max_attempts=50)
+
+
+def test_a_handler_that_outlasts_the_consumer_timeout_runs_once(broker, space, caplog):
+    assert_a_slow_handler_runs_once(lambda code: evaluate(broker, code), space, caplog)
 
 
 @pytest.mark.parametrize("name", MESSAGES)
@@ -138,13 +148,14 @@ def test_any_message_is_dead_lettered(space, name):
 
 
 @pytest.mark.parametrize("mode", TopologyMode)
-def test_the_documented_permissions_are_sufficient(broker, space, mode):
+def test_the_documented_permissions_are_sufficient(broker, space, mode, caplog):
     group, both = f"{space.group}.*", f"{space.exchange}|{space.group}.*"
     copies = f"{space.group}-(dead-letter|delay-.*)"
+    markers = f"{space.group}-attempt-.*"
     permissions = {
         TopologyMode.DECLARE: (both, group, both),
-        TopologyMode.CHECK: ("", copies, both),
-        TopologyMode.TRUST: ("", copies, space.group),
+        TopologyMode.CHECK: (markers, copies, both),
+        TopologyMode.TRUST: (markers, copies, space.group),
     }[mode]
     patterns = " ".join(f"'^({pattern})$'" for pattern in permissions)
     run(broker, f"rabbitmqctl set_permissions restricted {patterns}")
@@ -160,6 +171,7 @@ def test_the_documented_permissions_are_sufficient(broker, space, mode):
     ):
         events.publish(an_order_paid())
         wait_for(space, f"{space.group}-dead-letter", 1)
+    assert "configure permission" not in caplog.text
 
 
 def test_looking_never_reaches_the_delivery_limit_of_an_existing_queue(space):
