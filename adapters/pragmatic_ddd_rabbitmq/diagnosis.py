@@ -12,7 +12,8 @@ from functools import partial
 from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
 
 from pragmatic_ddd.application.diagnosis import Finding, Severity
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
+from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd_rabbitmq.client import BrokerLink, Connector
 from pragmatic_ddd_rabbitmq.config import QUORUM, RabbitMqConfig
 from pragmatic_ddd_rabbitmq.crash_markers import missing_permission
@@ -40,27 +41,48 @@ def diagnose(
     config: RabbitMqConfig, topics: Collection[str], *, has_subscribers: bool = True
 ) -> list[Finding]:
     """Return the problems of the broker, of these exchanges and of the group's queues."""
-    deadline = time.monotonic() + config.connect_timeout.total_seconds()
     try:
-        link = Connector.of(config).connect("doctor", deadline)
-        deadline += config.confirm_timeout.total_seconds()
-        try:
-            with link.synchronous(deadline) as channel:
-                findings = list(
-                    _exchanges(channel, config, topics, has_subscribers=has_subscribers)
-                )
-                if config.consumer_group is not None:
-                    topology = config.topology_of(config.consumer_group)
-                    findings += _group(link, config, topology)
-                    if has_subscribers and topology.queue_type == QUORUM.name:
-                        findings += missing_permission(channel, topology.group)
-                    findings += _dead_letters(channel, topology)
-                return findings
-        finally:
-            link.close(deadline)
+        with _connected(config) as link:
+            channel = link.channel
+            findings = list(_exchanges(channel, config, topics, has_subscribers=has_subscribers))
+            if config.consumer_group is not None:
+                topology = config.topology_of(config.consumer_group)
+                findings += _group(link, config, topology)
+                if has_subscribers and topology.queue_type == QUORUM.name:
+                    findings += missing_permission(channel, topology.group)
+                findings += _dead_letters(channel, topology)
+            return findings
     except (LinkLostError, ConfigurationError) as error:
         fix = "start the broker, or correct rabbitmq.url and rabbitmq.tls-*"
         return [_error(check="broker", problem=f"cannot use RabbitMQ: {error}", fix=fix)]
+
+
+def consumer_lag(config: RabbitMqConfig) -> list[ConsumerLag]:
+    """Count the undelivered messages of the group's queues, or raise ``InfrastructureError``."""
+    lags: list[ConsumerLag] = []
+    if config.consumer_group is None:
+        return lags
+    try:
+        with _connected(config) as link:
+            for queue in config.topology_of(config.consumer_group).queues:
+                with contextlib.suppress(NotFound), spare_channel(link.channel) as spare:
+                    count = spare.queue_declare(queue, passive=True).message_count
+                    lags.append(ConsumerLag(topic=queue, messages=count))
+    except (LinkLostError, ConfigurationError) as error:
+        raise InfrastructureError(f"cannot read the lag from RabbitMQ: {error}") from error
+    return lags
+
+
+@contextlib.contextmanager
+def _connected(config: RabbitMqConfig) -> Iterator[BrokerLink]:
+    deadline = time.monotonic() + config.connect_timeout.total_seconds()
+    link = Connector.of(config).connect("doctor", deadline)
+    deadline += config.confirm_timeout.total_seconds()
+    try:
+        with link.synchronous(deadline):
+            yield link
+    finally:
+        link.close(deadline)
 
 
 def _exchanges(

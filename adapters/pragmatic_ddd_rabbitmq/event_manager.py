@@ -15,6 +15,7 @@ from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, EventRejectedError
+from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -25,7 +26,7 @@ from pragmatic_ddd_rabbitmq.consumer import QueueSource, engine_of
 from pragmatic_ddd_rabbitmq.dead_letter_queue import RabbitMqDeadLetterQueue
 from pragmatic_ddd_rabbitmq.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rabbitmq.delayed_delivery import DelayedCopies
-from pragmatic_ddd_rabbitmq.diagnosis import diagnose
+from pragmatic_ddd_rabbitmq.diagnosis import consumer_lag, diagnose
 from pragmatic_ddd_rabbitmq.errors import NotConnectedError, SendError, UnroutableError, translated
 from pragmatic_ddd_rabbitmq.messages import (
     OutgoingMessage,
@@ -131,6 +132,20 @@ class RabbitMqEventManager(ConfiguredEventManager):
     def diagnose(self, topics: Collection[str]) -> list[Finding]:
         """Check the broker, these exchanges and the group's queues, without changing anything."""
         return diagnose(self.config, topics, has_subscribers=bool(self._names or self._expected))
+
+    def consumer_lag(self, topics: Collection[str]) -> list[ConsumerLag]:
+        """Return the number of undelivered messages in each of the group's queues.
+
+        AMQP does not reveal their age, or how many messages a consumer has prefetched.
+
+        Args:
+            topics: Ignored, because a queue holds the events of all subscribed topics.
+
+        Raises:
+            InfrastructureError: The broker is unreachable or denied access.
+        """
+        del topics
+        return consumer_lag(self.config)
 
     def expect_subscribers(self, event_types: Iterable[str]) -> None:
         """Name the event types that the service consumes, possibly in another process.
