@@ -119,7 +119,6 @@ class StreamSource:
         if self._is_owner:
             self._read()
         elif self._is_handing_over or not self.is_assigned():
-            self._is_handing_over = False
             self._release_lease()
             self._pause()
         elif self.reader.lease.is_held or self.reader.lease.acquire():
@@ -169,7 +168,12 @@ class StreamSource:
         )
 
     def _release_lease(self) -> None:
+        has_taken_over = self._is_owner or self._is_handing_over
+        self._is_owner = self._is_handing_over = False
         try:
+            if has_taken_over:
+                self.reader.hand_over()
             self.reader.lease.release()
         except (NotSentError, NoReplyError) as error:
+            self.reader.lease.mark_lost()
             logger.info("%s could not release its lease, which will expire: %s", self.name, error)

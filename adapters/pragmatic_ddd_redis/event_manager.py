@@ -20,6 +20,7 @@ from pragmatic_ddd.application.events import (
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
+from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -38,6 +39,7 @@ from pragmatic_ddd_redis.errors import (
     RedisStartError,
     is_access_denied,
 )
+from pragmatic_ddd_redis.lag import consumer_lag
 from pragmatic_ddd_redis.membership import GroupMembership
 from pragmatic_ddd_redis.messages import StreamEntry
 from pragmatic_ddd_redis.producer import Outgoing, OutgoingRun, StreamPublisher
@@ -129,6 +131,10 @@ class RedisStreamsEventManager(ConfiguredEventManager):
     def diagnose(self, topics: Collection[str]) -> list[Finding]:
         """Check the server and the streams of these topics, without changing anything."""
         return diagnose(self.config, topics)
+
+    def consumer_lag(self, topics: Collection[str]) -> list[ConsumerLag]:
+        """Return the group's unacknowledged entries on each stream of these topics."""
+        return consumer_lag(self.config, topics)
 
     def _checked_topic(self, topic: str) -> str:
         return checked_topic(topic)

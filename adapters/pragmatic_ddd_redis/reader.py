@@ -10,6 +10,7 @@ that its predecessor left pending, and then new ones.
 Methods that contact the server raise the errors of ``RedisConnections.execute``.
 """
 
+import contextlib
 import datetime as dt
 import logging
 import secrets
@@ -22,7 +23,7 @@ import attrs
 from pragmatic_ddd_redis.client import Command, RedisConnections
 from pragmatic_ddd_redis.errors import CommandError
 from pragmatic_ddd_redis.messages import StreamEntry
-from pragmatic_ddd_redis.scripts import READ_AGAIN, READ_NEW, RELEASE, RENEW, TAKE_OVER
+from pragmatic_ddd_redis.scripts import HAND_OVER, READ_AGAIN, READ_NEW, RELEASE, RENEW, TAKE_OVER
 
 _logger = logging.getLogger(__name__)
 
@@ -189,6 +190,11 @@ class StreamReader:
                 self.group,
             )
         return Abandoned(*cast("tuple[bytes, int]", tuple(oldest))) if oldest else None
+
+    def hand_over(self) -> None:
+        """Record that this consumer leaves its pending entries on purpose, and not by a crash."""
+        with contextlib.suppress(CommandError):  # the stream or the group was deleted
+            self._run(HAND_OVER)
 
     def rewind(self) -> None:
         """Make the next ``read`` start with the pending entries."""

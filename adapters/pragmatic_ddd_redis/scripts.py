@@ -56,6 +56,19 @@ redis.call('XCLAIM', stream, group, consumer, 0, oldest[1])
 return {last, deleted, oldest[1], oldest[4] + 1}
 """
 
+HAND_OVER: Final = """
+-- KEYS: lease, stream. ARGV: token, group, consumer.
+-- Lowers the oldest pending entry's delivery count, so that the next takeover is not taken for a
+-- crash. XCLAIM would silently drop a deleted entry. Nil without the lease.
+if redis.call('GET', KEYS[1]) ~= ARGV[1] then return false end
+local oldest = redis.call('XPENDING', KEYS[2], ARGV[2], '-', '+', 1)[1]
+if oldest and oldest[4] > 0 and redis.call('XRANGE', KEYS[2], oldest[1], oldest[1])[1] then
+  redis.call(
+    'XCLAIM', KEYS[2], ARGV[2], ARGV[3], 0, oldest[1], 'RETRYCOUNT', oldest[4] - 1, 'JUSTID')
+end
+return 1
+"""
+
 READ_NEW: Final = """
 -- KEYS: lease, stream. ARGV: token, group, consumer, count.
 -- Returns entries that were never delivered. Nil without the lease.

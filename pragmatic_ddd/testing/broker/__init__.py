@@ -24,6 +24,7 @@ from pragmatic_ddd.testing.broker.consuming import (
     BrokerOrderContract,
     BrokerSubscribingContract,
 )
+from pragmatic_ddd.testing.broker.engine import BrokerEngineContract
 from pragmatic_ddd.testing.broker.outages import BrokerLifeContract, BrokerOutageContract
 from pragmatic_ddd.testing.broker.publishing import BrokerPublishingContract, BrokerRefusingContract
 
@@ -31,6 +32,7 @@ __all__ = [
     "BrokerBinding",
     "BrokerConsumingContract",
     "BrokerContract",
+    "BrokerEngineContract",
     "BrokerLifeContract",
     "BrokerMessage",
     "BrokerOrderContract",

@@ -17,6 +17,7 @@ from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.testing.broker import (
     BrokerBinding,
     BrokerContract,
+    BrokerEngineContract,
     BrokerMessage,
     ContractOutbox,
 )
@@ -140,7 +141,7 @@ class RedisBinding(BrokerBinding):
 
 
 @pytest.mark.service("redis")
-class TestRedisStreams(RedisBinding, EventManagerContract, BrokerContract):
+class TestRedisStreams(RedisBinding, EventManagerContract, BrokerContract, BrokerEngineContract):
     """A topic is a stream."""
 
 

@@ -1,0 +1,51 @@
+"""Measures how far a consumer group is behind. It only reads."""
+
+import contextlib
+from collections.abc import Collection
+from typing import Any
+
+from pragmatic_ddd.errors import InfrastructureError
+from pragmatic_ddd.ports.consumer import ConsumerLag
+from pragmatic_ddd_redis.client import RedisConnections
+from pragmatic_ddd_redis.config import RedisConfig
+from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError
+from pragmatic_ddd_redis.topology import streams_of
+
+_MAX_COUNTED_ENTRIES = 100
+
+
+def consumer_lag(config: RedisConfig, topics: Collection[str]) -> list[ConsumerLag]:
+    """Return the lag on each stream that the group reads, or raise ``InfrastructureError``."""
+    group = config.consumer_group
+    if group is None:
+        return []
+    streams = [stream for topic in topics for stream in streams_of(topic, config.partitions)]
+    with contextlib.closing(config.connections()) as connections:
+        try:
+            found = [_lag(connections, stream, group) for stream in streams]
+        except (NotSentError, NoReplyError, CommandError) as error:
+            raise InfrastructureError(f"Redis at {config.address}: {error}") from error
+    return [lag for lag in found if lag is not None]
+
+
+def _lag(connections: RedisConnections, stream: str, group: str) -> ConsumerLag | None:
+    execute: Any = connections.execute
+    groups = execute("XINFO", "GROUPS", stream) if execute("XLEN", stream) else []
+    states = (dict(zip(each[::2], each[1::2], strict=True)) for each in groups)
+    state = next((each for each in states if each[b"name"] == group.encode()), None)
+    if state is None:
+        return None
+    # Redis reports no lag before 7.0, or after a deletion. The count is then a lower bound.
+    count, after = state.get(b"lag"), b"(" + state[b"last-delivered-id"]
+    limit = _MAX_COUNTED_ENTRIES if count is None else 1
+    unread = execute("XRANGE", stream, after, "+", "COUNT", limit)
+    oldest = execute("XPENDING", stream, group, "-", "+", 1) or unread
+    if not oldest:
+        return ConsumerLag(topic=stream, messages=0)
+    seconds, microseconds = map(int, execute("TIME"))
+    added_at = int(oldest[0][0].partition(b"-")[0]) / 1000
+    return ConsumerLag(
+        topic=stream,
+        messages=state[b"pending"] + (len(unread) if count is None else count),
+        oldest_seconds=max(0.0, seconds + microseconds / 1e6 - added_at),
+    )
