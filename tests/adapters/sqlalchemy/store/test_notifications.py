@@ -309,7 +309,7 @@ def test_an_eager_publisher_without_a_relay_notifies_for_the_rows_it_leaves(tmp_
         )
         with app, spy(app.store) as count:
             assert count() == 0
-            app._runtime.eager.wake_relay()
+            app._lifecycle.runtime.senders.eager.wake_relay()
             assert count() == 1
 
 
