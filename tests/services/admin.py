@@ -58,7 +58,7 @@ def update_topic(broker: Port, name: str, queues: int, message_type: MessageType
 
 
 def create_consumer_group(
-    name: str, *, orderly: bool = False, max_retries: int = 16, broker: Port | None = None
+    name: str, *, orderly: bool = False, max_retries: int = 1_000_000, broker: Port | None = None
 ) -> None:
     """Create a consumer group, or change it.
 
