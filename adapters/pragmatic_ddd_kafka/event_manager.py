@@ -17,6 +17,7 @@ from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.process import reject_gevent
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import EventPublishError, EventRejectedError
+from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -36,8 +37,10 @@ from pragmatic_ddd_kafka.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
 from pragmatic_ddd_kafka.diagnosis import diagnose
 from pragmatic_ddd_kafka.errors import RejectedMessageError, SendError, translated
+from pragmatic_ddd_kafka.lag import lag_of
 from pragmatic_ddd_kafka.messages import OutgoingRecord, RecordLocation, outgoing
 from pragmatic_ddd_kafka.producer import KafkaProducer, longest_send
+from pragmatic_ddd_kafka.topic_reader import open_reader
 from pragmatic_ddd_kafka.topic_setup import create_topics
 from pragmatic_ddd_kafka.topology import checked_topic
 
@@ -127,6 +130,20 @@ class KafkaEventManager(ConfiguredEventManager):
     def diagnose(self, topics: Collection[str]) -> list[Finding]:
         """Check the cluster and these topics, without changing anything."""
         return diagnose(self.config, topics, self.oauth_callback)
+
+    def consumer_lag(self, topics: Collection[str]) -> list[ConsumerLag]:
+        """Return the records of these topics that the group has not committed. Only reads.
+
+        Raises:
+            InfrastructureError: The cluster is unreachable or denied access.
+        """
+        if (group := self.config.consumer_group) is None:
+            return []
+        lags = []
+        for topic in topics:
+            with open_reader(self.config, group, topic, self.oauth_callback) as reader:
+                lags.append(lag_of(reader, self.config.auto_offset_reset))
+        return lags
 
     def create_topics(self, topics: Collection[str], options: TopicOptions) -> list[SetupResult]:
         """Create these topics and the group's, where missing; see ``Application.create_topics``."""

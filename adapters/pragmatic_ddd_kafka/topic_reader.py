@@ -3,7 +3,7 @@
 import contextlib
 import datetime as dt
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 import attrs
@@ -43,26 +43,48 @@ class TopicReader:
             offsets[number] = range(*self.client.get_watermark_offsets(partition, timeout=seconds))
         return {number: found for number, found in offsets.items() if found}
 
+    def committed(self, partitions: Iterable[int]) -> dict[int, int]:
+        """Return the group's offset in each partition, which is negative if it has none."""
+        wanted = [TopicPartition(self.topic, number) for number in partitions]
+        try:
+            found = self.client.committed(wanted, timeout=self.timeout.total_seconds())
+        except KafkaException as error:
+            cause = self.client.poll(0)  # a missing permission is reported only here
+            raise KafkaException((cause is not None and cause.error()) or error.args[0]) from error
+        if errors := [each.error for each in found if each.error is not None]:
+            raise KafkaException(errors[0])
+        return {each.partition: each.offset for each in found}
+
     def records(self, partition: int, offsets: range) -> Iterator[ReceivedRecord]:
         """Yield a partition's records in that range."""
         self.client.assign([TopicPartition(self.topic, partition, offsets.start)])
-        while (record := self._next()) is not None and record.offset < offsets.stop:
+        while (record := self._next()[1]) is not None and record.offset < offsets.stop:
             yield record
             if record.offset == offsets[-1]:
                 return
 
-    def _next(self) -> ReceivedRecord | None:
-        """Return the next record, or ``None`` at the end of the partition."""
+    def first_records(self, starts: Mapping[int, int]) -> dict[int, ReceivedRecord | None]:
+        """Return each partition's first record from an offset, or ``None`` if it has none."""
+        self.client.assign([TopicPartition(self.topic, *start) for start in starts.items()])
+        found: dict[int, ReceivedRecord | None] = {}
+        while len(found) < len(starts):
+            partition, record = self._next()
+            found.setdefault(partition, record)
+            self.client.pause([TopicPartition(self.topic, partition)])
+        return found
+
+    def _next(self) -> tuple[int, ReceivedRecord | None]:
+        """Return a partition and its next record, or ``None`` at its end."""
         deadline = time.monotonic() + self.timeout.total_seconds()
         while time.monotonic() < deadline:
             message = self.client.poll(_POLL_SECONDS)
             if message is None:
                 continue
-            error = message.error()
+            error, partition = message.error(), message.partition() or 0
             if error is None:
-                return ReceivedRecord.of(message)
+                return partition, ReceivedRecord.of(message)
             if error.code() == _END_OF_PARTITION:
-                return None
+                return partition, None
             if error.code() != KafkaError.GROUP_AUTHORIZATION_FAILED:  # the group is not used
                 raise KafkaException(error)
         raise KafkaException(KafkaError(KafkaError.REQUEST_TIMED_OUT))
