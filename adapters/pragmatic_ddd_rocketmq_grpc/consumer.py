@@ -74,15 +74,11 @@ class GrpcSource:
 
     def receive(self) -> None:
         self._collect()
-        lanes = self._lanes
-        if lanes.is_open:
-            if not lanes.wait_until(lambda: lanes.busy_lanes < self.capacity, _PERIOD_SECONDS):
-                return
-            is_ordered = self._is_ordered()
-            if not lanes.is_open:
-                return
-            self._poller.request(routes_only=not is_ordered)
-            self._check_settings(has_settings=is_ordered)
+        if not self._lanes.wait_until(self._may_poll, _PERIOD_SECONDS):
+            return
+        is_ordered = self._is_ordered()
+        self._poller.request(routes_only=not is_ordered)
+        self._check_settings(has_settings=is_ordered)
         self._wake_up.sleep(self._poller.seconds_until_retry(_PERIOD_SECONDS))
 
     def wake(self) -> None:
@@ -120,6 +116,9 @@ class GrpcSource:
             self._leases.flush()
         finally:
             self.receiver.close()
+
+    def _may_poll(self) -> bool:
+        return self._lanes.is_open and self._lanes.busy_lanes < self.capacity
 
     def _collect(self) -> None:
         """Maintain the leases, and add the messages that have arrived."""
