@@ -49,7 +49,11 @@ from pragmatic_ddd_rocketmq_grpc.messages import (
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
-from pragmatic_ddd_rocketmq_remoting.settings import redeliveries_of
+from pragmatic_ddd_rocketmq_remoting.settings import (
+    GROUP_RETRY_LIMIT,
+    redeliveries_of,
+    retry_limit_problem,
+)
 from pragmatic_ddd_rocketmq_remoting.start_positions import log_start_positions
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
@@ -299,7 +303,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             raise RocketMqGrpcStartError(str(denials[0])) from denials[0]
 
     def _check_order(self, receiver: Receiver, group: str) -> None:
-        """Reject a group that is not orderly."""
+        """Reject a group that is not orderly, and warn if the proxy may skip its events."""
         is_ordered = receiver.is_ordered(within=_WAIT_FOR_SETTINGS)
         if is_ordered is False:
             problem = (
@@ -310,6 +314,10 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             raise ConfigurationError([problem])
         if is_ordered is None and self.config.check_at_start:
             raise RocketMqGrpcStartError(f"the proxy at {self.config.endpoints} did not respond")
+        deliveries = receiver.max_deliveries
+        if deliveries is not None and (risk := retry_limit_problem(group, deliveries - 1)):
+            fix = f"mqadmin updateSubGroup ... -g {group} -o true -r {GROUP_RETRY_LIMIT}"
+            _logger.warning("%s; run: %s", risk, fix)
 
     def _consumption_of(self, group: str, producer: Producer) -> EventConsumption:
         topic = self.config.delay_topic_of(group)

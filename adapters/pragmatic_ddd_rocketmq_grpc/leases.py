@@ -63,6 +63,13 @@ class Leases:
         """Start making messages visible to other consumers."""
         self.forget(messages)
         for message in filter(HeldMessage.is_leased, messages):
+            if message.deliveries == self.receiver.max_deliveries:
+                _logger.error(
+                    "%s was not handled and has reached the group's retryMaxTimes; unless that is "
+                    "raised first, the proxy moves it to %%DLQ%%%s",
+                    message.message.where,
+                    self.receiver.group,
+                )
             self._track(self.receiver.extend(message, _RELEASE_DELAY), message, _on_released)
 
     def maintain(self) -> set[QueueName]:

@@ -261,6 +261,11 @@ class Receiver:
         """The maximum duration of a receive call, excluding network time."""
         return self._calls.longest_poll
 
+    @property
+    def max_deliveries(self) -> int | None:
+        """How often the proxy delivers a message at most, if it has reported that."""
+        return (self._settings and self._settings.backoff_policy.max_attempts) or None
+
     def start(self) -> None:
         """Create the client. The proxy need not be reachable yet."""
         client = self._started_client()

@@ -10,6 +10,7 @@ from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, Unknow
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, ResponseCode, decode_json
 from pragmatic_ddd_rocketmq_remoting.routes import Broker, NameServers, Route
+from pragmatic_ddd_rocketmq_remoting.settings import GROUP_RETRY_LIMIT, retry_limit_problem
 from pragmatic_ddd_rocketmq_remoting.start_positions import earlier_events
 
 USE_BUILTIN = "set rocketmq.sender = builtin, or connect to the name servers"
@@ -199,14 +200,17 @@ class ClusterCheck:
         try:
             found = decode_json(response.body)["subscriptionGroupTable"].get(group)
             is_orderly = found is not None and found.get("consumeMessageOrderly")
-        except (AttributeError, KeyError, ValueError) as error:
+            retries = int((found or {}).get("retryMaxTimes", GROUP_RETRY_LIMIT))
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise RemotingError(f"{broker} sent an invalid list of groups") from error
-        orderly = " -o true" if self.uses_proxy else ""
+        orderly = f" -o true -r {GROUP_RETRY_LIMIT}" if self.uses_proxy else ""
         fix = self._mqadmin("updateSubGroup", f"-b {broker.host_and_port} -g {group}{orderly}")
         if found is None:
             yield _error("topics", f"consumer group {group} does not exist on {broker}", fix)
         elif self.uses_proxy and not is_orderly:
             yield _error("topics", f"consumer group {group} is not orderly on {broker}", fix)
+        elif self.uses_proxy and (problem := retry_limit_problem(group, retries)):
+            yield _warning("topics", problem, fix)
 
 
 def pin_advice(topic: str, queues: Mapping[str, int], client: Client | None = None) -> str:

@@ -12,6 +12,11 @@ from pragmatic_ddd.application.events import Redeliveries
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd_rocketmq_remoting.validation import MAX_TOPIC_LENGTH
 
+# The proxy counts every delivery against a group's retryMaxTimes, also after a clean restart, and
+# then moves the message to %DLQ%<group> without notice. Consumers count attempts themselves.
+GROUP_RETRY_LIMIT: Final = 1_000_000
+
+_LOW_RETRY_LIMIT = 1000
 _MAX_DURATION = dt.timedelta(minutes=10)
 _MAX_GROUP_LENGTH = MAX_TOPIC_LENGTH - len(DEAD_LETTER_SUFFIX)
 _NAME = re.compile(r"[a-zA-Z0-9_-]*")
@@ -42,6 +47,16 @@ def is_namespace(_: object, attribute: "attrs.Attribute[Any]", value: str) -> No
         raise ValueError(
             f"{attribute.name} = {safe_repr(value)}: must contain only letters, digits, '_' or '-'"
         )
+
+
+def retry_limit_problem(group: str, retries: int) -> str | None:
+    """Describe the risk of a gRPC group's ``retryMaxTimes``, if restarts could reach it."""
+    if retries >= _LOW_RETRY_LIMIT:
+        return None
+    return (
+        f"consumer group {group} has retryMaxTimes={retries}: if consumers restart more often "
+        f"while an event waits, the proxy moves it to %DLQ%{group} and later events overtake it"
+    )
 
 
 class _RetrySettings(Protocol):

@@ -17,6 +17,7 @@ from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
 from pragmatic_ddd_rocketmq_remoting.connection import Address, request
 from pragmatic_ddd_rocketmq_remoting.protocol import Response, ResponseCode, decode_json
 from pragmatic_ddd_rocketmq_remoting.routes import NameServers
+from pragmatic_ddd_rocketmq_remoting.settings import GROUP_RETRY_LIMIT
 
 _QUEUES = 8
 _MIN_TIMEOUT_SECONDS = 15.0  # a broker writes its tables and registers before it responds
@@ -235,7 +236,8 @@ class _Setup:
         if not masters:
             return SetupStatus.FAILED, "not created, because none of its topics exists"
         missing = [one for one in masters if name not in one.groups]
-        body = json.dumps({"groupName": name, "consumeMessageOrderly": True}).encode()
+        settings = {"consumeMessageOrderly": True, "retryMaxTimes": GROUP_RETRY_LIMIT}
+        body = json.dumps({"groupName": name, **settings}).encode()
         for one in () if self.options.dry_run else missing:
             _call(self.client, one.address, _Request.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, body)
         for one in masters:
