@@ -22,7 +22,11 @@ from pragmatic_ddd.application.events.cluster_health import ClusterHealth
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
-from pragmatic_ddd.errors import EventPublishError, PartitionUnavailableError
+from pragmatic_ddd.errors import (
+    EventPublishError,
+    PartitionUnavailableError,
+    SourceUnavailableError,
+)
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -359,15 +363,13 @@ class RocketMqEventManager(ConfiguredEventManager):
         level = self.config.default_delay_level
 
         def delay(event: ReceivedEvent, _: Subscriber) -> None:
-            producer.send(
-                outgoing(
-                    event.message,
-                    event.topic,
-                    event.addressee,
-                    source=self.source,
-                    delay_level=level,
-                )
+            copy = outgoing(
+                event.message, event.topic, event.addressee, source=self.source, delay_level=level
             )
+            try:
+                producer.send(copy)
+            except (NotSentError, NotConfirmedError) as error:
+                raise SourceUnavailableError(f"cannot send a delayed copy: {error}") from error
 
         return self._consumption(group, delay=delay if level > 0 else None)
 

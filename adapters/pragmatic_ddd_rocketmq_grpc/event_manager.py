@@ -21,7 +21,7 @@ from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.process import reject_gevent
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
-from pragmatic_ddd.errors import ConfigurationError, EventPublishError
+from pragmatic_ddd.errors import ConfigurationError, EventPublishError, SourceUnavailableError
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -34,8 +34,11 @@ from pragmatic_ddd_rocketmq_grpc.diagnosis import diagnose, topic_types
 from pragmatic_ddd_rocketmq_grpc.errors import (
     SEND_ERRORS,
     AccessDeniedError,
+    NotAvailableError,
+    NotConfirmedError,
     RocketMqGrpcStartError,
     SendError,
+    UndeliverableError,
     translated,
 )
 from pragmatic_ddd_rocketmq_grpc.messages import (
@@ -327,7 +330,10 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             copy = outgoing(
                 event.message, topic, event.addressee, source=self.source, deliver_at=deliver_at
             )
-            producer.send(copy)
+            try:
+                producer.send(copy)
+            except (UndeliverableError, NotAvailableError, NotConfirmedError) as error:
+                raise SourceUnavailableError(f"cannot send a delayed copy: {error}") from error
 
         return self._consumption(group, delay=delay if self.config.delay else None)
 

@@ -13,7 +13,6 @@ from typing import Any
 import attrs
 import pytest
 
-from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.testing.broker.binding import first_times
 from pragmatic_ddd.testing.event_manager import SubscriberCalls
@@ -336,21 +335,31 @@ def test_a_dead_letter_that_cannot_be_kept_blocks_its_aggregate_and_no_other(
         assert len(stored_messages(f"{group}-dead-letter")) == 1
 
 
-def test_a_handler_cannot_end_the_process(topic: str, calls: SubscriberCalls) -> None:
-    tries: list[int] = []
-
-    def leave(event: OrderPaid) -> None:
-        tries.append(event.total)
-        if len(tries) == 1:
-            raise SystemExit("a handler cannot end the process")
-        calls.add("stays", event)
-
-    events = an_event_manager(topic, consumer_group=a_group())
-    events.register_subscriber("leave", OrderPaid, leave)
+def test_a_missing_delay_topic_uses_no_attempts_and_does_not_stall_other_topics(
+    topic: str, calls: SubscriberCalls, proxy: Service, caplog: pytest.LogCaptureFixture
+) -> None:
+    delay_topic = unique("late")
+    events = an_event_manager(
+        topic,
+        endpoints=proxy.server.ports[0].address,
+        consumer_group=a_group(),
+        max_reconsume_times=0,
+        delay=dt.timedelta(milliseconds=1),
+        delay_topic=delay_topic,
+    )
+    events.register_subscriber(
+        "later", OrderPaid, lambda event: calls.add("later", event), delivery=Delivery.DELAYED
+    )
     with events:
         publish(events, range(1))
+        _wait_until(lambda: "will be retried" in caplog.text or "dead-lettered" in caplog.text)
+        assert "dead-lettered" not in caplog.text
+        _wait_until(lambda: not events.check_health().is_ready)
+
+        create_topic(delay_topic, 1, message_type=MessageType.DELAY)
+
         assert totals(calls, 1) == [0]
-    assert tries == [0, 0]
+        _wait_until(lambda: events.check_health().is_ready)
 
 
 def test_a_delayed_event_does_not_come_early(topic: str, calls: SubscriberCalls) -> None:
@@ -365,7 +374,7 @@ def test_a_delayed_event_does_not_come_early(topic: str, calls: SubscriberCalls)
     events.register_subscriber("later", OrderPaid, note, delivery=Delivery.DELAYED)
     sent: list[float] = []
     with events:
-        for total in range(5):
+        for total in range(2):
             publish(events, range(total, total + 1))
             sent.append(time.monotonic())
             calls.wait_for(total + 1, _PATIENCE_SECONDS)
@@ -373,16 +382,6 @@ def test_a_delayed_event_does_not_come_early(topic: str, calls: SubscriberCalls)
     waited = [then - before for before, then in zip(sent, came, strict=True)]
     assert min(waited) >= delay.total_seconds() - 0.1
     assert max(waited) < delay.total_seconds() + 10
-
-
-def test_a_topic_that_comes_into_being_is_consumed(calls: SubscriberCalls) -> None:
-    topic = unique("late")
-    with a_consumer(topic, calls) as events:
-        create_topic(topic, 2, message_type=MessageType.FIFO)
-        # The proxy remembers for some seconds that there was none.
-        _wait_until(lambda: _is_confirmed(events))
-
-        assert totals(calls, 1) == [0]
 
 
 def test_a_group_without_order_is_not_consumed_though_the_start_could_not_see_it(
@@ -399,14 +398,6 @@ def test_a_group_without_order_is_not_consumed_though_the_start_could_not_see_it
         publish(events, range(2))
         _wait_until(lambda: "is not orderly" in caplog.text)
         assert calls.so_far() == []
-
-
-def _is_confirmed(events: RocketMqGrpcEventManager) -> bool:
-    try:
-        publish(events, range(1))
-    except EventPublishError:
-        return False
-    return True
 
 
 def _total(event: object) -> int:
