@@ -27,6 +27,7 @@ from pragmatic_ddd.errors import (
     PartitionUnavailableError,
     SourceUnavailableError,
 )
+from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -56,6 +57,7 @@ from pragmatic_ddd_rocketmq.topology import Routes
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck
 from pragmatic_ddd_rocketmq_remoting.events import PROPERTIES
+from pragmatic_ddd_rocketmq_remoting.lag import consumer_lag
 from pragmatic_ddd_rocketmq_remoting.settings import redeliveries_of
 from pragmatic_ddd_rocketmq_remoting.topic_setup import create_topics
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
@@ -209,6 +211,15 @@ class RocketMqEventManager(ConfiguredEventManager):
             uses_proxy=False,
             may_send_natively=not requires_builtin(self.config),
         ).run()
+
+    def consumer_lag(self, topics: Collection[str]) -> list[ConsumerLag]:
+        """Return the lag of the topics that the group reads; none without a group.
+
+        Raises:
+            InfrastructureError: A server is unreachable or denies access.
+        """
+        group = self.config.consumer_group
+        return [] if group is None else consumer_lag(remoting_client(self.config), group, topics)
 
     def create_topics(self, topics: Collection[str], options: TopicOptions) -> list[SetupResult]:
         """Create these topics, the group and its topic; see ``Application.create_topics``."""

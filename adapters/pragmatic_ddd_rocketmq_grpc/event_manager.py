@@ -22,6 +22,7 @@ from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.process import reject_gevent
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import ConfigurationError, EventPublishError, SourceUnavailableError
+from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -52,6 +53,7 @@ from pragmatic_ddd_rocketmq_grpc.messages import (
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
+from pragmatic_ddd_rocketmq_remoting.lag import consumer_lag
 from pragmatic_ddd_rocketmq_remoting.settings import (
     GROUP_RETRY_LIMIT,
     redeliveries_of,
@@ -157,6 +159,15 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         With ``name_server``, also check the brokers, the pins and the consumer group.
         """
         return diagnose(self.config, topics)
+
+    def consumer_lag(self, topics: Collection[str]) -> list[ConsumerLag]:
+        """Return the lag of the topics that the group reads; none without a group or ``name_server``.
+
+        Raises:
+            InfrastructureError: A server is unreachable or denies access.
+        """
+        group, client = self.config.consumer_group, remoting_client(self.config)
+        return [] if group is None or client is None else consumer_lag(client, group, topics)
 
     def create_topics(self, topics: Collection[str], options: TopicOptions) -> list[SetupResult]:
         """Create these topics, the group and its topics; see ``Application.create_topics``.

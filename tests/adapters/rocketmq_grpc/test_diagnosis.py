@@ -51,7 +51,7 @@ def test_a_missing_or_unordered_group_is_found_through_the_name_server(topic):
 
     finding = manager.diagnose([topic])[-1]
     assert "is not orderly" in finding.problem
-    assert finding.fix.endswith(f"-g {group} -o true")
+    assert finding.fix.endswith(f"-g {group} -o true -r 1000000")
 
 
 def test_a_silent_proxy_is_reported_once():
@@ -80,3 +80,19 @@ def test_a_consumer_is_live_but_not_ready_during_an_outage(topic, proxy):
             assert holds(lambda: manager.check_health().is_ready, _DEADLINE)
 
     assert not manager.check_health().is_live
+
+
+def test_lag_counts_the_unacknowledged_events(events, topic):
+    settings = {"consumer_group": a_group(), "name_server": servers.rocketmq_name_server()}
+    manager = an_event_manager(topic, **settings)
+    manager.register_subscriber("show", OrderPaid, lambda event: 1 / event.total)
+    observer = an_event_manager(topic, **settings)
+    for total in (1, 0, 2):
+        events.publish(OrderPaid(aggregate_id="order-1", total=total))
+
+    with manager:
+        assert holds(
+            lambda: [one.messages for one in observer.consumer_lag([topic])] == [2], _DEADLINE
+        )
+
+    assert an_event_manager(topic, **settings | {"name_server": None}).consumer_lag([topic]) == []
