@@ -1,9 +1,7 @@
 """An event manager that calls subscribers in the publishing thread."""
 
 import datetime as dt
-from collections.abc import Callable, Mapping, Sequence
-from types import TracebackType
-from typing import Self, TypeVar
+from collections.abc import Sequence
 
 import attrs
 
@@ -11,26 +9,23 @@ from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, Lifecycle, SubscriberRegistry
 from pragmatic_ddd.application.events.delays import DelayLimitation
+from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd.ports import (
-    Delivery,
     IEventMetrics,
     IEventSerializer,
     OutboxMessage,
     PublishPath,
     Receipt,
-    Subscriber,
 )
 from pragmatic_ddd_local.confirmation import TOPIC, confirm, receipt_for
 
-EventT = TypeVar("EventT", bound=DomainEvent)
-
 
 @attrs.define
-class InMemoryEventManager:
+class InMemoryEventManager(EventManagerBase):
     """Delivers events synchronously to in-process subscribers, for tests and prototypes.
 
     All subscribers, including dependent and delayed ones, are called before ``publish`` returns. If
@@ -97,31 +92,6 @@ class InMemoryEventManager:
         )
         return self._publish(event, subscriber=None, only_this=False, final=False)
 
-    def register_subscriber(
-        self,
-        code: str,
-        event_type: type[EventT],
-        handler: Callable[[EventT], None],
-        *,
-        condition: Callable[[EventT], bool] | None = None,
-        depends_on: Sequence[str] = (),
-        delivery: Delivery = Delivery.IMMEDIATE,
-    ) -> None:
-        self._registry.register_subscriber(
-            code,
-            event_type,
-            handler,
-            condition=condition,
-            depends_on=depends_on,
-            delivery=delivery,
-        )
-
-    def subscribers(self) -> Mapping[str, Sequence[Subscriber]]:
-        return self._registry.subscribers()
-
-    def dependencies(self) -> Mapping[str, Sequence[tuple[str, str]]]:
-        return self._registry.dependencies()
-
     def start(self) -> None:
         self._registry.refuse_unreadable(self.serializer)
         self._registry.close()
@@ -130,18 +100,6 @@ class InMemoryEventManager:
 
     def shutdown(self) -> None:
         self._lifecycle.shut_down()
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self.shutdown()
 
     def _publish(
         self, event: DomainEvent, *, subscriber: str | None, only_this: bool, final: bool

@@ -2,9 +2,8 @@
 
 import datetime as dt
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from types import TracebackType
-from typing import Self, TypeVar
+from collections.abc import Sequence
+from typing import Self
 
 import attrs
 from attrs import validators
@@ -21,6 +20,7 @@ from pragmatic_ddd.application.events import (
     SubscriberRegistry,
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
+from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.process import call_at_exit
 from pragmatic_ddd.domain import DomainEvent
@@ -40,7 +40,6 @@ from pragmatic_ddd_local.confirmation import TOPIC, confirm, receipt_for
 from pragmatic_ddd_local.worker_pool import DelayScheduler, Job, WorkerPool
 
 _logger = logging.getLogger(__name__)
-EventT = TypeVar("EventT", bound=DomainEvent)
 
 _ZERO = dt.timedelta()
 _SHORT_JOIN_TIMEOUT = dt.timedelta(milliseconds=100)
@@ -180,7 +179,7 @@ class _PooledCalls:
 
 
 @attrs.define(eq=False)
-class ThreadPoolEventManager:
+class ThreadPoolEventManager(EventManagerBase):
     """Delivers events to in-process subscribers on a bounded thread pool.
 
     ``publish`` runs all subscribers on the pool and retries failures. ``publish_stored`` calls the
@@ -280,31 +279,6 @@ class ThreadPoolEventManager:
         self._calls.schedule_ready(course, event)
         return receipt_for(outcomes)
 
-    def register_subscriber(
-        self,
-        code: str,
-        event_type: type[EventT],
-        handler: Callable[[EventT], None],
-        *,
-        condition: Callable[[EventT], bool] | None = None,
-        depends_on: Sequence[str] = (),
-        delivery: Delivery = Delivery.IMMEDIATE,
-    ) -> None:
-        self._registry.register_subscriber(
-            code,
-            event_type,
-            handler,
-            condition=condition,
-            depends_on=depends_on,
-            delivery=delivery,
-        )
-
-    def subscribers(self) -> Mapping[str, Sequence[Subscriber]]:
-        return self._registry.subscribers()
-
-    def dependencies(self) -> Mapping[str, Sequence[tuple[str, str]]]:
-        return self._registry.dependencies()
-
     def start(self) -> None:
         self._registry.close()
         if self._lifecycle.start():
@@ -333,18 +307,6 @@ class ThreadPoolEventManager:
         """Wait for all calls, including delayed calls and retries. Return false on timeout."""
         check_type("timeout", timeout, dt.timedelta)
         return self._pool.wait_until_idle(timeout)
-
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self.shutdown()
 
     def _check_running(self, event_id: str) -> None:
         obstacle = self._lifecycle.obstacle()
