@@ -19,7 +19,7 @@ from alembic.operations import Operations, ops
 from sqlalchemy.dialects import mysql
 
 from pragmatic_ddd_sqlalchemy.errors import DDL
-from pragmatic_ddd_sqlalchemy.tables import (
+from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     GENERATED,
     GENERATED_KEYS,
     MYSQL,

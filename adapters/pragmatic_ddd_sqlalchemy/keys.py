@@ -10,7 +10,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.orm import Mapper, Session
 
-from pragmatic_ddd_sqlalchemy.tables import MYSQL
+from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
 
 
 def identity_of(mapper: Mapper[Any], aggregate_id: object, session: Session) -> object:

@@ -20,7 +20,7 @@ from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import DDL, translated
-from pragmatic_ddd_sqlalchemy.tables import (
+from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     BLOCKING,
     DUE,
     FAILED,
@@ -28,10 +28,9 @@ from pragmatic_ddd_sqlalchemy.tables import (
     GENERATED_KEYS,
     OUTBOX_DDL,
     UNSENT,
-    dialect_named,
     index_name,
-    outbox_message,
 )
+from pragmatic_ddd_sqlalchemy.tables import dialect_named, outbox_message
 
 _NORMALIZATIONS = (
     (re.compile(r"::(character varying|\w+)(\[\])?"), ""),

@@ -6,11 +6,6 @@ statements for a hand-written migration::
 
     for statement in ddl("postgresql"):
         op.execute(statement)
-
-The ``due``, ``unsent`` and ``hindered`` indexes of the outbox cover only unsent rows. ``hindered``
-holds the blocking rows: those that are claimed, waiting for a retry, or FAILED. PostgreSQL and
-SQLite use partial indexes. MySQL and MariaDB have none, so stored generated columns are added and
-indexed after the table is created.
 """
 
 import datetime as dt
@@ -25,20 +20,25 @@ from sqlalchemy.dialects import mysql
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.errors import DDL
+from pragmatic_ddd_sqlalchemy.outbox_indexes import (
+    BLOCKING,
+    DUE,
+    FAILED,
+    GENERATED,
+    GENERATED_KEYS,
+    MYSQL,
+    OUTBOX_DDL,
+    PARTIAL_INDEX,
+    UNSENT,
+    index_name,
+)
 
-OUTBOX_DDL = "ddl"  # the outbox's value of ``Table.info[DDL]``
 ARCHIVE_DDL = "outbox_archive_ddl"
-PARTIAL_INDEX = "pragmatic_ddd.partial"  # key in ``Index.info``: MySQL and MariaDB omit the index
 
 MAX_KEY_LENGTH = 200
 MAX_TOKEN_LENGTH = 64
 MAX_ERROR_LENGTH = 4000
 MAX_RECEIPT_LENGTH = 500
-
-DUE = "status IN ('PENDING', 'PROCESSING')"
-UNSENT = "status NOT IN ('SENT', 'SKIPPED')"
-BLOCKING = f"{UNSENT} AND (status <> 'PENDING' OR failures > 0 OR claim_token IS NOT NULL)"
-FAILED = "status = 'FAILED'"
 
 # The ``sent_at`` of a SENT row that a connector may not have sent yet. It is not NULL because the
 # index on ``sent_at`` leaves out NULL.
@@ -47,19 +47,6 @@ CDC_RECEIPT = "cdc"
 
 _STATES = f"status IN ({', '.join(repr(str(status)) for status in OutboxStatus)})"
 
-# Each generated column is NULL for the rows that a partial index would exclude.
-GENERATED = {
-    "due_sort": ("DATETIME(6)", f"CASE WHEN {DUE} THEN due_at END"),
-    "unsent": ("TINYINT", f"CASE WHEN {UNSENT} THEN 1 END"),
-    "hindered": ("TINYINT", f"CASE WHEN {BLOCKING} THEN 1 END"),
-}
-GENERATED_KEYS = {
-    "due": ("due_sort", "id"),
-    "unsent": ("unsent", "aggregate_type", "aggregate_id", "id"),
-    "hindered": ("hindered", "aggregate_type", "aggregate_id", "id"),
-}
-
-MYSQL = ("mysql", "mariadb")
 _PARTIAL = ("postgresql", "sqlite")
 _DIALECT_URLS = {
     "postgresql": "postgresql+psycopg://",
@@ -342,11 +329,6 @@ def dialect_named(name: str) -> sa.Dialect:
             f"unsupported database {name!r}: expected one of {', '.join(_DIALECT_URLS)}"
         )
     return sa.make_url(url).get_dialect()()
-
-
-def index_name(table: sa.Table, suffix: str) -> str:
-    """Return the name of the table's index with this suffix, such as ``due``."""
-    return f"{table.name}_{suffix}"
 
 
 def exact_text(length: int) -> sa.types.TypeEngine[str]:

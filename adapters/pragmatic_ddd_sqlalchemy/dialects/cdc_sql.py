@@ -6,7 +6,8 @@ import sqlalchemy as sa
 from pragmatic_ddd_sqlalchemy.dialects import mysql, postgresql
 from pragmatic_ddd_sqlalchemy.dialects.dialect import names_of, render
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
-from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT, DUE, UNSENT
+from pragmatic_ddd_sqlalchemy.outbox_indexes import DUE, UNSENT
+from pragmatic_ddd_sqlalchemy.tables import CDC_RECEIPT
 
 # An UPDATE may have requeued such a row: a resend keeps the receipt, and a replay keeps the error.
 _REQUEUED = "(o.receipt IS NOT NULL OR o.last_error IS NOT NULL)"

@@ -15,8 +15,8 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox_message import Reservation
 from pragmatic_ddd_sqlalchemy.dialects.sql import TABLE, Sql
+from pragmatic_ddd_sqlalchemy.outbox_indexes import index_name
 from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, ENTRY_COLUMNS, Row, as_json
-from pragmatic_ddd_sqlalchemy.tables import index_name
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd_sqlalchemy.operations.status import database_time, utc
-from pragmatic_ddd_sqlalchemy.tables import MYSQL, index_name
+from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL, index_name
 
 _SAMPLE_ROWS = 100  # at each end of an interval
 _MAX_COUNTED_ROWS = 2000

@@ -26,10 +26,11 @@ from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import DDL, translated
 from pragmatic_ddd_sqlalchemy.operations import row_checks, server_checks
 from pragmatic_ddd_sqlalchemy.operations.server_checks import CheckSkippedError, Problem, warning
+from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
 from pragmatic_ddd_sqlalchemy.store.cdc import RELEASE_ADVICE
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL
 
 T = TypeVar("T")
 Check = Callable[[], Iterable[Problem]]

@@ -9,8 +9,9 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
+from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL, UNSENT, index_name
 from pragmatic_ddd_sqlalchemy.rows import truncated
-from pragmatic_ddd_sqlalchemy.tables import MYSQL, UNCONFIRMED_AT, UNSENT, index_name
+from pragmatic_ddd_sqlalchemy.tables import UNCONFIRMED_AT
 
 _ENDED = frozenset({OutboxStatus.SENT, OutboxStatus.SKIPPED})
 

@@ -14,7 +14,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import is_autocommit, is_in_mem
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.errors import DDL, is_read_only, server_code
-from pragmatic_ddd_sqlalchemy.tables import MYSQL, OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL, OUTBOX_DDL
 
 # PostgreSQL's SQLSTATE, and MySQL's numbers for a database, table, column and global privilege.
 _DENIED = frozenset({"42501", 1044, 1142, 1143, 1227})

@@ -9,7 +9,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.dialects.dialect import names_of, render
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
-from pragmatic_ddd_sqlalchemy.tables import BLOCKING, UNSENT
+from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, UNSENT
 
 _RATE_WINDOW = dt.timedelta(minutes=1)
 _MAX_RATE_ROWS = 10_000
