@@ -156,8 +156,8 @@ def test_a_row_is_either_updated_by_its_late_owner_or_taken_over(database: Outbo
     store = database.store()
     rows = 60
     store.store([a_message(of=str(number)) for number in range(rows)])
-    late = store.claim_pending(batch_size=rows, lease=seconds(10))
-    database.pass_time(seconds(11))
+    late = store.claim_pending(batch_size=rows, lease=seconds(600))
+    database.pass_time(seconds(601))
     begin = threading.Barrier(2)
 
     def settle() -> set[int]:
@@ -167,18 +167,18 @@ def test_a_row_is_either_updated_by_its_late_owner_or_taken_over(database: Outbo
     def take_over() -> set[int]:
         begin.wait()
         taken: set[int] = set()
-        while batch := store.claim_pending(batch_size=rows, lease=seconds(10)):
+        while batch := store.claim_pending(batch_size=rows, lease=seconds(600)):
             taken |= {one.id for one in batch}
         return taken
 
     with ThreadPoolExecutor(2) as pool:
         settling, taking = pool.submit(settle), pool.submit(take_over)
         settled, taken = settling.result(), taking.result()
-    taken |= {one.id for one in store.claim_pending(batch_size=rows, lease=seconds(10))}
+    taken |= {one.id for one in store.claim_pending(batch_size=rows, lease=seconds(600))}
 
     assert not settled & taken
     assert store.backlog().processing == len(taken)
-    while batch := store.claim_pending(batch_size=rows, lease=seconds(10)):
+    while batch := store.claim_pending(batch_size=rows, lease=seconds(600)):
         taken |= {one.id for one in batch}
     assert settled | taken == {one.id for one in late}
 
@@ -186,10 +186,12 @@ def test_a_row_is_either_updated_by_its_late_owner_or_taken_over(database: Outbo
 def test_the_last_messages_of_a_slow_batch_are_not_sent_twice(
     virtual: VirtualTime,
 ) -> None:
-    """50 sends of 200 ms under a lease of 5 s, while another relay looks for work after each."""
+    """50 sends of 20 s under a lease of 500 s, while another relay looks for work after each."""
     store = virtual.store()
-    config = OutboxRelayConfig(lease=seconds(5), grace=seconds(5), batch_size=50)
-    slow, other = (ScriptedPublisher(longest_call=A_SECOND) for _ in range(2))
+    config = OutboxRelayConfig(
+        lease=seconds(500), send_timeout=seconds(500), grace=seconds(500), batch_size=50
+    )
+    slow, other = (ScriptedPublisher(longest_call=seconds(100)) for _ in range(2))
     relays = [
         OutboxRelay(store=store, publisher=one, config=config, monotonic=virtual.monotonic)
         for one in (slow, other)
@@ -201,7 +203,7 @@ def test_the_last_messages_of_a_slow_batch_are_not_sent_twice(
         virtual.pass_time(duration)
         relays[1].run_once()
 
-    with slow.always(takes(seconds(0.2), pass_time)):
+    with slow.always(takes(seconds(20), pass_time)):
         first = relays[0].run_once()
         while relays[0].run_once().claimed:
             pass

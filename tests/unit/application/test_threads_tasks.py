@@ -240,6 +240,7 @@ def test_a_cancelled_task_frees_its_thread(threads: ReusedThreads) -> None:
         threads.start(task)
 
     assert not Task(_NAME, lambda: None).begin(interrupted)
+    eventually(lambda: threads._idle)
 
     done: list[None] = []
     begun(threads, lambda: done.append(None)).join()

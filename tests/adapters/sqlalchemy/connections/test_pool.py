@@ -50,6 +50,8 @@ def test_publishing_takes_no_connection_from_requests_while_it_waits_for_the_bro
     with outbox_database(small) as database:
         publisher = ScriptedPublisher(longest_call=seconds(3))
         store = database.store()
+        # After the send timeout, a fifth worker would start and reach the barrier.
+        config = OutboxRelayConfig(send_timeout=seconds(60))
 
         def request(number: int) -> None:
             with small.connect() as connection:
@@ -59,7 +61,7 @@ def test_publishing_takes_no_connection_from_requests_while_it_waits_for_the_bro
         with (
             publisher.always(step),
             EagerOutboxPublisher(
-                store=store, publisher=publisher, pool=EagerPoolConfig(workers=4)
+                store=store, publisher=publisher, config=config, pool=EagerPoolConfig(workers=4)
             ) as eager,
             ThreadPoolExecutor(20) as requests,
         ):

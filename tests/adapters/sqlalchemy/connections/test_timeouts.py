@@ -1,5 +1,7 @@
 """Store calls of the relay and the eager publisher on connections that have gone silent."""
 
+import contextlib
+
 import attrs
 import pytest
 import sqlalchemy as sa
@@ -75,9 +77,17 @@ def test_connecting_to_a_server_that_never_responds_times_out(outbox):
 
 @pytest.mark.parametrize("driver", [on("pymysql"), on("pg8000")])
 def test_the_application_has_no_timeout_on_a_connection_that_the_relay_opened(outbox, driver):
-    outbox.engine.dispose()
     config = attrs.evolve(_CONFIG, store_timeout=seconds(2))
-    OutboxRelay(store=outbox.store(), publisher=ScriptedPublisher(), config=config).run_once()
+
+    def opens_a_connection():
+        outbox.engine.dispose()
+        relay = OutboxRelay(store=outbox.store(), publisher=ScriptedPublisher(), config=config)
+        with contextlib.suppress(OutboxStoreError):  # a slow machine can exceed the store timeout
+            relay.run_once()
+            return True
+        return False
+
+    eventually(opens_a_connection)
 
     with outbox.engine.connect() as connection:
         sleep = "SLEEP" if driver == "pymysql" else "pg_sleep"

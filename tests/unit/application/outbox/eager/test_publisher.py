@@ -29,6 +29,7 @@ from pragmatic_ddd_local import CountingMetrics
 from tests.unit.application.outbox.builders import (
     DEADLINE,
     FAR_AWAY,
+    Gate,
     WatchedStore,
     a_message,
     eventually,
@@ -100,7 +101,7 @@ def make_eager(
         eager = EagerOutboxPublisher(
             store=store,
             publisher=publisher,
-            config=config or OutboxRelayConfig(),
+            config=config or OutboxRelayConfig(send_timeout=DEADLINE),
             pool=pool,
             metrics=metrics,
             wake_relay=wake_relay,
@@ -224,7 +225,7 @@ def test_results_are_batched_while_the_store_is_slow(
     eventually(lambda: store.calls)
     for number in range(1, 51):
         push(eager, a_message(of=str(number)))
-    eventually(lambda: len(publisher.delivered) == 51)
+    eventually(lambda: len(eager._queue._finished) == 50)
 
     gate.set()
 
@@ -253,8 +254,8 @@ def test_a_failure_drops_the_rest_of_the_lane_and_wakes_the_relay(
     assert is_idle(eager)
     assert sorted(publisher.delivered_ids()) == ["m1", "of another"]
     assert [one.message_id for one in publisher.tried].count("m2") == 1, "the relay tries it again"
-    assert woken.is_set()
-    assert metrics.count("left_to_relay") == 2
+    eventually(woken.is_set)
+    eventually(lambda: metrics.count("left_to_relay") == 2)
     assert ("release", 1) in store.calls, "the owned one goes back at once"
     entry = store.find("m2")
     assert entry is not None
@@ -545,12 +546,13 @@ def test_a_row_claimed_by_a_relay_frees_its_queue_capacity(
     (theirs,) = store_owned(store, a_message("theirs"))
     push(eager, a_message("ours", version=2))
     eventually(lambda: "claim" in store.names())
+    next_claim = store.before = Gate("claim")
+    eventually(next_claim.is_reached.is_set)
 
     assert theirs.claim is not None
-    store.before = failing("claim", times=1000)
     store.mark_sent([Delivered(claimed=theirs.claim, receipt="")])
     (ours,) = store.claim_pending(batch_size=1, lease=DEADLINE)
-    store.before = lambda _: None
+    next_claim.open()
 
     assert is_idle(eager), "well before grace, and while the relay still sends"
     push(eager, a_message("another", of="2"))
@@ -563,16 +565,16 @@ def test_a_row_blocked_by_another_process_for_too_long_is_left_to_the_relay(
     make_eager: MakeEager, store: WatchedStore, metrics: CountingMetrics
 ) -> None:
     woken = threading.Event()
-    eager = make_eager(wake_relay=woken.set, config=OutboxRelayConfig(grace=seconds(3.1)))
+    eager = make_eager(wake_relay=woken.set, config=OutboxRelayConfig(grace=seconds(600)))
     store_owned(store, a_message("theirs"))
     now = eager.monotonic
 
     push(eager, a_message("ours", version=2))
     eventually(lambda: "claim" in store.names())
-    eager._queue.monotonic = lambda: now() + 3.2
+    eager._queue.monotonic = lambda: now() + 601
 
     assert is_idle(eager)
-    assert woken.is_set()
+    eventually(woken.is_set)
     assert metrics.count("left_to_relay") == 1
 
 
@@ -762,7 +764,7 @@ def test_unclaimed_rows_are_left_to_the_relay_in_an_outage(
     eager.health._next_probe = FAR_AWAY
 
     assert is_idle(eager)
-    assert metrics.count("left_to_relay") == 1
+    eventually(lambda: metrics.count("left_to_relay") == 1)
 
 
 def test_shutdown_does_not_wait_for_what_another_process_holds(

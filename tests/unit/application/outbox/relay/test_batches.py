@@ -12,7 +12,7 @@ import pytest
 from pragmatic_ddd.application.outbox import BrokerHealth, OutboxRelay, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.outbox.relay.batches import RelayRounds, _Prefetch
-from pragmatic_ddd.application.threads import Task
+from pragmatic_ddd.application.threads import Task, start_task
 from pragmatic_ddd.errors import BrokerUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports import ClaimedMessage, OutboxMessage, OutboxStatus, Receipt
 from pragmatic_ddd.testing.clock import SettableClock
@@ -98,6 +98,16 @@ def claims_of(store: ConcurrentStore) -> int:
 
 def prefetches_of(relay: OutboxRelay) -> Sequence[_Prefetch]:
     return list(relay._rounds._prefetcher._claims)
+
+
+def prefetch_in_order(relay: OutboxRelay) -> None:
+    """Finish each prefetch before the next starts. Concurrent ones get their rows in any order."""
+
+    def start_and_wait(task: Task) -> None:
+        start_task(task)
+        task.join()
+
+    relay._rounds._prefetcher.start = start_and_wait
 
 
 def claimed_ahead(store: ConcurrentStore, held: Held, names: Sequence[str] = _NAMES) -> None:
@@ -266,14 +276,14 @@ def test_only_one_batch_is_prefetched_if_sending_is_much_slower_than_claiming(
     publisher.on("4", held)
     config = attrs.evolve(_CONFIG, lease=dt.timedelta(minutes=5))
     relay = OutboxRelay(store=store, publisher=publisher, config=config, monotonic=clock.read)
+    prefetch_in_order(relay)
 
-    relay.start()
+    with relay:
+        assert held.has_begun.wait(DEADLINE.total_seconds())
+        claims_while_held = claims_of(store)
+        held.may_end.set()
 
-    assert held.has_begun.wait(DEADLINE.total_seconds())
-    eventually(lambda: not any(one._task and one._task.is_alive() for one in prefetches_of(relay)))
-    assert claims_of(store) == claims
-    held.may_end.set()
-    assert relay.shutdown()
+    assert claims_while_held == claims
 
 
 def test_an_expired_row_is_sent_only_after_all_results_are_written(
@@ -337,9 +347,10 @@ def test_no_other_row_is_held_while_an_expired_one_is_sent(
         return confirm()
 
     publisher.on("suspect", note)
-    rounds = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)._rounds
+    relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)
+    prefetch_in_order(relay)
     for _ in range(3):
-        rounds.next()
+        relay._rounds.next()
 
     assert beside == [OutboxStatus.PENDING] * 2, "two claims were under way when it came"
     assert sorted(sent_by(publisher)) == [*_NAMES, "suspect"]
@@ -489,7 +500,11 @@ def store_pairs(store: ConcurrentStore, count: int) -> None:
     store.store([a_message(name, of=name) for name in names])
 
 
-def test_threads_are_reused_between_batches_and_end_at_shutdown(store: ConcurrentStore) -> None:
+def test_threads_are_reused_between_batches_and_end_at_shutdown(
+    store: ConcurrentStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A slow batch would start a stand-in, which needs more threads.
+    monkeypatch.setattr(f"{RelayRounds.__module__}.SLOW_BATCH_SECONDS", 600)
     store_pairs(store, 30)
     publisher = InPairs()
     relay = OutboxRelay(store=store, publisher=publisher, config=_CONFIG)

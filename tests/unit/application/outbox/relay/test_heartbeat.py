@@ -6,12 +6,44 @@ import time
 import pytest
 
 from pragmatic_ddd.application.outbox import OutboxRelay, OutboxRelayConfig
+from pragmatic_ddd.application.outbox.delivery import results, sending
+from pragmatic_ddd.application.outbox.relay import heartbeat
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd.testing.faults import ScriptedPublisher, takes, unavailable, waits_for
 from pragmatic_ddd_local import CountingMetrics, InMemoryOutboxStore
-from tests.unit.application.outbox.builders import a_message, seconds
+from tests.unit.application.outbox.builders import a_message, eventually, seconds
 
 _STALL = 0.25
+
+
+class Clock:
+    """Replaces the ``time`` module, so that a slow machine cannot cause a stall."""
+
+    now = 1000.0
+
+    def monotonic(self):
+        return self.now
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    for module in (heartbeat, results, sending):
+        monkeypatch.setattr(module, "time", clock)
+    return clock
+
+
+@pytest.fixture
+def sleeps(monkeypatch):
+    """The delay after each round that a relay has finished."""
+    delays, sleep = [], OutboxRelay._sleep
+
+    def record(relay, delay, **options):
+        delays.append(delay)
+        sleep(relay, delay, **options)
+
+    monkeypatch.setattr(OutboxRelay, "_sleep", record)
+    return delays
 
 
 def a_relay(store=None, publisher=None, metrics=None, **settings):
@@ -36,20 +68,24 @@ def becomes(relay, detail):
     return state.is_live, state.is_ready
 
 
-def stays_live(relay):
-    end = time.monotonic() + 2 * _STALL
-    while time.monotonic() < end:
+def stays_live(relay, clock, sleeps):
+    """Advance the clock past the stall timeout, with a complete round before each step."""
+    for _ in range(3):
+        sleeps.clear()
+        eventually(lambda: len(sleeps) >= 2)
+        clock.now += 0.75 * _STALL
         assert relay.check_health().is_live
-        time.sleep(0.005)
 
 
-def test_a_relay_is_live_only_while_it_runs_however_long_it_sleeps():
+def test_a_relay_is_live_only_while_it_runs_however_long_it_sleeps(clock, sleeps):
     relay = a_relay(poll_interval=seconds(3600))
     assert becomes(relay, "not running") == (False, False)
     with relay:
         assert relay.check_health().is_live
         assert becomes(relay, "running") == (True, True)
-        stays_live(relay)
+        eventually(lambda: sleeps)
+        clock.now += 2 * _STALL
+        assert relay.check_health().is_live
     assert becomes(relay, "not running") == (False, False)
 
 
@@ -80,28 +116,31 @@ def test_a_relay_that_hangs_elsewhere_is_stalled():
         assert becomes(relay, "running") == (True, True)
 
 
-def test_a_broker_outage_is_not_a_stall():
+def test_a_broker_outage_is_not_a_stall(clock, sleeps):
     store, publisher = InMemoryOutboxStore(), a_publisher()
     store.store([a_message()])
     with publisher.always(unavailable()), a_relay(store, publisher) as relay:
         assert becomes(relay, "the broker is unavailable") == (True, False)
-        stays_live(relay)
+        stays_live(relay, clock, sleeps)
 
 
-def test_a_store_that_hangs_and_then_fails_is_not_a_stall():
-    gate = threading.Event()
+def test_a_store_that_hangs_and_then_fails_is_not_a_stall(clock, sleeps):
+    is_hanging, gate = threading.Event(), threading.Event()
 
     class Down(InMemoryOutboxStore):
         def claim_pending(self, **_):
+            is_hanging.set()
             gate.wait(30)
             raise OutboxStoreError("secret")
 
     with a_relay(Down()) as relay:
         try:
+            eventually(is_hanging.is_set)
+            clock.now += 2 * _STALL
             assert becomes(relay, "waiting for the database") == (True, False)
         finally:
             gate.set()
-        stays_live(relay)
+        stays_live(relay, clock, sleeps)
         assert relay.check_health().detail == "the last round failed with OutboxStoreError"
 
 
@@ -110,12 +149,17 @@ def test_the_stall_timeout_must_exceed_the_longest_call():
         a_relay(stall_timeout=seconds(0.1))
 
 
-def test_a_relay_that_keeps_sending_is_live_without_a_store_call():
+def test_a_relay_that_keeps_sending_is_live_without_a_store_call(clock):
     store, publisher = InMemoryOutboxStore(), a_publisher()
     store.store([a_message(f"m{number}") for number in range(40)])
     relay = a_relay(store, publisher, stall_timeout=seconds(1), send_timeout=seconds(60))
+    is_live = []
 
-    with publisher.always(takes(seconds(0.05), lambda _: time.sleep(0.05))), relay:
-        while len(publisher.delivered) < 35:
-            assert relay.check_health().is_live
-            time.sleep(0.01)
+    def pass_time(duration):
+        clock.now += duration.total_seconds()
+        is_live.append(relay.check_health().is_live)
+
+    with publisher.always(takes(seconds(0.05), pass_time)), relay:
+        eventually(lambda: len(publisher.delivered) == 40)
+
+    assert is_live == [True] * 40

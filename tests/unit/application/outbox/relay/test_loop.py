@@ -451,7 +451,7 @@ def test_a_bug_is_logged_with_its_traceback_each_time(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def broken(self: WatchedStore, *, batch_size: int, lease: dt.timedelta) -> object:
+    def broken(self: WatchedStore, **_: object) -> object:
         raise ZeroDivisionError("a bug")
 
     monkeypatch.setattr(WatchedStore, "claim_pending", broken)
@@ -459,8 +459,7 @@ def test_a_bug_is_logged_with_its_traceback_each_time(
     pauses_of(relay, rounds=3)
 
     errors = [record for record in caplog.records if record.levelno == logging.ERROR]
-    assert len(errors) == 3
-    assert all(record.exc_info for record in errors)
+    assert [record.exc_info and record.exc_info[0] for record in errors] == [ZeroDivisionError] * 3
 
 
 def test_not_even_broken_metrics_end_the_thread(
