@@ -160,7 +160,7 @@ class TestKafka(EventManagerContract, BrokerContract):
             yield outbox
 
 
-def test_it_is_an_event_manager() -> None:
+def test_manager_implements_the_event_manager_port() -> None:
     manager: IEventManager = KafkaEventManager(
         a_config(), contract_serializer(), topics_of("events")
     )

@@ -1,4 +1,4 @@
-"""What librdkafka is told."""
+"""The properties of librdkafka's clients."""
 
 import datetime as dt
 
@@ -14,7 +14,7 @@ from pragmatic_ddd_kafka.config import extra_settings
 from tests.adapters.kafka.shop import a_config
 
 
-def test_a_producer_is_idempotent_and_asks_all_replicas() -> None:
+def test_producer_is_idempotent_and_waits_for_all_replicas() -> None:
     properties = producer_properties(a_config(send_timeout=dt.timedelta(seconds=5)))
 
     assert properties["acks"] == "all"
@@ -37,7 +37,7 @@ def test_one_by_one_means_batches_of_one() -> None:
     assert one_by_one(properties) == properties | {"batch.num.messages": 1, "retry.backoff.ms": 5}
 
 
-def test_a_consumer_commits_by_itself_nothing() -> None:
+def test_consumer_does_not_commit_automatically() -> None:
     config = a_config(max_poll_interval=dt.timedelta(minutes=7))
 
     properties = consumer_properties(config, "shop", member=1)
@@ -51,7 +51,7 @@ def test_a_consumer_commits_by_itself_nothing() -> None:
     assert "group.instance.id" not in properties
 
 
-def test_members_of_one_process_have_names_of_their_own() -> None:
+def test_members_of_one_process_have_distinct_instance_ids() -> None:
     one = a_config(group_instance_id="shop-1")
     several = a_config(group_instance_id="shop-1", consumer_threads=2)
 
@@ -59,7 +59,7 @@ def test_members_of_one_process_have_names_of_their_own() -> None:
     assert consumer_properties(several, "shop", member=2)["group.instance.id"] == "shop-1-2"
 
 
-def test_every_client_knows_the_servers_and_says_who_it_is() -> None:
+def test_every_client_gets_the_servers_and_credentials() -> None:
     config = a_config(
         bootstrap_servers="kafka-1:9092, kafka-2:9092",
         security_protocol="sasl_ssl",
@@ -89,14 +89,14 @@ def test_every_client_knows_the_servers_and_says_who_it_is() -> None:
 @pytest.mark.parametrize(
     "line", ["acks=1", " enable.idempotence = false", "bootstrap.servers=x", "sasl.password=hush"]
 )
-def test_what_a_promise_rests_on_is_not_for_the_user(line: str) -> None:
+def test_properties_that_guarantees_need_are_rejected(line: str) -> None:
     with pytest.raises(ValueError, match="managed by this adapter") as caught:
         extra_settings([line])
     assert "hush" not in str(caught.value)
 
 
-def test_a_setting_of_the_user_is_obeyed_or_refused() -> None:
-    """Never taken and left unused."""
+def test_client_setting_is_applied_or_rejected() -> None:
+    """A setting is never silently ignored."""
     one = a_config(group_instance_id="shop-1")
     names = {*producer_properties(one), *consumer_properties(one, "shop", member=1)}
     for name in sorted(names):
@@ -112,7 +112,7 @@ def test_a_setting_of_the_user_is_obeyed_or_refused() -> None:
 
 
 @pytest.mark.parametrize("line", ["compression.type", "=zstd", ""])
-def test_a_line_that_is_no_setting_is_refused(line: str) -> None:
+def test_malformed_client_setting_is_rejected(line: str) -> None:
     with pytest.raises(ValueError, match=r"client_settings\[1\]: expected name=value"):
         extra_settings(["compression.type=zstd", line])
 

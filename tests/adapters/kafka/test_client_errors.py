@@ -1,4 +1,4 @@
-"""What a client says of its connections."""
+"""The logging of a client's connection errors."""
 
 import logging
 import time
@@ -14,7 +14,7 @@ def refused(after_ms: int = 0) -> KafkaError:
     return KafkaError(KafkaError._TRANSPORT, text)
 
 
-def test_trouble_lasts_until_the_cluster_answers() -> None:
+def test_connection_error_lasts_until_the_cluster_responds() -> None:
     trouble = ClientErrors("producer")
     assert trouble.since(0.0) is None
 
@@ -26,7 +26,7 @@ def test_trouble_lasts_until_the_cluster_answers() -> None:
     assert trouble.since(later) is None
 
 
-def test_trouble_that_is_over_explains_what_was_under_way_meanwhile() -> None:
+def test_resolved_error_still_explains_sends_that_were_in_flight() -> None:
     """One broker is down, another one confirms."""
     trouble = ClientErrors("producer")
     begun = time.monotonic()
@@ -37,7 +37,7 @@ def test_trouble_that_is_over_explains_what_was_under_way_meanwhile() -> None:
     assert trouble.since(begun) is not None
 
 
-def test_the_same_trouble_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_error_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     trouble = ClientErrors("producer")
 
     for after_ms in range(5):
@@ -51,7 +51,7 @@ def test_the_same_trouble_is_told_once(caplog: pytest.LogCaptureFixture) -> None
     assert {each.levelno for each in caplog.records} == {logging.WARNING}
 
 
-def test_that_all_brokers_are_down_hides_no_cause(caplog: pytest.LogCaptureFixture) -> None:
+def test_all_brokers_down_does_not_hide_the_cause(caplog: pytest.LogCaptureFixture) -> None:
     trouble = ClientErrors("producer")
     all_down = KafkaError(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
     trouble.note(refused())
@@ -77,7 +77,7 @@ def test_a_fatal_error_is_remembered(error: KafkaError) -> None:
     assert trouble.is_fatal
 
 
-def test_lines_of_the_client_keep_their_level_unless_they_are_told_elsewhere(
+def test_client_log_lines_keep_their_level_unless_redundant(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     log = ClientLog()

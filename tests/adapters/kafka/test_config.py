@@ -159,9 +159,7 @@ def test_a_wrong_setting_is_named(settings: dict[str, str], reason: str) -> None
         ("metrics", None, "None: expected an IEventMetrics; missing backlog, "),
     ],
 )
-def test_a_wrong_part_is_named_when_the_event_manager_is_made(
-    name: str, wrong: object, problem: str
-) -> None:
+def test_invalid_constructor_argument_is_named(name: str, wrong: object, problem: str) -> None:
     make: Callable[..., object] = KafkaEventManager
     parts: dict[str, Any] = {
         "config": KafkaConfig(bootstrap_servers="kafka"),
@@ -190,7 +188,7 @@ def test_a_wrong_value_is_named_without_a_source_too(name: str, value: object) -
         KafkaConfig(**settings)
 
 
-def test_what_may_be_a_password_in_an_address_is_not_shown() -> None:
+def test_possible_password_in_an_address_is_hidden() -> None:
     with pytest.raises(ValueError, match=r"…@broker:1:2': .*host:port") as caught:
         KafkaConfig(bootstrap_servers="shop:to,p;secret@broker:1:2")
     assert "secret" not in str(caught.value)

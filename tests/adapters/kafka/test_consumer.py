@@ -1,4 +1,4 @@
-"""Consuming from a real broker: pauses, dead letters, and the end."""
+"""Consuming from a real broker: commits, dead letters and shutdown."""
 
 import datetime as dt
 import threading
@@ -35,8 +35,8 @@ def test_offsets_of_handled_records_are_committed(stage: Stage) -> None:
     assert len(stage.recorded.calls) == 100
 
 
-def test_a_commit_says_under_which_leader_its_event_was_stored(stage: Stage) -> None:
-    """So that a consumer that comes later sees whether another leader has lost it."""
+def test_commit_includes_the_leader_epoch(stage: Stage) -> None:
+    """It lets a later consumer detect log truncation."""
     stage.join()
     stage.publish(["order-1"], range(3))
 
@@ -51,7 +51,7 @@ def test_a_commit_says_under_which_leader_its_event_was_stored(stage: Stage) -> 
     assert committed.leader_epoch == last.leader_epoch()
 
 
-def test_a_shutdown_commits_what_is_handled(stage: Stage) -> None:
+def test_shutdown_commits_handled_records(stage: Stage) -> None:
     # The remaining events take longer than the test may run, so the shutdown comes first.
     manager = stage.join(before=lambda event: time.sleep(0.5 if event.total >= 100 else 0))
     stage.publish(["order-1"], range(500))
@@ -65,7 +65,7 @@ def test_a_shutdown_commits_what_is_handled(stage: Stage) -> None:
     assert stage.recorded.numbers()["order-1"] == list(range(500))
 
 
-def test_a_poisonous_event_becomes_a_dead_letter_and_its_successors_go_on(stage: Stage) -> None:
+def test_poison_event_is_dead_lettered_and_its_successors_are_handled(stage: Stage) -> None:
     tries: list[int] = []
 
     def refuse_the_second(event: OrderPaid) -> None:
@@ -91,7 +91,7 @@ def test_a_poisonous_event_becomes_a_dead_letter_and_its_successors_go_on(stage:
     assert dt.datetime.fromisoformat(said["dead_letter_at"]).tzinfo is not None
 
 
-def test_an_event_is_kept_as_long_as_there_is_no_topic_for_dead_letters(
+def test_event_is_kept_while_the_dead_letter_topic_is_missing(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     group = unique("shop")
@@ -111,7 +111,7 @@ def test_an_event_is_kept_as_long_as_there_is_no_topic_for_dead_letters(
     assert len(stage.topics.read(f"{group}-dead-letter")) == 1
 
 
-def test_a_dead_letter_may_be_handled_and_die_again(stage: Stage) -> None:
+def test_dead_letter_can_be_dead_lettered_again(stage: Stage) -> None:
     def refuse(_: OrderPaid) -> None:
         raise ValueError("never")
 
@@ -131,7 +131,7 @@ def test_a_dead_letter_may_be_handled_and_die_again(stage: Stage) -> None:
     assert len(letter.headers() or []) == len(headers(letter))  # none of them twice
 
 
-def test_a_delayed_copy_lies_on_the_group_s_own_topic(stage: Stage) -> None:
+def test_delayed_copy_is_stored_on_the_delay_topic(stage: Stage) -> None:
     manager = an_event_manager(stage.topic, consumer_group=stage.group, delay=SECOND)
     handler = stage.recorded.by("later")
     manager.register_subscriber("later", OrderPaid, handler, delivery=Delivery.DELAYED)
@@ -172,7 +172,7 @@ def test_a_handler_may_shut_its_manager_down(stage: Stage) -> None:
     assert len(stage.recorded.calls) == 1
 
 
-def test_a_handler_that_never_ends_does_not_hold_up_the_end(
+def test_hung_handler_does_not_block_shutdown(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     go_on, has_begun = threading.Event(), threading.Event()
@@ -226,7 +226,7 @@ def test_clean_restarts_during_a_backoff_dead_letter_nothing(stage: Stage) -> No
     assert stage.topics.read(f"{stage.group}-dead-letter") == []
 
 
-def test_a_group_may_begin_at_the_end(stage: Stage) -> None:
+def test_group_can_start_at_the_latest_offset(stage: Stage) -> None:
     stage.publish(["order-1"], range(3))
     stage.join("a", auto_offset_reset="latest")
 

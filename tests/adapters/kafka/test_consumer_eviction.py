@@ -1,4 +1,4 @@
-"""Members that go without a word: killed, frozen, or silent for too long."""
+"""Members that are killed, suspended or slow."""
 
 import datetime as dt
 import logging
@@ -125,7 +125,7 @@ def ours(stage: Stage) -> list[tuple[str, int]]:
     return [call[1:] for call in list(stage.recorded.calls)]
 
 
-def test_what_a_killed_member_had_in_hand_comes_again_in_order(
+def test_uncommitted_events_of_a_killed_member_are_redelivered_in_order(
     stage: Stage, tmp_path: Path
 ) -> None:
     with a_member(stage, tmp_path) as member:
@@ -146,9 +146,7 @@ def test_what_a_killed_member_had_in_hand_comes_again_in_order(
         assert list(dict.fromkeys(numbers_of(calls, of))) == list(range(20))
 
 
-def test_a_member_that_was_frozen_lets_go_of_what_others_have_meanwhile(
-    stage: Stage, tmp_path: Path
-) -> None:
+def test_suspended_member_drops_its_buffered_records(stage: Stage, tmp_path: Path) -> None:
     with a_member(stage, tmp_path) as member:
         stage.publish(AGGREGATES, range(20))
         member.wait_for(20)
@@ -189,10 +187,10 @@ def test_handler_that_outlasts_max_poll_interval_runs_once(
     assert "has lost" not in caplog.text
 
 
-def test_a_partition_that_waits_for_a_retry_stops_no_other_and_keeps_its_place_in_the_group(
+def test_backoff_blocks_no_other_partition_and_causes_no_rebalance(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The pause is longer than a member may be silent."""
+    """The backoff is longer than max.poll.interval.ms."""
     failing, well, _ = stage.one_of_each_partition()
     tries: list[float] = []
 

@@ -43,7 +43,7 @@ def test_clean_rebalances_repeat_nothing_and_log_no_warning(
 
 
 @pytest.mark.slow
-def test_a_storm_of_members_handles_everything_once_and_in_order(stage: Stage) -> None:
+def test_frequent_rebalances_keep_events_unique_and_ordered(stage: Stage) -> None:
     aggregates = [f"order-{number}" for number in range(20)]
     waiting = deque([stage.join("0")])
     for number in range(12):
@@ -57,8 +57,8 @@ def test_a_storm_of_members_handles_everything_once_and_in_order(stage: Stage) -
         assert stage.recorded.numbers()[of] == list(range(12))
 
 
-def test_a_partition_that_comes_back_after_it_was_held_goes_on(stage: Stage) -> None:
-    """A pause is of the member that made it, and ends with its hold on the partition."""
+def test_partition_revoked_in_backoff_resumes_when_reassigned(stage: Stage) -> None:
+    """A backoff ends when its partition is revoked."""
     aggregates = stage.one_of_each_partition()
     is_mended = threading.Event()
     tried: set[str] = set()
@@ -122,7 +122,7 @@ def test_rebalance_waits_for_a_running_handler_until_its_timeout(
         assert stage.recorded.numbers()["order-1"] == [0, 1]
 
 
-def test_members_of_one_process_handle_side_by_side(stage: Stage) -> None:
+def test_members_of_one_process_handle_concurrently(stage: Stage) -> None:
     aggregates = stage.one_of_each_partition()
     together = threading.Barrier(3)
     by_thread: dict[str, str] = {}
@@ -146,7 +146,7 @@ def test_members_of_one_process_handle_side_by_side(stage: Stage) -> None:
     assert all(numbers[-1] == 900 for numbers in stage.recorded.numbers().values())
 
 
-def test_a_named_member_that_is_restarted_moves_nobody_s_partitions(
+def test_restart_of_a_static_member_moves_no_partitions(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     aggregates = stage.one_of_each_partition()
@@ -174,7 +174,7 @@ def _share(stage: Stage, aggregates: list[str], number: int) -> set[str]:
     return {who for who, _, _ in stage.recorded.calls[begun:]}
 
 
-def test_of_two_with_one_name_the_later_one_consumes(
+def test_duplicate_instance_id_fences_the_older_member(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     fenced = stage.join("a", group_instance_id="same")

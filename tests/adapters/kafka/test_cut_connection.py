@@ -1,4 +1,4 @@
-"""Connections that are cut while records and answers are under way."""
+"""Connections that are cut while records and acknowledgements are in flight."""
 
 import threading
 from collections import defaultdict
@@ -129,7 +129,7 @@ def test_nothing_is_lost_or_overtaken_while_connections_are_cut(
 
 
 @pytest.mark.timeout(120)
-def test_consumers_go_on_after_cuts_and_skip_nothing(
+def test_consumer_skips_nothing_when_connections_are_cut(
     gated: GatedBroker, manager: KafkaEventManager, topics: Topics, topic: str
 ) -> None:
     group = unique("shop")

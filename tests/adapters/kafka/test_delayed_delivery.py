@@ -24,18 +24,18 @@ def seconds_left(*, age: float, topic: str = "shop-delay") -> float:
     return copies.seconds_left(record)
 
 
-def test_a_copy_waits_for_what_is_left_of_the_delay() -> None:
+def test_copy_waits_for_the_remaining_delay() -> None:
     assert seconds_left(age=0) == pytest.approx(30, abs=1)
     assert seconds_left(age=20) == pytest.approx(10, abs=1)
     assert seconds_left(age=30) == 0
     assert seconds_left(age=3000) == 0
 
 
-def test_a_clock_that_is_ahead_keeps_no_copy_for_longer_than_the_delay() -> None:
+def test_future_timestamp_does_not_extend_the_delay() -> None:
     assert seconds_left(age=-3600) == 30
 
 
-def test_what_is_no_copy_does_not_wait() -> None:
+def test_record_of_another_topic_does_not_wait() -> None:
     assert seconds_left(age=0, topic="shop-events") == 0
 
 

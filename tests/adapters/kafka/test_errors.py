@@ -53,7 +53,7 @@ from pragmatic_ddd_kafka.errors import (
         ("UNKNOWN", NotConfirmedError),
     ],
 )
-def test_what_the_client_reports_has_a_meaning(name: str, meaning: type[SendError]) -> None:
+def test_client_error_is_classified(name: str, meaning: type[SendError]) -> None:
     error = send_error(KafkaError(getattr(KafkaError, name)), connection_error=None)
 
     assert type(error) is meaning
@@ -61,7 +61,7 @@ def test_what_the_client_reports_has_a_meaning(name: str, meaning: type[SendErro
 
 
 @pytest.mark.parametrize("name", ["_MSG_TIMED_OUT", "_PURGE_INFLIGHT", "_TRANSPORT"])
-def test_what_was_not_confirmed_while_the_client_could_not_connect_is_an_outage(name: str) -> None:
+def test_timeout_with_a_connection_error_is_an_outage(name: str) -> None:
     error = send_error(
         KafkaError(getattr(KafkaError, name)), connection_error="refused by broker 1"
     )
@@ -71,7 +71,7 @@ def test_what_was_not_confirmed_while_the_client_could_not_connect_is_an_outage(
 
 
 @pytest.mark.parametrize("name", ["MSG_SIZE_TOO_LARGE", "UNKNOWN_TOPIC_OR_PART"])
-def test_trouble_elsewhere_excuses_no_refusal(name: str) -> None:
+def test_connection_error_does_not_mask_a_rejection(name: str) -> None:
     error = KafkaError(getattr(KafkaError, name))
 
     assert type(send_error(error, connection_error="refused")) is type(
@@ -89,7 +89,7 @@ def test_trouble_elsewhere_excuses_no_refusal(name: str) -> None:
         (NotConfirmedError("no answer"), EventUnconfirmedError, True),
     ],
 )
-def test_what_a_send_ends_with_becomes_an_error_of_the_port(
+def test_send_error_is_translated_to_a_port_error(
     raised: SendError, translation: type[EventPublishError], retryable: bool
 ) -> None:
     error = translated(raised, "event-1", "shop-events")
@@ -99,14 +99,14 @@ def test_what_a_send_ends_with_becomes_an_error_of_the_port(
     assert error.retryable is retryable
 
 
-def test_a_fatal_error_and_a_strange_epoch_spoil_a_producer() -> None:
+def test_fatal_error_and_invalid_epoch_break_a_producer() -> None:
     assert breaks_producer(KafkaError(KafkaError.UNKNOWN, "?", True))
     assert breaks_producer(KafkaError(KafkaError._FATAL))
     assert breaks_producer(KafkaError(KafkaError.INVALID_PRODUCER_EPOCH))
     assert not breaks_producer(KafkaError(KafkaError._MSG_TIMED_OUT))
 
 
-def test_a_client_that_cannot_be_made_says_whether_a_setting_is_wrong() -> None:
+def test_start_error_distinguishes_invalid_settings() -> None:
     wrong = start_error(KafkaException(KafkaError(KafkaError._INVALID_ARG, "no such")), "producer")
     broken = start_error(KafkaException(KafkaError(KafkaError._FAIL, "no thread")), "producer")
 

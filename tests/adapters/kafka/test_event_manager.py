@@ -26,7 +26,7 @@ from tests.script import needs_fork, run_script
 pytestmark = pytest.mark.service("kafka")
 
 
-def test_it_is_a_pipelined_publisher(events: KafkaEventManager) -> None:
+def test_manager_is_a_pipelined_publisher(events: KafkaEventManager) -> None:
     publisher: IPipelinedEventPublisher = events
 
     (answer,) = publisher.publish_many([a_stored_event()])
@@ -43,9 +43,7 @@ def test_a_receipt_names_topic_partition_and_offset(events: KafkaEventManager, t
     assert second == first.replace("@0", "@1")
 
 
-def test_what_is_wrong_with_one_message_keeps_none_of_the_others(
-    events: KafkaEventManager, topic: str
-) -> None:
+def test_invalid_message_does_not_fail_the_others(events: KafkaEventManager, topic: str) -> None:
     messages = [
         a_stored_event(aggregate_id="1"),
         a_stored_event(aggregate_id="2", payload=b"x" * 1_000_001),
@@ -120,7 +118,7 @@ def test_a_check_at_start_needs_the_topics(topic: str, topics: Topics) -> None:
         pass
 
 
-def test_a_setting_that_the_client_refuses_is_named(topic: str) -> None:
+def test_setting_rejected_by_the_client_is_named(topic: str) -> None:
     manager = an_event_manager(topic, client_settings=("compression.type=rar",))
 
     with pytest.raises(ConfigurationError, match=r"compression\.(type|codec)"):
@@ -129,14 +127,14 @@ def test_a_setting_that_the_client_refuses_is_named(topic: str) -> None:
         manager.publish_stored(a_stored_event())
 
 
-def test_a_topic_of_kafka_s_own_is_not_published_to(events: KafkaEventManager) -> None:
+def test_publishing_to_an_internal_topic_fails(events: KafkaEventManager) -> None:
     events.topics = topics_of("__consumer_offsets")
 
     with pytest.raises(EventPublishError, match="reserved by Kafka"):
         events.publish_stored(a_stored_event())
 
 
-def test_publishing_says_nothing_in_the_log(
+def test_publishing_logs_nothing(
     events: KafkaEventManager, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO):
@@ -145,7 +143,7 @@ def test_publishing_says_nothing_in_the_log(
 
 
 @needs_fork
-def test_a_manager_that_was_started_before_a_fork_is_refused_and_a_new_one_works(
+def test_forked_child_needs_its_own_manager(
     topic: str,
 ) -> None:
     setup = f"""
@@ -188,7 +186,7 @@ def test_a_manager_that_was_started_before_a_fork_is_refused_and_a_new_one_works
 
 
 @needs_fork
-def test_a_child_that_was_forked_beside_it_ends_as_ever(topic: str) -> None:
+def test_forked_child_exits_normally(topic: str) -> None:
     """The client's threads are not there in a child, which may not wait for them."""
     setup = f"""
         import gc
@@ -224,7 +222,7 @@ def test_a_child_that_was_forked_beside_it_ends_as_ever(topic: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_a_process_that_ends_without_a_shutdown_ends(topic: str) -> None:
+def test_process_exits_without_a_shutdown(topic: str) -> None:
     setup = f"""
         import sys
         from tests.adapters.kafka.shop import OrderPaid, a_stored_event, an_event_manager, unique

@@ -29,7 +29,7 @@ class FailedClient:
 
 
 @pytest.mark.parametrize("is_ended_first", [False, True])
-def test_a_producer_s_client_that_fails_for_good_is_replaced_and_ends_quietly(
+def test_fatal_producer_error_is_logged_once_and_stops_the_client(
     caplog: pytest.LogCaptureFixture, *, is_ended_first: bool
 ) -> None:
     name = unique("fails")

@@ -38,7 +38,7 @@ def put(
         (b"{}", [("", b"no name")]),
     ],
 )
-def test_what_is_no_event_is_passed_over(
+def test_record_that_is_not_an_event_is_skipped(
     stage: Stage, value: bytes | None, odd: list[tuple[str, bytes | None]]
 ) -> None:
     put(stage, value, odd)
@@ -60,7 +60,7 @@ def test_what_is_no_event_is_passed_over(
         (b"{}", [PAID, ("ce_id", b"1"), ("ce_aggregateversion", b"many")]),
     ],
 )
-def test_what_claims_to_be_an_event_and_cannot_be_read_is_a_dead_letter(
+def test_unreadable_event_is_dead_lettered(
     stage: Stage, value: bytes | None, odd: list[tuple[str, bytes | None]]
 ) -> None:
     put(stage, value, odd)
@@ -94,7 +94,7 @@ def test_a_record_without_a_key_is_handled(stage: Stage) -> None:
     assert stage.recorded.numbers() == {"order-1": [5]}
 
 
-def test_a_long_id_goes_there_and_back(stage: Stage) -> None:
+def test_long_aggregate_id_round_trips(stage: Stage) -> None:
     long = "ü" * 200
     stage.publish([long], range(2))
     stage.events.publish_stored(a_stored_event(aggregate_id=long, payload=b"?"))
@@ -109,10 +109,10 @@ def test_a_long_id_goes_there_and_back(stage: Stage) -> None:
     assert letter.value() == b"?"
 
 
-def test_a_dead_letter_that_is_too_large_says_less_of_the_error(
+def test_oversized_dead_letter_gets_a_shorter_error(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It fits where it comes from, and not with the error beside it."""
+    """The record fits the size limit, but not with the full error header."""
 
     def refuse_the_first(event: OrderPaid) -> None:
         if event.total == 5:

@@ -59,7 +59,7 @@ def test_an_event_is_a_cloud_event_in_binary_mode() -> None:
     }
 
 
-def test_an_event_comes_back_as_it_was_sent() -> None:
+def test_event_round_trips() -> None:
     message = a_stored_event(
         aggregate_id="Größe 订单 \N{GRINNING FACE}", headers={"a b": "ü", "": "x"}
     )
@@ -76,12 +76,12 @@ def test_an_event_comes_back_as_it_was_sent() -> None:
     "changes",
     [{"aggregate_id": "\ud800"}, {"message_id": "a\udfff"}, {"headers": {"tenant": "\ud800"}}],
 )
-def test_half_a_surrogate_is_refused(changes: dict[str, object]) -> None:
+def test_lone_surrogate_is_rejected(changes: dict[str, object]) -> None:
     with pytest.raises(RejectedMessageError, match="lone surrogate"):
         outgoing(a_stored_event(**changes), "events")
 
 
-def test_what_has_no_type_is_no_event() -> None:
+def test_record_without_a_type_is_not_an_event() -> None:
     record = ReceivedRecord(topic="events", partition=0, offset=0, headers=[("ce_id", b"1")])
 
     assert event_type_of(record) == ""
@@ -119,7 +119,7 @@ class NotUtf8:
         raise SystemError("returned a result with an exception set")
 
 
-def test_a_record_whose_headers_cannot_be_read_is_not_passed_over() -> None:
+def test_record_with_unreadable_headers_is_not_skipped() -> None:
     """It may be an event: so it becomes a dead letter."""
     message: Any = NotUtf8()
 
@@ -150,20 +150,18 @@ def test_the_last_of_two_headers_counts() -> None:
         ("content-type", b"application/avro", "expected application/json"),
     ],
 )
-def test_a_header_that_does_not_say_what_it_should_is_named(
-    header: str, value: bytes | None, reason: str
-) -> None:
+def test_invalid_header_is_named(header: str, value: bytes | None, reason: str) -> None:
     with pytest.raises(EventDeserializationError, match=reason) as caught:
         received(with_header(header, value))
     assert "events/2@7" in str(caught.value)
 
 
-def test_a_tombstone_is_no_event() -> None:
+def test_tombstone_is_not_an_event() -> None:
     record = attrs.evolve(as_received(outgoing(a_stored_event(), "events")), value=None)
 
     with pytest.raises(EventDeserializationError, match="payload"):
         received(record)
 
 
-def test_a_record_without_a_content_type_is_taken_for_json() -> None:
+def test_content_type_defaults_to_json() -> None:
     assert received(with_header("content-type", None)).message.message_id

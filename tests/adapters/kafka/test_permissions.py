@@ -1,4 +1,4 @@
-"""Users who may log in and no more, until somebody gives them their rights."""
+"""Users who can log in, but have no permissions until a test grants them."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -64,10 +64,10 @@ def publisher(topic: str) -> Iterator[KafkaEventManager]:
         yield manager
 
 
-def test_who_may_write_elsewhere_is_refused_here_until_he_may(
+def test_publishing_fails_until_write_is_granted_on_the_topic(
     stage: Stage, publisher: KafkaEventManager
 ) -> None:
-    """As the docs say: tries count, so that somebody hears of it."""
+    """The failure uses an attempt, so that an operator notices it."""
     allow_topic(stage, f"{stage.group}-delay", AclOperation.WRITE, AclOperation.DESCRIBE)
 
     def error() -> Exception | None:
@@ -86,7 +86,7 @@ def test_who_may_write_elsewhere_is_refused_here_until_he_may(
     wait_until(lambda: error() is None, error)
 
 
-def test_a_consumer_begins_when_it_gets_its_rights(
+def test_consumer_starts_when_permissions_are_granted(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     manager = restricted(
@@ -107,7 +107,7 @@ def test_a_consumer_begins_when_it_gets_its_rights(
     assert stage.recorded.numbers()["order-1"] == [0, 1, 2]
 
 
-def test_a_dead_letter_waits_for_the_right_to_write_it(
+def test_dead_letter_waits_for_write_permission(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     def refuse_the_first(event: OrderPaid) -> None:
@@ -129,7 +129,7 @@ def test_a_dead_letter_waits_for_the_right_to_write_it(
     assert len(stage.topics.read(letters)) == 1
 
 
-def test_a_check_at_start_names_the_topics_that_we_may_not_see(stage: Stage) -> None:
+def test_check_at_start_names_forbidden_topics(stage: Stage) -> None:
     manager = restricted(stage.topic, consumer_group=stage.group, check_at_start=True)
     manager.register_subscriber("stock", OrderPaid, print)
 
@@ -137,7 +137,7 @@ def test_a_check_at_start_names_the_topics_that_we_may_not_see(stage: Stage) -> 
         manager.start()
 
 
-def test_a_wrong_password_is_told_and_not_shown(
+def test_failed_login_is_reported_without_the_password(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     user = as_user("test", "hush-hush", at=servers.kafka_sasl_bootstrap())

@@ -64,7 +64,7 @@ def kinds(answers: list[RecordLocation | SendError]) -> Counter[str]:
     return Counter(type(answer).__name__ for answer in answers)
 
 
-def test_a_delivery_says_where_the_record_lies(
+def test_send_returns_the_record_location(
     producer: KafkaProducer, topics: Topics, topic: str
 ) -> None:
     first = producer.send(
@@ -93,9 +93,7 @@ def test_a_key_has_the_partition_that_the_java_client_gives_it(
         assert delivery.partition == (java_hash & 0x7FFFFFFF) % 7
 
 
-def test_many_records_are_under_way_at_once(
-    producer: KafkaProducer, topics: Topics, topic: str
-) -> None:
+def test_records_are_pipelined(producer: KafkaProducer, topics: Topics, topic: str) -> None:
     sent = records(topic, 500)
 
     answers = producer.send_many(sent)
@@ -104,7 +102,7 @@ def test_many_records_are_under_way_at_once(
     assert sorted(values(topics.read(topic))) == sorted(record.value or b"" for record in sent)
 
 
-def test_threads_get_their_own_answers(producer: KafkaProducer, topics: Topics) -> None:
+def test_threads_get_their_own_results(producer: KafkaProducer, topics: Topics) -> None:
     """Reports of all calls come in one thread."""
     names = [unique("events") for _ in range(6)]
     topics.create(*names, partitions=1)
@@ -130,7 +128,7 @@ def test_threads_get_their_own_answers(producer: KafkaProducer, topics: Topics) 
 def test_an_oversized_batch_fails_only_oversized_records(
     producer: KafkaProducer, topics: Topics
 ) -> None:
-    """A broker refuses a batch as a whole; each of these would fit."""
+    """The broker rejects the whole batch, although each record would fit."""
     topic = unique("small")
     topics.create(topic, partitions=1, max_message_bytes="10000")
     sent = records(topic, 100, size=300)
@@ -145,7 +143,7 @@ def test_an_oversized_batch_fails_only_oversized_records(
     assert kinds(again) == {"RecordLocation": 10}
 
 
-def test_a_topic_that_does_not_exist_is_refused_until_it_does(
+def test_missing_topic_is_rejected_until_it_is_created(
     producer: KafkaProducer, topics: Topics
 ) -> None:
     topic = unique("later")
@@ -160,7 +158,7 @@ def test_a_topic_that_does_not_exist_is_refused_until_it_does(
     wait_until(is_sent)
 
 
-def test_a_record_that_is_refused_keeps_none_of_the_others(
+def test_rejected_record_does_not_fail_the_others(
     producer: KafkaProducer, topics: Topics, topic: str
 ) -> None:
     sent = [*records(topic, 3), a_record(unique("missing")), *records(topic, 2)]
@@ -175,7 +173,7 @@ def of_user(name: str, password: str) -> KafkaProducer:
     return a_producer(**as_user(name, password, at=servers.kafka_sasl_bootstrap()))
 
 
-def test_a_user_may_send(topics: Topics, topic: str) -> None:
+def test_authenticated_user_can_send(topics: Topics, topic: str) -> None:
     producer = of_user("test", "test")
     producer.start()
 
@@ -185,7 +183,7 @@ def test_a_user_may_send(topics: Topics, topic: str) -> None:
     assert len(topics.read(topic)) == 1
 
 
-def test_a_user_who_may_not_write_is_refused(topic: str) -> None:
+def test_user_without_write_permission_is_rejected(topic: str) -> None:
     producer = of_user("restricted", "restricted")
     producer.start()
 
@@ -196,9 +194,7 @@ def test_a_user_who_may_not_write_is_refused(topic: str) -> None:
     assert "AUTHORIZATION_FAILED" in str(answer)
 
 
-def test_a_wrong_password_is_no_message_s_fault(
-    topic: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_wrong_password_is_an_outage(topic: str, caplog: pytest.LogCaptureFixture) -> None:
     producer = of_user("test", "hush")
     producer.start()
 
@@ -209,7 +205,7 @@ def test_a_wrong_password_is_no_message_s_fault(
     assert "hush" not in caplog.text
 
 
-def test_nobody_there_is_no_message_s_fault(caplog: pytest.LogCaptureFixture) -> None:
+def test_unreachable_cluster_is_an_outage(caplog: pytest.LogCaptureFixture) -> None:
     producer = a_producer(bootstrap_servers="127.0.0.1:1", send_timeout=SECOND)
     producer.start()
     begun = time.monotonic()
@@ -223,7 +219,7 @@ def test_nobody_there_is_no_message_s_fault(caplog: pytest.LogCaptureFixture) ->
     assert 1 <= len(caplog.records) <= 5  # told once, though the client tries many times a second
 
 
-def test_a_full_queue_is_no_message_s_fault(topic: str) -> None:
+def test_full_queue_is_an_outage(topic: str) -> None:
     producer = a_producer(client_settings=("queue.buffering.max.messages=2",))
     producer.start()
 
@@ -234,7 +230,7 @@ def test_a_full_queue_is_no_message_s_fault(topic: str) -> None:
     assert any("_QUEUE_FULL" in str(answer) for answer in answers)
 
 
-def test_a_spoiled_producer_is_replaced(
+def test_broken_producer_is_replaced(
     producer: KafkaProducer, topics: Topics, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     producer.send(a_record(topic, value=b"1"))
@@ -249,7 +245,7 @@ def test_a_spoiled_producer_is_replaced(
     assert "replacing it with a new producer" in caplog.text
 
 
-def test_what_a_producer_has_made_goes_with_it(topic: str) -> None:
+def test_closed_producer_releases_its_resources(topic: str) -> None:
     before = set(threading.enumerate())
     for _ in range(5):
         producer = a_producer()
@@ -260,7 +256,7 @@ def test_what_a_producer_has_made_goes_with_it(topic: str) -> None:
     wait_until(lambda: set(threading.enumerate()) <= before, threading.enumerate)
 
 
-def test_before_the_start_and_after_the_end_nothing_is_sent(topic: str, topics: Topics) -> None:
+def test_nothing_is_sent_before_start_or_after_close(topic: str, topics: Topics) -> None:
     producer = a_producer()
     with pytest.raises(UnreachableError, match="not started"):
         producer.send(a_record(topic))
@@ -274,7 +270,7 @@ def test_before_the_start_and_after_the_end_nothing_is_sent(topic: str, topics: 
     assert topics.read(topic) == []
 
 
-def test_an_end_beside_a_call_waits_for_it() -> None:
+def test_close_waits_for_a_running_send() -> None:
     producer = a_producer(bootstrap_servers="127.0.0.1:1", send_timeout=SECOND)
     producer.start()
     answers: list[RecordLocation | SendError] = []
@@ -288,7 +284,7 @@ def test_an_end_beside_a_call_waits_for_it() -> None:
     call.join()
 
 
-def test_an_end_that_does_not_wait_gives_up_what_is_under_way() -> None:
+def test_immediate_close_fails_records_in_flight() -> None:
     producer = a_producer(bootstrap_servers="127.0.0.1:1", send_timeout=30 * SECOND)
     producer.start()
     answers: list[RecordLocation | SendError] = []

@@ -1,4 +1,4 @@
-"""The answers to the records of one call."""
+"""The delivery reports of one call."""
 
 import threading
 import time
@@ -11,7 +11,7 @@ from pragmatic_ddd_kafka.producer import Confirmations
 HERE = RecordLocation("events", 0, 7)
 
 
-def test_a_call_waits_for_the_last_answer() -> None:
+def test_call_waits_for_the_last_report() -> None:
     confirmations = Confirmations(2)
     confirmations.note(1, HERE)
     assert not confirmations.wait(until=time.monotonic() + 0.01)
@@ -25,7 +25,7 @@ def test_a_call_waits_for_the_last_answer() -> None:
     assert isinstance(confirmations.of(0), KafkaError)
 
 
-def test_only_the_first_answer_counts() -> None:
+def test_only_the_first_report_counts() -> None:
     confirmations = Confirmations(1)
     confirmations.note(0, HERE)
 
@@ -35,10 +35,10 @@ def test_only_the_first_answer_counts() -> None:
     assert confirmations.wait(until=0.0)
 
 
-def test_nothing_is_waited_for_in_an_empty_call() -> None:
+def test_empty_call_does_not_wait() -> None:
     assert Confirmations(0).wait(until=0.0)
 
 
-def test_a_receipt_says_where_a_record_lies() -> None:
+def test_receipt_names_the_record_location() -> None:
     assert str(HERE) == "events/0@7"
     assert str(RecordLocation("events", 0, None)) == "events/0"

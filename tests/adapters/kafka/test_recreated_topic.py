@@ -1,4 +1,4 @@
-"""A topic that is deleted and made anew while it is written to and read."""
+"""A topic that is deleted and recreated while it is in use."""
 
 import time
 
@@ -21,10 +21,10 @@ def delete(stage: Stage) -> None:
     wait_until(lambda: not stage.topics.exist(stage.topic))
 
 
-def test_events_go_on_through_a_topic_that_was_made_anew(
+def test_consuming_continues_after_a_topic_is_recreated(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Offsets begin anew: whoever had the first event of the former topic gets that of this one."""
+    """Offsets restart, and the new record at offset 0 must not be taken for the old one."""
 
     def refuse_the_first(event: OrderPaid) -> None:
         if event.total == 0:

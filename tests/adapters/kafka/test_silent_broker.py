@@ -1,4 +1,4 @@
-"""A broker that is frozen: calls within their bound, and nothing comes out of its turn later."""
+"""A frozen broker: calls return in time, and no record arrives out of order later."""
 
 import datetime as dt
 import signal
@@ -63,7 +63,7 @@ def is_sent(manager: KafkaEventManager, message: OutboxMessage) -> bool:
     return isinstance(answer, Receipt)
 
 
-def test_each_of_many_threads_gets_its_answer_within_the_longest_call(
+def test_concurrent_sends_return_within_the_longest_call(
     manager: KafkaEventManager, own_broker: Service
 ) -> None:
     def send(number: int) -> float:
@@ -78,7 +78,7 @@ def test_each_of_many_threads_gets_its_answer_within_the_longest_call(
     assert longest <= manager.longest_call.total_seconds() + TOLERANCE_SECONDS
 
 
-def test_many_messages_get_their_answers_within_the_longest_call(
+def test_publish_many_returns_within_the_longest_call(
     manager: KafkaEventManager, own_broker: Service
 ) -> None:
     messages = [a_stored_event(aggregate_id=str(number)) for number in range(200)]
@@ -165,7 +165,7 @@ def test_records_still_queued_when_a_call_ends_are_never_sent(
     assert subjects == {"warm-up", "last"}
 
 
-def test_a_shutdown_beside_a_send_that_hangs_is_bounded(
+def test_shutdown_during_a_hung_send_is_bounded(
     manager: KafkaEventManager, own_broker: Service
 ) -> None:
     def send() -> None:
