@@ -1,6 +1,11 @@
 """Sphinx configuration for `make docs`."""
 
+import os
+import sys
 from importlib.metadata import version as version_of
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parent / "_ext"))
 
 project = "pragmatic-ddd"
 author = "The pragmatic-ddd contributors"
@@ -12,8 +17,13 @@ extensions = [
     "myst_parser",
     "sphinx.ext.autodoc",
     "sphinx.ext.doctest",
+    "sphinx.ext.intersphinx",
     "sphinx.ext.napoleon",
+    "readable_api",
 ]
+# Source links add a page for each module, which is slow. `make docs QUICK=1` omits them.
+if not os.environ.get("QUICK"):
+    extensions.append("sphinx.ext.viewcode")
 exclude_patterns = ["adr/template.md"]
 
 myst_enable_extensions = ["colon_fence", "deflist", "fieldlist"]
@@ -25,10 +35,19 @@ autodoc_typehints = "signature"
 napoleon_google_docstring = True
 napoleon_numpy_docstring = False
 napoleon_use_ivar = True
+napoleon_attr_annotations = False  # the signature has the types, in their short form
 add_module_names = False
 maximum_signature_line_length = 88
 python_use_unqualified_type_names = True
 toc_object_entries_show_parents = "hide"
+
+# Sphinx downloads these inventories, so only `make docs ONLINE=1` uses them.
+if os.environ.get("ONLINE"):
+    intersphinx_mapping = {
+        "python": ("https://docs.python.org/3", None),
+        "sqlalchemy": ("https://docs.sqlalchemy.org/en/20", None),
+    }
+    intersphinx_timeout = 10
 
 html_theme = "furo"
 html_title = f"{project} {release}"
