@@ -318,7 +318,8 @@ class Application(Generic[EngineT]):
 
         Args:
             roles: The roles whose tables and grants to check, instead of the application's.
-            skip: The names of checks to leave out. ``broker`` implies ``topics``.
+            skip: The names of checks to leave out. ``broker`` implies ``topics`` and
+                ``consumer-lag``.
             long_transaction: The age at which an open transaction is reported.
             on_progress: Called with the number of events decoded so far, and the total.
 

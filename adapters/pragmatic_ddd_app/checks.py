@@ -13,22 +13,30 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Mapper
 
 from pragmatic_ddd.application.arguments import offers
-from pragmatic_ddd.application.capabilities import ICreatesTopics, IDiagnoses
+from pragmatic_ddd.application.capabilities import ICreatesTopics, IDiagnoses, IReportsLag
 from pragmatic_ddd.application.configuration.sources import keys_of
 from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError, UnknownEventTypeError
-from pragmatic_ddd.ports import OutboxMode
+from pragmatic_ddd.ports import ConsumerLag, OutboxMode
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.arguments import checked_roles
 from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
+from pragmatic_ddd_app.display import without_passwords
+from pragmatic_ddd_app.messaging import ConsumerConfig
 from pragmatic_ddd_app.retention import InboxConfig
-from pragmatic_ddd_app.subscriber_checks import delay_problems, inbox_problems
+from pragmatic_ddd_app.subscriber_checks import (
+    LagResult,
+    delay_problems,
+    inbox_problems,
+    measure_lag,
+)
 from pragmatic_ddd_app.unknown_settings import KeyRecorder, unknown_settings
 from pragmatic_ddd_local import LocalEventManagerConfig
+from pragmatic_ddd_relay.application import describe_error
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import row_checks
@@ -57,6 +65,7 @@ class ApplicationChecks:
         self.manager = wiring.messaging.inspected
         self.roles = wiring.roles if roles is None else checked_roles(roles, has_broker=True)
         self.consumers = self.subscriptions.run_by(self.roles)
+        self._lag: Sequence[ConsumerLag] | None = None
         segments = [one for one in administration.tables() if one.info[DDL] == "id_segment_ddl"]
         self.database = DatabaseChecks(
             wiring.store,
@@ -79,10 +88,16 @@ class ApplicationChecks:
             "decoding": self._decoding,
             "cdc": functools.partial(self._cdc, asks_broker="broker" not in skip),
             "subscribers": self._subscribers,
+            "consumer-lag": self._consumer_lag,
         }
         if not isinstance(skip, str) and "broker" in skip:
-            skip = [*skip, "topics"]
-        return self.database.run_with(checks, skip)
+            skip = [*skip, "topics", "consumer-lag"]
+        return [
+            LagResult(check=one.check, findings=one.findings, topics=self._lag)
+            if one.check == "consumer-lag" and self._lag is not None
+            else one
+            for one in self.database.run_with(checks, skip)
+        ]
 
     def _dead_letters(self, *, asks_broker: bool) -> Iterator[Problem]:
         yield from self.database.read(row_checks.dead_letter_problems, self.database.store.table)
@@ -132,7 +147,7 @@ class ApplicationChecks:
     def _settings(self) -> Iterator[Problem]:
         settings, events = self.wiring.settings, self.messaging.events
         recorder = KeyRecorder(settings)
-        for config in (OutboxRelayConfig, EagerPoolConfig, InboxConfig):
+        for config in (OutboxRelayConfig, EagerPoolConfig, InboxConfig, ConsumerConfig):
             config.bind(recorder)
         for other in (LocalEventManagerConfig, self.messaging.config):
             if other is not None and hasattr(other, "bind"):
@@ -159,6 +174,24 @@ class ApplicationChecks:
     def _subscribers(self) -> Iterator[Problem]:
         yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
         yield from inbox_problems(self.subscriptions.inbox_uses(self.roles), self.database)
+
+    def _consumer_lag(self) -> list[Problem]:
+        manager, group = self.manager, self.messaging.group
+        if not (self.consumers and group):
+            raise CheckSkippedError("no subscriber runs in a consumer group")
+        if not offers(manager, IReportsLag):
+            raise CheckSkippedError(f"{type(manager).__name__} does not report it")
+        self._skip_if_broker_is_down()
+        try:
+            topics = self.subscriptions.topics(self.roles, published=False)
+            self._lag, problems = measure_lag(lambda: manager.consumer_lag(topics), group)
+        except Exception as error:  # a custom event manager may raise anything
+            if any(one.check == "topics" for one in self._broker_findings or ()):
+                raise CheckSkippedError("cannot read the lag: see topics") from error
+            cause = without_passwords(describe_error(error))
+            fix = "fix the cause of that error, or pass --skip consumer-lag"
+            return [warning(f"cannot read the lag of group {group}: {cause}", fix)]
+        return problems
 
     def _cdc(self, *, asks_broker: bool) -> Iterator[Problem]:
         store = self.database.store

@@ -1,10 +1,15 @@
 """An application's events, and the only place that creates its event managers."""
 
+import datetime as dt
 from collections.abc import Callable, Iterable, Mapping
+from typing import Self, cast
 
 import attrs
 
-from pragmatic_ddd.application.arguments import check_port
+from pragmatic_ddd.application.arguments import check_port, of_type
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.events import BrokerEventManager
+from pragmatic_ddd.application.events.consumption import SLOW_HANDLER_THRESHOLD
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
@@ -17,11 +22,28 @@ from pragmatic_ddd.ports import (
 )
 from pragmatic_ddd_app.arguments import checked_events, serializer_for, settings_source
 from pragmatic_ddd_app.brokers import Broker, broker_at
+from pragmatic_ddd_app.unknown_settings import KeyRecorder
 from pragmatic_ddd_local import (
     InMemoryEventManager,
     LocalEventManagerConfig,
     ThreadPoolEventManager,
 )
+
+
+@attrs.frozen(kw_only=True)
+class ConsumerConfig:
+    """The ``consumer.*`` settings, which apply to every broker."""
+
+    slow_handler_threshold: dt.timedelta = attrs.field(
+        default=SLOW_HANDLER_THRESHOLD,
+        validator=[of_type(dt.timedelta), attrs.validators.gt(dt.timedelta())],
+    )
+
+    @classmethod
+    def bind(cls, source: IConfigurationSource) -> Self:
+        """Read the settings, or raise ``ConfigurationError``."""
+        # The recorder hides the other keys, because a service may use this prefix too.
+        return bind(cls, KeyRecorder(source), prefix="consumer")
 
 
 class Messaging:
@@ -76,13 +98,19 @@ class Messaging:
 
     def new_event_manager(self) -> IEventManager:
         """Return the event manager for one start."""
+        threshold = ConsumerConfig.bind(self.settings).slow_handler_threshold
         if self.broker is not None:
-            return self.broker.event_manager(self.serializer, self.metrics, self._source)
-        if self._given is None:
+            manager = self.broker.event_manager(self.serializer, self.metrics, self._source)
+        elif self._given is None:
             config = LocalEventManagerConfig.bind(self.settings)
-            return ThreadPoolEventManager(self.serializer, config, self.metrics)
-        manager = self._given(self.serializer) if callable(self._given) else self._given
-        check_port("event_manager", manager, IEventManager)
+            manager = ThreadPoolEventManager(self.serializer, config, self.metrics)
+        else:
+            manager = self._given(self.serializer) if callable(self._given) else self._given
+            check_port("event_manager", manager, IEventManager)
+        # Without the setting, a custom event manager keeps its own. A proxy may be read-only.
+        is_set = self.settings.get("consumer.slow-handler-threshold") is not None
+        if is_set and issubclass(type(manager), BrokerEventManager):
+            cast("BrokerEventManager", manager).slow_handler_threshold = threshold
         return manager
 
     def administrator(self, *, consumes: bool) -> IEventManager:

@@ -1,24 +1,41 @@
-"""The ``subscribers`` check of ``pragmatic-ddd doctor``: delays and shared inbox names."""
+"""The ``subscribers`` and ``consumer-lag`` checks of ``pragmatic-ddd doctor``."""
 
 import functools
+import time
 from collections.abc import Callable, Iterator, Sequence
 
+import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import ILimitsDelays
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.errors import OutboxStoreError
-from pragmatic_ddd.ports import Delivery, IConfigurationSource
+from pragmatic_ddd.ports import ConsumerLag, Delivery, IConfigurationSource
 from pragmatic_ddd_app.inbox_groups import InboxUse
 from pragmatic_ddd_app.subscribers import Subscription
-from pragmatic_ddd_sqlalchemy.operations.checks import DatabaseChecks
+from pragmatic_ddd_sqlalchemy.operations.checks import CheckResult, DatabaseChecks
+from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
 from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
 
 _DELAY_KEYS = (
     *("event.local.delay", "kafka.delay", "rabbitmq.delay", "redis.delay"),
     *("rocketmq.default-delay-level", "rocketmq-grpc.delay"),
 )
+_MAX_AGE_SECONDS = 60
+_SAMPLE_INTERVAL_SECONDS = 0.5
+_SAMPLING_SECONDS = 5.0
+_CATCH_UP = (
+    "check that a consumer is running (`pragmatic-ddd run`), and look for a failing or slow "
+    "handler in its log; if it is only busy, add consumers"
+)
+
+
+@attrs.frozen(kw_only=True)
+class LagResult(CheckResult):
+    """The result of the ``consumer-lag`` check, with the lag of each topic."""
+
+    topics: Sequence[ConsumerLag]
 
 
 def delay_problems(
@@ -57,3 +74,32 @@ def inbox_problems(uses: Sequence[InboxUse], database: DatabaseChecks) -> Iterat
                 raise
             raise OutboxStoreError(f"{type(error).__name__}: {error}") from error
     yield from found
+
+
+def measure_lag(
+    read: Callable[[], Sequence[ConsumerLag]], group: str
+) -> tuple[Sequence[ConsumerLag], list[Problem]]:
+    """Return the lag of each topic, and a problem for each on which the group is behind.
+
+    A lag of unknown age is sampled until it falls, because that of a busy group rises too.
+    """
+    lags, end = read(), time.monotonic() + _SAMPLING_SECONDS
+    stuck = {one.topic: one.messages for one in lags if one.messages and one.oldest_seconds is None}
+    while stuck:
+        time.sleep(_SAMPLE_INTERVAL_SECONDS)
+        lags = read()
+        stuck = {
+            one.topic: one.messages
+            for one in lags
+            if one.topic in stuck and one.messages >= stuck[one.topic]
+        }
+        if time.monotonic() >= end:
+            break
+    problems = []
+    for one in lags:
+        behind = f"group {group} is {counted(one.messages, 'message')} behind on {one.topic}"
+        if one.topic in stuck:
+            problems.append(f"{behind}, and the lag did not fall in {_SAMPLING_SECONDS:g} s")
+        elif one.messages and (one.oldest_seconds or 0) > _MAX_AGE_SECONDS:
+            problems.append(f"{behind}, and the oldest is {one.oldest_seconds:.0f} s old")
+    return lags, [warning(problem, _CATCH_UP) for problem in problems]

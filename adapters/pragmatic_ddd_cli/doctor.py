@@ -12,6 +12,7 @@ import typer
 from pragmatic_ddd.application.configuration.setting_types import duration
 from pragmatic_ddd.application.diagnosis import Severity
 from pragmatic_ddd_app.arguments import ALL_ROLES, checked_roles
+from pragmatic_ddd_app.subscriber_checks import LagResult
 from pragmatic_ddd_cli import options
 from pragmatic_ddd_cli.targets import Target, opened
 from pragmatic_ddd_cli.terminal import (
@@ -65,7 +66,9 @@ def doctor(
             for one in results
         ]
         totals = {"ok": is_ok, "errors": errors, "warnings": warnings}
-        print_json(totals | {"checks": checks, "findings": [attrs.asdict(one) for one in findings]})
+        lags = [list(map(attrs.asdict, it.topics)) for it in results if isinstance(it, LagResult)]
+        details = {"checks": checks, "findings": list(map(attrs.asdict, findings))}
+        print_json(totals | details | {"consumer_lag": lags[0] if lags else None})
     else:
         # The URL is not repeated, because it may contain a password.
         option = f" --app {app}" if app else " --database URL" if database else ""
@@ -124,6 +127,9 @@ def _print(result: CheckResult, option: str) -> None:
     """Print a result, adding ``option`` to the commands in its fixes."""
     reason = f" ({result.skip_reason})" if result.skip_reason else ""
     print_line(f"{result.status:{len(_INDENT)}}{result.check}{reason}")
+    for lag in result.topics if isinstance(result, LagResult) else ():
+        age = f", the oldest {lag.oldest_seconds:.0f} s old" if lag.oldest_seconds else ""
+        print_line(f"{_INDENT}{lag.topic}: {counted(lag.messages, 'unacknowledged message')}{age}")
     for finding in result.findings:
         severity = "" if finding.severity == result.status else f"{finding.severity}: "
         print_line(f"{_INDENT}{severity}{finding.problem}")

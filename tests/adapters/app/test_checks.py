@@ -521,7 +521,9 @@ def test_dead_letters_that_the_user_may_not_read_are_skipped(new_app):
             client.delete(f"{name}-dead-letter")
 
     assert "cannot read the dead letters" in results[CHECKS.index("dead-letters")].skip_reason
-    assert [one.findings for one in results if one.findings] == []
+    (finding,) = [one for result in results for one in result.findings]
+    assert (finding.check, finding.severity) == ("consumer-lag", "warning")
+    assert "cannot read the lag" in finding.problem
 
 
 @on_sqlite

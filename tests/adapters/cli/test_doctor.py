@@ -1,6 +1,8 @@
 """The output and exit codes of ``doctor``. The checks are tested in app/test_checks.py."""
 
 import json
+import sys
+import types
 
 import pytest
 import sqlalchemy as sa
@@ -9,13 +11,15 @@ from pragmatic_ddd.testing.messages import a_message
 from pragmatic_ddd_sqlalchemy import metadata
 from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
 from tests import servers
+from tests.adapters.app.shop import Paid, an_app
 from tests.adapters.cli.test_commands import cli, module, pytestmark, store
+from tests.adapters.redis.conftest import client, group, topic
 from tests.adapters.sqlalchemy.test_operations import fail
 from tests.databases import EVERY_DATABASE, own_database
 from tests.script import ROOT
 from tests.tcp_gate import TcpGate
 
-__all__ = ["cli", "module", "pytestmark", "store"]
+__all__ = ["cli", "client", "group", "module", "pytestmark", "store", "topic"]
 
 
 @pytest.mark.parametrize("name", EVERY_DATABASE)
@@ -33,7 +37,7 @@ def test_with_only_a_url_the_checks_of_an_application_are_skipped(cli, tmp_path,
     assert "\n1 error, 0 warnings, " in empty.out
     assert "`pragmatic-ddd schema --create --database URL`" in empty.out
     assert "consumers need --app" in empty.out
-    assert (report["ok"], report["findings"]) == (True, [])
+    assert (report["ok"], report["findings"], report["consumer_lag"]) == (True, [], None)
     assert [one["check"] for one in report["checks"]] == list(CHECKS)
     assert report["checks"][0] == {"check": "schema", "status": "ok", "skip_reason": None}
     assert {one["skip_reason"] for one in report["checks"][-6:]} == {"needs --app"}
@@ -64,6 +68,27 @@ def test_an_event_that_the_code_cannot_decode_stops_a_deploy(cli, store, module,
     assert result.code == 1
     assert "cannot decode 1 unsent event of shop.order.paid version 1, such as m1" in result.out
     assert "decoding unsent events" in result.err
+
+
+@pytest.mark.service("redis")
+def test_the_lag_of_the_group_is_listed_for_each_topic(cli, store, monkeypatch, topic, group):
+    engine = sa.create_engine(store.engine.url, poolclass=sa.NullPool)
+    arguments = {"broker": servers.redis_url(), "topic": topic, "group": group}
+    app = an_app(engine, metadata=sa.MetaData(), **arguments)
+    app.subscriber("packing", event_type=Paid)(lambda _: None)
+    monkeypatch.setitem(sys.modules, "lagging", types.SimpleNamespace(app=app))
+    app.start()  # creates the group
+    app.shutdown()
+    app.start(roles="write")
+    app.event_manager.publish_all([Paid(aggregate_id=1, cents=cents) for cents in (1, 2)])
+    app.shutdown()
+
+    text, report = cli("doctor --app lagging:app"), cli("doctor --json --app lagging:app").json
+
+    assert f"consumer-lag\n         {topic}: 2 unacknowledged messages" in text.out
+    (lag,) = report["consumer_lag"]
+    assert (lag["topic"], lag["messages"]) == (topic, 2)
+    assert lag["oldest_seconds"] >= 0
 
 
 @pytest.mark.service("postgresql")
