@@ -46,6 +46,7 @@ from pragmatic_ddd_cli.terminal import (
     print_remark,
     set_up_logging,
 )
+from pragmatic_ddd_relay import RelayService
 from pragmatic_ddd_relay.application import describe_error
 from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
@@ -108,8 +109,11 @@ def run(
     app: options.App = None,
     database: Annotated[str | None, typer.Option(hidden=True)] = None,
     roles: Annotated[
-        str, typer.Option(help="Comma-separated roles: relay, consume and write.")
-    ] = "relay,consume",
+        str | None, typer.Option(help="Any of relay, consume and write. Default: relay,consume.")
+    ] = None,
+    once: Annotated[
+        bool, typer.Option("--once", help="Send all due messages, apply retention, then exit.")
+    ] = False,
     health_port: Annotated[
         int | None,
         typer.Option(min=0, max=65535, help="Serve /healthz, /readyz and /metrics on this port."),
@@ -118,16 +122,24 @@ def run(
     log_level: Annotated[
         LogLevel, typer.Option(case_sensitive=False, help="The minimum level to log.")
     ] = LogLevel.INFO,
-) -> None:
+) -> int:
     """Run the relay, the consumers or both."""
     name = app or os.environ.get(APP_VARIABLE)
     if not name or database is not None:
         problem = "run needs --app MODULE:NAME, which defines the database, events and broker"
         raise CommandError(problem, USAGE_ERROR)
+    if once and (roles not in (None, "relay") or health_port is not None):
+        raise CommandError(
+            "--once runs only the relay: omit --roles and --health-port", USAGE_ERROR
+        )
     application = load_application(name)
     check_sqlite_file(application.store.engine)
     set_up_logging(log_level)
+    if once:
+        return RelayService(application=application.relay_application()).run_once()
+    roles = "relay,consume" if roles is None else roles
     application.run(roles=roles, health_port=health_port, health_host=health_host)
+    return SUCCESS
 
 
 @_cli.command()

@@ -352,6 +352,8 @@ def test_the_printed_schema_creates_valid_tables(cli):
         ("schema --dialect oracle", 2, "unsupported database 'oracle'"),
         ("run", 2, "run needs --app"),
         ("run --app a:b --database sqlite:///shop.db", 2, "run needs --app"),
+        ("run --app a:b --once --roles consume", 2, "--once runs only the relay"),
+        ("run --app a:b --once --health-port 0", 2, "--once runs only the relay"),
         ("--database sqlite:///shop.db status", 2, "options follow the command"),
         ("status --table inbox_message", 2, "expected the outbox table"),
         ("dead-letters list", 2, "--broker URL --group NAME"),
@@ -444,3 +446,23 @@ def test_run_relays_and_consumes_until_sigterm(cli, module, tmp_path):
 
     assert (process.returncode, out) == (0, "handled 7\n"), err
     assert "roles: consume, relay" in err
+
+
+def test_run_once_delivers_the_due_events_and_exits(cli, module):
+    cli("schema --create --app", f"{module}:app")
+    shop = sys.modules[module]
+    with shop.app.session() as session, session.begin():
+        shop.app.outbox.recorder(session).record("shop.order", "7", shop.Paid(aggregate_id="7"))
+    shop.app.engine.dispose()
+
+    done = subprocess.run(
+        [sys.executable, "-m", "pragmatic_ddd_cli", "run", "--app", f"{module}:app", "--once"],
+        env=child_environment(),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+
+    assert (done.returncode, done.stdout) == (0, "handled 7\n"), done.stderr
+    assert "relayed: 1 sent" in done.stderr
