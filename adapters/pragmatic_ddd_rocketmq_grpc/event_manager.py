@@ -161,7 +161,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         return diagnose(self.config, topics)
 
     def consumer_lag(self, topics: Collection[str]) -> list[ConsumerLag]:
-        """Return the lag of the topics that the group reads; none without a group or ``name_server``.
+        """Return the group's lag in each topic; none without a group or ``name_server``.
 
         Raises:
             InfrastructureError: A server is unreachable or denies access.

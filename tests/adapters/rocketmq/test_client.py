@@ -32,7 +32,7 @@ def _nothing_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "_loaded", None)
 
 
-def test_a_file_that_is_not_there_is_named_with_what_to_install() -> None:
+def test_missing_library_file_error_says_what_to_install() -> None:
     with pytest.raises(
         NativeLibraryError, match=r"no librocketmq at /nowhere.*rocketmq-client-cpp"
     ):
@@ -46,7 +46,7 @@ def test_the_environment_names_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
         load_native_library()
 
 
-def test_no_library_at_all_says_what_to_install(tmp_path: Path) -> None:
+def test_missing_library_error_says_what_to_install(tmp_path: Path) -> None:
     result = child.run(
         """
         import ctypes.util
@@ -65,7 +65,7 @@ def test_no_library_at_all_says_what_to_install(tmp_path: Path) -> None:
     )
 
 
-def test_a_file_that_is_no_library_cannot_be_loaded(tmp_path: Path) -> None:
+def test_invalid_library_file_cannot_be_loaded(tmp_path: Path) -> None:
     broken = tmp_path / "librocketmq.so"
     broken.write_text("not a library")
 
@@ -76,7 +76,7 @@ def test_a_file_that_is_no_library_cannot_be_loaded(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")
-def test_another_library_is_found_out(tmp_path: Path) -> None:
+def test_wrong_library_is_detected(tmp_path: Path) -> None:
     other = tmp_path / "librocketmq.so"
     source = tmp_path / "other.c"
     source.write_text("int CreateMessage(void) { return 0; }")
@@ -88,7 +88,7 @@ def test_another_library_is_found_out(tmp_path: Path) -> None:
     assert "too old or not RocketMQ's C++ client" in result.stdout
 
 
-def test_a_platform_without_the_client_is_named() -> None:
+def test_unsupported_platform_is_reported() -> None:
     result = child.run(
         """
         from pathlib import Path
@@ -111,7 +111,7 @@ def test_a_platform_without_the_client_is_named() -> None:
         ({"rocketmq-python-client"}, "uninstall the first"),
     ],
 )
-def test_the_other_client_in_the_environment_is_named(
+def test_conflicting_client_is_reported(
     monkeypatch: pytest.MonkeyPatch, installed: set[str], reason: str
 ) -> None:
     def version(name: str) -> str:
@@ -143,7 +143,7 @@ def test_without_the_python_package_the_extra_is_named() -> None:
     assert "pip install 'pragmatic-ddd[rocketmq]'" in result.stdout
 
 
-def test_a_log_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+def test_log_folder_that_cannot_be_created_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.touch()
 
@@ -174,7 +174,7 @@ def test_a_library_that_was_loaded_before_is_returned_again() -> None:
 
 
 @needs_library
-def test_a_log_folder_is_made_and_used(tmp_path: Path) -> None:
+def test_log_folder_is_created_and_used(tmp_path: Path) -> None:
     folder = tmp_path / "deep" / "logs"
     result = child.run(
         """

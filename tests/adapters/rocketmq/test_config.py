@@ -79,7 +79,7 @@ def test_only_the_name_server_is_needed() -> None:
         "shutdown_timeout",
     ],
 )
-def test_a_setting_of_another_type_is_named(name: str) -> None:
+def test_setting_of_the_wrong_type_is_rejected(name: str) -> None:
     make: Callable[..., object] = RocketMqConfig
 
     with pytest.raises(TypeError, match=rf"^{name} = 1\.5: expected an? "):
@@ -107,9 +107,7 @@ def test_a_secret_of_another_type_is_not_shown(name: str) -> None:
         ("metrics", None, "None: expected an IEventMetrics; missing backlog, "),
     ],
 )
-def test_a_wrong_part_is_named_when_the_event_manager_is_made(
-    name: str, wrong: object, problem: str
-) -> None:
+def test_invalid_constructor_argument_is_rejected(name: str, wrong: object, problem: str) -> None:
     make: Callable[..., object] = RocketMqEventManager
     parts = {
         "config": RocketMqConfig(name_server="ns:9876"),
@@ -139,7 +137,7 @@ def test_a_wrong_part_is_named_when_the_event_manager_is_made(
         ({"name_server": "ns:9876", "access_key": "shop"}, "must be set together"),
     ],
 )
-def test_a_wrong_setting_is_named(settings: dict[str, Any], reason: str) -> None:
+def test_invalid_setting_is_rejected(settings: dict[str, Any], reason: str) -> None:
     with pytest.raises(ConfigurationError, match=reason):
         bound(**settings)
 
@@ -152,14 +150,14 @@ def test_a_wrong_setting_is_named(settings: dict[str, Any], reason: str) -> None
         ("retry_times_when_send_failed", 2),
     ],
 )
-def test_a_wrong_value_is_named_without_a_source_too(name: str, value: object) -> None:
+def test_constructor_rejects_an_invalid_value(name: str, value: object) -> None:
     settings: dict[str, Any] = {"name_server": "ns:9876", name: value}
 
     with pytest.raises(ValueError, match=f"^{name} = {re.escape(repr(value))}"):
         RocketMqConfig(**settings)
 
 
-def test_what_may_be_a_password_in_an_address_is_not_shown() -> None:
+def test_credentials_in_an_address_are_redacted() -> None:
     with pytest.raises(ValueError, match=r"…@broker:1:2': .*host:port") as caught:
         RocketMqConfig(name_server="shop:to,p;secret@broker:1:2")
     assert "secret" not in str(caught.value)

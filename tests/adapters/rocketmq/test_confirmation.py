@@ -110,7 +110,7 @@ def _try_twice(
 
 
 @pytest.mark.parametrize("meaning", _STATUSES)
-def test_no_other_status_than_send_ok_makes_a_row_sent(
+def test_only_send_ok_marks_a_row_sent(
     meaning: str,
     answers: ChangedAnswers,
     manager: RocketMqEventManager,
@@ -130,7 +130,7 @@ def test_no_other_status_than_send_ok_makes_a_row_sent(
     assert tries[0] == tries[1]  # key, id and bytes: a consumer drops the second
 
 
-def test_a_message_that_was_stored_though_its_send_failed_comes_again_under_the_same_id(
+def test_unconfirmed_message_is_resent_with_the_same_id(
     answers: ChangedAnswers,
     manager: RocketMqEventManager,
     database: OutboxDatabase,
@@ -150,7 +150,7 @@ def test_a_message_that_was_stored_though_its_send_failed_comes_again_under_the_
     assert tries[0] == tries[1]
 
 
-def test_while_it_is_not_started_no_row_is_sent_and_none_loses_an_attempt(
+def test_unstarted_manager_sends_no_row_and_uses_no_attempt(
     topic: str, database: OutboxDatabase
 ) -> None:
     manager = an_event_manager(topic)

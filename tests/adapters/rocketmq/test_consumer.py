@@ -58,7 +58,7 @@ def run(
     return result.stdout.splitlines()
 
 
-def test_it_starts_once_and_stops_once() -> None:
+def test_consumer_starts_once_and_closes_once() -> None:
     lines = run("""
 consumer = a_consumer()
 consumer.start()
@@ -75,7 +75,7 @@ attempt(consumer.start)
     assert lines[-1].startswith("RocketMqStartError")
 
 
-def test_one_that_was_never_started_is_closed() -> None:
+def test_unstarted_consumer_can_be_closed() -> None:
     assert (
         run("""
 consumer = a_consumer()
@@ -86,7 +86,7 @@ attempt(consumer.start)
     )
 
 
-def test_a_name_that_does_not_resolve_stops_the_start_and_it_may_be_started_again() -> None:
+def test_start_can_be_retried_after_a_name_resolution_failure() -> None:
     """The library would end the process within half a minute."""
     lines = run("""
 consumer = a_consumer(name_servers=NameServers.parse("no-such-host.invalid:9876"))
@@ -175,7 +175,7 @@ print("handled")
     assert lines[2] == "handled"
 
 
-def test_a_consumer_that_nobody_holds_goes_on() -> None:
+def test_unreferenced_consumer_keeps_running() -> None:
     """Collected while native threads deliver, it would end the process."""
     lines = run("""
 import gc
@@ -193,7 +193,7 @@ print("handled")
     assert lines[0] == "handled"
 
 
-def test_whatever_goes_wrong_inside_the_message_comes_again() -> None:
+def test_message_is_redelivered_after_an_internal_error() -> None:
     lines = run("""
 from pragmatic_ddd_rocketmq import consumer as consumer_module
 copied, calls = consumer_module.copied, []
@@ -213,7 +213,7 @@ print("handled after", len(calls))
     assert "handled after 2" in lines
 
 
-def test_a_stopped_consumer_takes_nothing_and_loses_nothing() -> None:
+def test_stopped_consumer_handles_no_messages_and_keeps_its_queues() -> None:
     lines = run("""
 group = unique("group")
 consumer = a_consumer(group=group)
@@ -233,7 +233,7 @@ attempt(a_consumer(group=group).start)
     assert "holds its queues until the process ends" in lines[-1]
 
 
-def test_from_2_2_on_a_consumer_is_shut_down_for_good() -> None:
+def test_consumer_leaves_its_group_with_librocketmq_2_2() -> None:
     """Our side of it: the call is made once the handlers are idle, and the group is free."""
     lines = run("""
 class Functions:
@@ -255,7 +255,7 @@ print(len(library.functions.calls))
     assert lines == ["close True", "close True", "1"]
 
 
-def test_a_shutdown_that_never_returns_is_given_up() -> None:
+def test_hanging_native_shutdown_times_out() -> None:
     lines = run("""
 from pragmatic_ddd_rocketmq import consumer as consumer_module
 consumer_module._SHUTDOWN_TIMEOUT = timedelta(seconds=0.2)

@@ -33,7 +33,7 @@ from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
         (NotConfirmedError("no confirmation"), EventUnconfirmedError, True),
     ],
 )
-def test_what_a_send_raises_becomes_an_error_of_the_port(
+def test_send_errors_are_translated_to_port_errors(
     raised: SendError, translation: type[EventPublishError], retryable: bool
 ) -> None:
     error = translated(raised, "event-1", "shop-events")
@@ -81,7 +81,7 @@ def test_send_ok_is_confirmed() -> None:
     assert unconfirmed == [(0, 1), (1, 0), (1, 1)]
 
 
-def test_what_stops_a_start_is_in_the_tree_of_errors() -> None:
+def test_start_errors_belong_to_the_error_hierarchy() -> None:
     assert issubclass(NativeLibraryError, MissingDependencyError)
     assert issubclass(RocketMqStartError, InfrastructureError)
     assert RocketMqStartError.retryable

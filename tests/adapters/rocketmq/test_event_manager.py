@@ -68,9 +68,7 @@ def test_direct_publishing_is_counted(topic: str) -> None:
     assert metrics.count("publish_failed", event_type="shop.order.placed") == 1
 
 
-def test_an_event_that_rocketmq_can_never_take_is_rejected(
-    events: RocketMqEventManager, topic: str
-) -> None:
+def test_permanently_invalid_event_is_rejected(events: RocketMqEventManager, topic: str) -> None:
     with pytest.raises(EventRejectedError, match="at most") as caught:
         events.publish_stored(a_stored_event(payload=b"x" * (4 * 1024 * 1024)))
     assert caught.value.topic == topic
@@ -79,7 +77,7 @@ def test_an_event_that_rocketmq_can_never_take_is_rejected(
 
 
 @pytest.mark.parametrize("topic", ["shop.events", "x" * 128, "TBW102", "%DLQ%shop"])
-def test_a_topic_that_rocketmq_does_not_allow_kills_no_event(topic: str) -> None:
+def test_invalid_topic_does_not_dead_letter_events(topic: str) -> None:
     """A setting is wrong, not the event: it may be published once that is mended."""
     with (
         an_event_manager(topic) as manager,
@@ -89,7 +87,7 @@ def test_a_topic_that_rocketmq_does_not_allow_kills_no_event(topic: str) -> None
     assert caught.value.retryable
 
 
-def test_a_topic_that_rocketmq_does_not_allow_is_refused_where_it_is_set() -> None:
+def test_invalid_topic_is_rejected_by_the_resolver() -> None:
     source = MappingConfigurationSource({"event.topic.default": "shop.events"})
     topics = ConfigurableTopicResolver(source, broker_rule=checked_topic)
 
@@ -158,7 +156,7 @@ def test_a_check_at_start_needs_a_broker(topic: str) -> None:
         assert manager.publish_stored(a_stored_event()).text
 
 
-def test_without_a_check_the_broker_may_come_later(topic: str) -> None:
+def test_start_succeeds_without_a_broker_by_default(topic: str) -> None:
     with (
         an_event_manager(topic, name_server="127.0.0.1:1") as manager,
         pytest.raises(EventUnconfirmedError, match="no route"),
@@ -193,7 +191,7 @@ def test_subscribers_are_registered_before_the_start(topic: str) -> None:
         manager.register_subscriber("first", OrderPaid, print)
 
 
-def test_a_stored_event_of_another_kind_is_still_only_bytes(
+def test_stored_event_of_an_unknown_type_is_published(
     events: RocketMqEventManager, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Publishing needs neither class nor decoding."""

@@ -40,13 +40,13 @@ def delivered(message: OutgoingMessage, **properties: str) -> ReceivedMessage:
         {"payload": '{"note": "ünï😀"}'.encode()},
     ],
 )
-def test_an_event_comes_back_as_it_was_stored(changes: dict[str, Any]) -> None:
+def test_event_survives_a_round_trip(changes: dict[str, Any]) -> None:
     stored = a_stored_event(**changes)
 
     assert received(delivered(outgoing(stored, "shop-events"))).message == stored
 
 
-def test_the_aggregate_chooses_the_queue_and_the_tools_find_the_event() -> None:
+def test_sharding_key_lookup_key_and_tag_come_from_the_event() -> None:
     message = outgoing(a_stored_event(message_id="event 1", aggregate_id="order 1"), "shop-events")
 
     assert message.sharding_key == "order 1"
@@ -54,7 +54,7 @@ def test_the_aggregate_chooses_the_queue_and_the_tools_find_the_event() -> None:
     assert message.tag == "shop.order.paid"
 
 
-def test_a_tag_holds_neither_blanks_nor_bars() -> None:
+def test_tag_contains_no_separators() -> None:
     assert outgoing(a_stored_event(event_type="a b||c"), "t").tag == "a_b_c"
 
 
@@ -67,14 +67,14 @@ def test_a_tag_holds_neither_blanks_nor_bars() -> None:
         Addressee(subscriber="mail", consumer_group="shop"),
     ],
 )
-def test_whom_it_is_for_comes_back(addressee: Addressee) -> None:
+def test_addressee_survives_a_round_trip(addressee: Addressee) -> None:
     message = outgoing(a_stored_event(), "shop-events", addressee, delay_level=2)
 
     assert received(delivered(message)).addressee == addressee
     assert message.delay_level == 2
 
 
-def test_headers_that_do_not_fit_are_refused() -> None:
+def test_oversized_headers_are_rejected() -> None:
     headers = {f"header-{number}": "x" * 4096 for number in range(8)}
 
     with pytest.raises(RejectedMessageError, match="properties"):
@@ -82,7 +82,7 @@ def test_headers_that_do_not_fit_are_refused() -> None:
 
 
 @pytest.mark.parametrize("field", ["message_id", "aggregate_type", "aggregate_id", "event_type"])
-def test_half_a_surrogate_is_refused_wherever_it_stands(field: str) -> None:
+def test_lone_surrogate_is_rejected_in_any_field(field: str) -> None:
     with pytest.raises(RejectedMessageError, match="cannot be encoded as UTF-8"):
         outgoing(a_stored_event(**{field: "half \ud800"}), "shop-events")
 
@@ -119,7 +119,7 @@ def test_the_type_is_known_without_reading_the_message() -> None:
 
 
 @pytest.mark.parametrize("name", ["ce_eventversion", "ce_headers"])
-def test_a_property_that_makes_no_sense_makes_the_message_unreadable(name: str) -> None:
+def test_invalid_property_makes_the_message_unreadable(name: str) -> None:
     message = delivered(outgoing(a_stored_event(), "shop-events"), **{name: "["})
 
     with pytest.raises(EventDeserializationError) as caught:
@@ -128,5 +128,5 @@ def test_a_property_that_makes_no_sense_makes_the_message_unreadable(name: str) 
     assert "message 7F0000 of shop-events, queue 2, offset 5" in str(caught.value)
 
 
-def test_it_is_known_where_it_came_from() -> None:
+def test_received_event_has_its_topic() -> None:
     assert received(delivered(outgoing(a_stored_event(), "shop-events"))).topic == "shop-events"

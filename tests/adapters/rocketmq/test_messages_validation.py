@@ -45,7 +45,7 @@ from tests.adapters.rocketmq.shop import a_message
         ({"delay_level": 19}, "0 to 18"),
     ],
 )
-def test_a_message_that_breaks_a_rule_is_refused(changes: dict[str, Any], reason: str) -> None:
+def test_invalid_message_is_rejected(changes: dict[str, Any], reason: str) -> None:
     with pytest.raises(RejectedMessageError, match=reason):
         a_message(**changes)
 
@@ -62,7 +62,7 @@ def test_a_message_that_breaks_a_rule_is_refused(changes: dict[str, Any], reason
         {"delay_level": 18},
     ],
 )
-def test_a_message_at_the_limits_is_taken(changes: dict[str, Any]) -> None:
+def test_message_at_the_limits_is_accepted(changes: dict[str, Any]) -> None:
     assert isinstance(a_message(**changes), OutgoingMessage)
 
 

@@ -111,7 +111,7 @@ sys.exit(5)
 
 
 @pytest.mark.parametrize("ending", ["sys.exit(5)", "os._exit(5)"])
-def test_a_child_that_ends_does_not_take_its_parent_with_it(ending: str) -> None:
+def test_exit_of_a_forked_child_does_not_affect_the_parent(ending: str) -> None:
     """A child shares the parent's epoll; its destructors would unhook the parent's threads."""
     result = child.run(
         A_RUNNING_PRODUCER
@@ -129,7 +129,7 @@ assert producer.close(within=timedelta(seconds=5))
     assert result.returncode == 0, result.stderr
 
 
-def test_after_a_fork_everything_is_refused_in_the_child() -> None:
+def test_forked_child_cannot_use_the_native_client() -> None:
     result = child.run(
         A_RUNNING_PRODUCER
         + """
@@ -177,7 +177,7 @@ print(bool(producer.send(a_message(topic=topic)).message_id))
     assert "Start it in the worker" in lines[2]
 
 
-def test_a_worker_may_start_what_its_parent_only_made() -> None:
+def test_forked_child_can_start_an_unstarted_manager() -> None:
     result = child.run(
         A_PRODUCER
         + """
@@ -195,7 +195,7 @@ assert os.waitpid(pid, 0)[1] == 0
     assert result.stdout == "True\n"
 
 
-def test_leaving_flushes_and_keeps_the_status() -> None:
+def test_leave_process_flushes_and_keeps_the_exit_status() -> None:
     result = child.run(
         A_CONSUMER
         + """
@@ -212,7 +212,7 @@ leave_process(9)
     assert "unfinished line" in result.stdout
 
 
-def test_leaving_works_without_any_client() -> None:
+def test_leave_process_works_without_a_client() -> None:
     result = child.run(
         """
         from pragmatic_ddd_rocketmq import leave_process
@@ -223,7 +223,7 @@ def test_leaving_works_without_any_client() -> None:
     assert result.returncode == 0, result.stderr
 
 
-def test_where_the_c_library_cannot_keep_the_status_the_process_still_ends() -> None:
+def test_process_exits_even_if_libc_cannot_keep_the_status() -> None:
     result = child.run(
         A_CONSUMER
         + """
@@ -238,7 +238,7 @@ process.leave_without_destructors = missing
     assert "leave_process(status)" in result.stderr
 
 
-def test_a_process_under_a_flood_of_messages_ends_like_any_other() -> None:
+def test_process_exits_normally_under_load() -> None:
     """Native threads deliver into an interpreter that is going down."""
     topic = unique("ends")
     create_topic(topic)

@@ -10,7 +10,7 @@ from tests.adapters.rocketmq import child
 pytestmark = pytest.mark.service("rocketmq")
 
 
-def test_a_handler_shuts_down_what_the_main_thread_is_starting() -> None:
+def test_signal_handler_can_shut_down_during_start() -> None:
     """The start asks a name server that never answers, for 3 s."""
     result = child.run(
         """
@@ -32,7 +32,7 @@ def test_a_handler_shuts_down_what_the_main_thread_is_starting() -> None:
     assert result.stdout.split() == ["RocketMqStartError"]
 
 
-def test_what_a_handler_has_shut_down_while_it_was_started_does_not_stay_connected() -> None:
+def test_shutdown_during_start_disconnects() -> None:
     result = child.run(
         """
         from pragmatic_ddd_rocketmq import process
@@ -58,7 +58,7 @@ def test_what_a_handler_has_shut_down_while_it_was_started_does_not_stay_connect
     assert result.stdout.split() == ["InfrastructureError", "0"]
 
 
-def test_a_handler_shuts_down_what_the_main_thread_is_publishing_with() -> None:
+def test_signal_handler_can_shut_down_during_publish() -> None:
     """At any step: each round is interrupted a little later than the one before."""
     result = child.run(
         """

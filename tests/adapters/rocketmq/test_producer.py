@@ -91,7 +91,7 @@ def test_the_longest_properties_are_sent(producer: NativeProducer) -> None:
     assert producer.send(message).message_id
 
 
-def test_many_threads_may_begin_at_once() -> None:
+def test_first_sends_can_be_concurrent() -> None:
     """Without the first send going alone, most of them fail."""
     producer = a_producer()
     producer.start()
@@ -124,19 +124,19 @@ def test_two_producers_of_one_group_live_in_one_process(producer: NativeProducer
     assert producer.send(a_message(topic=topic)).message_id
 
 
-def test_a_second_start_is_refused(producer: NativeProducer) -> None:
+def test_second_start_is_rejected(producer: NativeProducer) -> None:
     with pytest.raises(RocketMqStartError, match="running"):
         producer.start()
 
     assert producer.send(a_message(topic=a_topic("still", producer))).message_id
 
 
-def test_a_send_before_the_start_is_refused() -> None:
+def test_send_before_start_is_rejected() -> None:
     with pytest.raises(NotSentError, match="not started"):
         a_producer().send(a_message())
 
 
-def test_a_send_after_the_shutdown_is_refused() -> None:
+def test_send_after_shutdown_is_rejected() -> None:
     producer = a_producer()
     producer.start()
     producer.close(within=A_WHILE)
@@ -148,7 +148,7 @@ def test_a_send_after_the_shutdown_is_refused() -> None:
     assert producer.close(within=A_WHILE)
 
 
-def test_what_was_closed_stays_connected_and_is_used_again() -> None:
+def test_closed_producer_stays_connected_and_is_reused() -> None:
     """Shutting a producer down may end the process; one more for each start would be too many."""
     result = child.run(
         """

@@ -31,7 +31,7 @@ def manager() -> Iterator[RocketMqEventManager]:
         yield manager
 
 
-def test_each_of_many_threads_gets_its_answer_within_the_longest_call(
+def test_concurrent_sends_return_within_longest_call(
     manager: RocketMqEventManager,
 ) -> None:
     def send(number: int) -> float:
@@ -47,7 +47,7 @@ def test_each_of_many_threads_gets_its_answer_within_the_longest_call(
     assert longest <= (manager.longest_call + _TOLERANCE).total_seconds()
 
 
-def test_a_shutdown_beside_a_send_that_hangs_is_bounded(manager: RocketMqEventManager) -> None:
+def test_shutdown_during_a_hanging_send_is_bounded(manager: RocketMqEventManager) -> None:
     def send() -> None:
         with pytest.raises(EventUnconfirmedError):
             manager.publish_stored(a_stored_event())

@@ -30,7 +30,7 @@ from tests import servers
         "-x:9876",
     ],
 )
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="host:port"):
         NameServers.parse(text)
 
@@ -42,13 +42,13 @@ def test_addresses_are_separated_by_semicolons() -> None:
     assert str(parsed) == "ns-1.example:9876;10.0.0.2:9877"
 
 
-def test_names_become_numbers_because_the_client_dies_of_names_that_do_not_resolve() -> None:
+def test_host_names_are_resolved_for_the_native_client() -> None:
     resolved = NameServers.parse("localhost:9876;no-such-host.invalid:9876").resolved()
 
     assert str(resolved) == "127.0.0.1:9876"
 
 
-def test_names_that_do_not_resolve_stop_the_start() -> None:
+def test_unresolvable_names_fail_the_start() -> None:
     with pytest.raises(RocketMqStartError, match=r"no-such-host\.invalid"):
         NameServers.parse("no-such-host.invalid:9876").resolved()
 
@@ -105,7 +105,7 @@ def test_a_name_server_without_a_broker_is_not_enough() -> None:
     ],
     ids=["http", "too short", "cut", "closed"],
 )
-def test_another_kind_of_server_is_no_name_server(
+def test_other_server_is_not_accepted_as_a_name_server(
     answer: Callable[[socket.socket], object],
 ) -> None:
     with (
@@ -115,7 +115,7 @@ def test_another_kind_of_server_is_no_name_server(
         name_servers.brokers(timeout_seconds=2)
 
 
-def test_a_name_server_that_never_answers_is_given_up_in_time() -> None:
+def test_unresponsive_name_server_times_out() -> None:
     with (
         a_server(lambda connection: connection.recv(4096) and connection.recv(4096)) as silent,
         pytest.raises(RocketMqStartError, match=r"no response in time|timed out"),
@@ -123,13 +123,13 @@ def test_a_name_server_that_never_answers_is_given_up_in_time() -> None:
         silent.brokers(timeout_seconds=0.3)
 
 
-def test_a_name_server_that_is_not_there_is_named() -> None:
+def test_unreachable_name_server_is_reported() -> None:
     with pytest.raises(RocketMqStartError, match=r"127\.0\.0\.1:1: .*refused"):
         NameServers.parse("127.0.0.1:1").brokers(timeout_seconds=2)
 
 
 @pytest.mark.service("rocketmq")
-def test_the_next_name_server_is_asked_where_the_first_is_not_there() -> None:
+def test_unreachable_name_server_fails_over_to_the_next() -> None:
     both = NameServers.parse(f"127.0.0.1:1;{servers.rocketmq_name_server()}")
 
     assert both.brokers(timeout_seconds=3)

@@ -46,12 +46,12 @@ def test_the_bucket_is_that_of_jump_consistent_hash(key: int, buckets: int, buck
 
 
 @given(st.integers(-(2**31), 2**31 - 1), st.integers(1, 2000))
-def test_a_bucket_is_one_of_the_buckets(key: int, buckets: int) -> None:
+def test_bucket_is_in_range(key: int, buckets: int) -> None:
     assert 0 <= jump_consistent_hash(key, buckets) < buckets
 
 
 @given(st.integers(-(2**31), 2**31 - 1), st.integers(1, 500))
-def test_one_more_bucket_moves_a_key_there_or_nowhere(key: int, buckets: int) -> None:
+def test_adding_a_bucket_moves_keys_only_to_it(key: int, buckets: int) -> None:
     before = jump_consistent_hash(key, buckets)
     assert jump_consistent_hash(key, buckets + 1) in {before, buckets}
 

@@ -49,7 +49,7 @@ def a_topic(queues: int = 4) -> str:
 def a_group(*, with_topics: bool = True) -> str:
     """Return a consumer group that keeps the order, with the topics that are its own."""
     group = unique("grpc-shop")
-    create_consumer_group(group, orderly=True, max_retries=1_000_000)
+    create_consumer_group(group, orderly=True)
     if with_topics:
         create_topic(f"{group}-dead-letter", 2, message_type=MessageType.FIFO)
         create_topic(f"{group}-delay", 2, message_type=MessageType.DELAY)

@@ -18,7 +18,7 @@ from tests.adapters.rocketmq_grpc.shop import (
 pytestmark = [pytest.mark.service("rocketmq-grpc"), pytest.mark.slow]
 
 
-def test_a_wrong_account_is_no_events_fault(
+def test_invalid_credentials_are_an_outage(
     guarded_endpoint: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = {
@@ -48,7 +48,7 @@ def test_diagnose_finds_a_wrong_account(guarded_endpoint):
     assert "tiger-in-the-tank" not in str(finding)
 
 
-def test_no_account_is_refused_at_a_checked_start(guarded_endpoint: str) -> None:
+def test_check_at_start_fails_without_credentials(guarded_endpoint: str) -> None:
     manager = an_event_manager(a_topic(), endpoints=guarded_endpoint, check_at_start=True)
 
     with pytest.raises(RocketMqGrpcStartError, match=r"check rocketmq-grpc\.access-key"):

@@ -117,7 +117,7 @@ def test_both_clients_in_one_environment_are_an_error_that_says_what_to_do(
         ({"rocketmq_python_client": "6"}, "6 is installed: .*>=5.1.2,<5.2 is needed"),
     ],
 )
-def test_what_is_missing_or_does_not_fit_is_said(
+def test_missing_or_incompatible_client_is_reported(
     versions: dict[str, str], advice: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _installed(monkeypatch, **versions)
@@ -128,13 +128,13 @@ def test_what_is_missing_or_does_not_fit_is_said(
         an_event_manager("events").start()
 
 
-def test_a_later_version_of_the_same_kind_will_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_later_compatible_version_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     _installed(monkeypatch, rocketmq_python_client="5.1.10")
 
     assert load_client_library().producer is not None
 
 
-def test_a_client_that_lacks_something_is_one_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incomplete_client_raises_one_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     import rocketmq
 
     monkeypatch.delattr(rocketmq, "SimpleConsumer")

@@ -14,7 +14,9 @@ from pragmatic_ddd_rocketmq_grpc.client import Endpoints
         (" 10.0.0.1:8081 ; 10.0.0.2:8081 ", (("10.0.0.1", 8081), ("10.0.0.2", 8081))),
     ],
 )
-def test_one_name_or_several_numbers(text: str, addresses: tuple[tuple[str, int], ...]) -> None:
+def test_one_host_name_or_several_addresses_are_accepted(
+    text: str, addresses: tuple[tuple[str, int], ...]
+) -> None:
     endpoints = Endpoints.parse(text)
 
     assert endpoints.addresses == addresses
@@ -43,6 +45,6 @@ def test_one_name_or_several_numbers(text: str, addresses: tuple[tuple[str, int]
         "proxy 8081",
     ],
 )
-def test_anything_else_is_refused_with_the_rule(text: str) -> None:
+def test_invalid_endpoints_are_rejected_with_the_rule(text: str) -> None:
     with pytest.raises(ValueError, match=r"host:port|IPv4"):
         Endpoints.parse(text)

@@ -80,7 +80,7 @@ def test_only_the_endpoints_are_needed() -> None:
         ({"access_key": "shop"}, "must be set together"),
     ],
 )
-def test_a_wrong_setting_is_named_with_its_rule(settings: dict[str, str], rule: str) -> None:
+def test_invalid_setting_is_rejected_with_its_rule(settings: dict[str, str], rule: str) -> None:
     with pytest.raises(ConfigurationError, match=rule):
         bound(**{"endpoints": "proxy:8081", **settings})
 
@@ -111,14 +111,14 @@ def test_a_secret_of_another_type_is_not_shown_either() -> None:
         ("delay_topic", "a.b"),
     ],
 )
-def test_a_wrong_value_is_named_without_a_source_too(name: str, value: object) -> None:
+def test_constructor_rejects_an_invalid_value(name: str, value: object) -> None:
     settings: dict[str, Any] = {"endpoints": "proxy:8081", name: value}
 
     with pytest.raises(ValueError, match=f"^{name} = {re.escape(repr(value))}"):
         RocketMqGrpcConfig(**settings)
 
 
-def test_what_may_be_a_password_in_an_address_is_not_shown() -> None:
+def test_credentials_in_an_address_are_redacted() -> None:
     with pytest.raises(ValueError, match=r"…@broker:1:2': .*host:port") as caught:
         RocketMqGrpcConfig(endpoints="shop:to,p;secret@broker:1:2")
     assert "secret" not in str(caught.value)

@@ -1,4 +1,4 @@
-"""What becomes of received events where the broker contract says nothing."""
+"""Consuming over gRPC, where the broker contract does not cover it."""
 
 import datetime as dt
 import logging
@@ -129,7 +129,7 @@ def _a_member_at_work(stack: ExitStack, proxy: Service) -> _Held:
     return held
 
 
-def test_a_handler_that_outlasts_the_invisible_time_is_not_called_beside_itself(
+def test_invisible_time_is_renewed_while_a_handler_runs(
     proxy: Service,
 ) -> None:
     """What is in hand is extended, and the events behind it; also while a member is shut down.
@@ -154,7 +154,7 @@ def test_a_handler_that_outlasts_the_invisible_time_is_not_called_beside_itself(
         assert [code for code, _ in leaving.calls.so_far()] == ["slow", "other", "other"]
 
 
-def test_the_events_of_a_killed_process_come_again_and_keep_their_order(
+def test_events_of_a_killed_process_are_redelivered_in_order(
     topic: str, calls: SubscriberCalls, proxy: Service
 ) -> None:
     group = a_group()
@@ -184,7 +184,7 @@ def test_the_events_of_a_killed_process_come_again_and_keep_their_order(
     assert found == sorted(found)  # what was not acknowledged comes again, before what follows
 
 
-def test_a_member_that_was_stopped_leaves_to_others_what_came_meanwhile(
+def test_resumed_process_skips_events_with_expired_leases(
     topic: str, calls: SubscriberCalls, proxy: Service
 ) -> None:
     """What its request had brought lies at its connection, and is another member's by now."""
@@ -214,7 +214,7 @@ def test_a_member_that_was_stopped_leaves_to_others_what_came_meanwhile(
 
 
 @pytest.mark.slow
-def test_what_waits_behind_an_event_that_kills_its_process_is_not_counted_with_it(
+def test_poison_message_does_not_use_the_deliveries_of_its_successors(
     topic: str, calls: SubscriberCalls, proxy: Service
 ) -> None:
     """The broker gives up what it has given out too often: here after the second time."""
@@ -243,7 +243,7 @@ def test_what_waits_behind_an_event_that_kills_its_process_is_not_counted_with_i
 
 
 @pytest.mark.slow
-def test_a_restarted_proxy_does_not_leave_its_consumers_standing(
+def test_consumer_resumes_after_a_proxy_restart(
     topic: str, calls: SubscriberCalls, proxy: Service
 ) -> None:
     """The client by itself would receive nothing for ten minutes."""
@@ -261,7 +261,9 @@ def test_a_restarted_proxy_does_not_leave_its_consumers_standing(
         assert first_times(totals(calls, 6)) == [0, 1, 2, 3, 4, 5]
 
 
-def test_a_frozen_proxy_is_waited_for(topic: str, calls: SubscriberCalls, proxy: Service) -> None:
+def test_consumer_resumes_after_the_proxy_was_frozen(
+    topic: str, calls: SubscriberCalls, proxy: Service
+) -> None:
     process = proxy.process
     assert process is not None
     with a_consumer(topic, calls, endpoints=proxy.server.ports[0].address) as events:
@@ -278,7 +280,7 @@ def test_a_frozen_proxy_is_waited_for(topic: str, calls: SubscriberCalls, proxy:
         assert totals(calls, 4) == [0, 1, 2, 3]
 
 
-def test_a_dead_letter_says_what_happened_and_where(topic: str) -> None:
+def test_dead_letter_records_its_origin_and_error(topic: str) -> None:
     def fail(_: OrderPaid) -> None:
         raise LookupError("out of stock: Größe\n😀 " + "x" * 20_000)
 
@@ -303,7 +305,7 @@ def test_a_dead_letter_says_what_happened_and_where(topic: str) -> None:
     assert dt.datetime.fromisoformat(letter.properties["dead_letter_at"]).tzinfo is not None
 
 
-def test_a_dead_letter_that_cannot_be_kept_blocks_its_aggregate_and_no_other(
+def test_failed_dead_letter_write_blocks_only_its_queue(
     calls: SubscriberCalls, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its topic is missing; nothing is given up until somebody makes it."""
@@ -362,7 +364,7 @@ def test_a_missing_delay_topic_uses_no_attempts_and_does_not_stall_other_topics(
         _wait_until(lambda: events.check_health().is_ready)
 
 
-def test_a_delayed_event_does_not_come_early(topic: str, calls: SubscriberCalls) -> None:
+def test_delayed_event_is_not_delivered_early(topic: str, calls: SubscriberCalls) -> None:
     delay = dt.timedelta(seconds=1.5)
     came: list[float] = []
     events = an_event_manager(topic, consumer_group=a_group(), delay=delay)
@@ -384,7 +386,7 @@ def test_a_delayed_event_does_not_come_early(topic: str, calls: SubscriberCalls)
     assert max(waited) < delay.total_seconds() + 10
 
 
-def test_a_group_without_order_is_not_consumed_though_the_start_could_not_see_it(
+def test_unordered_group_is_not_consumed_even_if_start_missed_it(
     topic: str,
     calls: SubscriberCalls,
     caplog: pytest.LogCaptureFixture,

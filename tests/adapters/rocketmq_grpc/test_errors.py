@@ -48,7 +48,7 @@ _MEANINGS: dict[str, type[EventPublishError]] = {
 
 
 @pytest.mark.parametrize(("code", "kind"), _MEANINGS.items(), ids=_MEANINGS)
-def test_a_code_says_whether_to_try_again(code: str, kind: type[EventPublishError]) -> None:
+def test_status_code_determines_whether_to_retry(code: str, kind: type[EventPublishError]) -> None:
     error = translated(status_error(code, "says the proxy", "topic t"), "event-1", "t")
 
     assert type(error) is kind
@@ -59,7 +59,7 @@ def test_a_code_says_whether_to_try_again(code: str, kind: type[EventPublishErro
 
 
 @pytest.mark.parametrize("code", _MEANINGS)
-def test_no_answer_about_a_topic_kills_an_event(code: str) -> None:
+def test_route_errors_never_dead_letter_an_event(code: str) -> None:
     error = translated(
         as_retryable(status_error(code, "says the proxy", "topic t")), "event-1", "t"
     )
@@ -74,7 +74,7 @@ def test_the_codes_are_codes_of_the_protocol() -> None:
     assert set(_MEANINGS) <= set(protocol.Code.keys())
 
 
-def test_a_code_of_a_newer_proxy_kills_no_event() -> None:
+def test_unknown_status_code_is_retryable() -> None:
     protocol = load_client_library().protocol
     code = name_of(protocol, 49999)
 
@@ -98,9 +98,7 @@ def test_a_code_of_a_newer_proxy_kills_no_event() -> None:
         ("CANCELLED", EventUnconfirmedError),
     ],
 )
-def test_an_error_of_grpc_says_whether_to_try_again(
-    code: str, kind: type[EventPublishError]
-) -> None:
+def test_grpc_error_determines_whether_to_retry(code: str, kind: type[EventPublishError]) -> None:
     error = translated(failure(_grpc_error(code), "topic t"), "event-1", "t")
 
     assert type(error) is kind
@@ -108,7 +106,7 @@ def test_an_error_of_grpc_says_whether_to_try_again(
     assert "in the words of gRPC" in str(error)
 
 
-def test_any_other_error_leaves_it_open() -> None:
+def test_other_errors_are_unconfirmed() -> None:
     error = translated(failure(AttributeError("half a client"), "topic t"), "event-1", "t")
 
     assert type(error) is EventUnconfirmedError
@@ -116,7 +114,7 @@ def test_any_other_error_leaves_it_open() -> None:
 
 
 @pytest.mark.parametrize("code", ["TOPIC_NOT_FOUND", "FORBIDDEN", "UNAUTHORIZED"])
-def test_what_an_operator_can_mend_says_what_to_look_at(code: str) -> None:
+def test_configuration_errors_include_a_hint(code: str) -> None:
     assert any(
         word in str(status_error(code, "", "topic t")) for word in ("create", "grant", "check")
     )

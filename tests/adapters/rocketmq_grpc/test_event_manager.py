@@ -46,15 +46,13 @@ def test_it_is_an_event_manager_that_publishes_many(events: RocketMqGrpcEventMan
     assert publisher.longest_call == dt.timedelta(seconds=10)
 
 
-def test_what_sent_means_is_said(events: RocketMqGrpcEventManager) -> None:
+def test_durability_describes_sent(events: RocketMqGrpcEventManager) -> None:
     assert "SEND_OK" in events.durability.sent_means
     assert events.durability.survives_process_crash
     assert not events.durability.survives_power_loss
 
 
-def test_a_receipt_says_where_the_message_lies(
-    events: RocketMqGrpcEventManager, topic: str
-) -> None:
+def test_receipt_has_the_topic_and_offset(events: RocketMqGrpcEventManager, topic: str) -> None:
     receipt = events.publish_stored(a_stored_event())
 
     (stored,) = stored_messages(topic)
@@ -74,7 +72,7 @@ def test_a_message_is_found_by_event_type_and_id(
     assert stored.body == b'{"aggregate_id":"order-1","total":5}'
 
 
-def test_many_messages_have_each_its_own_answer(
+def test_publish_many_returns_a_result_per_message(
     events: RocketMqGrpcEventManager, topic: str
 ) -> None:
     events.topics = ConfigurableTopicResolver(
@@ -96,7 +94,7 @@ def test_many_messages_have_each_its_own_answer(
     assert len(stored_messages(topic)) == 3
 
 
-def test_before_the_start_and_after_the_shutdown_many_are_refused(topic: str) -> None:
+def test_publish_many_fails_before_start_and_after_shutdown(topic: str) -> None:
     manager = an_event_manager(topic)
     (before,) = manager.publish_many([a_stored_event()])
     manager.start()
@@ -110,7 +108,7 @@ def test_before_the_start_and_after_the_shutdown_many_are_refused(topic: str) ->
 
 
 @pytest.mark.parametrize("topic", ["shop.events", "x" * 128, "TBW102", "%DLQ%shop"])
-def test_a_topic_that_rocketmq_does_not_allow_kills_no_event(topic: str) -> None:
+def test_invalid_topic_does_not_dead_letter_events(topic: str) -> None:
     with (
         an_event_manager(topic) as manager,
         pytest.raises(EventPublishError, match=r"letters, digits|reserved by RocketMQ") as caught,
@@ -119,7 +117,7 @@ def test_a_topic_that_rocketmq_does_not_allow_kills_no_event(topic: str) -> None
     assert caught.value.retryable
 
 
-def test_a_topic_that_rocketmq_does_not_allow_is_refused_where_it_is_set() -> None:
+def test_invalid_topic_is_rejected_by_the_resolver() -> None:
     source = MappingConfigurationSource({"event.topic.default": "shop.events"})
     topics = ConfigurableTopicResolver(source, broker_rule=checked_topic)
 
@@ -135,7 +133,7 @@ def test_subscribers_need_a_consumer_group(topic: str) -> None:
         manager.start()
 
 
-def test_a_group_that_is_not_orderly_is_refused_with_what_to_do(topic: str) -> None:
+def test_unordered_group_is_rejected_with_a_fix(topic: str) -> None:
     group = unique("unordered")
     create_consumer_group(group, orderly=False)
     manager = an_event_manager(topic, consumer_group=group)
@@ -149,7 +147,7 @@ def test_a_group_that_is_not_orderly_is_refused_with_what_to_do(topic: str) -> N
     manager.shutdown()
 
 
-def test_a_group_that_nobody_has_made_is_refused(topic: str) -> None:
+def test_missing_group_is_rejected(topic: str) -> None:
     """Brokers make groups by themselves, but no orderly ones."""
     manager = an_event_manager(topic, consumer_group=unique("unmade"))
     manager.register_subscriber("mail", OrderPaid, print)
@@ -177,7 +175,7 @@ def test_a_check_at_start_needs_the_topics_that_are_consumed() -> None:
         manager.start()
 
 
-def test_without_a_check_the_proxy_may_come_later(topic: str) -> None:
+def test_start_succeeds_without_a_proxy_by_default(topic: str) -> None:
     with (
         an_event_manager(topic, endpoints="127.0.0.1:1") as manager,
         pytest.raises(BrokerUnavailableError, match="UNAVAILABLE"),
@@ -185,7 +183,7 @@ def test_without_a_check_the_proxy_may_come_later(topic: str) -> None:
         manager.publish_stored(a_stored_event())
 
 
-def test_a_topic_for_delayed_events_is_needed_only_where_there_are_any(topic: str) -> None:
+def test_delay_topic_is_needed_only_for_delayed_subscribers(topic: str) -> None:
     group = a_group(with_topics=False)
     settings: dict[str, Any] = {
         "consumer_group": group,

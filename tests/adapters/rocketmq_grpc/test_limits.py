@@ -52,7 +52,7 @@ def producer() -> Iterator[Producer]:
 
 
 @pytest.mark.parametrize("changes", _JUST_IN.values(), ids=_JUST_IN)
-def test_what_is_just_in_is_taken_and_arrives(
+def test_message_at_the_limit_is_accepted_and_stored(
     changes: dict[str, object], producer: Producer
 ) -> None:
     topic = a_topic(1)
@@ -68,7 +68,7 @@ def test_what_is_just_in_is_taken_and_arrives(
 
 
 @pytest.mark.parametrize("changes", _JUST_OUT.values(), ids=_JUST_OUT)
-def test_what_is_just_out_would_be_refused_for_good(
+def test_proxy_permanently_rejects_a_message_over_the_limit(
     changes: dict[str, object], producer: Producer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(RejectedMessageError):

@@ -62,16 +62,16 @@ def test_a_delayed_copy_has_a_time_and_no_group() -> None:
     assert message.deliver_at == deliver_at
 
 
-def test_the_tag_is_the_event_type_without_what_tags_cannot_hold() -> None:
+def test_tag_is_the_event_type_without_separators() -> None:
     assert outgoing(a_stored_event(event_type="a b|c"), "events").tag == "a_b_c"
 
 
-def test_half_a_surrogate_is_refused_by_name() -> None:
+def test_lone_surrogate_is_rejected_with_the_property_name() -> None:
     with pytest.raises(RejectedMessageError, match=r"property 'ce_id'.*UTF-8"):
         outgoing(a_stored_event(message_id="\ud83d"), "events")
 
 
-def test_what_cannot_be_read_says_which_message_it_is() -> None:
+def test_deserialization_error_identifies_the_message() -> None:
     message = ReceivedMessage(
         message_id="m-1",
         queue=QueueName("events", "broker-a", 3),
@@ -86,7 +86,7 @@ def test_what_cannot_be_read_says_which_message_it_is() -> None:
         received(message)
 
 
-def test_a_message_of_a_stranger_is_no_event() -> None:
+def test_foreign_message_has_no_event_type() -> None:
     message = ReceivedMessage(
         message_id="m-1", queue=QueueName("events", "broker-a", 0), queue_offset=0, body=b"hello"
     )

@@ -44,7 +44,7 @@ _NOW = dt.datetime.now(dt.UTC)
         ({"properties": {"a": "ü" * (ROOM // 2) + "xx"}}, "16385 bytes in all, at most 16384"),
     ],
 )
-def test_a_rule_that_is_broken_is_named(changes: dict[str, Any], rule: str) -> None:
+def test_invalid_message_is_rejected_with_the_rule(changes: dict[str, Any], rule: str) -> None:
     with pytest.raises(RejectedMessageError, match=rule):
         a_message(**changes)
 

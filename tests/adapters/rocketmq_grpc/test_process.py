@@ -10,7 +10,7 @@ pytestmark = pytest.mark.service("rocketmq-grpc")
 
 
 @needs_fork
-def test_a_manager_that_was_started_before_a_fork_refuses_in_the_child() -> None:
+def test_manager_started_before_a_fork_fails_in_the_child() -> None:
     result = child.run(
         f"""
         from pragmatic_ddd.errors import BrokerUnavailableError
@@ -45,7 +45,7 @@ def test_a_manager_that_was_started_before_a_fork_refuses_in_the_child() -> None
 
 
 @needs_fork
-def test_a_new_manager_in_the_child_of_a_started_one_says_what_to_do() -> None:
+def test_new_manager_in_a_forked_child_fails_with_advice() -> None:
     """It would wait for ever: the thread of all clients is the parent's."""
     result = child.run(
         f"""
@@ -71,7 +71,7 @@ def test_a_new_manager_in_the_child_of_a_started_one_says_what_to_do() -> None:
 
 
 @needs_fork
-def test_it_is_noticed_when_the_application_has_used_the_client_before_the_fork() -> None:
+def test_direct_use_of_the_client_before_a_fork_is_detected() -> None:
     result = child.run(
         f"""
         from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcStartError
@@ -92,7 +92,7 @@ def test_it_is_noticed_when_the_application_has_used_the_client_before_the_fork(
 
 
 @needs_fork
-def test_a_manager_that_was_made_before_a_fork_is_started_in_the_child() -> None:
+def test_manager_created_before_a_fork_starts_in_the_child() -> None:
     result = child.run(
         f"""
         manager = an_event_manager({a_topic()!r})
@@ -113,7 +113,7 @@ def test_a_manager_that_was_made_before_a_fork_is_started_in_the_child() -> None
 
 
 @needs_fork
-def test_a_process_beside_a_client_can_be_forked() -> None:
+def test_process_with_a_running_client_can_fork() -> None:
     """A worker that has nothing to do with RocketMQ: gRPC's own preparations would end it."""
     result = child.run(
         f"""
@@ -137,7 +137,7 @@ def test_a_process_beside_a_client_can_be_forked() -> None:
     ("ending", "status"),
     [("", 0), ("sys.exit(3)", 3), ("raise ValueError('the end')", 1)],
 )
-def test_a_process_ends_also_where_nobody_shuts_down(ending: str, status: int) -> None:
+def test_process_exits_without_a_shutdown(ending: str, status: int) -> None:
     topic, group = a_topic(), a_group()
     result = child.run(
         f"""
@@ -157,7 +157,7 @@ def test_a_process_ends_also_where_nobody_shuts_down(ending: str, status: int) -
     assert result.returncode == status, result.stderr
 
 
-def test_a_signal_handler_may_shut_down_what_the_main_thread_publishes_with() -> None:
+def test_signal_handler_can_shut_down_during_publish() -> None:
     """At any step: each round is interrupted a little later than the one before."""
     result = child.run(
         f"""

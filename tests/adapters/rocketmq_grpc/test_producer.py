@@ -67,7 +67,7 @@ def _address(proxy: Service) -> str:
     return proxy.server.ports[0].address
 
 
-def test_a_receipt_names_the_message_and_its_place() -> None:
+def test_receipt_has_the_message_id_and_offset() -> None:
     topic = a_topic()
     with _a_producer() as producer:
         first, second = (producer.send(a_message(topic=topic)) for _ in range(2))
@@ -80,7 +80,7 @@ def test_a_receipt_names_the_message_and_its_place() -> None:
     ]
 
 
-def test_many_messages_are_under_way_at_once_and_each_has_its_answer() -> None:
+def test_messages_are_sent_concurrently_with_a_result_each() -> None:
     topic = a_topic()
     messages = [a_message(topic=topic, message_group=f"order-{n}", key=f"k{n}") for n in range(300)]
     messages[7] = a_message(topic="not-there")
@@ -117,7 +117,7 @@ def test_a_send_is_one_attempt_though_the_client_would_repeat_it(proxy: Service)
     assert _count_of(topic, "second") == 1
 
 
-def test_a_frozen_proxy_holds_no_call_longer_than_the_longest(proxy: Service) -> None:
+def test_send_to_a_frozen_proxy_returns_within_longest_call(proxy: Service) -> None:
     topic = a_topic()
     with _a_producer(_address(proxy)) as producer:
         _sent_in_the_end(producer, topic)
@@ -132,7 +132,7 @@ def test_a_frozen_proxy_holds_no_call_longer_than_the_longest(proxy: Service) ->
         _sent_in_the_end(producer, topic)
 
 
-def test_a_frozen_proxy_holds_no_first_call_longer_than_the_longest(proxy: Service) -> None:
+def test_first_send_to_a_frozen_proxy_returns_within_longest_call(proxy: Service) -> None:
     """There is no route yet; of several topics only the first ones are asked for."""
     topics = [a_topic() for _ in range(5)]
     with _frozen(proxy), _a_producer(_address(proxy)) as producer:
@@ -142,7 +142,7 @@ def test_a_frozen_proxy_holds_no_first_call_longer_than_the_longest(proxy: Servi
         assert {type(answer) for answer in answers} == {NotAvailableError}
 
 
-def test_a_connection_that_has_failed_for_a_while_is_made_anew(proxy: Service) -> None:
+def test_failing_connection_is_replaced(proxy: Service) -> None:
     """gRPC by itself would try again only after two minutes, when the outage was long."""
     topic = a_topic()
     with (
@@ -163,7 +163,7 @@ def test_a_connection_that_has_failed_for_a_while_is_made_anew(proxy: Service) -
         assert _sent_in_the_end(producer, topic).message_id
 
 
-def test_each_of_many_threads_has_its_answer_in_time(proxy: Service) -> None:
+def test_concurrent_sends_return_in_time(proxy: Service) -> None:
     topic = a_topic()
     with _a_producer(_address(proxy)) as producer:
         _sent_in_the_end(producer, topic)
@@ -176,7 +176,7 @@ def test_each_of_many_threads_has_its_answer_in_time(proxy: Service) -> None:
         _sent_in_the_end(producer, topic)
 
 
-def test_a_shutdown_waits_for_what_is_under_way(proxy: Service) -> None:
+def test_shutdown_waits_for_sends_in_flight(proxy: Service) -> None:
     topic = a_topic()
     with TcpGate(("127.0.0.1", proxy.server.ports[0].number)) as gate:
         with _a_producer(f"127.0.0.1:{gate.port}") as producer:
@@ -192,7 +192,7 @@ def test_a_shutdown_waits_for_what_is_under_way(proxy: Service) -> None:
             producer.send(a_message(topic=topic))
 
 
-def test_what_is_under_way_too_long_is_cut_off_by_a_shutdown(proxy: Service) -> None:
+def test_shutdown_cancels_sends_after_its_timeout(proxy: Service) -> None:
     """Nobody waits for ever: the client itself would leave its futures pending."""
     topic = a_topic()
     with (
@@ -229,7 +229,7 @@ def test_a_producer_is_started_once() -> None:
         producer.start()
 
 
-def test_one_that_was_never_started_sends_nothing() -> None:
+def test_unstarted_producer_sends_nothing() -> None:
     producer = Producer(connection=a_connection(), window=1)
 
     with pytest.raises(NotAvailableError, match="not started"):
@@ -239,7 +239,7 @@ def test_one_that_was_never_started_sends_nothing() -> None:
         producer.send(a_message())
 
 
-def test_a_proxy_that_is_not_there_is_an_outage() -> None:
+def test_unreachable_proxy_is_an_outage() -> None:
     topic = a_topic()
     with (
         _a_producer("127.0.0.1:1") as producer,
@@ -248,7 +248,7 @@ def test_a_proxy_that_is_not_there_is_an_outage() -> None:
         producer.send(a_message(topic=topic))
 
 
-def test_a_topic_that_is_not_there_is_the_operators_affair_and_told_from_an_outage() -> None:
+def test_missing_topic_is_distinguished_from_an_outage() -> None:
     with (
         _a_producer() as producer,
         pytest.raises(UndeliverableError, match=r"TOPIC_NOT_FOUND.*create the topic"),
@@ -256,7 +256,7 @@ def test_a_topic_that_is_not_there_is_the_operators_affair_and_told_from_an_outa
         producer.send(a_message(topic=unique("nowhere")))
 
 
-def test_a_topic_of_another_type_is_the_operators_affair() -> None:
+def test_wrong_topic_type_is_undeliverable() -> None:
     topic = unique("normal")
     create_topic(topic, 1, message_type=MessageType.NORMAL)
     with (
@@ -266,7 +266,7 @@ def test_a_topic_of_another_type_is_the_operators_affair() -> None:
         producer.send(a_message(topic=topic))
 
 
-def test_a_topic_that_comes_into_being_is_sent_to() -> None:
+def test_topic_created_later_is_discovered() -> None:
     topic = unique("late")
     with _a_producer() as producer:
         with pytest.raises(UndeliverableError):

@@ -1,4 +1,4 @@
-"""A standstill: what arrives right after it may have waited all the time."""
+"""A message that is read right after a stall may have arrived at its start."""
 
 import attrs
 import pytest
@@ -20,75 +20,65 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def standstill(clock: Clock) -> StallDetector:
+def stalls(clock: Clock) -> StallDetector:
     return StallDetector(clock)
 
 
-def test_what_arrives_while_all_is_well_has_just_come(
-    standstill: StallDetector, clock: Clock
-) -> None:
+def test_arrival_is_now_without_a_stall(stalls: StallDetector, clock: Clock) -> None:
     for _ in range(20):
         clock.now += 0.5
-        standstill.tick()
+        stalls.tick()
 
     clock.now += 0.5
-    assert standstill.arrival() == clock.now
+    assert stalls.arrival() == clock.now
 
 
-def test_what_arrives_after_a_standstill_may_have_come_at_its_begin(
-    standstill: StallDetector, clock: Clock
-) -> None:
+def test_arrival_after_a_stall_is_its_start(stalls: StallDetector, clock: Clock) -> None:
     clock.now += 40
 
-    assert standstill.arrival() == 100
+    assert stalls.arrival() == 100
 
 
-def test_also_where_somebody_has_looked_before_it_arrives(
-    standstill: StallDetector, clock: Clock
-) -> None:
+def test_stall_is_remembered_for_a_few_ticks(stalls: StallDetector, clock: Clock) -> None:
     clock.now += 40
-    standstill.tick()
+    stalls.tick()
     clock.now += 0.25
-    standstill.tick()
+    stalls.tick()
 
-    assert standstill.arrival() == 100
+    assert stalls.arrival() == 100
 
 
-def test_a_while_later_all_is_fresh_again(standstill: StallDetector, clock: Clock) -> None:
+def test_stall_is_forgotten_later(stalls: StallDetector, clock: Clock) -> None:
     clock.now += 40
     for _ in range(10):
-        standstill.tick()
+        stalls.tick()
         clock.now += 0.25
 
-    assert standstill.arrival() == clock.now
+    assert stalls.arrival() == clock.now
 
 
-def test_of_two_in_a_row_the_first_counts(standstill: StallDetector, clock: Clock) -> None:
+def test_consecutive_stalls_count_from_the_first(stalls: StallDetector, clock: Clock) -> None:
     clock.now += 40
-    standstill.tick()
+    stalls.tick()
     clock.now += 1.5
 
-    assert standstill.arrival() == 100
+    assert stalls.arrival() == 100
 
 
-def test_of_two_with_time_between_the_second_counts(
-    standstill: StallDetector, clock: Clock
-) -> None:
+def test_separate_stalls_count_from_the_last(stalls: StallDetector, clock: Clock) -> None:
     clock.now += 40
     for _ in range(10):
-        standstill.tick()
+        stalls.tick()
         clock.now += 0.25
-    standstill.tick()
+    stalls.tick()
     clock.now += 40
 
-    assert standstill.arrival() == clock.now - 40
+    assert stalls.arrival() == clock.now - 40
 
 
-def test_a_thread_that_is_always_late_does_not_take_all_for_lost(
-    standstill: StallDetector, clock: Clock
-) -> None:
+def test_constant_stalls_do_not_expire_every_lease(stalls: StallDetector, clock: Clock) -> None:
     for _ in range(100):
         clock.now += 1
-        standstill.tick()
+        stalls.tick()
 
-    assert standstill.arrival() >= clock.now - 4
+    assert stalls.arrival() >= clock.now - 4

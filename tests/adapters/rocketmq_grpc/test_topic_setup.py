@@ -19,7 +19,7 @@ def a_manager(topic, group, **settings):
     return an_event_manager(topic, consumer_group=group, name_server=name_server, **settings)
 
 
-def test_what_is_created_passes_the_diagnosis():
+def test_created_topics_and_group_pass_the_diagnosis():
     topic, group = unique("events"), unique("billing")
     manager = a_manager(topic, group, delay=dt.timedelta(seconds=5))
 
