@@ -18,7 +18,7 @@ _GLANCE_SECONDS = 0.02
 
 
 class TheirOrderPaid(IntegrationEvent, name="shop.order-paid", version=2):
-    """What ``an_envelope`` of the contract holds, in a class that the sender does not have."""
+    """The receiver's own class for the contract's ``an_envelope``."""
 
     total: str
     note: str
@@ -36,7 +36,7 @@ def topic_resolver(topic: str) -> ConfigurableTopicResolver:
 
 @contextmanager
 def receivers(topics: Sequence[str], manager_at: ManagerAt) -> Iterator[Received]:
-    """Consume from topics, each with an event manager that the caller makes, in its own group."""
+    """Consume each topic in a separate group, with event managers that the caller creates."""
     came: dict[str, list[AggregateMessageEnvelope]] = {topic: [] for topic in topics}
 
     def received(topic: str, count: int) -> list[AggregateMessageEnvelope]:

@@ -19,7 +19,7 @@ def contract_serializer() -> OrjsonEventSerializer:
 
 
 def contract_encoding() -> Callable[[DomainEvent], OutboxMessage]:
-    """Return what encodes an event of the contract as the outbox stores it."""
+    """Return the outbox encoding for the contract's events."""
     encoding = EventEncoding(serializer=contract_serializer())
     return lambda event: encoding.encode(event, aggregate_type="contract.parcel")
 

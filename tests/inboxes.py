@@ -1,4 +1,4 @@
-"""Inboxes on a database, with tables that no other test run has, and a table of effects."""
+"""Inboxes with uniquely named tables, and a table of handler effects."""
 
 import secrets
 from collections.abc import Callable, Iterator, Sequence
@@ -65,7 +65,7 @@ class InboxDatabase:
 
 @contextmanager
 def inbox_database(engine: sa.Engine) -> Iterator[InboxDatabase]:
-    """Create the tables, and drop them in the end."""
+    """Create the tables, and drop them on exit."""
     metadata, prefix = sa.MetaData(), f"i{secrets.token_hex(5)}"
     database = InboxDatabase(
         engine=engine,
@@ -95,7 +95,7 @@ def inbox_database(engine: sa.Engine) -> Iterator[InboxDatabase]:
 
 @attrs.frozen(eq=False)
 class InboxGround:
-    """What the contract is given: an ``IInboxUnderTest``."""
+    """Implements ``IInboxUnderTest`` for the contract suite."""
 
     database: InboxDatabase
     make: Callable[[], IInbox[Any]]

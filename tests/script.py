@@ -23,7 +23,7 @@ def child_environment(**variables: str) -> dict[str, str]:
 def run_script(
     setup: str, body: str, *, timeout_seconds: float, variables: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run a script to its end; it is a file, so that a spawned process can import it again.
+    """Run a script to completion, from a file so that a spawned process can import it.
 
     Raises:
         subprocess.TimeoutExpired: It hangs.

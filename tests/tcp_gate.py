@@ -41,7 +41,7 @@ class TcpGate:
 
     @property
     def port(self) -> int:
-        """Where clients of 127.0.0.1 connect; it stays the same."""
+        """The port on 127.0.0.1 to which clients connect. It never changes."""
         return self._address[1]
 
     def __enter__(self) -> Self:

@@ -1,6 +1,6 @@
-"""How the aggregates of the runs are stored: an id, a version, and a count of their events.
+"""The table of a test aggregate: an id, a version and a count of its events.
 
-Each process maps its aggregate by itself, to the table that its run has.
+Each process maps its aggregate to the table of its run.
 """
 
 import sqlalchemy as sa

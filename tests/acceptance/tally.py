@@ -1,4 +1,4 @@
-"""Counting what arrived against what was stored."""
+"""Compares the received messages with the stored events."""
 
 import json
 from collections.abc import Iterable
@@ -20,12 +20,12 @@ class Arrival:
 
 @attrs.frozen(kw_only=True)
 class Tally:
-    """What the order of arrival shows.
+    """Counts derived from the order of arrival.
 
     Attributes:
         received: Distinct events.
-        duplicates: Further copies.
-        overtaken: First copies that arrived after a later event of their aggregate.
+        duplicates: Repeated deliveries.
+        overtaken: First deliveries that arrived after a later event of their aggregate.
     """
 
     received: int
@@ -34,7 +34,7 @@ class Tally:
 
 
 def arrivals(log: Path, *, kind: str) -> list[Arrival]:
-    """Read what the consumer has written so far, without a last line that is not yet whole."""
+    """Read the consumer's output so far, ignoring an incomplete last line."""
     if not log.exists():
         return []
     lines = log.read_text().split("\n")[:-1]

@@ -1,4 +1,4 @@
-"""The judges of the run under faults: what they must count, and what they must excuse."""
+"""The checks of `make faults`: which violations they report and which they excuse."""
 
 import datetime as dt
 import json
@@ -136,7 +136,7 @@ def test_a_duplicate_is_excused_if_the_first_sender_died_and_its_lease_expired()
 
 
 def a_recovery(*unsent: UnsentRow, notes: Sequence[Note] = (), **replayed_at: float) -> float:
-    """Of rows whose process died at 10, under leases of a second."""
+    """Return the recovery time of rows whose process died at 10, with one-second leases."""
     arrived = [a_copy(row.message_id, of=row.aggregate_id, at=15.0) for row in unsent]
     return longest_recovery(
         unsent,

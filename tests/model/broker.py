@@ -1,4 +1,4 @@
-"""A broker that does what the model says with the next send: refuse, hang, lose its answer."""
+"""A scripted broker that can reject a send, hang or lose its response."""
 
 import enum
 import itertools
@@ -17,16 +17,16 @@ TOPIC = "model"
 
 
 class Fate(enum.Enum):
-    """What becomes of one send."""
+    """The outcome of one send."""
 
     CONFIRMED = "confirmed"
-    REFUSED = "refused"  # this try; the next may succeed
-    REJECTED = "rejected"  # for good
-    UNCONFIRMED = "unconfirmed"  # not delivered, and nobody can tell
-    ANSWER_LOST = "answer lost"  # delivered, and nobody can tell
+    REFUSED = "refused"  # a retry may succeed
+    REJECTED = "rejected"  # permanently
+    UNCONFIRMED = "unconfirmed"  # not delivered, and the sender cannot know
+    ANSWER_LOST = "answer lost"  # delivered, and the sender cannot know
     AWAY = "away"
     BROKEN = "broken"  # the event manager breaks its contract: another error
-    NO_RECEIPT = "no receipt"  # delivered, and the event manager answers nonsense
+    NO_RECEIPT = "no receipt"  # delivered, but the event manager returns an invalid result
     DOUBLED = "doubled"  # delivered twice by the broker itself, confirmed once
     LATE = "late"  # hangs before it is delivered, until the model lets it go
     LATE_ANSWER = "late answer"  # hangs after it was delivered
@@ -34,7 +34,7 @@ class Fate(enum.Enum):
 
 @attrs.define(eq=False)
 class Broker:
-    """What it does is scripted by aggregate.
+    """A broker whose outcomes are scripted per aggregate.
 
     Attributes:
         is_away: Whether it cannot be reached at all.
@@ -45,7 +45,7 @@ class Broker:
     _numbers: "itertools.count[int]" = attrs.field(factory=lambda: itertools.count(1), init=False)
 
     def script(self, aggregate: str, fate: Fate) -> None:
-        """Decide the fate of the next send of an aggregate that has none yet."""
+        """Set the outcome of an aggregate's next send, unless it already has one."""
         self._script.append((aggregate, fate))
 
     def heal(self) -> None:

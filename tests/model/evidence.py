@@ -1,11 +1,11 @@
-"""What one process may hold against a message: the same rule as the promise about outages (G8)."""
+"""Decides which unconfirmed sends may use an attempt, by the rule of guarantee G8."""
 
 import attrs
 
 
 @attrs.define(eq=False)
 class Evidence:
-    """Confirmations that a process has seen, and how many there were at each message's last try."""
+    """Counts a process's confirmations, and remembers the count at each message's last attempt."""
 
     _confirmations: int = attrs.field(default=0, init=False)
     _at_last_try: dict[str, int] = attrs.field(factory=dict, init=False)

@@ -1,4 +1,4 @@
-"""What may happen to the processes of the model, named by the methods of the machine."""
+"""The actions that the model can choose, named after the state machine's methods."""
 
 import datetime as dt
 import itertools

@@ -1,7 +1,7 @@
-"""The reference model: what was committed, what reached the broker, and who is to blame.
+"""The reference model: the commits, the deliveries and the failures.
 
-It sees every call of the simulated processes to store and broker, and knows nothing of how the
-outbox works, only of what it promises. What breaks a promise is noted in ``violations``.
+It sees every store and broker call of the simulated processes. It knows the outbox's guarantees,
+but not its implementation, and records each violation in ``violations``.
 """
 
 from collections import defaultdict
@@ -67,7 +67,7 @@ class History:
             self._blame[claimed.message.message_id] += 1
 
     def arrive(self, message: OutboxMessage, claimed: ClaimedMessage, now: float) -> None:
-        """Note that the broker has a message, one copy more."""
+        """Record one delivery of a message."""
         name = message.message_id
         earlier = [copy for copy in self.copies if copy.message_id == name]
         self.copies.append(Copy(name, claimed.claim_token, claimed.deadline))
@@ -80,15 +80,15 @@ class History:
             self._check_order(message)
 
     def confirm(self, message: OutboxMessage, receipt: str) -> None:
-        """Note that the sender is told that the broker has it."""
+        """Record that the sender received a confirmation."""
         self._receipts[message.message_id].add(receipt)
 
     def lose_answer(self, message: OutboxMessage) -> None:
-        """Note that the sender cannot know that the broker has it."""
+        """Record that the confirmation was lost."""
         self._unknown.add(message.message_id)
 
     def blame(self, message: OutboxMessage, *, final: bool = False) -> None:
-        """Note a failure that may count as an attempt, or ends the message."""
+        """Record a failure that may use an attempt or dead-letter the message."""
         self._blame[message.message_id] += 1
         if final:
             self._rejected.add(message.message_id)
@@ -108,7 +108,7 @@ class History:
         self._purged.update(message_ids)
 
     def observe(self, rows: Iterable[Row]) -> None:
-        """Compare the table with what it may be by now."""
+        """Check the table against the states that are allowed by now."""
         seen = {row.message_id: row for row in rows}
         for name in self.committed.keys() - seen.keys() - self._purged:
             self.breaks(f"{name} was committed, and its row is gone")
@@ -146,7 +146,7 @@ class History:
                 self.breaks(f"{message.message_id} has overtaken {earlier.message_id}")
 
     def _is_excused(self, claimed: ClaimedMessage, earlier: list[Copy], now: float) -> bool:
-        """Whether an outcome was unknown, or one of the senders was out of its lease."""
+        """Whether an outcome was unknown, or the lease of one of the senders had expired."""
         if claimed.message.message_id in self._unknown:
             self._unknown.remove(claimed.message.message_id)  # it excuses one copy
             return True

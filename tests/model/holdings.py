@@ -1,4 +1,4 @@
-"""What one path of one simulated process has in hand: claimed, and not yet settled."""
+"""The claims that one path of a simulated process holds and has not settled."""
 
 from collections.abc import Iterable
 
@@ -13,10 +13,10 @@ _ROUNDING_SECONDS = 0.002  # SQLite's clock has milliseconds
 
 @attrs.define(eq=False)
 class Holdings:
-    """Claims that were handed out and have not come back.
+    """The outstanding claims.
 
     Attributes:
-        others: Those of the other paths and processes, the dead excepted.
+        others: The holdings of the other paths and live processes.
     """
 
     history: History
@@ -26,7 +26,7 @@ class Holdings:
     _newest: dict[str, ClaimedMessage] = attrs.field(factory=dict, init=False)
 
     def take(self, claimed: Iterable[ClaimedMessage]) -> None:
-        """Note what was handed out; who was left hanging meanwhile may have lost it already."""
+        """Record new claims. A process that was suspended meanwhile may already have lost them."""
         for one in claimed:
             if self._is_in_lease(one) and any(
                 other.still_holds(one.id) for other in self.others if other is not self

@@ -1,4 +1,4 @@
-"""The state machine: what may happen to an outbox, in any order, and what must hold after each."""
+"""The state machine: random actions on an outbox, and the invariants that hold after each."""
 
 import datetime as dt
 import logging
@@ -39,7 +39,7 @@ class OutboxMachine(RuleBasedStateMachine):
 
     @abstractmethod
     def outbox(self, clock: WorldClock) -> Outbox:
-        """Return an empty outbox that goes by that clock."""
+        """Return an empty outbox that uses that clock."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class OutboxMachine(RuleBasedStateMachine):
 
     @initialize(troubles=TROUBLE_SETS)
     def choose(self, troubles: set[str]) -> None:
-        """Each run has its own kinds of trouble: with all of them, little would ever be sent."""
+        """Choose the faults of this run. With all of them enabled, little would be sent."""
         chosen = EVERYDAY | {kind: TROUBLES[kind] for kind in sorted(troubles)}
         self.kinds = st.sampled_from(
             [kind for kind, (weight, _) in chosen.items() for _ in range(weight)]
@@ -104,14 +104,14 @@ class OutboxMachine(RuleBasedStateMachine):
         self._run(self.processes[place].begin_round(), most_steps)
 
     def work(self, place: int, most_steps: int) -> None:
-        """Let the threads of a process work until they rest, or some way."""
+        """Run a process's threads for some steps, or until they are idle."""
         self._run(self.processes[place].tasks, most_steps)
 
     def pass_time(self, duration: dt.timedelta) -> None:
         self.clock.advance(duration)
 
     def poison(self, aggregate: str, place: int, fate: Fate) -> None:
-        """Let the sends of an aggregate fail until no try is left."""
+        """Fail an aggregate's sends until its attempts are exhausted."""
         for _ in range(CONFIG.max_attempts + 1):
             self.world.broker.script(aggregate, fate)
             self.clock.advance(CONFIG.backoff_cap)
@@ -121,20 +121,20 @@ class OutboxMachine(RuleBasedStateMachine):
         """Let a relay find more than one batch takes, some of which may fail."""
         if not self.processes[place].is_closing:
             self.shut_down(place, TO_THE_END)
-        for _ in range(2):  # without an eager publisher nobody owns them
+        for _ in range(2):  # without an eager publisher, they are unclaimed
             self.change([(name, True) for name in AGGREGATES], place, True, False, TO_THE_END)
         self.world.broker.script(aggregate, fate)
         self.relay(place, TO_THE_END)
 
     def kill_again(self, place: int, point: str) -> None:
-        """Kill a process at each send, until no try is left."""
+        """Kill a process at each send, until the attempts are exhausted."""
         for _ in range(CONFIG.max_attempts + 1):
             self.processes[place].dies_at = point
             self.relay(place, TO_THE_END)
             self.clock.advance(CONFIG.lease + dt.timedelta(seconds=1))
 
     def stall(self, place: int, steps_before: int, steps_of_others: int) -> None:
-        """Leave a process hanging until its leases are over and others have taken its rows."""
+        """Suspend a process until its leases expire and others have taken its rows."""
         process = self.processes[place]
         self._run([*process.begin_round(), *process.tasks], steps_before)
         self.clock.advance(CONFIG.lease + dt.timedelta(seconds=1))
@@ -148,11 +148,11 @@ class OutboxMachine(RuleBasedStateMachine):
         self.clock.step_back(duration)
 
     def script(self, aggregate: str, fate: Fate) -> None:
-        """Decide what becomes of the next send of an aggregate."""
+        """Set the outcome of an aggregate's next send."""
         self.world.broker.script(aggregate, fate)
 
     def script_all(self, fate: Fate) -> None:
-        """Decide what becomes of the next send of every aggregate."""
+        """Set the outcome of every aggregate's next send."""
         for aggregate in AGGREGATES:
             self.world.broker.script(aggregate, fate)
 
@@ -161,22 +161,22 @@ class OutboxMachine(RuleBasedStateMachine):
         self.world.broker.is_away = not self.world.broker.is_away
 
     def let_go(self) -> None:
-        """Let what hangs in the broker go on."""
+        """Resume the sends that are hanging in the broker."""
         for process in self.processes:
             for task in process.tasks:
                 task.is_held = False
 
     def fail_store(self, place: int, point: str) -> None:
-        """Let the store fail once for a process: before it has done something, or after."""
+        """Fail one store call of a process, either before or after it takes effect."""
         self.processes[place].failing.append(point)
 
     def kill(self, place: int) -> None:
-        """Kill a process where it stands."""
+        """Kill a process immediately."""
         self.processes[place].is_dead = True
         self._bury()
 
     def kill_at(self, place: int, point: str) -> None:
-        """Have a process die when it comes to a point."""
+        """Kill a process when it reaches a point."""
         self.processes[place].dies_at = point
 
     def shut_down(self, place: int, most_steps: int) -> None:
@@ -189,7 +189,7 @@ class OutboxMachine(RuleBasedStateMachine):
         self._run(process.tasks, most_steps)
 
     def close_busy(self, place: int, aggregate: str, most_steps: int, lets_go: bool) -> None:
-        """Shut down while a send hangs, others wait, and a transaction is under way."""
+        """Shut down while a send hangs, others are queued and a transaction is open."""
         self.world.broker.script(aggregate, Fate.LATE)
         self.change([(name, True) for name in AGGREGATES], place, True, True, TO_THE_END)
         self.change([(aggregate, True)], place, True, False, most_steps)
@@ -230,7 +230,7 @@ class OutboxMachine(RuleBasedStateMachine):
         self.world.history.purge(row.message_id for row in purged)
 
     def _check(self) -> None:
-        """What must hold at every moment."""
+        """Check the invariants."""
         history = self.world.history
         history.observe(self.world.outbox.rows())
         for process in self.processes:
@@ -250,7 +250,7 @@ class OutboxMachine(RuleBasedStateMachine):
             logging.disable(logging.NOTSET)
 
     def _come_to_rest(self) -> None:
-        """Heal everything, let time pass and relays run: all that can be sent is sent."""
+        """Clear all faults, advance time and run the relays until all sendable rows are sent."""
         self.world.broker.heal()
         for process in self.processes:
             process.dies_at = None
@@ -286,7 +286,7 @@ class OutboxMachine(RuleBasedStateMachine):
         self._bury()
 
     def _bury(self) -> None:
-        """Replace the dead."""
+        """Replace the dead processes."""
         for place, process in enumerate(self.processes):
             if process.is_dead:
                 process.die()
@@ -305,7 +305,7 @@ class OutboxMachine(RuleBasedStateMachine):
         self._assert_woken(row)
 
     def _assert_woken(self, row: Row) -> None:
-        """What a dead letter had blocked is due, though it may wait behind another one."""
+        """Check that the rows a dead letter blocked are due, even if another one blocks them."""
         for other in self.world.outbox.rows():
             if other.aggregate == row.aggregate and other.is_free:
                 assert other.due_at <= self.clock.now(), f"nobody has woken {other}"

@@ -40,7 +40,7 @@ class Outbox(Protocol):
 
     @property
     def writes_concurrently(self) -> bool:
-        """Whether transactions may be open side by side."""
+        """Whether transactions can be open concurrently."""
 
     def rows(self) -> list[Row]:
         """Return every committed row, in order."""

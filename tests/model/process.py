@@ -1,7 +1,7 @@
-"""One life of a simulated process: its eager publisher, its relay, and what it knows.
+"""A simulated process: its eager publisher, its relay and its state.
 
-Everything that it does is a task of the scheduler. It can be left at every point where it calls
-the outbox or the broker, and it can die there: then nothing that it still calls has effect.
+All its work runs as tasks of the scheduler. It can be suspended or killed at every outbox or broker
+call. Once it is dead, its calls have no effect.
 """
 
 import datetime as dt
@@ -26,12 +26,12 @@ _TRANSACTION = "transaction"
 
 
 class RolledBackError(Exception):
-    """The business transaction is given up."""
+    """The business transaction is rolled back."""
 
 
 @attrs.define(eq=False)
 class WatchedPublisher(IRunPublisher):
-    """The broker as one path of one process has it."""
+    """The broker as one path of one process sees it."""
 
     process: "Process"
     holdings: Holdings
@@ -137,7 +137,7 @@ class Process:
         if point not in self.failing:
             return False
         self.failing.remove(point)
-        # Who announces or closes does not try again: the grace ends, and the relay is the net.
+        # Announcing and closing do not retry: the relay takes over after the grace period.
         is_announcing = self.world.scheduler.running.startswith(_TRANSACTION)
         self._may_forget = self._may_forget or self.is_closing or is_announcing
         return True
@@ -156,7 +156,7 @@ class Process:
         return self.spawn(_TRANSACTION, work)
 
     def begin_round(self) -> list[Task]:
-        """Begin a round of the relay, unless one is under way; return it, and what runs beside."""
+        """Start a relay round unless one is running. Return it and its concurrent tasks."""
         if self.round is None or self.round.is_over:
             self.relay_tasks[:] = [task for task in self.relay_tasks if not task.is_over]
             self.round = self._spawn_for_relay("relay", self._round)
@@ -226,7 +226,7 @@ class Process:
         return Receipt(receipt)
 
     def die(self) -> None:
-        """End every task where it stands; the rows that it holds stay as they are."""
+        """End every task immediately, leaving the process's rows claimed."""
         self.is_dead = True
         self.world.scheduler.kill(self.tasks)
         for holdings in (self.eager_holdings, self.relay_holdings):
@@ -237,7 +237,7 @@ class Process:
         return Process(self.name, self.world, self.settles_beside, self.uses_runs)
 
     def forgotten(self) -> list[str]:
-        """Return what it still holds although it has nothing more to do."""
+        """Return the claims that it still holds although it is idle."""
         left: list[str] = []
         rounds = self.relay._rounds
         is_busy = rounds.writer.unwritten or rounds.writer._task or rounds._prefetcher._claims

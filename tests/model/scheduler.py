@@ -22,7 +22,7 @@ _MOST_STEPS = 2000
 
 
 class CrashedError(SystemExit):
-    """The process of this thread is dead: nothing of it has effect any more."""
+    """The thread's process is dead, so its calls no longer have any effect."""
 
 
 class Task(threading.Thread):
@@ -68,7 +68,7 @@ class Task(threading.Thread):
         self.scheduler.wait_for(lambda: self.is_over, timeout)
 
     def pass_baton(self) -> None:
-        """Let somebody else run; called by the task itself."""
+        """Yield to the scheduler. Called by the task itself."""
         if not self.is_doomed:
             self.scheduler.baton.release()
             self._go.acquire()
@@ -101,7 +101,7 @@ class Task(threading.Thread):
 
 @attrs.define(eq=False)
 class Scheduler:
-    """Hands the one baton around.
+    """Runs one task at a time.
 
     Attributes:
         clock: What deadlines are measured with.
@@ -190,10 +190,10 @@ class BatonCondition:
         return self.scheduler.wait_for(condition, timeout)
 
     def notify(self) -> None:
-        """Nobody sleeps, either."""
+        """Do nothing, like ``notify_all``."""
 
     def notify_all(self) -> None:
-        """Nobody sleeps: every condition is looked at before the next step."""
+        """Do nothing: the scheduler checks every condition before each step."""
 
 
 @attrs.define(eq=False)

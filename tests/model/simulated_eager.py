@@ -20,7 +20,7 @@ class SimulatedEagerPublisher(EagerOutboxPublisher):
 
     @property
     def is_idle(self) -> bool:
-        """Whether it has nothing in hand, and no result to write."""
+        """Whether it has no queued or in-flight messages, and no unwritten results."""
         is_behind = self.coordinator is not None and self.coordinator._is_behind
         return not (self._queue._capacity.held or self._queue._finished or is_behind)
 

@@ -1,7 +1,7 @@
-"""The store as one simulated process has it: every call can be the last, or fail, and is checked.
+"""A simulated process's view of the store, where each call can fail or end the process.
 
-What the port promises of each call is checked against the rows before and after it: above all
-that nobody changes a row that another one owns.
+The port's guarantees are checked against the rows before and after each call, above all that no
+process changes a row that another one owns.
 """
 
 import datetime as dt
@@ -48,10 +48,10 @@ class Life(Protocol):
 
 @attrs.define(eq=False, kw_only=True)
 class WatchedStore(IOutboxStore):
-    """Passes every call on, between two points at which the process may die.
+    """Forwards each call, between two points at which the process may die.
 
     Attributes:
-        holdings: What this path of this process has in hand.
+        holdings: The claims that this path of this process holds.
     """
 
     outbox: Outbox
@@ -273,7 +273,7 @@ def _is_as_expected(row: Row | None, expected: Row, now: dt.datetime, *, is_mine
         return same
     if expected.is_free and not is_mine:
         return True  # it may have been parked behind a dead letter
-    # What is given back is due at once: as old as it is, it may take its old place.
+    # A released row is due immediately, and may get back its earlier due time.
     is_late = row.due_at > expected.due_at + _ROUNDING
     is_early = row.due_at < expected.due_at - _ROUNDING and expected.due_at > now
     return not is_late and not is_early

@@ -22,11 +22,11 @@ class WorldClock:
         return self._elapsed / dt.timedelta(seconds=1)
 
     def advance(self, by: dt.timedelta) -> None:
-        """Let time pass for everybody."""
+        """Advance every clock."""
         self._elapsed += by
 
     def tick(self) -> None:
-        """Let the moment pass that waiting takes: who waits in vain must not wait for ever."""
+        """Advance time slightly, so that a wait with a timeout eventually ends."""
         self._elapsed += _MOMENT
 
     def step_back(self, by: dt.timedelta) -> None:

@@ -1,4 +1,4 @@
-"""The wheel: what is in it, and that it works away from the clone."""
+"""The wheel's contents, and its installation outside the checkout."""
 
 import importlib
 import os
@@ -148,7 +148,7 @@ def _install(python: Path, requirement: str, *, folder: Path) -> None:
     constraints = folder / "constraints.txt"
     locked = (_ROOT / "requirements" / "dev.txt").read_text()
     constraints.write_text("\n".join(re.findall(r"^[\w.-]+==[^\\\n]+", locked, re.MULTILINE)))
-    # By this environment's pip; and what is imported once need not be compiled beforehand.
+    # Use this environment's pip, and skip compiling modules that are imported only once.
     pip = [sys.executable, "-m", "pip", "--python", str(python)]
     install = [*pip, "install", "--quiet", "--no-compile", "--constraint", str(constraints)]
     done = subprocess.run(

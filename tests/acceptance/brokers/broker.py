@@ -13,12 +13,12 @@ from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
 
 @attrs.frozen(kw_only=True)
 class Lane:
-    """What one process of a run needs to send or to receive.
+    """The settings that one process needs to send or receive.
 
     Attributes:
-        topic: Where all events of the run go.
-        group: Of the consumers; ``None`` in a process that only sends.
-        folder: For what a client leaves behind, such as logs.
+        topic: The topic of all the run's events.
+        group: The consumer group, or ``None`` in a process that only sends.
+        folder: Receives the client's logs and other files.
     """
 
     topic: str
@@ -27,12 +27,12 @@ class Lane:
 
 
 class Broker(ABC):
-    """One broker, with one client for it.
+    """A broker and its client.
 
     Attributes:
-        name: What reports call it.
-        services: What is started for it, by the names of ``tests/services``.
-        victim: The one of them that is killed in the middle of a run.
+        name: Its name in reports.
+        services: The services that it needs, by their names in ``tests/services``.
+        victim: The service that is killed in the middle of a run.
     """
 
     name: str
@@ -46,10 +46,10 @@ class Broker(ABC):
 
     @abstractmethod
     def create_topic(self, topic: str) -> None:
-        """Make a topic, where topics have to be made; events of an aggregate keep their order."""
+        """Create a topic that keeps each aggregate's order, if the broker needs that."""
 
     def create_group(self, group: str) -> None:  # noqa: B027  # most brokers make it themselves
-        """Make a group of consumers, where groups have to be made."""
+        """Create a consumer group, if the broker needs that."""
 
     @abstractmethod
     def events(

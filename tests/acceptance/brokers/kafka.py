@@ -19,7 +19,7 @@ _PATIENCE_SECONDS = 30
 
 @contextlib.contextmanager
 def ignoring_existing() -> Iterator[None]:
-    """Let it pass that there is such a topic."""
+    """Ignore the error that the topic already exists."""
     try:
         yield
     except KafkaException as error:

@@ -10,5 +10,5 @@ def group_of(topic: str) -> str:
 
 
 def only(topic: str) -> ConfigurableTopicResolver:
-    """Return what sends every event to that topic."""
+    """Return a resolver that routes every event to that topic."""
     return ConfigurableTopicResolver(MappingConfigurationSource({"event.topic.default": topic}))

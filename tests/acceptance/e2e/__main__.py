@@ -86,7 +86,7 @@ def _run_web(report: Report) -> list[str]:
 
 
 def broken_rules(where: str, figures: Figures) -> list[str]:
-    """Say which rules the figures of a pair break; ``where`` is part, database and broker."""
+    """Return the rules that a run's figures break. ``where`` is its part, database and broker."""
     expected = {"stored": 5000, "received": 5000, "overtaken": 0, "failed": 0}
     if where.startswith("plain"):
         expected["duplicates"] = 0

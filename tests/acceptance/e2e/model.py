@@ -7,7 +7,7 @@ from tests.acceptance.mapping import aggregate_table, map_aggregate
 
 
 class Probe(DomainEvent, name="e2e.probe"):
-    """Sent before the first order, to see that the consumer holds every queue."""
+    """Sent before the first order, to check that the consumer has been assigned every queue."""
 
 
 class OrderChanged(DomainEvent, name="e2e.order.changed"):

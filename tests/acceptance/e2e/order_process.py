@@ -48,7 +48,7 @@ def _wait_for_consumer(wiring: Wiring, part: Part) -> None:
 
 
 def _probe(wiring: Wiring, number: int, deadline: float) -> None:
-    """Send a probe; RabbitMQ returns it as long as no consumer has made its queue."""
+    """Send a probe. RabbitMQ returns it until a consumer has declared its queue."""
     while True:
         try:
             wiring.events.publish(Probe(aggregate_id=f"probe-{number}"))
@@ -91,7 +91,7 @@ def _place_and_change(wiring: Wiring, eager: EagerOutboxPublisher) -> None:
 
 
 def _change_once(units_of_work: SqlAlchemyUnitsOfWork, order_id: str, events: int) -> None:
-    """Change one order, again after a lost race, as an application would."""
+    """Change one order, retrying after a version conflict as an application would."""
     while True:
         try:
             with units_of_work() as work:

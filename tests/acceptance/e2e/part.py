@@ -18,7 +18,7 @@ PROBES = 64
 
 @attrs.frozen(kw_only=True)
 class Part:
-    """Handed from process to process in the environment.
+    """The scenario's settings, passed to each process in the environment.
 
     Attributes:
         database_url: Where orders and outbox are.

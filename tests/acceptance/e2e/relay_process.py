@@ -11,7 +11,7 @@ from tests.acceptance.e2e.wiring import Wiring
 
 @attrs.frozen
 class CountsWritten:
-    """Leaves what the relay counted when the process ends."""
+    """Writes the relay's metrics to a file when the process exits."""
 
     part: Part
     wiring: Wiring

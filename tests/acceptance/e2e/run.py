@@ -99,7 +99,7 @@ def _database_url(database: str, folder: Path) -> str:
 def _process(
     part: Part, used: Broker, name: str, module: str, *arguments: str
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a module as a process of its own; end it by SIGTERM, at last by SIGKILL."""
+    """Run a module in a subprocess. Stop it with SIGTERM, and with SIGKILL if necessary."""
     with (Path(part.folder) / f"{name}.log").open("ab") as log:
         process = subprocess.Popen(
             [str(used.python), "-m", module, *arguments],
@@ -133,7 +133,7 @@ def _stop_broker_in_the_middle(part: Part, used: Broker, away_seconds: float) ->
 
 
 def _wait_for_arrivals(part: Part) -> None:
-    """Wait until every event is there, and then until no further copy has come for a while."""
+    """Wait until every event has arrived, and then until duplicates have stopped."""
     quiet_since = time.monotonic()
     count = 0
 

@@ -70,11 +70,11 @@ def main() -> int:
     unknown = set(arguments.parts) - _PARTS.keys()
     if unknown:
         parser.error(f"unknown part: {', '.join(sorted(unknown))}")
-    # As Ctrl-C does: what was started is ended, children and broker alike.
+    # Like Ctrl-C, this stops the children and the broker.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated by SIGTERM"))
     for service in services():
         service.start()
-    _REPORT.unlink(missing_ok=True)  # a run that breaks off leaves no figures of an older one
+    _REPORT.unlink(missing_ok=True)  # an aborted run must not leave an older report
     report: Figures = {}
     for name in arguments.parts or _PARTS:
         started = time.monotonic()
@@ -101,7 +101,7 @@ def _run(name: str, *, quick: bool) -> Figures:
 
 
 def _show(name: str, figures: Figures, seconds: float) -> None:
-    """Print what is a number, one row for each database or server."""
+    """Print the numeric figures, one row for each database or server."""
     rows = figures if all(isinstance(one, dict) for one in figures.values()) else {"": figures}
     numbers = {
         title: {column: str(one) for column, one in row.items() if isinstance(one, int | float)}

@@ -21,16 +21,16 @@ from tests.acceptance.faults.stage import Stage
 
 @attrs.frozen(kw_only=True)
 class Writer:
-    """Commits changes of accounts, one after another, as an application would.
+    """Commits account changes sequentially, as an application would.
 
     Attributes:
-        stage: Where.
-        accounts: Ids; they are taken in turn.
-        changes: One transaction each: the troubles of its events.
-        eager: Whether the eager path is on.
-        waits: Whether it waits for its eager publisher to be idle before it shuts it down.
-        spacing_seconds: Pause between two transactions.
-        trap: Where it is to die, or to stand still.
+        stage: The run's configuration.
+        accounts: The account ids, used in turn.
+        changes: For each transaction, the faults of its events.
+        eager: Whether the eager path is enabled.
+        waits: Whether it waits for its eager publisher to be idle before shutting it down.
+        spacing_seconds: The delay between two transactions.
+        trap: The failpoint at which it is killed or suspended.
     """
 
     stage: Stage
@@ -59,11 +59,11 @@ class Writer:
 
 @attrs.frozen(kw_only=True)
 class Relay:
-    """Relays until it gets a SIGTERM.
+    """Runs a relay until SIGTERM.
 
     Attributes:
-        stage: Where.
-        trap: Where it is to die, or to stand still.
+        stage: The run's configuration.
+        trap: The failpoint at which it is killed or suspended.
     """
 
     stage: Stage
@@ -113,7 +113,7 @@ class Consumer:
 
 
 def change(units_of_work: SqlAlchemyUnitsOfWork, account: str, troubles: Sequence[str]) -> None:
-    """Change one account, again after a lost race."""
+    """Change one account, retrying after a version conflict."""
     while True:
         try:
             with units_of_work() as work:

@@ -51,7 +51,7 @@ class Application:
             shares = [pool.submit(self._work, rival, number) for number in range(self.threads)]
             for share in shares:
                 share.result()
-        # Whatever is still on its way must arrive in its time without any further commit.
+        # The remaining events must arrive on time without any further commit.
         wait_for(lambda: not self.stage.unsent(), _PATIENCE_SECONDS, "everything to be sent")
         eager.shutdown()
         if relay is not None:

@@ -63,7 +63,7 @@ class Child:
         return self.status is not None
 
     def has_stopped(self) -> bool:
-        """Say whether it stands still since a SIGSTOP."""
+        """Return whether it is suspended by SIGSTOP."""
         return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
     def wait(self, timeout_seconds: float) -> int:

@@ -19,7 +19,7 @@ from tests.acceptance.faults.hot_drain import HotDrain
 from tests.acceptance.faults.stage import Stage
 from tests.acceptance.faults.verdict import judge
 
-# Longer than any stall of a busy machine: nobody is out of its lease, and no copy is excused.
+# Longer than any stall of a busy machine, so no lease expires and no duplicate is excused.
 _CONFIG = OutboxRelayConfig(
     poll_interval=dt.timedelta(milliseconds=200),
     lease=dt.timedelta(seconds=60),
@@ -131,7 +131,7 @@ class _Crowd:
         return self._figures(crew.problems)
 
     def _writer(self, number: int, count: int) -> CrowdWriter:
-        # On MariaDB, rows are born owned at READ COMMITTED only; the default is tried, too.
+        # On MariaDB, rows are claimed on insert only at READ COMMITTED. Test the default too.
         committed = self.stage.database == "mariadb" and number < count / 2
         return CrowdWriter(
             stage=self.stage,

@@ -33,7 +33,7 @@ class Crew:
         return child
 
     def wait(self, children: list[Child], deadline: float) -> bool:
-        """Wait until all of them have ended; say whether they had by then, a monotonic time."""
+        """Wait for all of them to exit. Return whether they did before the monotonic deadline."""
         for child in children:
             try:
                 status = child.wait(max(0.0, deadline - time.monotonic()))
@@ -44,7 +44,7 @@ class Crew:
         return True
 
     def wait_for(self, condition: Callable[[], bool], deadline: float, what: str) -> bool:
-        """Wait for a condition; say whether it held by then, a monotonic time."""
+        """Wait for a condition. Return whether it held before the monotonic deadline."""
         try:
             wait_for(condition, max(0.0, deadline - time.monotonic()), what)
         except TimeoutError as error:

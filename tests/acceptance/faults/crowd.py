@@ -23,17 +23,17 @@ _PATIENCE_SECONDS = 60.0
 
 @attrs.define(eq=False)
 class Rival:
-    """Commits changes against others, again after a lost race; an error is noted as such.
+    """Commits changes concurrently with others, and records any unexpected error.
 
-    Losing the race for an account is a writer's lot. A deadlock, a timeout or whatever else the
-    database refuses reaches the caller of ``commit`` as an ``OutboxStoreError``: that is none.
+    A version conflict is expected and retried. A deadlock, timeout or other database error reaches
+    the caller of ``commit`` as an ``OutboxStoreError``, and counts as an error.
 
     Attributes:
-        equipment: Of its process.
-        units_of_work: Where it commits.
-        locks: Whether it locks an account that it changes, after it has read another one: at
-            REPEATABLE READ, what it sees is then older than its lock.
-        lost_races: How often somebody else was faster.
+        equipment: The components of its process.
+        units_of_work: Creates its units of work.
+        locks: Whether it locks the account that it changes after reading another one. At REPEATABLE
+            READ, its snapshot is then older than its lock.
+        lost_races: The number of version conflicts.
     """
 
     equipment: Equipment

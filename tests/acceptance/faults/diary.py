@@ -49,11 +49,11 @@ class Diary:
         self._write("unconfirmed", event_ids=(event_id,))
 
     def refused(self, event_id: str) -> None:
-        """Note an event that the broker has not taken."""
+        """Record an event that the broker rejected."""
         self._write("refused", event_ids=(event_id,))
 
     def left_to_relay(self, event_ids: Iterable[str]) -> None:
-        """Note events for which the eager publisher had no room."""
+        """Record events for which the eager publisher had no capacity."""
         self._write("left_to_relay", event_ids=tuple(event_ids))
 
     def counted(self, **numbers: int) -> None:

@@ -64,14 +64,14 @@ _REFUSED = Variant(
     share=1.0,
     conduct=Conduct(refuse_share=0.05, delay_seconds=_ROUND_TRIP_SECONDS, seed=1),
 )
-# The confirmation is lost after the message was taken: what comes twice is excused.
+# The confirmation is lost after the message is stored, so duplicates are excused.
 _UNCONFIRMED = Variant(
     name="unconfirmed",
     applications=2,
     share=0.2,
     conduct=Conduct(lose_share=0.02, delay_seconds=_ROUND_TRIP_SECONDS, seed=2),
 )
-# The relay polls every five minutes: what has no room waits for nobody but the one who wakes it.
+# The relay polls every five minutes, so overflowing events depend on it being woken.
 _WOKEN = Variant(
     name="woken",
     applications=1,

@@ -28,7 +28,7 @@ from tests.acceptance.faults.watched_store import WatchedStore
 
 @attrs.define(eq=False)
 class WatchedMetrics(CountingMetrics):
-    """Notes in the diary what the one who judges must know."""
+    """Writes the metrics that the verdict needs to the diary."""
 
     diary: Diary = attrs.field(kw_only=True)
     _of_thread: threading.local = attrs.field(factory=threading.local, init=False)
@@ -50,7 +50,7 @@ class WatchedMetrics(CountingMetrics):
 
 @attrs.define(eq=False, kw_only=True)
 class WatchedEager(EagerOutboxPublisher):
-    """Passes ``hand-off.before`` and ``hand-off.after``; notes what it had no room for."""
+    """Fires ``hand-off.before`` and ``hand-off.after``, and records queue overflows."""
 
     failpoints: Failpoints
     metrics: WatchedMetrics

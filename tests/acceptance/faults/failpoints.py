@@ -10,7 +10,7 @@ import attrs
 
 @attrs.frozen(kw_only=True)
 class Trap:
-    """What is to happen.
+    """A signal to send at a failpoint.
 
     Attributes:
         point: Name of the failpoint.
@@ -25,7 +25,7 @@ class Trap:
 
 @attrs.define(eq=False)
 class Failpoints:
-    """Springs the trap of this process, if it has one. Thread-safe."""
+    """Triggers this process's trap, if it has one. Thread-safe."""
 
     trap: Trap | None = None
     _passages: int = attrs.field(default=0, init=False)

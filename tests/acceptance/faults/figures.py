@@ -7,7 +7,7 @@ from tests.acceptance.faults.verdict import Verdict
 
 
 class Figures(UserDict[str, Any]):
-    """Figures by name, JSON values only; ``problems`` says in words what they should not be."""
+    """Named JSON figures. ``problems`` describes the failed checks."""
 
     def __init__(self, scenario: str) -> None:
         super().__init__({"problems": []})
@@ -25,11 +25,11 @@ class Figures(UserDict[str, Any]):
             self.complain(f"{name} is {self[name]}, more than {most:g}")
 
     def add_verdict(self, verdict: Verdict, *, kept_back: int = 0) -> None:
-        """Take over what reached the broker, and complain of what breaks a promise.
+        """Copy the verdict's figures, and report each violated guarantee.
 
         Args:
-            verdict: Of the run.
-            kept_back: How many events are not to reach it: dead ones, and what they block.
+            verdict: The run's verdict.
+            kept_back: How many events must not be delivered: dead letters and their successors.
         """
         self["events"] = verdict.events
         self["duplicates"] = verdict.duplicates

@@ -22,7 +22,7 @@ _PATIENCE_SECONDS = 120.0
 
 @attrs.frozen(kw_only=True)
 class Drained:
-    """What came of all drains together; see ``Contention``."""
+    """The combined figures of all drains; see ``Contention``."""
 
     events: int
     lost: int
@@ -73,7 +73,7 @@ class HotDrain:
         )
 
     def _drain(self, count: int) -> float:
-        """Return events per second; 0 if the time was over before."""
+        """Return events per second, or 0 on timeout."""
         stage = Stage.new(
             self.database, folder=self.folder, broker_port=self.broker_port, config=self.config
         )

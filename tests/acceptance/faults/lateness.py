@@ -16,7 +16,7 @@ _TROUBLES = ("refused", "unconfirmed", "left_to_relay")
 
 @attrs.frozen(kw_only=True)
 class Journey:
-    """One event between its commit and its first copy.
+    """The time from an event's commit to its first delivery.
 
     Attributes:
         event_id: Which.
@@ -59,11 +59,11 @@ def journeys(stage: Stage, journal: Path) -> list[Journey]:
 def waited_without_need(
     made: Sequence[Journey], notes: Sequence[Note], longest_seconds: float
 ) -> list[Journey]:
-    """Return the journeys that took longer from when nothing hindered them any more.
+    """Return the events that were late although nothing was blocking them any more.
 
-    What hinders a journey is that event or an elder one of its aggregate that failed or found
-    the queue full, from then until it arrived. Trouble of other aggregates is no excuse, nor is
-    a queue that was full for others. No process may have died.
+    An event is blocked if it or a predecessor in its aggregate failed or found the queue full,
+    until that event is delivered. Failures and overflows of other aggregates are not an excuse.
+    This assumes that no process has died.
     """
     troubled_at: dict[str, float] = {}
     for note in notes:

@@ -18,13 +18,13 @@ _UNSENT = ("PENDING", "PROCESSING")
 
 @attrs.frozen
 class UnsentRow:
-    """A row that waits.
+    """An unsent row.
 
     Attributes:
-        message_id: Of the event.
-        aggregate_id: Whose event it is.
-        due_at: When its owner's time is over, or it is due, in seconds of the wall clock.
-        is_owned: Whether somebody owns it.
+        message_id: The event's id.
+        aggregate_id: Its aggregate's id.
+        due_at: When its lease expires or it becomes due, in wall-clock seconds.
+        is_owned: Whether it is claimed.
     """
 
     message_id: str
@@ -67,7 +67,7 @@ class Rows:
             ]
 
     def all_are_sent(self) -> bool:
-        """Say whether nothing is left to send; as the operator, replay what is FAILED."""
+        """Replay the FAILED rows as an operator would, and return whether everything is sent."""
         outbox = self.outbox.c
         query = sa.select(outbox.status, outbox.message_id, outbox.aggregate_id).where(
             outbox.status != "SENT"
@@ -81,7 +81,7 @@ class Rows:
         return not left
 
     def may_be_written(self) -> bool:
-        """Say whether nobody keeps an unsent row locked, or on SQLite the whole file."""
+        """Return whether no unsent row is locked, nor on SQLite the whole file."""
         if self.engine.dialect.name == "sqlite":
             return self._file_may_be_written()
         patience = {
@@ -99,7 +99,7 @@ class Rows:
         return True
 
     def states(self, message_ids: Sequence[str]) -> dict[str, tuple[Any, ...]]:
-        """Return everything that a settling could change, by message."""
+        """Return, by message, every column that recording a result could change."""
         outbox = self.outbox.c
         changeable = (
             *(outbox.status, outbox.attempts, outbox.failures, outbox.due_at),

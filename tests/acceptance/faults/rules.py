@@ -12,14 +12,14 @@ _ZERO = frozenset(
 
 
 def broken_rules(report: Mapping[str, Any]) -> list[str]:
-    """Return a sentence for each figure that breaks a promise, wherever it is in the report."""
+    """Describe each figure anywhere in the report that violates a guarantee."""
     return [*_nonzero("", report), *_others(report)]
 
 
 def late_recoveries(report: Mapping[str, Any]) -> list[str]:
-    """Return a sentence for each database whose rows came back later than they may.
+    """Describe each database whose recovery took longer than allowed.
 
-    It breaks the bound of G3, and no other promise: a busy machine can be the reason, too.
+    This violates only the time limit of G3, and can also be caused by a busy machine.
     """
     return [
         f"{part}.{database}.{name} is {one[name]}, above {one['recovery_allowed_s']}"

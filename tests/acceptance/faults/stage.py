@@ -22,10 +22,10 @@ DATABASES = ("sqlite", "postgresql", "mariadb")
 
 @attrs.frozen(kw_only=True)
 class ShortLeases(OutboxRelayConfig):
-    """Takes leases that leave no margin: a run has no time for those of a real service."""
+    """Allows leases without a safety margin, to keep the runs short."""
 
     def check_against(self, longest_call: dt.timedelta) -> None:
-        """Take what is given: the calls of these runs are short, and late ones are counted."""
+        """Accept any lease: calls are short in these runs, and late ones are counted."""
 
 
 @attrs.frozen(kw_only=True)
@@ -94,7 +94,7 @@ class Stage:
         return self.engine(poolclass=NullPool)
 
     def open_accounts(self, accounts: Iterable[str], *, moves: int = 0) -> None:
-        """Have accounts there beforehand, so that nobody races to open them."""
+        """Create the accounts in advance, so that writers do not race to create them."""
         table, _ = self.tables()
         rows = [{"id": one, "version": moves + 1, "moves": moves} for one in accounts]
         with self.judges_engine().begin() as connection:
@@ -109,7 +109,7 @@ class Stage:
 
     @contextmanager
     def built(self) -> Iterator[None]:
-        """Create the tables, and drop them in the end."""
+        """Create the tables, and drop them on exit."""
         accounts, _ = self.tables()
         engine = self.judges_engine()
         accounts.metadata.create_all(engine)

@@ -18,12 +18,12 @@ class Verdict:
     """The figures of one run.
 
     Attributes:
-        events: Committed.
-        lost: Committed, and never seen by the broker.
-        phantoms: Seen by the broker, and never committed; or stored without their change.
-        overtaken: First copies that came after a later event of their aggregate.
-        duplicates: Further copies.
-        outside_window: Those of them that at-least-once does not excuse.
+        events: Committed events.
+        lost: Committed, but never received by the broker.
+        phantoms: Received but never committed, or stored without their change.
+        overtaken: First deliveries that came after a later event of their aggregate.
+        duplicates: Repeated deliveries.
+        outside_window: Duplicates that at-least-once delivery does not excuse.
         errors: Errors that processes logged.
     """
 
@@ -37,7 +37,7 @@ class Verdict:
 
     @property
     def is_bad(self) -> bool:
-        """Whether a promise is broken."""
+        """Whether a guarantee is violated."""
         return bool(self.lost or self.phantoms or self.overtaken or self.outside_window)
 
 
@@ -66,12 +66,11 @@ def judge(stage: Stage, journal: Path, *, killed: Sequence[int] = ()) -> Verdict
 
 
 def unexcused(arrived: Sequence[Copy], notes: Sequence[Note], killed: Sequence[int]) -> list[Copy]:
-    """Return further copies that may not be there.
+    """Return the duplicates that are not excused.
 
-    A copy is excused where the outcome of the one before it was unknown to its sender, or where
-    one of the two senders was out of its lease: it had been killed or stopped, or a result of
-    its was refused, and what it had claimed was over when the copy came. An unknown outcome
-    excuses one copy.
+    A duplicate is excused if the sender of the previous delivery did not learn its outcome; each
+    unknown outcome excuses one. It is also excused if one of the two senders had lost its lease: it
+    was killed, suspended or had a result rejected, and its claim had expired by then.
     """
     unknown: dict[tuple[int, str], list[float]] = defaultdict(list)
     for note in notes:
@@ -89,7 +88,7 @@ def unexcused(arrived: Sequence[Copy], notes: Sequence[Note], killed: Sequence[i
         return sent.sender in late and bool(until) and until[-1] <= now
 
     def is_unknown(sent: Copy, now: float) -> bool:
-        # A copy may come after its sender has lost patience: so they are counted, not paired.
+        # A delivery can arrive after its sender timed out, so they are counted, not paired.
         sender = (sent.sender, sent.event_id)
         return sum(at <= now for at in unknown[sender]) >= copies_of[sender]
 
@@ -112,7 +111,7 @@ def _about(note: Note, what: str) -> Sequence[str]:
 
 
 def _committed(stage: Stage) -> tuple[set[str], int]:
-    """Return the events in the outbox, and by how many they differ from what accounts tell."""
+    """Return the outbox's events, and by how many they differ from the accounts' counts."""
     accounts, outbox = stage.tables()
     stored_of: dict[str, set[str]] = defaultdict(set)
     with stage.judges_engine().connect() as connection:

@@ -38,7 +38,7 @@ def main() -> int:
 
 
 def _chosen(guards: list[Guard]) -> list[Guard]:
-    """Return what the arguments ask for; end the program if one of them asks for nothing."""
+    """Return the selected guards, or exit if an argument matches none."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.acceptance.guards",
         description="Remove each guard from a copy of the code and check that its test fails.",

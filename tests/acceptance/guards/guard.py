@@ -13,15 +13,15 @@ PROMISES = tuple(f"G{number}" for number in range(1, 13))
 
 @attrs.frozen(kw_only=True)
 class Guard:
-    """One line of defence.
+    """A piece of code that enforces a guarantee.
 
     Attributes:
-        promise: Which of ``PROMISES`` it holds.
-        guard: What it does, in a few words.
-        file: Where it is, from the root of the repository.
-        text: Its code; occurs once in the file.
-        without: What stands there when it is taken out.
-        test: The test that fails then.
+        promise: The guarantee, one of ``PROMISES``.
+        guard: A short description.
+        file: Its path from the root of the repository.
+        text: Its code, which occurs once in the file.
+        without: The code that replaces it in the mutation.
+        test: The test that must then fail.
     """
 
     promise: str = attrs.field(validator=attrs.validators.in_(PROMISES))
@@ -47,7 +47,7 @@ class Guard:
         """Return the file's text without the guard.
 
         Raises:
-            ValueError: The guard is not there once: the list is behind the code.
+            ValueError: The guard does not occur exactly once, so the list is out of date.
         """
         if self.occurrences(root) != 1:
             raise ValueError(

@@ -1,4 +1,4 @@
-"""Each database in turn, with an outbox table of its own, and time that passes when told."""
+"""Fixtures: a separate outbox table on each database, and virtual time."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -34,7 +34,7 @@ def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[OutboxD
 
 @pytest.fixture(params=_SERVERS)
 def server(request: pytest.FixtureRequest) -> Iterator[OutboxDatabase]:
-    """A database with many writers, at the isolation level that its own default is."""
+    """A database server with concurrent writers, at its default isolation level."""
     engines = {"postgresql": postgresql_engine, "mariadb": lambda: mariadb_engine(None)}
     with outbox_database(engines[request.param]()) as database:
         yield database

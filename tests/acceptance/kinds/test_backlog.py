@@ -1,4 +1,4 @@
-"""What waits is known from the rows themselves, whether or not anybody works on them."""
+"""The backlog is measured from the rows, whether or not a relay is running."""
 
 import datetime as dt
 
@@ -18,7 +18,7 @@ _TWO_HOURS = dt.timedelta(hours=2)
 
 
 def _fill(database: OutboxDatabase, *, sent: int, unsent: int) -> None:
-    """Store sent rows of long ago; and of two hours ago 20 tried, 10 failed, the rest untouched."""
+    """Store old sent rows, and two-hour-old unsent rows of which 20 were tried and 10 failed."""
     store = database.store()
     store.store([a_message(of=f"old-{number}") for number in range(sent)])
     store.mark_sent(delivered(*store.claim_pending(batch_size=sent, lease=A_MINUTE)))

@@ -1,4 +1,4 @@
-"""Claims lock what they take and no more, on every database that claims."""
+"""A claim locks only the rows that it takes, on every database."""
 
 import threading
 import time
@@ -35,7 +35,7 @@ def _traffic(
     commits: int,
     write: Callable[[OutboxDatabase, str], int],
 ) -> tuple[list[str], int]:
-    """Let writers commit and relays send; return what was delivered, and how much was stored."""
+    """Run writers and relays; return the delivered ids and the number of stored events."""
     publisher = ScriptedPublisher()
     end = time.monotonic() + _LONGEST_RUN_SECONDS
     written = threading.Event()
@@ -85,7 +85,7 @@ def test_claims_and_inserts_do_not_deadlock(server: OutboxDatabase) -> None:
 
     assert stored == 4 * 100 * 3
     assert len(delivered_ids) == len(set(delivered_ids)) == stored
-    # Not one was seen in many runs; that a rare one is repeated is another test's business.
+    # Deadlocks are rare. Another test checks that they are retried.
     assert len(conflicts) <= stored / 100, conflicts[:3]
 
 

@@ -48,7 +48,7 @@ def test_the_outbox_reads_no_wall_clock(package: object) -> None:
 
 
 def test_clock_skew_does_not_expire_a_live_lease(virtual: VirtualTime) -> None:
-    """A host's monotonic clock may stand anywhere; the row's lease is the database's."""
+    """Lease expiry uses the database clock, not the host's."""
     config = OutboxRelayConfig(lease=seconds(30), grace=seconds(30), batch_size=10)
     store, owner = virtual.store(), ScriptedPublisher()
     others = [
@@ -92,7 +92,7 @@ def test_maintenance_reschedules_rows_after_the_database_clock_steps_back(
     assert (backlog.pending, backlog.oldest_unsent_age) == (1, dt.timedelta())
     assert due_in is not None
     assert due_in > dt.timedelta()
-    # What a relay does before its next sleep, which is never longer than its poll interval.
+    # A relay reschedules rows before its next sleep, which lasts at most the poll interval.
     assert relay.run_once().claimed == 0
     store.tidy()
     assert relay.run_once().sent == 1

@@ -1,4 +1,4 @@
-"""Only what confirms is a confirmation: a row is SENT for nothing less."""
+"""A row is marked SENT only after a receipt."""
 
 import asyncio
 import logging
@@ -42,7 +42,7 @@ def _a_failed_future() -> "Future[None]":
 
 def _a_coroutine() -> Coroutine[Any, Any, None]:
     coroutine = _fails_later()
-    coroutine.close()  # nobody will await it; a test must not warn of that
+    coroutine.close()  # avoids the "never awaited" warning
     return coroutine
 
 
@@ -97,7 +97,7 @@ def _a_failed_task() -> object:
     loop = asyncio.new_event_loop()
     task = loop.create_future()
     task.set_exception(ConnectionError("the broker is away"))
-    task.exception()  # somebody has looked: no warning
+    task.exception()  # avoids the "never retrieved" warning
     loop.close()
     return task
 

@@ -1,4 +1,4 @@
-"""Nothing is overtaken within an aggregate, and nothing that appears late is missed."""
+"""Events of one aggregate are sent in order, and late commits are not missed."""
 
 import threading
 import time

@@ -1,4 +1,4 @@
-"""Who may send a row, and who may say what became of it."""
+"""Leases and fencing: which process may send a row and record its result."""
 
 import datetime as dt
 import threading
@@ -56,7 +56,7 @@ def _row(store: IOutboxStore, message_id: str) -> OutboxEntry:
 
 @pytest.fixture
 def gate() -> Iterator[threading.Event]:
-    """Shut until a test opens it; a test that fails keeps no thread waiting."""
+    """Closed until the test opens it, and opened at teardown so that no thread keeps waiting."""
     gate = threading.Event()
     yield gate
     gate.set()
@@ -141,7 +141,7 @@ def test_a_sender_that_resumes_after_its_lease_changes_nothing(
     assert [_row(store, one.message_id) for one in stored] == before
     assert {one.status for one in before} == {OutboxStatus.SENT}
     assert lost == len(stored) == metrics.count("lease_lost", path=PublishPath.RELAY)
-    assert [message.message_id for message in slow.tried] == ["m1"]  # m2 was out of its lease
+    assert [message.message_id for message in slow.tried] == ["m1"]  # the lease of m2 had expired
 
 
 def _after(gate: threading.Event, step: Step) -> Step:

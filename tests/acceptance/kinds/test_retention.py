@@ -1,4 +1,4 @@
-"""The table stays small, in small steps, also under load; and what that costs is bounded."""
+"""Purging keeps the table small under load, in batches of bounded cost."""
 
 import datetime as dt
 import json
@@ -28,7 +28,7 @@ _AN_HOUR = dt.timedelta(hours=1)
 
 @attrs.define
 class Deletions:
-    """What was deleted, and when it was committed, by one connection after the other."""
+    """Records each connection's deletions and commits."""
 
     rows: list[int] = attrs.field(factory=list)
     in_one_transaction: list[int] = attrs.field(factory=list)
@@ -92,7 +92,7 @@ def test_a_purge_during_writes_deletes_only_finished_rows_in_batches(
             deleted = sum(cleaner.result() for cleaner in cleaners)
         finally:
             stop.set()
-        deleted += clean()  # a cleaner may have passed over what the other was about to delete
+        deleted += clean()  # a purge may have skipped rows that the other had locked
 
     assert deleted == sum(deletions.rows) == _ENDED
     assert max(deletions.rows) <= _BATCH
@@ -124,7 +124,7 @@ def test_a_purge_finds_finished_rows_by_an_index(database: OutboxDatabase) -> No
 
 @attrs.define(eq=False)
 class WatchedStore(StoreInVirtualTime):
-    """Notes when it is asked to purge."""
+    """Records the time of each purge."""
 
     purges: list[float] = attrs.field(factory=list, kw_only=True)
 
@@ -172,7 +172,7 @@ def _oldest(store: WatchedStore) -> str:
 @pytest.mark.parametrize("held", [False, True], ids=["alone", "beside an old transaction"])
 @pytest.mark.service("postgresql")
 def test_an_old_transaction_adds_no_writes_or_probes_per_row(*, held: bool) -> None:
-    """Insert, claim, mark: each leaves one dead version that no vacuum takes meanwhile."""
+    """Insert, claim and mark each leave one dead tuple, which vacuum cannot remove yet."""
     rows, batch = 2000, 200
     with outbox_database(postgresql_engine()) as database:
         store, name = database.store(), database.table.name
@@ -187,7 +187,7 @@ def test_an_old_transaction_adds_no_writes_or_probes_per_row(*, held: bool) -> N
                     claimed = store.claim_pending(batch_size=batch, lease=A_MINUTE)
                     store.mark_sent(delivered(*claimed))
             store.store([a_message(of=str(number)) for number in range(rows)])
-            with database.engine.begin() as connection:  # an old transaction does not hinder this
+            with database.engine.begin() as connection:  # an old transaction does not block this
                 connection.exec_driver_sql(f"ANALYZE {name}")
             plan = _claim_plan(database, batch)
         old.dispose()

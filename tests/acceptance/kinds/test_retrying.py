@@ -1,4 +1,4 @@
-"""What is tried again, when, how often, and at whose expense."""
+"""Retries: their backoff, and which failures use an attempt."""
 
 import datetime as dt
 

@@ -1,4 +1,4 @@
-"""Time that a test lets pass: for the rows of a database and for its process, by the same step."""
+"""Virtual time, which advances equally for the database rows and the process."""
 
 import datetime as dt
 import time
@@ -19,7 +19,7 @@ from tests.databases import OutboxDatabase
 
 @attrs.define(eq=False)
 class VirtualTime:
-    """The time of a test, which is real time and what it has let pass."""
+    """Real time plus the time that the test has skipped."""
 
     database: OutboxDatabase
     passed: float = attrs.field(default=0.0, init=False)
@@ -40,7 +40,7 @@ class VirtualTime:
 
 @attrs.define(eq=False)
 class StoreInVirtualTime(SqlAlchemyOutboxStore):
-    """The real store, whose deadlines are read from the test's clock, as the relay's are."""
+    """The real store, with lease deadlines on the same virtual clock as the relay."""
 
     time: VirtualTime = attrs.field(kw_only=True)
 

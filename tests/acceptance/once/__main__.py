@@ -12,7 +12,7 @@ from tests.acceptance.once.run import Figures, Size, broken_rules, run
 from tests.services.catalogue import services
 
 _REPORT = Path("build/once.json")
-# PostgreSQL has every inbox; the others those whose SQL is their own.
+# PostgreSQL runs every inbox. The others run only those with database-specific SQL.
 _PARTS = {
     "message_table": ("message_table", "postgresql"),
     "watermark": ("watermark", "postgresql"),
@@ -44,12 +44,12 @@ def main() -> int:
     unknown = set(arguments.inboxes) - _PARTS.keys()
     if unknown:
         parser.error(f"unknown inbox: {', '.join(sorted(unknown))}")
-    # As Ctrl-C does: the consumers are ended.
+    # Like Ctrl-C, this stops the consumers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated by SIGTERM"))
     for service in services(_NEEDED):
         if not servers.answers(service.name):
             service.start()
-    _REPORT.unlink(missing_ok=True)  # a run that breaks off leaves no figures of an older one
+    _REPORT.unlink(missing_ok=True)  # an aborted run must not leave an older report
     size = Size(events=1000) if arguments.quick else Size()
     report: dict[str, Figures] = {}
     problems: list[str] = []

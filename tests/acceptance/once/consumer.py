@@ -37,7 +37,7 @@ Subscriber = Callable[[Counted], None]
 
 
 class NotYetError(PragmaticError):
-    """The effect of the event before is not there."""
+    """The previous event has not been applied yet."""
 
     retryable = True
 
@@ -79,7 +79,7 @@ class Effects:
 
 
 def _without_inbox(ground: Ground) -> Subscriber:
-    """Return a subscriber that remembers nothing, to see that it shows."""
+    """Return a subscriber without deduplication, to check that the run detects duplicates."""
     effects = Effects(ground)
 
     def handle(event: Counted) -> None:
@@ -180,7 +180,7 @@ def _take(consumption: EventConsumption, delivery: dict[str, Any]) -> None:
 
 
 def _answer(word: str, tag: int, reason: str = "") -> None:
-    """Write a line in one piece: short enough that no other thread's comes in between."""
+    """Write a line atomically: it is short enough not to interleave with another thread's."""
     os.write(_OUTPUT, f"{word} {tag} {reason[:500]!r}\n".encode())
 
 

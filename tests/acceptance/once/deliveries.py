@@ -65,7 +65,7 @@ def _mixed(messages: Sequence[OutboxMessage], chance: random.Random) -> list[int
 
 
 def _swap(order: list[int], messages: Sequence[OutboxMessage], chance: random.Random) -> None:
-    """Exchange some with the one of their aggregate that follows; no event twice."""
+    """Swap some events with their successor in the aggregate, each at most once."""
     places: dict[str, list[int]] = {}
     for place, index in enumerate(order):
         places.setdefault(messages[index].aggregate_id, []).append(place)

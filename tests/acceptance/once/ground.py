@@ -88,7 +88,7 @@ class Ground:
             sa.Column("last", sa.Integer, nullable=False),
             sa.Column("version", sa.Integer, nullable=False),
         )
-        # No key of its own: whatever is applied twice is there twice.
+        # Without a unique key, so that an event that is applied twice has two rows.
         self.effects = sa.Table(
             f"{prefix}_effect",
             self.metadata,

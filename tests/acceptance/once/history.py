@@ -22,9 +22,9 @@ serializer = OrjsonEventSerializer(EventTypeRegistry(Counted))
 
 
 def messages(count: int, *, seed: int) -> list[OutboxMessage]:
-    """Return messages of aggregates with versions without events, and with several.
+    """Return messages whose aggregate versions have zero, one or several events.
 
-    Each says which one of its aggregate was before it, as one that was stored with its place.
+    Each carries the position of its predecessor, as with ``EventPlaces``.
     """
     chance = random.Random(seed)
     made: list[OutboxMessage] = []

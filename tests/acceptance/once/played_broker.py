@@ -57,7 +57,7 @@ class Consumer:
         self.process.stdin.flush()
 
     def answers(self) -> list[tuple[str, int, str]] | None:
-        """Return what it has answered by now; ``None``: it has ended."""
+        """Return its responses so far, or ``None`` if it has exited."""
         read = os.read(self.output, 65536)
         if not read:
             return None
@@ -137,7 +137,7 @@ class PlayedBroker:
                 try:
                     consumer.give(self.delivered, index, self.messages[index])
                 except BrokenPipeError:
-                    break  # it has died: its answers end, and it is buried then
+                    break  # it has died, and is replaced when its output ends
 
     def _hear(self) -> None:
         outputs = {one.output: one for one in self._consumers}
@@ -186,7 +186,7 @@ class PlayedBroker:
 
 
 def _close(consumer: Consumer) -> None:
-    """Close its pipes, at which it ends, and wait for that."""
+    """Close its pipes, and wait for it to exit."""
     for pipe in (consumer.process.stdin, consumer.process.stdout):
         assert pipe is not None
         try:

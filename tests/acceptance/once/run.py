@@ -19,7 +19,7 @@ FOLDER = Path("build/once")
 
 Figures = dict[str, Any]
 
-# Who keeps the order of an aggregate.
+# The component that keeps each aggregate's order.
 ORDER_KEPT_BY = {
     "nothing": "nobody",
     "message_table": "handler",
@@ -98,7 +98,7 @@ def out_of_order(applied: Sequence[tuple[str, int]]) -> int:
 
 
 def broken_rules(inbox: str, figures: Figures, size: Size) -> list[str]:
-    """Return what is not as it must be."""
+    """Describe each failed check."""
     rows = {"watermark": figures["aggregates"], "message_table": size.events, "state": 0}
     expected = {
         "expected": size.events,

@@ -135,7 +135,7 @@ class Base(DeclarativeBase):
 
 
 class Gauge(Base, AggregateRoot, name="test.gauge"):
-    """Its version is made by the database; a test has a trigger do that."""
+    """Has a server-generated version, which the test sets with a trigger."""
 
     __tablename__ = _name("gauge")
     __table_args__ = {  # noqa: RUF012  # SQLAlchemy reads it
@@ -158,7 +158,7 @@ class Gauge(Base, AggregateRoot, name="test.gauge"):
 
 
 class Ticket(Base, AggregateRoot, name="test.ticket"):
-    """Declarative; the database gives its id."""
+    """Declarative, with a generated id."""
 
     __tablename__ = _name("ticket")
 
@@ -204,7 +204,7 @@ class Lorry(Vehicle):
 
 
 class Booking(Base, AggregateRoot, name="test.booking"):
-    """Two columns are its key, and its id is made of them."""
+    """Has a two-column primary key, from which its id is derived."""
 
     __tablename__ = _name("booking")
 

@@ -33,14 +33,14 @@ def outbox(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[OutboxDat
 def lasting_outbox(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[OutboxDatabase]:
-    """One for all tests of a module, and all examples of a property."""
+    """An outbox shared by all tests of a module and all Hypothesis examples."""
     folder = tmp_path_factory.mktemp("outbox")
     with outbox_database(engine_of(request.param, folder)) as database:
         yield database
 
 
 def lax_mariadb_engine() -> sa.Engine:
-    """Return an engine whose sessions cut and round in silence what does not fit."""
+    """Return an engine without strict mode, which silently truncates and rounds values."""
     engine = mariadb_engine()
     set_on_connect(engine, "SET SESSION sql_mode = ''")
     return engine
@@ -52,7 +52,7 @@ def mariadb_engine_speaking(character_set: str) -> sa.Engine:
 
 
 def set_on_connect(engine: sa.Engine, statement: str) -> None:
-    """Have every new connection of an engine begin with a statement."""
+    """Execute a statement on every new connection of an engine."""
 
     def begin(connection: object, _: object) -> None:
         assert hasattr(connection, "cursor")
@@ -62,7 +62,7 @@ def set_on_connect(engine: sa.Engine, statement: str) -> None:
 
 
 def stored_bytes(database: OutboxDatabase, message_id: str) -> bytes:
-    """Return the payload as it lies in the table, asked by hand."""
+    """Return the raw payload from the table, bypassing the store."""
     as_hex = {
         "sqlite": "hex(payload)",
         "postgresql": "encode(convert_to(payload, 'UTF8'), 'hex')",

@@ -22,7 +22,7 @@ def engine_of(database: str, folder: Path) -> sa.Engine:
 
 @contextmanager
 def sequences_on(engine: sa.Engine) -> Iterator[SqlAlchemySegmentAllocator]:
-    """Create a table of sequences with a name of its own, and drop it in the end."""
+    """Create a uniquely named sequence table, and drop it on exit."""
     metadata = sa.MetaData()
     table = id_segment_table(metadata, f"id_segment_{secrets.token_hex(6)}")
     metadata.create_all(engine)
@@ -32,7 +32,7 @@ def sequences_on(engine: sa.Engine) -> Iterator[SqlAlchemySegmentAllocator]:
         allocator.create("test")
         yield allocator
     finally:
-        # A segment that is on its way has a connection, which ``dispose`` would leave open.
+        # A segment being prefetched holds a connection, which ``dispose`` would leave open.
         for thread in set(threading.enumerate()) - earlier:
             if "ids of " in thread.name:
                 thread.join()

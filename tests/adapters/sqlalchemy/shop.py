@@ -24,7 +24,7 @@ from tests.adapters.sqlalchemy.models import Order, metadata, order_table, outbo
 
 @attrs.define
 class RecordingEagerPath:
-    """Remembers what it is told, and lets a test do something when it is told."""
+    """Records its calls."""
 
     reserved: list[Reservation] = attrs.field(factory=list)
     cancelled: list[Reservation] = attrs.field(factory=list)
@@ -55,7 +55,7 @@ class RecordingEagerPath:
 
 @attrs.define
 class Shop:
-    """Its engine, its sessions, and what an outsider sees."""
+    """An engine and its sessions, with queries for the committed state."""
 
     engine: sa.Engine
     eager: RecordingEagerPath = attrs.field(factory=RecordingEagerPath)
@@ -76,7 +76,7 @@ class Shop:
         )
 
     def place(self, *order_ids: str) -> None:
-        """Commit new orders, and forget what the eager path was told of them."""
+        """Commit new orders, and clear the eager path's record of them."""
         with self.sessions.begin() as session:
             session.add_all(Order.place(order_id) for order_id in order_ids)
         self.eager.forget()
@@ -99,7 +99,7 @@ class Shop:
         return [name for name, *_ in self.places()]
 
     def owners(self) -> list[bool]:
-        """Say for each row whether it was born owned."""
+        """Return for each row whether it was claimed on insert."""
         with self.engine.connect() as connection:
             column = outbox_message.c.claim_token
             found = connection.scalars(sa.select(column).order_by(outbox_message.c.id))

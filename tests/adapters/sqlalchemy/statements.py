@@ -24,7 +24,7 @@ def statements_of(engine: sa.Engine) -> Iterator[list[str]]:
 
 
 def once_after(engine: sa.Engine, statement: Sql, do: Callable[[], object]) -> None:
-    """Do something as soon as that statement has been executed, for the first time."""
+    """Call a function once, right after the first execution of a statement."""
     times = iter([True])
 
     def executed(connection: sa.Connection, _: object, text: str, *__: object) -> None:

@@ -40,7 +40,7 @@ places = event_places_table(_places_metadata, f"{outbox_message.name}_places")
 
 
 class Ground:
-    """Sessions whose orders know their places, and what is in the outbox."""
+    """Sessions that track event positions for orders, and their outbox."""
 
     def __init__(self, engine: sa.Engine) -> None:
         self.engine = engine
@@ -73,7 +73,7 @@ class Ground:
             session.delete(order)
 
     def chain(self) -> list[tuple[str, str | None, str | None]]:
-        """Return place, place before, and epoch of each row, in the order of ids."""
+        """Return the position, previous position and epoch of each row, in id order."""
         row = outbox_message.c
         columns = row.aggregate_version, row.event_index, row.headers
         with self.engine.connect() as connection:
@@ -272,7 +272,7 @@ def test_concurrent_writers_keep_each_aggregates_positions_consecutive(
     engine_in: Any,  # noqa: ANN401
     tmp_path: Path,
 ) -> None:
-    """Those that lose a race, to a version check or to a lock, try again."""
+    """A writer retries after a version conflict or a lock conflict."""
     with _created(engine_in(tmp_path)) as ground:
         ground.place("hot")
 
@@ -308,6 +308,6 @@ def test_the_ddl_creates_the_table(dialect: str) -> None:
 
 
 @pytest.mark.parametrize("wrong", [Happened, "test.order", Order(id="1", lines=[])])
-def test_only_aggregate_classes_are_accepted(wrong: Any) -> None:  # noqa: ANN401  # the point
+def test_only_aggregate_classes_are_accepted(wrong: Any) -> None:  # noqa: ANN401  # intentional
     with pytest.raises(TypeError, match="aggregate_types"):
         EventPlaces([wrong])

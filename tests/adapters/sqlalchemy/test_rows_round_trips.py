@@ -65,7 +65,7 @@ def _messages(events: Sequence[DomainEvent]) -> list[OutboxMessage]:
 
 
 def _sent(database: OutboxDatabase, count: int) -> dict[str, OutboxMessage]:
-    """Claim and confirm everything; return what a publisher is handed."""
+    """Claim and confirm every row, and return the messages that a publisher would receive."""
     store = database.store()
     claimed = store.claim_pending(batch_size=count + 1, lease=A_MINUTE)
     store.mark_sent(delivered(*claimed))

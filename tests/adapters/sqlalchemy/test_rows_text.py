@@ -58,7 +58,7 @@ ODD = (
 
 GENERATED = settings(
     max_examples=5,
-    phases=[Phase.generate],  # to make a failure smaller would take minutes through a database
+    phases=[Phase.generate],  # shrinking a failure would take minutes on a database
     deadline=None,
     derandomize=True,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
@@ -66,7 +66,7 @@ GENERATED = settings(
 
 
 def _keys() -> st.SearchStrategy[str]:
-    """Make texts of every kind of character, and short ones of few, that differ in little."""
+    """Generate strings of arbitrary characters, and short ones that differ only slightly."""
     anything = st.characters(exclude_categories=["Cs"], exclude_characters="\0")
     alike = st.sampled_from("eE\N{COMBINING ACUTE ACCENT}\t\x01 \\'\"%")
     texts = st.text(anything, min_size=1, max_size=30) | st.text(alike, min_size=1, max_size=3)
@@ -105,7 +105,7 @@ def _check_told_apart(database: OutboxDatabase, texts: Sequence[str]) -> None:
     ]
 
     stored = store.store(messages, reservation=Reservation(claim_token="t", grace=A_MINUTE))
-    # Born owned: each of an aggregate of its own, of which no other row is unsent.
+    # Claimed on insert, because each belongs to an aggregate without other unsent rows.
     claims = [one.claim for one in stored if one.claim is not None]
     assert [one.message for one in claims] == messages
     assert store.release(claims) == len(texts)
@@ -172,7 +172,7 @@ _TEXTS = (
 
 
 def _kept(text: str, length: int) -> str:
-    """What is kept of a text: as much as fits, a mark in the place of what no column holds."""
+    """Return the stored form of a text: truncated, with unstorable characters replaced."""
     marked = "".join("\N{REPLACEMENT CHARACTER}" if c in "\0\ud800\udfff" else c for c in text)
     return marked[:length]
 

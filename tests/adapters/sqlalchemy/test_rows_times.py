@@ -38,7 +38,7 @@ ENCODING = EventEncoding(serializer=OrjsonEventSerializer(EventTypeRegistry(Sche
 
 @pytest.fixture
 def new_york(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Have the process live in another zone than its databases."""
+    """Set the process's time zone to one that differs from the databases'."""
     monkeypatch.setenv("TZ", "America/New_York")
     time.tzset()
     yield
@@ -85,7 +85,7 @@ def test_microseconds_are_kept(lasting_outbox: OutboxDatabase) -> None:  # noqa:
 def test_due_rows_are_claimed_immediately_in_the_order_they_were_raised(
     lasting_outbox: OutboxDatabase,  # noqa: F811
 ) -> None:
-    """A thousand in far less than a second, each at once: no time is rounded into the future."""
+    """Due times are never rounded up, so a thousand new rows can be claimed immediately."""
     lasting_outbox.clear()
     store = lasting_outbox.store()
     store.store([a_message(f"m{number}") for number in range(1000)])

@@ -148,7 +148,7 @@ def test_the_table_has_one_row_for_each_sequence() -> None:
     with pytest.raises(ValueError, match="'oracle'"):
         id_segment_ddl("oracle")
     with pytest.raises(TypeError, match="table = 'id_segment': expected a Table"):
-        id_segment_ddl("sqlite", "id_segment")  # type: ignore[arg-type]  # the point
+        id_segment_ddl("sqlite", "id_segment")  # type: ignore[arg-type]  # intentional
 
 
 @pytest.mark.parametrize(
@@ -339,7 +339,7 @@ def _listeners(engine: sa.Engine) -> list[int]:
 def test_a_concurrently_updated_row_is_not_reserved_twice(
     sqlite_allocator: SqlAlchemySegmentAllocator,  # noqa: F811
 ) -> None:
-    """As it would be on a database that does not lock what is read for an update."""
+    """Simulates a database that does not lock rows for SELECT FOR UPDATE."""
     name = sqlite_allocator.table.name
     faster = [f"UPDATE {name} SET last_id = 70"]
 

@@ -78,7 +78,7 @@ class _Report:
     taken: list[int]
 
     def check(self) -> None:
-        """What was handed out are the first ids of what was reserved, each of them once."""
+        """Check that the generated ids are a prefix of the reserved ones, without duplicates."""
         reserved = list(chain.from_iterable(range(a, b + 1) for a, b in self.segments))
         assert sorted(self.taken) == reserved[: len(self.taken)]
 

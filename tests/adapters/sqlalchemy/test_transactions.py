@@ -150,7 +150,7 @@ DISK_FULL = exc.OperationalError("…", {}, psycopg_errors.DiskFull("no space"))
 
 
 class Work:
-    """Inserts a row each time, and fails so many times first."""
+    """Inserts a row on each call, and fails the given number of times first."""
 
     def __init__(self, table: sa.Table, error: Exception, failures: int) -> None:
         self.table = table

@@ -58,7 +58,7 @@ def test_its_session_can_be_used_directly(shop: Shop) -> None:
 
 
 def stale_order(shop: Shop) -> Order:
-    """Return an order as it was before somebody else has paid it."""
+    """Return an order that another transaction has changed since it was loaded."""
     shop.place("o1")
     with shop.sessions() as session:
         late = session.get_one(Order, "o1")

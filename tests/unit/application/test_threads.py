@@ -140,7 +140,7 @@ def test_another_thread_ends_the_sleep() -> None:
 
 @pytest.mark.parametrize("method", [lambda one: one.sleep(0), WakeUp.clear, WakeUp.notify])
 def test_notify_is_reentrant(method: Callable[[WakeUp], object]) -> None:
-    """As by a signal handler, which runs in the same thread between any two steps."""
+    """A signal handler can call it in the same thread between any two instructions."""
     wake_up = WakeUp()
     calls = itertools.count()
 
@@ -160,7 +160,7 @@ def test_notify_is_reentrant(method: Callable[[WakeUp], object]) -> None:
     thread.start()
     thread.join(DEADLINE.total_seconds())
 
-    assert not thread.is_alive(), "it waits for itself"
+    assert not thread.is_alive(), "it deadlocked"
 
 
 def test_a_signal_handler_ends_the_sleep_of_its_own_thread() -> None:

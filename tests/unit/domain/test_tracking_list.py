@@ -35,8 +35,8 @@ def replayed(loaded: Sequence[Item], changes: Changes[int, Item]) -> list[Item]:
         for place, item in enumerate(loaded)
         if place not in changes.removed
     }
-    assert not rows.keys() & changes.added.keys(), "what is new has a place of its own"
-    assert changes.updated.keys() <= rows.keys(), "what is updated was there"
+    assert not rows.keys() & changes.added.keys(), "an added item has an unused index"
+    assert changes.updated.keys() <= rows.keys(), "an updated item existed before"
     rows.update(changes.updated)
     rows.update(changes.added)
     return [rows[place] for place in range(len(rows))]

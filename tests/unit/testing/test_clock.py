@@ -30,7 +30,7 @@ def test_now_is_in_utc() -> None:
 
 
 def test_a_naive_datetime_is_rejected() -> None:
-    naive = dt.datetime(2026, 1, 2)  # noqa: DTZ001  # this is what is refused
+    naive = dt.datetime(2026, 1, 2)  # noqa: DTZ001  # intentional
     with pytest.raises(ValueError, match="time zone"):
         SettableClock(naive)
     with pytest.raises(ValueError, match="time zone"):

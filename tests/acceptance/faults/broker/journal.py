@@ -10,7 +10,7 @@ from tests.acceptance.tally import Arrival
 
 @attrs.frozen(kw_only=True)
 class Copy(Arrival):
-    """One copy of an event, as the broker took it.
+    """One delivery of an event, as the broker recorded it.
 
     Attributes:
         sender: Process id of the publisher.
@@ -22,7 +22,7 @@ class Copy(Arrival):
 
 
 def copies(journal: Path) -> list[Copy]:
-    """Read the journal, in the order of arrival, without a last line that is not yet whole."""
+    """Read the journal in arrival order, ignoring an incomplete last line."""
     if not journal.exists():
         return []
     return [Copy(**json.loads(line)) for line in journal.read_text().split("\n")[:-1]]

@@ -66,7 +66,7 @@ class BrokerProcess:
 
 
 def instruct(port: int, topic: str, conduct: Conduct) -> None:
-    """Have the broker at that port treat a topic like that from now on."""
+    """Set how the broker at that port treats a topic from now on."""
     with socket.create_connection(("127.0.0.1", port), timeout=5) as connection:
         asked = {"do": "conduct", "topic": topic, "conduct": attrs.asdict(conduct)}
         connection.sendall(json.dumps(asked).encode() + b"\n")

@@ -102,7 +102,7 @@ class JournalPublisher(IStoredEventPublisher):
         return answer
 
     def _forget(self) -> None:
-        """An answer that comes after all must not be taken for that of another message."""
+        """A late response must not be mistaken for that of another message."""
         _, connection = self._local.connection
         connection.close()
         self._local.connection = (0, None)

@@ -23,14 +23,14 @@ _ALWAYS = " always"
 
 @attrs.frozen(kw_only=True)
 class Conduct:
-    """How the broker treats what comes for a topic.
+    """How the broker treats a topic's messages.
 
     Attributes:
-        refuse_share: Share of the messages that are refused for now, and not taken.
-        lose_share: Share of the messages that are taken, and never confirmed: the connection ends.
-        silent: Whether messages are taken and neither confirmed nor refused.
-        delay_seconds: How long a confirmation takes.
-        seed: Of the two shares.
+        refuse_share: The share of messages that fail with a retryable error.
+        lose_share: The share that is stored, after which the connection closes unconfirmed.
+        silent: Whether messages are stored without any response.
+        delay_seconds: The delay before a confirmation.
+        seed: The random seed for both shares.
     """
 
     refuse_share: float = 0.0
@@ -42,7 +42,7 @@ class Conduct:
 
 @attrs.define(eq=False)
 class Topic:
-    """A journal, and whoever waits for its next line."""
+    """A journal, and the clients that wait for its next line."""
 
     journal: Path
     conduct: Conduct = attrs.field(factory=Conduct)
@@ -61,7 +61,7 @@ class Topic:
         self._random = random.Random(conduct.seed)
 
     def verdict(self, event_id: str, trouble: str) -> dict[str, str] | None:
-        """Say why a message is not taken, if it is not."""
+        """Return the reason for rejecting a message, if there is one."""
         is_due = trouble and (trouble.endswith(_ALWAYS) or event_id not in self._refused)
         if is_due or self._random.random() < self.conduct.refuse_share:
             self._refused.add(event_id)
@@ -69,7 +69,7 @@ class Topic:
         return None
 
     async def take(self, copy: dict[str, object]) -> str:
-        """Write a copy down, and return its receipt."""
+        """Append a message to the journal, and return its receipt."""
         copy["at"] = time.time()
         os.write(self._file, json.dumps(copy).encode() + b"\n")
         self._count += 1
@@ -111,7 +111,7 @@ class Broker:
                 writer.write(json.dumps(answer).encode() + b"\n")
                 await writer.drain()
         except ConnectionError:
-            pass  # the other side was killed: that is what this broker is for
+            pass  # expected: the client was killed
         finally:
             writer.close()
 
@@ -132,7 +132,7 @@ class Broker:
         if topic.conduct.delay_seconds:
             await asyncio.sleep(topic.conduct.delay_seconds)
         if topic.conduct.silent:
-            await self._never.wait()  # the client's patience ends first
+            await self._never.wait()  # the client times out first
         return None if topic.is_lost() else {"receipt": receipt}
 
     def _topic(self, name: str) -> Topic:

@@ -11,13 +11,13 @@ RELAY = "relay"
 
 @attrs.frozen
 class Failpoint:
-    """One place.
+    """A location at which a process can be killed.
 
     Attributes:
-        role: Whose process: ``writer`` (with its eager publisher) or ``relay``.
-        point: Where in its code.
-        scenario: What leads there.
-        passages: At which passages it may be killed: 1 to this number.
+        role: The process: ``writer`` (with its eager publisher) or ``relay``.
+        point: The failpoint's name.
+        scenario: The workload that reaches it.
+        passages: The last pass at which the process may be killed, counting from 1.
     """
 
     role: str

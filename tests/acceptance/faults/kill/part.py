@@ -24,10 +24,10 @@ RunT = TypeVar("RunT", KillRun, StaleRun)
 _SIDE_BY_SIDE = 3
 _KILLS = 20
 _PAUSES = 5
-# A pause is taken again where another thread keeps rows locked just then: likely at some points.
+# A suspension is repeated if another thread holds row locks then, as is likely at some points.
 _TRIES = 40
 
-# Where a process owns rows, and stands outside of any transaction.
+# The points at which a process owns rows and is outside any transaction.
 _PAUSE_POINTS = frozenset(
     {
         *("claim.after", "send.before", "send.written", "send.confirmed"),
@@ -49,7 +49,7 @@ def run_kills(*, quick: bool, folder: Path, broker_port: int) -> dict[str, dict[
 
 
 def run_pauses(*, quick: bool, folder: Path, broker_port: int) -> dict[str, Any]:
-    """Have a process stand still past its lease, wherever it owns rows; on every database."""
+    """Suspend a process past its lease, at every point where it owns rows, on every database."""
     points = [
         one
         for one in FAILPOINTS
@@ -117,7 +117,7 @@ def _run_all(
 
 
 def _until_reached(work: Callable[[Task], RunT], task: Task) -> RunT:
-    """Do it again at the first passage, if the process was done before it came to a later one."""
+    """Repeat with the first pass if the process exited before it reached a later one."""
     for _ in range(_TRIES - 1):
         try:
             return work(task)
@@ -127,12 +127,12 @@ def _until_reached(work: Callable[[Task], RunT], task: Task) -> RunT:
 
 
 def _leave_us() -> None:
-    """Have Ctrl-C end the run, not each of its workers with a traceback."""
+    """Let Ctrl-C terminate a worker without a traceback."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def _report(run: KillRun | StaleRun) -> None:
-    """Say at once what is wrong, while its traces are fresh."""
+    """Report a failure immediately, while its logs are still available."""
     wrong = [run.problem] if run.problem else []
     verdict = run.verdict
     if verdict and verdict.is_bad:

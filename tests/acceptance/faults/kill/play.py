@@ -37,11 +37,11 @@ _CONFIG = ShortLeases(
 
 
 class UnreachedError(Exception):
-    """The process has ended without having come to its failpoint: the run says nothing."""
+    """The process exited without reaching its failpoint, so the run proves nothing."""
 
 
 class AstrayError(Exception):
-    """A process has failed that was to go on."""
+    """A process that should have kept running has failed."""
 
 
 @attrs.frozen(kw_only=True)
@@ -78,7 +78,7 @@ class Task:
 
 @attrs.define(eq=False)
 class Play:
-    """Who takes part, and how it goes on after the hit.
+    """The processes of a scenario, and their recovery after the failpoint.
 
     Attributes:
         stage: Where.
@@ -100,7 +100,7 @@ class Play:
         self.rows = Rows.of(self.stage)
 
     def behave(self, conduct: Conduct) -> None:
-        """Have the broker behave like that from now on."""
+        """Set the broker's behaviour from now on."""
         instruct(self.stage.broker_port, self.stage.name, conduct)
 
     def start_both(self, trap: Trap) -> Child:
@@ -163,11 +163,11 @@ class Play:
             raise AstrayError(f"the relay exited with status {self.relay.status}")
 
     def raise_for_end_of(self, victim: Child) -> NoReturn:
-        """Tell a process that was done too early from one that has failed.
+        """Raise the error for a process that ended before its failpoint.
 
         Raises:
-            UnreachedError: It has ended well.
-            AstrayError: It has not.
+            UnreachedError: It exited normally.
+            AstrayError: It failed.
         """
         if victim.status == 0:
             raise UnreachedError(
@@ -179,7 +179,7 @@ class Play:
         return judge(self.stage, self.stage.journal, killed=[victim.pid])
 
     def was_applied(self, events: int) -> bool:
-        """Say whether the consumer, which drops by id, applied each event once and in order."""
+        """Return whether the deduplicating consumer applied each event once and in order."""
         with contextlib.suppress(TimeoutError):  # what is missing is seen below
             wait_for(lambda: self._applied.read_text().count("\n") >= events, 5.0, "the consumer")
         places: dict[str, list[tuple[int, int]]] = defaultdict(list)

@@ -30,7 +30,7 @@ _OF_DEAD_LETTERS = f"{results.__name__}: "
 
 @attrs.frozen(kw_only=True)
 class KillRun:
-    """What came of one kill.
+    """The result of one kill.
 
     Attributes:
         task: What was done.
@@ -103,21 +103,20 @@ def longest_recovery(
     replayed_at: Mapping[str, float],
     notes: Sequence[Note],
 ) -> float:
-    """Return the longest time from when a row could be had until it was with the broker.
+    """Return the longest time from a row becoming claimable until the broker received it.
 
-    That is when its last copy arrived, or when the broker refused it: the wait for another try is
-    no part of the recovery, for the row itself and for those behind it.
-
-    It could be had when its process had died (and the relay was there again), its lease and
-    those of its elders were over, and the operator had replayed what was dead of its aggregate.
+    Recovery ends with the row's last delivery, or when the broker rejects it. The backoff before a
+    retry does not count, either for that row or for its successors. A row is claimable once its
+    process has died, a relay is running, its own and its predecessors' leases have expired, and the
+    operator has replayed its aggregate's dead letters.
 
     Args:
-        unsent: The rows that waited when the process had died.
-        arrived: All copies.
-        ready_at: When somebody could take them, in seconds of the wall clock, as all times.
-        leases_over_at: When the last lease was over that could be: a later due time is no excuse.
+        unsent: The rows that were unsent when the process died.
+        arrived: All deliveries.
+        ready_at: When a relay was available. All times are wall-clock seconds.
+        leases_over_at: The latest possible lease expiry; a later due time is not an excuse.
         replayed_at: When dead letters were replayed, by aggregate.
-        notes: All of them.
+        notes: All diary entries.
     """
     refused = [
         (note.at, event_id)
@@ -143,7 +142,7 @@ def longest_recovery(
 
 
 def _what_is_stuck(play: Play) -> str:
-    """Run to the end; say what does not come to it. What is lost by then must be counted, too."""
+    """Run to completion and describe anything that is stuck, so that losses are still counted."""
     try:
         play.run_to_the_end()
     except (TimeoutError, AstrayError) as error:

@@ -42,7 +42,7 @@ class Scenario:
 
 
 EAGER = Scenario(eager=True)
-# Later events find the first of their account on its way: born without an owner, claimed in turn.
+# Later events find an earlier one in flight, so they are inserted unclaimed and claimed in turn.
 QUEUEING = Scenario(eager=True, accounts=1, conduct=Conduct(delay_seconds=0.01))
 EAGER_REFUSED = Scenario(eager=True, pattern=_REFUSED)
 EAGER_REJECTED = Scenario(eager=True, pattern=_REJECTED)

@@ -19,7 +19,7 @@ from tests.acceptance.faults.verdict import Verdict
 
 @attrs.frozen(kw_only=True)
 class StaleRun:
-    """What came of one pause.
+    """The result of one suspension.
 
     Attributes:
         task: What was done.
@@ -61,7 +61,7 @@ def _pause(task: Task, play: Play) -> StaleRun:
     if victim.status is not None:
         play.raise_for_end_of(victim)
     if not play.rows.may_be_written():
-        # Another of its threads has a transaction open: nobody takes over what nobody can write.
+        # Another of its threads has an open transaction, so its rows cannot be taken over.
         raise UnreachedError("the process was suspended while holding row locks")
     owned = [row.message_id for row in play.rows.unsent() if row.is_owned]
     if task.failpoint.role == RELAY:

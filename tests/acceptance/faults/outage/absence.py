@@ -22,14 +22,14 @@ _PATIENCE_SECONDS = 3600.0
 # A process probes after 1, 2, 4, … 30 seconds, each less up to half of it.
 _SHORTEST_PROBE_PAUSE = 15.0
 _PROBES_UNTIL_THEN = 7
-# Sends that are under way when the outage is noticed: of the workers, three in a row each at most.
+# The sends in flight when the outage is detected: at most three in a row for each worker.
 _UNDER_WAY = 12
 _MOST_WARNINGS = 5
 
 
 @attrs.define(eq=False)
 class _Absence:
-    """What happens: the broker is gone before the first turn, and comes back later."""
+    """The scenario: the broker is down from the start and comes back later."""
 
     seconds: float
     come_back: Callable[[], None]
@@ -52,7 +52,7 @@ class _Absence:
             journey.relay.stop()
 
     def _look_back(self, journey: Journey) -> None:
-        """Judge the time of the outage."""
+        """Check the figures of the outage period."""
         sends = journey.publisher.sends
         figures = self.figures
         age = journey.store.backlog().oldest_unsent_age.total_seconds()
@@ -134,7 +134,7 @@ def absence(database: str, *, folder: Path, seconds: float, silent: bool) -> Fig
     figures.expect("rows", ROWS)
     figures.expect("sent_after", ROWS)
     figures.expect_at_most("failed_by_outage", 0)
-    # Copies of what was taken and not confirmed: no more than there were probes.
+    # Each probe that was stored but not confirmed can cause one duplicate.
     figures.expect_at_most("duplicates", figures["sends_while_away"] if silent else 0)
     return figures
 

@@ -44,7 +44,7 @@ class Send:
 
 @attrs.frozen
 class Row:
-    """What became of an event."""
+    """The final state of an event."""
 
     message_id: str
     account: str
@@ -55,7 +55,7 @@ class Row:
 
     @property
     def waited_seconds(self) -> float:
-        """How long it was until it was sent, in the time of the journey."""
+        """The virtual time until it was sent."""
         return 0.0 if self.sent_at is None else (self.sent_at - self.created_at).total_seconds()
 
 

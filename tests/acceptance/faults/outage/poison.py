@@ -37,7 +37,7 @@ _EVENTS = 4
 
 @attrs.define(eq=False)
 class _Poisoned:
-    """What happens: some time with a poison and nothing else, then traffic until all are dead."""
+    """The scenario: a poison message alone, then traffic until all such messages are FAILED."""
 
     figures: Figures
     flap: Callable[[float], None]

@@ -34,13 +34,13 @@ _CONFIG = ShortLeases(
 _ACCOUNTS = {name: [f"{name}-{number}" for number in range(10)] for name in ("eager", "relayed")}
 _COPIES_BETWEEN = 200
 _PATIENCE_SECONDS = 60.0
-# A process logs a failure that repeats itself once; its pool, each connection that it gives up.
+# A process logs a repeated failure once, and its pool logs each connection that it discards.
 _MOST_ERRORS_PER_PROCESS = 15
 
 
 @attrs.frozen
 class Absence:
-    """How the database goes, and for how long."""
+    """How the database is stopped, and for how long."""
 
     kill: bool
     away_seconds: float
@@ -49,7 +49,7 @@ class Absence:
 def restarted(
     database: str, absences: Sequence[Absence], *, folder: Path, broker_port: int
 ) -> Figures:
-    """Have the database of this checkout go and come while two writers and a relay work.
+    """Stop and restart this checkout's database while two writers and a relay are running.
 
     One of the writers has the eager path on.
 
@@ -107,7 +107,7 @@ class _Story:
         self._go_on(back_at)
 
     def be_read_only_for_a_while(self) -> None:
-        """Have every session of the server, after a restart, be one that may not write."""
+        """Restart the server with all sessions read-only for a while."""
         self._alter("SET default_transaction_read_only = on")
         try:
             self.server.restart(kill=True, away_seconds=0.0)
@@ -129,7 +129,7 @@ class _Story:
         return not self._rows.unsent()
 
     def look_back(self) -> None:
-        """Judge everything; the processes have ended."""
+        """Check all figures, after the processes have ended."""
         figures = self.figures
         figures.add_verdict(judge(self.stage, self.stage.journal))
         diary = self.stage.diary
@@ -150,7 +150,7 @@ class _Story:
         self._waiting.append((back_at, sorted(waiting)))
         before = len(copies(self.stage.journal))
         self.wait_for_copies(_COPIES_BETWEEN)
-        # What is still on its way would count the next absence as its own.
+        # Events still in flight would count the next outage as part of their recovery.
         wait_for(
             lambda: not waiting & {row.message_id for row in self._rows.unsent()},
             _PATIENCE_SECONDS,
@@ -159,7 +159,7 @@ class _Story:
         self._went_on.append(copies(self.stage.journal)[before].at - back_at)
 
     def _recovery(self) -> float:
-        """Return the longest time from when the database was back until a row of then was sent."""
+        """Return the longest time from the database's return until an earlier row was sent."""
         columns = self._rows.outbox.c
         with self._rows.engine.connect() as connection:
             query = sa.select(columns.message_id, columns.sent_at)

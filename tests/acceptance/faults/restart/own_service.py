@@ -26,10 +26,10 @@ _URLS: dict[str, Callable[[], str]] = {
 
 @attrs.frozen
 class OwnService:
-    """A server that tests use and this checkout has started.
+    """A test server that was started from this checkout.
 
     Raises:
-        ServiceError: It is somebody else's, or down.
+        ServiceError: It is down, or was not started from this checkout.
     """
 
     server: Service
@@ -56,14 +56,14 @@ class OwnService:
 
     @contextmanager
     def kept_up(self) -> Iterator[None]:
-        """Have it run in the end, whatever happens."""
+        """Ensure that it is running when the block exits."""
         try:
             yield
         finally:
             self.server.start()
 
     def restart(self, *, kill: bool, away_seconds: float) -> float:
-        """Have it away for that long; return when it was back, in seconds of the wall clock."""
+        """Stop it for that long, and return the wall-clock time at which it was back."""
         if kill:
             self.server.kill()
         else:

@@ -71,7 +71,7 @@ class _Work:
     found_committed: int = attrs.field(default=0, init=False)
 
     def change(self, account_id: str) -> None:
-        """Change an account, again after every error that allows it.
+        """Change an account, retrying after every retryable error.
 
         Raises:
             AssertionError: What was committed before is not there.

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 @attrs.frozen
 class ColumnOfType(Generic[T]):
-    """A column ``held`` of one type, in a table with rows of increasing ids."""
+    """A table with an increasing id and a column ``held`` of the type under test."""
 
     connection: sa.Connection
     table: sa.Table
@@ -29,19 +29,19 @@ class ColumnOfType(Generic[T]):
         return self.connection.dialect.name
 
     def insert(self, *values: T | None) -> None:
-        """Replace what is there by one row for each value."""
+        """Replace the table's contents with one row for each value."""
         self.connection.execute(sa.delete(self.table))
         rows = [{"id": number, "held": value} for number, value in enumerate(values)]
         self.connection.execute(sa.insert(self.table), rows)
 
     def select(self, column: "sa.ColumnElement[Any] | None" = None) -> Sequence[object]:
-        """Return a column, or something made of one, of each row in the order of insertion."""
+        """Return a column or expression for each row, in insertion order."""
         chosen = self.held if column is None else column
         statement = sa.select(chosen).select_from(self.table).order_by(self.table.c.id)
         return self.connection.execute(statement).scalars().all()
 
     def of_all(self, aggregate: "sa.ColumnElement[Any]") -> object:
-        """Return the sum, the minimum or the like."""
+        """Return an aggregate function's result, such as the sum."""
         return self.connection.execute(sa.select(aggregate)).scalar_one()
 
     def ids(self, where: "sa.ColumnElement[bool]") -> Sequence[int]:
@@ -49,7 +49,7 @@ class ColumnOfType(Generic[T]):
         return self.connection.execute(statement).scalars().all()
 
     def round_trip(self, value: T) -> T:
-        """Store a value, find it by itself as a parameter and as a literal, and load it."""
+        """Store a value, query it as a parameter and as a literal, and load it."""
         self.insert(value)
         assert self.ids(self.held == value) == [0]
         assert self.ids(self.held == sa.literal(value, self.held.type, literal_execute=True)) == [0]
@@ -57,20 +57,20 @@ class ColumnOfType(Generic[T]):
         return back
 
     def stored(self) -> object:
-        """Return what the driver itself reads."""
+        """Return the raw value that the driver reads."""
         return self.connection.exec_driver_sql(f"SELECT held FROM {self.table.name}").scalar_one()
 
     def store(self, raw: str) -> None:
-        """Store a literal that nobody has checked."""
+        """Store a SQL literal without validation."""
         self.connection.execute(sa.delete(self.table))
         self.connection.execute(sa.text(f"INSERT INTO {self.table.name} VALUES (0, {raw})"))
 
 
 @contextmanager
 def column_of(kind: "sa.types.TypeEngine[T]", engine: sa.Engine) -> Iterator[ColumnOfType[T]]:
-    """Create a table with a name of its own, keep it in one transaction, and drop it.
+    """Create a uniquely named table, use it in one transaction, and drop it.
 
-    Each on SQLite has a database in memory: a file has only one transaction at once.
+    On SQLite each table gets an in-memory database, because a file allows only one writer.
     """
     if engine.dialect.name == "sqlite":
         engine = create_memory_engine()

@@ -56,7 +56,7 @@ class Money:
 
 @attrs.frozen
 class Contract:
-    """A value with something of everything."""
+    """A value object with a field of every supported type."""
 
     money: Money
     signed_at: dt.datetime
@@ -232,7 +232,7 @@ def test_instants_sort_and_compare_as_they_do_in_python(
 def test_a_decimal_round_trips_with_all_its_places(
     decimals: ColumnOfType[Decimal], number: Decimal
 ) -> None:
-    with localcontext(prec=3):  # nobody rounds by the way
+    with localcontext(prec=3):  # the context must not cause rounding
         back = decimals.round_trip(number)
 
         assert back == number

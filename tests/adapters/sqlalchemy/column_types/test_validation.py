@@ -70,7 +70,7 @@ def _bound(kind: "sa.types.TypeEngine[Any]", value: object, dialect: str = "sqli
     [
         (EnumValueType(Status), "paid", "a column of Status: 'paid' is not a member"),
         (EnumValueType(Status), Lenient.KNOWN, "KNOWN: 'known'> is not a member"),
-        (UtcInstantType(), dt.datetime(2026, 1, 2), "has no time zone: use an aware datetime"),  # noqa: DTZ001  # the point
+        (UtcInstantType(), dt.datetime(2026, 1, 2), "has no time zone: use an aware datetime"),  # noqa: DTZ001  # intentional
         (UtcInstantType(), dt.date(2026, 1, 2), "expected a datetime, got date"),
         (UtcInstantType(), "2026-01-02T03:04:05Z", "expected a datetime, got str"),
         (
@@ -97,7 +97,7 @@ def _bound(kind: "sa.types.TypeEngine[Any]", value: object, dialect: str = "sqli
         (_CENTS, Decimal("1" * 5000), "has more than 5 digits"),
         (ExactDecimalType(20, 0), 10**18, "exceeds SQLite's limit of 18 digits"),
         (_NOTES, "a text", "a column of Note: expected Note, got str 'a text'"),
-        (_NOTES, Note(7), "text: expected str, got int 7"),  # type: ignore[arg-type]  # the point
+        (_NOTES, Note(7), "text: expected str, got int 7"),  # type: ignore[arg-type]  # intentional
         (_NOTES, Note("\ud800"), "text: .* contains a lone surrogate"),
         (_NOTES, Note("", math.inf), "weight: expected a finite float, got inf"),
     ],
@@ -408,8 +408,8 @@ class _Everything(enum.Flag):
         (lambda: ExactDecimalType(5, 6), "scale must be from 0 to 5, got 6"),
         (lambda: ExactDecimalType(65, 31), "scale must be from 0 to 30, got 31"),
         (lambda: ExactDecimalType(5, -1), "scale must be from 0 to 5, got -1"),
-        (lambda: ExactDecimalType(5.0, 2), "precision = 5.0: expected an int"),  # type: ignore[arg-type]  # the point
-        (lambda: ValueObjectType(Note), "codec = <class Note>: expected a ValueCodec"),  # type: ignore[arg-type]  # the point
+        (lambda: ExactDecimalType(5.0, 2), "precision = 5.0: expected an int"),  # type: ignore[arg-type]  # intentional
+        (lambda: ValueObjectType(Note), "codec = <class Note>: expected a ValueCodec"),  # type: ignore[arg-type]  # intentional
         (lambda: ValueObjectType(_VALUES.codec(_Mutable)), "_Mutable is mutable"),
         (lambda: ValueObjectType(_VALUES.codec(list[Note])), r"list\[.*\] is mutable"),
         (
@@ -513,7 +513,7 @@ _ALL: dict[str, Callable[[], "sa.types.TypeEngine[Any]"]] = {
 @pytest.mark.parametrize("name", _ALL)
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "mariadb", "sqlite"])
 def test_the_type_rendered_by_alembic_creates_the_same_column(name: str, dialect: str) -> None:
-    """It renders a type of ours as its module and what ``repr`` says."""
+    """Alembic renders a custom type as its module and its ``repr``."""
     kind, chosen = _ALL[name](), dialect_named(dialect)
     module = __import__(type(kind).__module__, fromlist=["*"])
 

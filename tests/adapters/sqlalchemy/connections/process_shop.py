@@ -26,7 +26,7 @@ from pragmatic_ddd_sqlalchemy.tables import outbox_table
 
 @attrs.define
 class FileBroker:
-    """Confirms a message by a line in a file; may be slow, or hang for ever."""
+    """Confirms a message by appending a line to a file. Can be slow or hang."""
 
     path: Path
     longest_call: dt.timedelta = dt.timedelta(seconds=10)  # also limits the wait in shutdown()
@@ -50,7 +50,7 @@ def engine_at(url: str) -> sa.Engine:
 
 
 class ProcessShop:
-    """Engine, store, eager publisher and relay, as a composition root makes them."""
+    """An engine, store, eager publisher and relay, wired as in a composition root."""
 
     def __init__(
         self, *, pause_seconds: float = 0.0, shutdown_seconds: float = 2.0, workers: int = 2
@@ -73,7 +73,7 @@ class ProcessShop:
         )
 
     def connection_ids(self) -> set[int]:
-        """Return by what the server knows the connections of the pool (SQLite: none)."""
+        """Return the server-side ids of the pool's connections. SQLite has none."""
         ask = {"postgresql": "SELECT pg_backend_pid()", "mysql": "SELECT connection_id()"}
         statement = ask.get(self.engine.dialect.name)
         if statement is None:

@@ -47,7 +47,7 @@ _SAYS_WHY = {
 
 @attrs.define
 class Failover:
-    """A database whose new connections take no writes, as long as it is said so."""
+    """A database whose new connections are read-only while ``is_read_only`` is set."""
 
     outbox: OutboxDatabase
     is_read_only: bool = False
@@ -57,7 +57,7 @@ class Failover:
         return self.outbox.engine
 
     def begin(self, *, connections: int) -> None:
-        """Have the pool hold connections that take no writes, for ever."""
+        """Fill the pool with permanently read-only connections."""
         self.is_read_only = True
         self.engine.dispose()
         with contextlib.ExitStack() as stack:
@@ -188,9 +188,11 @@ def test_a_relay_resumes_when_the_database_accepts_writes_again(
     entry = store.find("m1")
     assert entry is not None
     assert (entry.status, entry.attempts) == (OutboxStatus.SENT, 0)
-    assert metrics.count("relay_failed") <= 6, "it has waited between its tries, longer each time"
+    assert metrics.count("relay_failed") <= 6, "the retries back off"
     errors = [one for one in caplog.records if one.levelno >= logging.ERROR]
-    assert len(errors) <= 3, "an outage is told once: of the sending, and of each chore"
+    assert len(errors) <= 3, (
+        "an outage is logged once for sending and once for each maintenance job"
+    )
     assert all(_SAYS_WHY[failover.engine.dialect.name] in one.getMessage() for one in errors)
 
 

@@ -57,7 +57,7 @@ def push_some(prefix, count):
 
 @attrs.define
 class Processes:
-    """Runs scripts on a database, and knows what has become of their messages."""
+    """Runs scripts against a database and reports the state of their messages."""
 
     database: OutboxDatabase
     broker: Path
@@ -84,7 +84,7 @@ class Processes:
             return set(connection.scalars(sa.select(self.database.table.c.message_id)))
 
     def owned(self) -> int:
-        """Count the rows that have an owner, and would have to wait until its time is over."""
+        """Count the claimed rows, which a relay can take only after their lease expires."""
         row = self.database.table.c
         statement = sa.select(sa.func.count()).where(
             row.status.not_in(["SENT", "SKIPPED"]), row.claim_token.is_not(None)
@@ -226,7 +226,7 @@ def test_a_fork_waits_for_a_thread_that_is_connecting(processes: Processes, mome
     )
 
     assert (done.stdout, done.stderr) == ("[0]\n", "")
-    assert len(processes.committed()) == 1, "the child has begun when the connection was there"
+    assert len(processes.committed()) == 1, "the fork waited for the connection"
 
 
 @needs_fork
@@ -294,7 +294,7 @@ threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGTERM)).start()
 push_some("more", 10**6)
 """,
 }
-# An interrupted transaction holds other locks on each; what is left is given back with its SQL.
+# These depend on each database's locks and on its SQL for releasing rows.
 _DIFFERS = ("the end of the script", "SIGTERM and then again")
 _VARIANTS = ("an exception", "sys.exit in a thread", "two shutdowns", "a shutdown by atexit")
 
@@ -310,7 +310,7 @@ def test_queued_events_are_sent_or_released_at_exit(processes: Processes, ending
     # A process that waited for the grace period would exceed the timeout of the run.
     processes.run(f"push_some('m', 40)\n{_ENDINGS[ending]}", **_SLOWLY)
 
-    # SIGTERM may come between a commit and its announcement: nobody knows of that row.
+    # SIGTERM may arrive between a commit and its announcement, which leaves that row claimed.
     assert processes.owned() <= ("SIGTERM" in ending), "the next relay need not wait"
     expected = len(processes.committed())
     assert expected >= 40
@@ -332,7 +332,9 @@ def test_the_events_of_a_crashed_process_are_sent_after_the_grace_period(
     confirmed = processes.confirmed()
     assert set(confirmed) == processes.committed()
     assert len(confirmed) == 50
-    assert max(confirmed.values()) <= 2, "twice where the end came before the mark"
+    assert max(confirmed.values()) <= 2, (
+        "a message is sent twice if the crash came before it was marked sent"
+    )
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])

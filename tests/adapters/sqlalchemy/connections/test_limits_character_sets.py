@@ -28,7 +28,7 @@ _PAYLOAD = f'{{"text":"{_WIDE}"}}'.encode()
 
 @contextmanager
 def _database_in(character_set: str, sql_mode: str | None) -> Iterator[OutboxDatabase]:
-    """Make a database whose defaults are narrow, as those of an old server are."""
+    """Create a database with a legacy default character set."""
     name = f"narrow_{secrets.token_hex(6)}"
     server = mariadb_engine()
     with server.begin() as connection:
@@ -75,7 +75,7 @@ def test_a_database_with_a_legacy_default_character_set_stores_every_character(
 
 
 def _check_refused(store: SqlAlchemyOutboxStore, advice: str) -> None:
-    """Check that no way leads to the outbox: reading loses characters, too, and in silence."""
+    """Check that reads are rejected as well as writes: both would silently lose characters."""
     for verb in (
         lambda: store.store([a_message()]),
         lambda: store.store([a_message(payload=_PAYLOAD)]),

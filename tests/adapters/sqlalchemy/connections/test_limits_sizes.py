@@ -54,7 +54,7 @@ def _packet(database: OutboxDatabase) -> int:
 def test_a_payload_above_the_packet_limit_is_rejected_before_it_is_sent(
     character: str, share: float
 ) -> None:
-    """However large: the server would hang up in the middle, which looks like an outage."""
+    """Otherwise the server would disconnect midway, which looks like an outage."""
     with outbox_database(mariadb_engine()) as database:
         store = database.store()
         payload = _payload(int(_packet(database) * share), character)
@@ -66,7 +66,7 @@ def test_a_payload_above_the_packet_limit_is_rejected_before_it_is_sent(
                 store.store_in(connection, [a_message("small", of="1"), a_message(payload=payload)])
 
             assert not refusal.value.retryable
-            # The same connection and the same transaction go on.
+            # The connection and its transaction remain usable.
             assert connection.exec_driver_sql("SELECT CONNECTION_ID()").scalar_one() == before
             store.store_in(connection, [a_message("other", of="2")])
 
@@ -87,7 +87,7 @@ def test_a_payload_just_below_the_packet_is_stored_whole() -> None:
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("verb", ["retry_later", "mark_failed"])
 def test_results_of_a_large_batch_with_long_errors_are_written(verb: str) -> None:
-    """Together they are more than a packet: results that fit into none would come for ever."""
+    """Together they exceed a packet. Results that cannot be written would be retried forever."""
     with outbox_database(mariadb_engine()) as database:
         store = database.store()
         error = "\N{GRINNING FACE}" * 4000

@@ -38,7 +38,7 @@ def test_publishing_takes_no_connection_from_requests_while_it_waits_for_the_bro
     is_first_time: dict[int, bool] = {}
 
     def step(_: OutboxMessage, confirm: object) -> Receipt:
-        """Four workers and the test meet: nothing else happens then."""
+        """Hold all four workers at a barrier while the test inspects the pool."""
         assert callable(confirm)
         if is_first_time.setdefault(threading.get_ident(), True):
             is_first_time[threading.get_ident()] = False
@@ -71,7 +71,7 @@ def test_publishing_takes_no_connection_from_requests_while_it_waits_for_the_bro
             all_send.wait(20)
             assert eager.wait_until_idle(seconds(30))
 
-        assert len(results) == 50, "no request has waited for a connection in vain"
+        assert len(results) == 50, "no request timed out waiting for a connection"
         assert in_use == [0]
         assert pool.checkedout() == 0
         assert len(publisher.delivered) == 50
@@ -146,7 +146,7 @@ def test_an_unavailable_database_is_retried_with_backoff(
     pauses: list[float] = []
 
     def note(pause: dt.timedelta, *, may_be_woken: bool) -> None:
-        assert not may_be_woken, "not even a commit makes it ask sooner"
+        assert not may_be_woken, "a commit does not shorten the backoff"
         pauses.append(pause.total_seconds())
         if len(pauses) == 12:
             relay.stop()

@@ -34,7 +34,7 @@ def mariadb_shop() -> Iterator[Shop]:
 
 @contextlib.contextmanager
 def _deadlock(shop: Shop) -> Iterator[Callable[[], None]]:
-    """Lock o2 in a transaction that has much to undo; at a call it goes for o1, and waits."""
+    """Lock o2 in a large transaction. Yield a function that makes it wait for the lock on o1."""
     connection = shop.engine.connect()
     transaction = connection.begin()
     # InnoDB rolls back the transaction that has changed the fewest rows: not this one.
@@ -68,7 +68,7 @@ def _commit_is_refused(session: Session) -> None:
 
 
 def _write_without_events(session: Session) -> None:
-    """Change what no aggregate with events knows of."""
+    """Change a row that belongs to no aggregate with events."""
     session.execute(sa.update(order_table).where(order_table.c.id == "o3").values(paid=True))
 
 

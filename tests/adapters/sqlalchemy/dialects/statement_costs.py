@@ -26,25 +26,25 @@ _PLACEHOLDER = re.compile(r"%\((\w+)\)s")
 
 
 class ICostMeter(Protocol):
-    """Looks at one statement at a time, on the connection that executes it."""
+    """Measures one statement at a time, on the connection that executes it."""
 
     def plan(self, connection: Any, statement: str, parameters: Any) -> set[str]:  # noqa: ANN401  # of the driver
-        """Return the indexes by which a statement will find the outbox' rows."""
+        """Return the indexes that a statement will use on the outbox table."""
 
     def begin(self, connection: Any) -> None:  # noqa: ANN401  # of the driver
-        """Begin to count."""
+        """Start counting."""
 
     def cost(self, connection: Any) -> int:  # noqa: ANN401  # of the driver
-        """Return what has been counted since."""
+        """Return the cost since ``begin``."""
 
 
 @attrs.define
 class Costs:
-    """What was executed, by the names that statements have in their dialect.
+    """The executed statements, by their name in the dialect.
 
     Attributes:
-        most: The cost of the most expensive execution of each.
-        indexes: All that were used.
+        most: The highest cost of each statement.
+        indexes: The indexes that each statement used.
     """
 
     most: dict[str, int] = attrs.field(factory=lambda: defaultdict(int))
@@ -55,7 +55,7 @@ class Costs:
 def costs_of(
     engine: sa.Engine, table: sa.Table, meter: ICostMeter, *, statements: object = None
 ) -> Iterator[Costs]:
-    """Collect the costs of what is executed meanwhile, but of INSERTs by ``executemany``."""
+    """Collect the costs of the block's statements, except INSERTs by ``executemany``."""
     names = _names(statements or outbox_dialect(table, engine.dialect), engine.dialect)
     costs = Costs()
 
@@ -98,7 +98,7 @@ def _names(part: Any, dialect: sa.Dialect) -> Mapping[str, str]:  # noqa: ANN401
 
 @attrs.define
 class PostgreSqlMeter:
-    """Has each statement explained, with its parameters, and undone before it is executed.
+    """Runs EXPLAIN on each statement with its parameters, and rolls that back before executing it.
 
     Attributes:
         plans: ``force_custom_plan``, as for the first executions of a statement, or

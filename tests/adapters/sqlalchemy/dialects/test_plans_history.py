@@ -30,8 +30,8 @@ _SHORT = 200
 _LONG = 8_000
 _BACKLOG = 300
 _BATCH = 200
-_HALF = 40_000  # of which the planner takes more than ten thousand to be hindered
-_MOST_MORE = 2_000  # the backlog, several times: which plan is best for that is the planner's
+_HALF = 40_000  # the planner estimates that more than ten thousand of them are blocking
+_MOST_MORE = 2_000  # a few scans of the backlog, whose plan is up to the planner
 _A_WEEK = dt.timedelta(days=7)
 
 _CLAIM = {"lock_due": {"due", "hindered"}, "lock_purgeable": {"ended"}, "mark_sent": {PRIMARY}}
@@ -52,18 +52,18 @@ _INTENDED = {
 
 @attrs.frozen(kw_only=True)
 class History:
-    """What was sent before.
+    """The rows that were sent earlier.
 
     Attributes:
-        aggregates: Over how many aggregates it goes; ``None``: each event is of its own.
-        is_news: Whether the database has last looked at the table when all of it was due.
+        aggregates: The number of aggregates; ``None`` for one per event.
+        is_news: Whether the statistics date from when all these rows were due.
     """
 
     aggregates: int | None
     is_news: bool = False
 
     def write(self, database: BenchDatabase, sent: int) -> None:
-        """Have this many rows SENT of aggregates with a backlog, and of others without one."""
+        """Insert this many SENT rows, for aggregates with and without a backlog."""
         status = "PENDING" if self.is_news else "SENT"
         old = [
             Rows(count=sent, aggregates=self.aggregates, status=status, prefix=prefix)
@@ -99,7 +99,7 @@ def _an_event(of: str) -> OutboxMessage:
 
 
 def _work(database: BenchDatabase, history: History, sent: int, meter: ICostMeter) -> Costs:
-    """Do what an application and a relay do, all day, behind so many SENT rows."""
+    """Run the usual application and relay statements on a table with that many SENT rows."""
     store = database.store()
     history.write(database, sent)
     with costs_of(database.engine, database.outbox, meter) as costs:
@@ -113,7 +113,7 @@ def _work(database: BenchDatabase, history: History, sent: int, meter: ICostMete
         store.release(claimed[102:])
         store.tidy()
         store.purge(older_than=_A_WEEK)
-        if not history.is_news:  # else nobody purges it yet
+        if not history.is_news:  # otherwise they are too recent to purge
             assert store.purge(older_than=dt.timedelta(), batch_size=50) == 50
     return costs
 
@@ -160,11 +160,11 @@ def test_statement_cost_is_independent_of_sent_rows_on_sqlite(history: History) 
 
 @pytest.mark.service("postgresql")
 def test_a_half_sent_backlog_causes_no_table_scan_on_postgresql() -> None:
-    """Else a million rows are drained ten times as slowly as twenty thousand are.
+    """Otherwise a million rows drain ten times more slowly than twenty thousand.
 
-    What is sent keeps its token. So the planner takes most unsent rows to have one, which would be
-    hindered, and a table read from its beginning to hold ten thousand of them soon. Without
-    bitmaps: their index looks as expensive as that when many rows have come and gone.
+    Sent rows keep their claim token. The planner therefore assumes that most unsent rows have one
+    and are blocking, and that a sequential scan will soon find ten thousand of them. Bitmap scans
+    are disabled, to simulate an index that is bloated by many deleted rows.
     """
     with bench_database("postgresql") as database:
         sa.event.listen(

@@ -54,7 +54,7 @@ def _loops(plan: dict[str, Any]) -> Iterator[int]:
 
 
 def _block_many(database: OutboxDatabase) -> None:
-    """Have many rows wait behind a FAILED one, and some be due."""
+    """Store many rows that are blocked by a FAILED one, and some that are due."""
     store = database.store()
     store.store([a_message(f"a{n}", of="a", version=n) for n in range(_BLOCKED)])
     store.store([a_message(f"b{n}", of=f"b{n}") for n in range(_DUE)])

@@ -22,16 +22,16 @@ _PATIENCE = dt.timedelta(seconds=30)
 
 
 class Budget(NamedTuple):
-    """The most statements on one database.
+    """The maximum number of statements on one database.
 
     Attributes:
-        clean_round: A relay's round of 200, all confirmed: claim, verify, mark.
-        troubled_round: One with failures, a dead letter, rows parked and given back.
-        events_of_a_commit: What a commit stores of its aggregates' events, however many.
-        recorded_event: What is recorded on a connection, at once.
-        eager_result: What the eager publisher writes of an event that it has sent.
-        purge_batch: Rows that ended long ago.
-        chores: What a relay tidies and measures, with nothing to do for it.
+        clean_round: A relay round of 200 confirmed messages: claim, verify and mark.
+        troubled_round: A round with failures, a dead letter, and parked and released rows.
+        events_of_a_commit: Storing any number of aggregate events in a commit.
+        recorded_event: Recording an event on a connection.
+        eager_result: Writing the result of an eager send.
+        purge_batch: Purging one batch of old rows.
+        chores: Rescheduling and measuring the backlog when there is nothing to do.
     """
 
     clean_round: int
@@ -43,7 +43,7 @@ class Budget(NamedTuple):
     chores: int
 
 
-# What has changed comes back from the statement that has changed it.
+# RETURNING saves a separate SELECT.
 _WITH_RETURNING = Budget(
     clean_round=3,
     troubled_round=7,
@@ -55,7 +55,7 @@ _WITH_RETURNING = Budget(
 )
 _BUDGETS = {
     "postgresql": _WITH_RETURNING,
-    # Locks and marks in two statements; nothing of a batch comes back from an INSERT.
+    # Locking and updating take two statements, and a bulk INSERT returns no rows.
     "mariadb": Budget(
         clean_round=4,
         troubled_round=9,
@@ -73,7 +73,7 @@ _BUDGETS = {
 def database(request: pytest.FixtureRequest) -> Iterator[BenchDatabase]:
     level = "READ COMMITTED" if request.param == "mariadb" else None
     with bench_database(request.param, isolation_level=level) as database:
-        database.store().backlog()  # the first connection has more to say to a server
+        database.store().backlog()  # the first connection runs extra set-up statements
         yield database
 
 
@@ -97,7 +97,7 @@ def _executed(database: BenchDatabase, work: Callable[[], object]) -> list[str]:
 
 
 def _about_the_outbox(database: BenchDatabase, work: Callable[[], object]) -> list[str]:
-    """Leave out what the application does with its orders."""
+    """Return the executed statements, except those on the orders table."""
     about_orders = (f"{database.orders.name} ", f"{database.orders.name}.")
     return [
         one for one in _executed(database, work) if not any(words in one for words in about_orders)
@@ -164,7 +164,7 @@ def test_an_event_recorded_on_a_connection(
         def record() -> None:
             recorder.record("bench.order", "1", OrderChanged(aggregate_id="1", step=1))
 
-        record()  # the first one asks a server how much it can take
+        record()  # the first call queries the server's packet limit
         statements = _executed(database, record)
 
     _check(statements, _BUDGETS[database.kind].recorded_event)

@@ -43,7 +43,7 @@ def mariadb() -> Iterator[OutboxDatabase]:
 
 def _check_counts(database: OutboxDatabase, *, insert: int, claim: int, begin: int) -> None:
     store = database.store()
-    store.backlog()  # a new connection is asked what it carries
+    store.backlog()  # a new connection checks its character set
     texts: dict[str, set[tuple[str, ...]]] = {}
     for size in (1, 7, 200):
         with statements_of(database.engine) as seen:
@@ -131,7 +131,7 @@ def test_the_claim_is_one_range_of_one_partial_index_on_postgresql(
         f"Scan on {name}_hindered" in line or f"using {name}_hindered" in line for line in plan
     )
     assert not any("Seq Scan" in line for line in plan), plan
-    # The few hindered ones may be sorted; never what is due, of which there may be a million.
+    # The few blocking rows may be sorted, but not the due ones, of which there may be millions.
     assert all("Sort Key: h." in line for line in plan if "Sort Key" in line), plan
 
 

@@ -90,7 +90,7 @@ def by_id(statement: sa.Select[Any] | None = None) -> OrderedQuery[int]:
     )
 
 
-# Few values, so that many are equal; ids are given in the order in which rows come to life.
+# Few distinct values, so that many rows tie. Ids follow the insertion order.
 _VALUES = st.fixed_dictionaries(
     {
         "shelf": st.integers(0, 2),

@@ -132,7 +132,7 @@ def test_the_later_version_wins_between_concurrent_inserts(views: sa.Engine) -> 
             summaries(connection).materialize(Summary("o1", "Bob"), version=2)
             thread = threading.Thread(target=write, args=(version,))
             thread.start()
-            thread.join(0.2)  # it waits for this transaction; where it is late, it need not
+            thread.join(0.2)  # the thread waits for this transaction, unless it starts late
             assert thread.is_alive()
         thread.join()
 

@@ -24,7 +24,7 @@ Loose = dict[str, tuple[Tally, Member]]
 
 
 class SessionGround(RuleBasedStateMachine):
-    """What the rules of a story share."""
+    """The state shared by the rules of the state machine."""
 
     def __init__(self, shop: Shop, reader: sa.Engine) -> None:
         super().__init__()
@@ -176,7 +176,7 @@ class SessionGround(RuleBasedStateMachine):
         self._check()
 
     def _check(self) -> None:
-        """Compare what everybody sees with what must be there."""
+        """Compare the committed state with the reference model."""
         expected, eager = self.database, self.shop.eager
         with self.reader.connect() as connection:
             rows = connection.execute(_ROWS).all()

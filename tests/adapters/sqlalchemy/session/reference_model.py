@@ -29,17 +29,17 @@ class Values:
 
 @attrs.define
 class Member:
-    """An aggregate as its user sees it.
+    """An aggregate as the application sees it.
 
     Attributes:
-        values: With changes that are not flushed yet.
-        events: What it has raised and nobody has stored.
-        written: How many of them it had when this transaction wrote its row; ``None``: not yet.
-        is_changed: Whether a change of the aggregate itself is not flushed yet.
-        is_child_changed: The same of its child.
+        values: Its values, including unflushed changes.
+        events: The events that it has raised and that are not stored yet.
+        written: How many events it had when this transaction wrote its row, or ``None``.
+        is_changed: Whether it has an unflushed change.
+        is_child_changed: Whether its child has an unflushed change.
         is_new: Whether it has no row.
-        is_made: Whether its user has made it in this transaction, and not loaded it.
-        left: What it has left behind when it was expunged: it comes back with that.
+        is_made: Whether it was created in this transaction, rather than loaded.
+        left: The events that stayed in the session when it was expunged.
     """
 
     values: Values
@@ -83,13 +83,13 @@ class View:
         return self.members[id_]
 
     def flush(self, *, is_forced: bool = False) -> None:
-        """Write what is changed, and with it what has events; a flush of nothing does neither."""
+        """Write the changed aggregates and those with events. Without any change, write nothing."""
         if is_forced or any(one.is_new or one.is_dirty for one in self.members.values()):
             for id_, member in self.members.items():
                 self._flush(id_, member)
 
     def expunge(self, id_: str) -> Member:
-        """Let a member go: what was flushed stays here, with its events."""
+        """Expunge an aggregate. Its flushed changes and their events stay in the transaction."""
         member = self.member(id_)
         del self.members[id_]
         if member.written is not None:
@@ -100,7 +100,7 @@ class View:
         return member
 
     def take_back(self, id_: str, member: Member) -> None:
-        """Take an expunged aggregate back, with what it has left behind, if that is still here."""
+        """Add an expunged aggregate again, with any events that stayed in the session."""
         if member.left and all(place in self.left for place in member.left):
             self.left = [place for place in self.left if place not in member.left]
             member.events[:0] = [what for *_, what in member.left]
@@ -163,13 +163,13 @@ class View:
 
 @attrs.define
 class Database:
-    """What everybody sees.
+    """The committed state.
 
     Attributes:
         rows: Committed aggregates.
         places: Committed events of aggregates.
-        records: Committed events without one.
-        announced: What the eager path must have been told.
+        records: Committed events without an aggregate.
+        announced: The events that must have been announced to the eager path.
     """
 
     rows: dict[str, Values] = attrs.field(factory=dict)
@@ -209,7 +209,7 @@ class Transaction:
             self.release()
 
     def roll_back_savepoint(self) -> dict[str, Member]:
-        """Go back to the copy; returns what was new, which keeps its state and its events."""
+        """Restore the copy. Return the new aggregates, which keep their state and events."""
         undone, self.view = self.view, self.saved.pop()
         new = _made(undone, before=self.view.rows)
         for id_ in [id_ for id_ in self.view.members if id_ not in undone.members]:
@@ -217,7 +217,7 @@ class Transaction:
         return new
 
     def new(self) -> dict[str, Member]:
-        """Return what keeps its state and its events when all is rolled back."""
+        """Return the aggregates that keep their state and events after a full rollback."""
         return _made(self.view, before=self.base.rows)
 
     def commit(self, *, is_announced: bool) -> None:

@@ -39,7 +39,7 @@ in_savepoint = precondition(lambda self: bool(self.savepoints))
 
 
 class SessionStory(SessionGround):
-    """One session after the other, each through whatever a user may do with it."""
+    """Runs random operations on a sequence of sessions."""
 
     # Sessions
 
@@ -96,7 +96,7 @@ class SessionStory(SessionGround):
     @precondition(lambda self: self.connection is not None)
     @rule(commits=st.booleans(), closes=st.booleans())
     def end_outer(self, *, commits: bool, closes: bool) -> None:
-        """End the connection's transaction: after the session, or behind its back."""
+        """End the connection's transaction, before or after the session's has ended."""
         if self.session is not None and (closes or self.savepoints or self.how in OWN_SAVEPOINT):
             self._close()
         assert self.connection is not None

@@ -16,7 +16,7 @@ class Mark(Entity):
 
 
 class Tally(AggregateRoot, name="test.tally"):
-    """Counts the changes of itself and, in its child, of that."""
+    """Counts its own changes. Its child counts the child's changes."""
 
     count: int = 0
     silent: int = 0

@@ -26,7 +26,7 @@ AsyncSessions = async_sessionmaker[AsyncSession]
 def run(
     shop: Shop, story: Callable[[AsyncSessions], Awaitable[None]], sync_session_class: object = None
 ) -> None:
-    """Run a story with async sessions on the shop's database."""
+    """Run a scenario with async sessions on the shop's database."""
 
     async def with_engine() -> None:
         engine: AsyncEngine = create_async_engine(f"sqlite+aiosqlite:///{shop.engine.url.database}")

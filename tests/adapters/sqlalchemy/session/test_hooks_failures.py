@@ -50,7 +50,7 @@ def server_shop(request: pytest.FixtureRequest) -> Iterator[Shop]:
 
 @attrs.define
 class Killer:
-    """Ends a connection at the server, at the moment when it is about to commit."""
+    """Terminates a connection on the server just before it commits."""
 
     engine: sa.Engine
 
@@ -208,7 +208,7 @@ def test_sessions_of_many_threads_share_nothing(any_shop: Shop) -> None:
                 with any_shop.sessions() as session:
                     session.get_one(Order, order_id).say_paid(n)
                     (session.rollback if n % 2 else session.commit)()
-        except BaseException as error:  # noqa: BLE001  # the test's to judge
+        except BaseException as error:  # noqa: BLE001  # checked by the test
             errors.append(error)
 
     threads = [threading.Thread(target=pay, args=(order_id,)) for order_id in orders]

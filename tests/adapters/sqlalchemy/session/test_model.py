@@ -20,7 +20,7 @@ from tests.adapters.sqlalchemy.shop import Shop, shop_on, sqlite_shop
 def tell_stories(
     request: pytest.FixtureRequest, shop: Shop, reader: sa.Engine, *, examples: int
 ) -> int:
-    """Tell stories, and return how many events they have committed: each was looked for."""
+    """Run the state machine and return the number of committed events that it verified."""
     committed = 0
 
     class Story(SessionStory):
@@ -33,7 +33,7 @@ def tell_stories(
             super().teardown()
 
     seed = request.config.getoption("hypothesisseed", None)
-    gc.freeze()  # what a story drops is collected often: look only at what is new
+    gc.freeze()  # the runs collect garbage often, so skip the existing objects
     run_state_machine_as_test(
         Story,
         settings=settings(

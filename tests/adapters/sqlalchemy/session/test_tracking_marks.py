@@ -1,4 +1,4 @@
-"""Marks and operations of mapped aggregates, with and without columns for them."""
+"""Audit fields and operations of mapped aggregates, with and without columns for them."""
 
 import datetime as dt
 from collections.abc import Callable, Iterator
@@ -24,7 +24,7 @@ class Base(DeclarativeBase):
 
 
 class Stamped(Base, AggregateRoot, name="marks.stamped", operations=Operations):
-    """Declarative, with columns for its marks."""
+    """Declarative, with columns for its audit fields."""
 
     __tablename__ = "stamped"
     id: Mapped[str] = mapped_column(primary_key=True)
@@ -36,7 +36,7 @@ class Stamped(Base, AggregateRoot, name="marks.stamped", operations=Operations):
 
 
 class Imperative(AggregateRoot, name="marks.imperative"):
-    """Imperative, with a column for one of its marks; a subclass inherits it."""
+    """Imperative, with a column for one audit field, which a subclass inherits."""
 
 
 class Special(Imperative):

@@ -26,7 +26,7 @@ __all__ = ["any_shop", "shop"]
 
 @attrs.define
 class BrokenEagerPath(RecordingEagerPath):
-    """Fails at everything, though it promises not to."""
+    """Violates its contract by raising from every method."""
 
     def reserve(self, count: int) -> Reservation | None:
         super().reserve(count)

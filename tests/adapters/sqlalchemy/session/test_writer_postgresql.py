@@ -32,7 +32,7 @@ pytestmark = pytest.mark.service("postgresql")
 
 @pytest.fixture(params=[False, True], ids=["unprepared", "prepared"])
 def shop(request: pytest.FixtureRequest) -> Iterator[Shop]:
-    """A shop whose connection has, or has not, prepared the INSERT by now."""
+    """A shop whose connection either has or has not prepared the INSERT."""
     with shop_on("postgresql") as shop:
         threshold = 0 if request.param else None
 
@@ -141,7 +141,7 @@ def test_prepared_statements_dropped_by_the_server_are_not_reused(shop: Shop) ->
 
 
 def record(shop: Shop, **options: object) -> None:
-    """Do nothing but record an event, in a transaction of some kind."""
+    """Record an event, and nothing else, in a transaction with these options."""
     with shop.sessions.begin() as session:
         session.connection(execution_options=options)
         shop.outbox.recorder(session).record("order", "o1", OrderPaid(aggregate_id="o1"))
@@ -182,7 +182,7 @@ def test_a_session_with_another_client_encoding_stores_text_unchanged(shop: Shop
 
 
 class Kind(str, enum.Enum):  # noqa: UP042  # a StrEnum says its value
-    """A text that says something else when it is asked for its text."""
+    """A string whose ``str()`` differs from its value."""
 
     ORDER = "shop.order"
 
@@ -228,7 +228,7 @@ def test_a_missing_prepared_statement_is_a_retryable_error(shop: Shop, statement
 def test_ctrl_c_at_any_wait_for_the_server_propagates_and_leaves_no_broken_connection(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, wait: int
 ) -> None:
-    """As a function is entered Python calls signal handlers: psycopg may still have to wait."""
+    """Python runs signal handlers on function entry, when psycopg may still be waiting."""
     waits, original = 0, psycopg.Connection.wait
 
     def interrupted(connection: psycopg.Connection[object], *arguments: Any) -> object:  # noqa: ANN401

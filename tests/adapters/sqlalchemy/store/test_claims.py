@@ -52,7 +52,7 @@ def database(request: pytest.FixtureRequest) -> Iterator[OutboxDatabase]:
 
 @pytest.fixture
 def writer(database: OutboxDatabase) -> Iterator[sa.Connection]:
-    """A transaction of the application that has not ended when the claim begins."""
+    """An application transaction that is still open when the claim starts."""
     engine = database.engine.execution_options(isolation_level="READ COMMITTED")
     with engine.connect() as connection:
         yield connection

@@ -47,7 +47,7 @@ class PaymentReceived(DomainEvent, name="evolution.order.paid"):
 
 
 class OrderSettled(DomainEvent, name="evolution.settled", aliases=("evolution.order.paid",)):
-    """Renamed in every place."""
+    """Renamed both in the code and in storage."""
 
     total: str
 
@@ -69,14 +69,14 @@ def _with_currency(raw: dict[str, Any]) -> dict[str, Any]:
 
 @attrs.define
 class _Service:
-    """A deployment of some code: its classes, its relay, and what its subscribers were given."""
+    """One deployed version: its classes, its relay and the events that its subscribers received."""
 
     database: OutboxDatabase
     relay: OutboxRelay
     received: list[DomainEvent]
 
     def send(self) -> None:
-        """Do rounds until nothing is due, as a relay does between two sleeps."""
+        """Run rounds until nothing is due."""
         while self.relay.run_once().claimed:
             pass
 
@@ -245,7 +245,7 @@ def test_new_code_sends_an_event_that_old_code_deferred(outbox: OutboxDatabase) 
 
 
 def test_an_unknown_event_type_is_retried_while_the_others_are_sent(outbox: OutboxDatabase) -> None:
-    """The bad one comes first; a former name that is registered later brings it back."""
+    """The unknown event comes first. It is sent once its name is registered as an alias."""
     unknown = _paid("12")
     outbox.store().store([unknown, *_others()])
     without_alias = _deployed(outbox, _First.OrderShipped)
@@ -282,7 +282,7 @@ def test_a_broker_receives_the_stored_bytes_even_for_unknown_types_and_versions(
 
 
 class Corrected(DomainEvent, name="evolution.order.paid"):
-    """What the new code has made of it, without a new version."""
+    """The new definition of the event, without a version change."""
 
     total: str
     channel: str = "shop"

@@ -16,7 +16,7 @@ from tests.databases import outbox_database, postgresql_engine, sqlite_engine
 
 @contextlib.contextmanager
 def _dropping(engine: sa.Engine, table: str, condition: str) -> Iterator[None]:
-    """Have the database leave out rows as long as the block runs. MySQL's triggers cannot."""
+    """Make a trigger drop rows during the block. MySQL's triggers cannot do this."""
     if engine.dialect.name == "sqlite":
         function = None
         action = "BEGIN SELECT RAISE(IGNORE); END"

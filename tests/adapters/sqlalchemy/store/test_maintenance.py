@@ -89,7 +89,7 @@ def test_a_row_being_parked_is_unparked_when_its_dead_letter_is_resolved(
 
     def let_it_begin() -> None:
         going.append(others.submit(revive, store))
-        # It has to wait for the parking; one that does not ends within this moment.
+        # It must wait for the parking to commit. If it does not, it finishes within this time.
         wait(going, _A_MOMENT_SECONDS)
 
     once_after(database.engine, _sql(database).park, let_it_begin)

@@ -25,7 +25,7 @@ from tests.databases import OutboxDatabase
 
 _HOT_AGGREGATES = 10
 _FAILING_SENDS = 0.05
-# Longer than any stall of a busy machine: whoever is out of its lease may be overtaken.
+# Longer than any stall of a busy machine, because a sender whose lease expired may be overtaken.
 _GRACE = dt.timedelta(seconds=60)
 _LEASE = dt.timedelta(seconds=60)
 _PAUSES_OF_A_SEND = (0, 0, 0.001, 0.003)
@@ -35,7 +35,7 @@ _LONGEST_RUN_SECONDS = 90
 
 @attrs.define
 class Broker:
-    """Takes messages, refuses some, and knows what came too early or twice."""
+    """Accepts most messages, fails some, and counts reordering and duplicates."""
 
     doubled: int = 0
     overtaken: int = 0

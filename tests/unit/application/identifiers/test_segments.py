@@ -57,7 +57,7 @@ def test_the_next_segment_is_reserved_when_half_of_the_present_one_is_left() -> 
     _ids(ids, 1)
     assert len(threads.works) == 1
     _ids(ids, 5)
-    assert len(threads.works) == 1, "one is on its way"
+    assert len(threads.works) == 1, "one prefetch is in flight"
     threads.run()
 
     assert [each.first for each in allocator.segments] == [1, 11]
@@ -153,7 +153,7 @@ def test_next_id_raises_instead_of_deadlocking_on_the_callers_transaction() -> N
         ids.next_id()
 
     assert refusal.value.retryable
-    threads.run()  # the transaction has ended, and lets the thread go on
+    threads.run()  # the transaction has ended, so the thread can continue
     assert _ids(ids, 2) == [1, 2]
     with pytest.raises(IdAllocationError):
         ids.next_id()

@@ -33,7 +33,7 @@ _CHANGES = 100
 
 @attrs.define(eq=False)
 class Faults:
-    """Makes a share of the calls fail, until it is told to end."""
+    """Fails a share of the calls until ``ended`` is set."""
 
     rng: random.Random
     ended: bool = False
@@ -160,7 +160,7 @@ def test_after_any_faults_everything_is_sent_in_order_and_nothing_is_held(seed: 
         list(queue._lanes._ready),
     ) == (0, 0, {}, [])
     assert queue._capacity._reserved_count == 0
-    assert len(everything) > 200, "a story with enough events to tell"
+    assert len(everything) > 200, "the run must have enough events"
     assert all(_status(store, one) is OutboxStatus.SENT for one in everything)
     _assert_in_order(publisher.delivered_ids(), writers.written)
 

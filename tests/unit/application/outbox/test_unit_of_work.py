@@ -53,7 +53,7 @@ class Invoice(AggregateRoot, name="shop.invoice"):
 
 
 class NameSerializer:
-    """Writes no more than the event's name; refuses what it is told to."""
+    """Writes only the event's name, and can be set to fail."""
 
     refused: str = ""
 

@@ -44,7 +44,7 @@ def unconfirmed(message_id: str = "m") -> EventUnconfirmedError:
 
 
 def fail_probe(health: BrokerHealth, now: Seconds) -> float:
-    """Let the next probe fail, and return the pause before it."""
+    """Fail the next probe, and return the backoff before it."""
     pause = health.probe_in.total_seconds()
     now.reading += pause
     assert health.allowance(200) == 1
@@ -135,7 +135,7 @@ def test_in_an_outage_there_is_one_probe_at_a_time(health: BrokerHealth, now: Se
 
     assert health.allowance(200) == 1
     assert health.allowance(200) == 0
-    assert health.probe_in == seconds(30), "unless the probe tells first"
+    assert health.probe_in == seconds(30), "unless the probe's result arrives first"
 
 
 def test_a_probe_without_a_result_is_replaced_after_a_timeout(

@@ -216,7 +216,7 @@ def test_expired_row_at_max_attempts_is_dead_lettered(
 
     assert publisher.tried == []
     (dead,) = outcome.dead
-    assert not dead.counted, "the lapsed lease was counted when it was taken over"
+    assert not dead.counted, "the expired lease was counted when the row was taken over"
     assert "lease expired after 10 attempts" in dead.error
     assert rows(outcome.untried) == [2]
 
@@ -228,7 +228,7 @@ def test_expired_row_below_max_attempts_is_sent(delivery: LaneDelivery) -> None:
 
 
 def test_unexpired_row_at_max_attempts_is_sent(delivery: LaneDelivery) -> None:
-    """The limit may have been lowered since; it has its own try coming."""
+    """The limit may have been lowered since the last attempt, so it gets one more."""
     outcome = delivery.deliver([a_claim(1, attempts=10)], stopped=never)
 
     assert sent(outcome) == [1]
@@ -412,7 +412,7 @@ def test_sending_continues_with_fewer_threads_if_no_more_can_be_started(
 
 
 class UnspeakableError(Exception):
-    """Cannot even say what it is."""
+    """An error whose ``str()`` raises."""
 
     def __str__(self) -> str:
         raise RuntimeError("no text")

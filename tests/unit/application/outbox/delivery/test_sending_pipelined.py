@@ -29,7 +29,7 @@ from tests.unit.application.outbox.builders import a_claim, deliver_all, seconds
 
 @attrs.define
 class PipelinedPublisher(IPipelinedEventPublisher):
-    """Takes what it is given, but for the messages that it has other answers for."""
+    """Confirms every message, except those with an entry in ``answers``."""
 
     answers: dict[str, object] = attrs.field(factory=dict)
     waves: list[list[str]] = attrs.field(factory=list)

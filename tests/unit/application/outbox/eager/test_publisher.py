@@ -72,7 +72,7 @@ def metrics() -> CountingMetrics:
 
 @pytest.fixture
 def gate() -> Iterator[threading.Event]:
-    """What hangs in a test goes on when it ends."""
+    """Opened at teardown, so that no thread keeps waiting."""
     gate = threading.Event()
     yield gate
     gate.set()
@@ -256,7 +256,7 @@ def test_a_failure_drops_the_rest_of_the_lane_and_wakes_the_relay(
     assert [one.message_id for one in publisher.tried].count("m2") == 1, "the relay tries it again"
     eventually(woken.is_set)
     eventually(lambda: metrics.count("left_to_relay") == 2)
-    assert ("release", 1) in store.calls, "the owned one goes back at once"
+    assert ("release", 1) in store.calls, "the owned row is released immediately"
     entry = store.find("m2")
     assert entry is not None
     assert "no disk" in (entry.last_error or "")
@@ -450,7 +450,7 @@ def test_a_store_error_is_logged_once_and_the_result_is_written_after_recovery(
 
     push(eager, a_message("m1"))
 
-    assert is_idle(eager), "though nothing else happens that could remind it"
+    assert is_idle(eager), "the write is retried without any new work"
     assert status(store, "m1") is OutboxStatus.SENT
     assert store.names() == ["mark_sent"] * 4
     assert [record.levelno for record in caplog.records] == [logging.ERROR]
@@ -617,7 +617,7 @@ def test_the_broker_is_probed_with_one_lane_and_its_return_wakes_the_relay(
         clock["now"] += health.probe_in.total_seconds()
 
         reservations = [eager.reserve(1), eager.reserve(1)]
-        assert None not in reservations, "whoever sends first is the probe"
+        assert None not in reservations, "the first send becomes the probe"
         push(eager, a_message("m1"))
 
         assert is_idle(eager)

@@ -157,7 +157,7 @@ def test_after_a_failure_the_rest_of_the_lane_is_abandoned(queue: EagerQueue) ->
     given_up = settle(queue)
 
     assert ids(given_up) == [3]
-    assert held(queue) == 1, "until it was given back"
+    assert held(queue) == 1, "until it is released"
     queue.free_capacity(1)
     assert is_empty(queue)
 
@@ -242,7 +242,7 @@ def test_a_stale_entry_in_the_claim_schedule_is_skipped(queue: EagerQueue, now: 
     lane, claims = run(queue)
     assert ids(claims) == [2]
 
-    assert queue.due_claims(100) == [], "the lane left its place when it became ready"
+    assert queue.due_claims(100) == [], "the lane left the claim schedule when it became ready"
 
     queue.finish(lane, all_sent(claims))
     settle(queue)
@@ -321,7 +321,7 @@ def test_an_aborted_queue_starts_no_more_sends(queue: EagerQueue) -> None:
 
     queue.close(abort=True)
 
-    assert queue.next_run() is None, "what is ready is given up, not taken"
+    assert queue.next_run() is None, "ready lanes are abandoned, not sent"
     queue.finish(lane, all_sent(claims))
     settle(queue)
     assert sorted(ids(queue.abandon_all())) == [2, 3, 4]
@@ -359,7 +359,7 @@ def test_a_lane_in_flight_ends_only_when_settled_even_after_abandon_all(
     queue.close(abort=True)
 
     assert queue.abandon_all() == []
-    assert not queue.take_unblocked(), "nobody can take what is behind 1 before that is settled"
+    assert not queue.take_unblocked(), "the rows behind 1 are blocked until it is settled"
 
     queue.finish(lane, all_sent(claims))
     settle(queue)
@@ -373,7 +373,7 @@ def test_an_aborted_queue_waits_for_sends_in_flight_without_spinning(
     put(queue, owned(1, of="a"), unowned(2, of="b"))
     lane, claims = run(queue)
     queue.close(abort=True)
-    assert queue.take_finished() == [], "what is queued is given up at once"
+    assert queue.take_finished() == [], "queued messages are abandoned immediately"
     assert ids(queue.abandon_all()) == [2]
     answers: list[list[FinishedLane] | None] = []
     thread = threading.Thread(target=lambda: answers.append(queue.take_finished()))
@@ -421,7 +421,7 @@ def test_an_unowned_message_wakes_the_waiting_coordinator(
     put(queue, unowned(1))
 
     thread.join(DEADLINE.total_seconds())
-    assert answers == [[]], "without a claim to come it had no time to wake up at"
+    assert answers == [[]], "it was waiting without a timeout, so only the put can have woken it"
     assert [one.ids for one in queue.due_claims(100)] == [[1]]
 
 

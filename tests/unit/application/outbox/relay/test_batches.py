@@ -60,7 +60,7 @@ def relay(store: ConcurrentStore, publisher: ScriptedPublisher) -> Iterator[Outb
 
 
 class Held:
-    """A send that does not end before it may."""
+    """A send that blocks until the test releases it."""
 
     def __init__(self) -> None:
         self.has_begun = threading.Event()
@@ -73,7 +73,7 @@ class Held:
 
 
 class ClockOfEachThread(threading.local):
-    """What one thread does takes no other one any time."""
+    """A separate clock for each thread."""
 
     now = 0.0
 
@@ -86,7 +86,7 @@ def store_unique(store: ConcurrentStore, names: Sequence[str] = _NAMES) -> None:
 
 
 def store_expired(store: ConcurrentStore, clock: SettableClock, *names: str) -> None:
-    """Store messages whose holder has died."""
+    """Store messages whose lease has expired."""
     store.store([a_message(name, of=name) for name in names])
     store.claim_pending(batch_size=len(names), lease=A_MINUTE)
     clock.advance(A_MINUTE)
@@ -233,7 +233,7 @@ def test_a_failed_prefetch_is_retried(
 
 
 def test_nothing_is_prefetched_after_a_slow_batch() -> None:
-    ticks = itertools.count(0.0, 3.0)  # each look at the clock finds it three seconds later
+    ticks = itertools.count(0.0, 3.0)  # each reading is three seconds later than the last
 
     def now() -> float:
         return next(ticks)
@@ -308,7 +308,7 @@ def test_an_expired_row_is_sent_only_after_all_results_are_written(
         assert pool.submit(rounds.next).result().sent == 2
         assert gate.is_reached.wait(DEADLINE.total_seconds())
         done = pool.submit(rounds.next)
-        assert not was_sent.wait(0.1), "it might take the marks of m1 and m2 with it"
+        assert not was_sent.wait(0.1), "a crash could lose the results of m1 and m2"
         gate.open()
         assert done.result().sent == 1
 
@@ -329,7 +329,7 @@ def test_an_expired_row_is_claimed_alone(
         held.may_end.set()
         assert done.result().sent == 2
 
-    assert claims == claims_of(store) == 2, "the one whose lease has lapsed, and one more"
+    assert claims == claims_of(store) == 2, "one for the expired row, and one more"
 
 
 def test_no_other_row_is_held_while_an_expired_one_is_sent(
@@ -352,7 +352,7 @@ def test_no_other_row_is_held_while_an_expired_one_is_sent(
     for _ in range(3):
         relay._rounds.next()
 
-    assert beside == [OutboxStatus.PENDING] * 2, "two claims were under way when it came"
+    assert beside == [OutboxStatus.PENDING] * 2, "the other prefetched batch was released"
     assert sorted(sent_by(publisher)) == [*_NAMES, "suspect"]
 
 
@@ -480,7 +480,7 @@ def test_ctrl_c_while_a_prefetch_starts_releases_it_and_the_current_batch(
 
 @attrs.define(eq=False)
 class InPairs:
-    """Sends two messages at once, or none; and knows which threads have done it."""
+    """Requires two concurrent sends, and records the threads that made them."""
 
     longest_call: dt.timedelta = dt.timedelta(seconds=1)
     side_by_side: int = 2

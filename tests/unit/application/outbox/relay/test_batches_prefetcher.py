@@ -28,7 +28,7 @@ def a_batch(number: int, size: int = _SIZE) -> list[ClaimedMessage]:
 def one_after_the_other(
     answers: Sequence[list[ClaimedMessage] | Exception],
 ) -> Callable[[], list[ClaimedMessage]]:
-    """Return a claim that brings, or raises, what is given."""
+    """Return a claim function that returns or raises the given values in turn."""
     left = iter(answers)
 
     def claim() -> list[ClaimedMessage]:
@@ -41,7 +41,7 @@ def one_after_the_other(
 
 
 def begun(ahead: BatchPrefetcher, *, one_only: bool = False) -> int:
-    """Begin claims that bring nothing, and return how many there are."""
+    """Start prefetches that return nothing, and return how many were started."""
     calls: list[None] = []
 
     def claim() -> list[ClaimedMessage]:

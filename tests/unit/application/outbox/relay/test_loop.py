@@ -37,7 +37,7 @@ from tests.unit.application.outbox.builders import (
     store_owned,
 )
 
-POLL = dt.timedelta(seconds=25)  # less than the pause of any chore
+POLL = dt.timedelta(seconds=25)  # shorter than the interval of any maintenance job
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ def relay(
 
 
 class Pauses:
-    """Stands in for the sleep of a relay: notes how long, and goes on at once."""
+    """Replaces a relay's sleep: records the delay and returns immediately."""
 
     def __init__(self, relay: OutboxRelay, *, stop_after: int) -> None:
         self.taken: list[dt.timedelta] = []
@@ -208,7 +208,7 @@ def test_in_an_outage_only_a_probe_is_claimed_and_no_attempt_is_counted(
 
     sizes = [relay.run_once().sent for _ in range(6)]
 
-    assert sizes == [1, 2, 4, 8, 5, 0], "one probe, and then ever more"
+    assert sizes == [1, 2, 4, 8, 5, 0], "one probe, then growing batches"
     entries = [store.find(f"m{n}") for n in range(20)]
     assert all(entry is not None and entry.attempts == 0 for entry in entries)
 
@@ -393,7 +393,7 @@ def test_the_thread_survives_store_errors_with_backoff(
 
 
 def exits_once(name: str) -> Callable[[str], None]:
-    """Let the next call of a method end the process, as sys.exit() somewhere below it would."""
+    """Make the next call of a method raise ``SystemExit``."""
     times = iter([True])
 
     def before(called: str) -> None:

@@ -12,7 +12,7 @@ from tests.unit.application.outbox.builders import WatchedStore
 
 
 class CountingStore(WatchedStore):
-    """Counts what a relay does beside sending, and has a backlog of rows to purge."""
+    """Counts maintenance calls, and has a backlog of rows to purge."""
 
     settles_beside_claims = True
     to_purge = 0
