@@ -16,6 +16,7 @@ from pragmatic_ddd import errors
 from pragmatic_ddd.application.configuration import MappingConfigurationSource, bind, duration
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
+from pragmatic_ddd_app.messaging import ConsumerConfig
 from pragmatic_ddd_app.retention import InboxConfig
 from pragmatic_ddd_cdc import CdcConfig
 from pragmatic_ddd_kafka import KafkaConfig
@@ -83,6 +84,7 @@ _CONFIGS: dict[str, type[Any]] = {
     "outbox.eager": EagerPoolConfig,
     "cdc": CdcConfig,
     "inbox": InboxConfig,
+    "consumer": ConsumerConfig,
     "event.local": LocalEventManagerConfig,
     "kafka": KafkaConfig,
     "rabbitmq": RabbitMqConfig,
