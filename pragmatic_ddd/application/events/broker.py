@@ -15,9 +15,8 @@ import logging
 import os
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import attrs
 
@@ -30,6 +29,7 @@ from pragmatic_ddd.application.events.consumption import (
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.dispatch import Dispatcher
 from pragmatic_ddd.application.events.lifecycle import Lifecycle
+from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
 from pragmatic_ddd.application.events.wire_format import (
     DEFAULT_SOURCE,
@@ -52,9 +52,7 @@ from pragmatic_ddd.ports.message_headers import OPERATION_CODE
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
-from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
 
-EventT = TypeVar("EventT", bound=DomainEvent)
 _logger = logging.getLogger(__name__)
 
 _NO_TOPIC = "(none)"
@@ -205,7 +203,7 @@ class BrokerPublisher(ABC):
 
 
 @attrs.define(eq=False)
-class BrokerEventManager(BrokerPublisher):
+class BrokerEventManager(BrokerPublisher, EventManagerBase):
     """The base class of ``IEventManager`` implementations that use a message broker.
 
     Decorate a subclass with ``@attrs.define(eq=False)`` and declare ``config``, ``serializer`` and
@@ -231,7 +229,6 @@ class BrokerEventManager(BrokerPublisher):
     )
     _registry: SubscriberRegistry = attrs.field(factory=SubscriberRegistry, init=False)
     _lifecycle: Lifecycle = attrs.field(init=False)
-    _names: dict[str, str] = attrs.field(factory=dict, init=False)
     _was_shut_down: bool = attrs.field(default=False, init=False)
     _has_reported_delays: bool = attrs.field(default=False, init=False)
     # Reentrant: a signal handler may shut it down while the main thread is starting it.
@@ -277,36 +274,6 @@ class BrokerEventManager(BrokerPublisher):
             return None
         return DelayLimitation.unset(f"{self.config_prefix}.{self.delay_setting.replace('_', '-')}")
 
-    def register_subscriber(
-        self,
-        code: str,
-        event_type: type[EventT],
-        handler: Callable[[EventT], None],
-        *,
-        condition: Callable[[EventT], bool] | None = None,
-        depends_on: Sequence[str] = (),
-        delivery: Delivery = Delivery.IMMEDIATE,
-    ) -> None:
-        """Register a handler; see ``ISubscriberRegistry``."""
-        self._registry.register_subscriber(
-            code,
-            event_type,
-            handler,
-            condition=condition,
-            depends_on=depends_on,
-            delivery=delivery,
-        )
-        for name in (event_type.event_type, *event_type.event_aliases):
-            self._names[name] = event_type.event_type
-
-    def subscribers(self) -> Mapping[str, Sequence[Subscriber]]:
-        """Return all subscribers; see ``ISubscriberRegistry``."""
-        return self._registry.subscribers()
-
-    def dependencies(self) -> Mapping[str, Sequence[tuple[str, str]]]:
-        """Return the dependencies between subscribers; see ``ISubscriberRegistry``."""
-        return self._registry.dependencies()
-
     def start(self) -> None:
         """Connect, and start consuming if there are subscribers; see ``ILifecycle``.
 
@@ -337,17 +304,10 @@ class BrokerEventManager(BrokerPublisher):
             self._was_shut_down = True
             self._end()
 
-    def __enter__(self) -> Self:
-        self.start()
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self.shutdown()
+    @property
+    def _names(self) -> dict[str, str]:
+        """Maps the name and each alias of a subscribed event to its name."""
+        return self._registry.names
 
     def _unavailable(self, message: OutboxMessage, topic: str) -> BrokerUnavailableError:
         """Return the error to raise from ``_send`` while there is no connection."""

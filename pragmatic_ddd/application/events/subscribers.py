@@ -84,8 +84,12 @@ class SubscriberRegistry:
     """The subscribers of each event type, in registration order. Codes are unique per event type.
 
     Register subscribers from one thread at startup. After ``close`` the registry is read-only.
+
+    Attributes:
+        names: Maps the name and each alias of a subscribed event to its name.
     """
 
+    names: dict[str, str] = attrs.field(factory=dict, init=False)
     _subscribers: dict[str, dict[str, Subscriber]] = attrs.field(factory=dict, init=False)
     _orders: dict[str, SubscriberOrderManager] = attrs.field(factory=dict, init=False)
     _is_closed: bool = attrs.field(default=False, init=False)
@@ -123,6 +127,8 @@ class SubscriberRegistry:
         order.add(code, depends_on)
         self._orders[subscriber.event_type] = order
         self._subscribers.setdefault(subscriber.event_type, {})[code] = subscriber
+        for name in (event_type.event_type, *event_type.event_aliases):
+            self.names[name] = event_type.event_type
 
     def refuse_unreadable(self, serializer: IEventSerializer) -> None:
         """Check that the serializer knows every subscribed event type.
