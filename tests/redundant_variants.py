@@ -73,14 +73,6 @@ VARIANTS = {
         "TestRocketMq::test_consumer_resumes_automatically_after_an_outage",
         "TestRocketMq::test_start_can_be_retried_after_an_outage",
     ],
-    # These repeat tests of the broker contract in a child process.
-    "adapters/rocketmq/test_consumer_subscribers.py": [
-        "test_a_delayed_subscriber_is_called_later_and_blocks_nobody",
-        "test_a_handler_may_publish",
-        "test_a_shutdown_waits_for_the_handler_at_work_and_leaves_the_rest",
-        "test_an_event_for_one_subscriber_is_for_it_and_its_followers",
-        "test_an_unreadable_event_is_a_dead_letter_at_once_",
-    ],
     # test_consumer.py checks the order when a member is killed or suspended.
     "adapters/rocketmq_grpc/test_broker_contract.py": [
         "TestRocketMqGrpc::test_order_is_preserved_when_consumers_join_and_leave",
