@@ -1,6 +1,7 @@
 """State folders of the services: atomic creation and locking."""
 
 import fcntl
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -11,6 +12,9 @@ STATE = Path(__file__).resolve().parents[2] / "build" / "services"
 
 #: The subfolder for temporary files, emptied at each start.
 TEMPORARY = "tmp"
+
+#: Whether databases wait for the disk. Their data survives a killed process either way.
+FSYNC = os.environ.get("PRAGMATIC_DDD_FSYNC") != "off"
 
 
 def make_whole(directory: Path, fill: Callable[[Path], None]) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.services import program
-from tests.services.folder import STATE, TEMPORARY, make_whole
+from tests.services.folder import FSYNC, STATE, TEMPORARY, make_whole
 from tests.services.port import HOST, Port
 from tests.services.process import run
 
@@ -60,6 +60,7 @@ class MariaDb:
             "--socket=mariadb.sock",  # relative to the data folder, to keep the path short
             "--skip-name-resolve",
             f"--init-file={self._set_up}",
+            *([] if FSYNC else ["--debug-no-sync", "--innodb-flush-log-at-trx-commit=2"]),
             *as_root(),
         ]
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.services import program
-from tests.services.folder import STATE, make_whole
+from tests.services.folder import FSYNC, STATE, make_whole
 from tests.services.port import HOST, Port
 from tests.services.process import Process, processes_in, run
 
@@ -58,6 +58,7 @@ class PostgreSql:
             "",  # no socket file: its path may be longer than Linux allows
             "-c",
             "max_connections=200",
+            *([] if FSYNC else ["--fsync=off"]),
         ]
 
     def environment(self) -> Mapping[str, str]:
