@@ -1,30 +1,17 @@
-"""Handling, retrying and dead-lettering of received messages, for every broker.
-
-::
-
-    handler ── succeeds ───────────────────────────────────────▶ done
-       ├────── fails ──▶ retry after a backoff
-       └────── retries exhausted ──▶ dead letter is confirmed ──▶ done
-
-Attempts are counted in memory, so the count restarts when a message moves to another process.
-"""
+"""Counts the attempts of received messages, computes their backoff, and logs their failures."""
 
 import datetime as dt
 import logging
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import attrs
 from attrs import validators
 
-from pragmatic_ddd.application.events.consumption import SubscribersFailedError, is_final
+from pragmatic_ddd.application.events.consumption import SubscribersFailedError
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.ports.consumer import Failure as Failure  # noqa: PLC0414  # released here
-
-MessageT = TypeVar("MessageT")
 
 _MAX_TRACKED_MESSAGES = 1000
 _MAX_LOGGED_CHARACTERS = 1000
@@ -115,81 +102,6 @@ class Redeliveries:
         doubled = self.first_pause * 2 ** min(failure.pauses, 30)
         failure.pauses += 1
         failure.not_before = time.monotonic() + min(doubled, self.longest_pause).total_seconds()
-
-
-@attrs.frozen(kw_only=True)
-class RetryingHandler(Generic[MessageT]):
-    """Calls a handler, counts its failures, and dead-letters a message that keeps failing.
-
-    The broker adapter waits for the backoff and acknowledges the message. Different messages may
-    be attempted concurrently.
-
-    Attributes:
-        handle: Called with a message and whether this is its last attempt. Raises on failure.
-        dead_letter: Writes a dead letter and returns when the broker has confirmed it.
-        redeliveries: The attempt counts and backoff.
-        key: Returns the id under which a message's attempts are counted.
-        describe: Returns the description of a message for the log.
-        logger: The adapter's logger.
-        group: The consumer group, whose dead-letter topic is named in the log.
-        transport_errors: Errors of ``handle`` that are the broker's fault. They propagate and use
-            no attempt.
-        dead_letter_errors: Errors of ``dead_letter`` that are logged and retried after a backoff.
-            Any others propagate.
-    """
-
-    handle: Callable[[MessageT, bool], None]
-    dead_letter: Callable[[MessageT, Failure], None]
-    redeliveries: Redeliveries
-    key: Callable[[MessageT], str]
-    describe: Callable[[MessageT], str] = str
-    logger: logging.Logger
-    group: str | None = None
-    transport_errors: tuple[type[Exception], ...] = ()
-    dead_letter_errors: tuple[type[Exception], ...] = (Exception,)
-
-    def attempt(self, message: MessageT, *, is_last: bool = False) -> Failure | None:
-        """Make one attempt to handle a message or, if its retries are exhausted, to dead-letter it.
-
-        Args:
-            message: The received message.
-            is_last: Dead-letter the message if this attempt fails, even if it has attempts left.
-
-        Returns:
-            ``None`` if the message may be acknowledged. Otherwise its failure, whose
-            ``not_before`` is the time of the next attempt.
-        """
-        key = self.key(message)
-        failure = self.redeliveries.given_up(key) or self._handle(message, key, is_last=is_last)
-        if failure is not None and not (failure.is_final and self._dead_letter(message, failure)):
-            return failure
-        self.redeliveries.settled(key)
-        return None
-
-    def _handle(self, message: MessageT, key: str, *, is_last: bool) -> Failure | None:
-        try:
-            self.handle(message, is_last or self.redeliveries.is_last_try(key))
-        except self.transport_errors:
-            raise
-        except BaseException as error:  # noqa: BLE001  # SystemExit must not stop the consumer
-            failure = self.redeliveries.failed(key, error, is_final=is_last or is_final(error))
-            if not failure.is_final:
-                report_failed_try(self.logger, self.describe(message), failure, self.redeliveries)
-            return failure
-        return None
-
-    def _dead_letter(self, message: MessageT, failure: Failure) -> bool:
-        try:
-            self.dead_letter(message, failure)
-        except self.dead_letter_errors:
-            self.redeliveries.postpone(failure)
-            self.logger.exception(
-                "%s could not be dead-lettered; it blocks later messages until a retry succeeds",
-                self.describe(message),
-            )
-            return False
-        report_dead_letter(self.logger, self.describe(message), failure, group=self.group)
-        return True
 
 
 def report_failed_try(

@@ -15,7 +15,6 @@ from pragmatic_ddd.application.events import (
     report_failed_try,
     retries,
 )
-from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports import Subscriber
 
 WHERE = "record shop-events/0@4"
@@ -169,80 +168,6 @@ def test_the_number_of_tracked_failures_is_limited(clock: Clock) -> None:
     assert not redeliveries.is_waiting("m0")
     assert redeliveries.is_waiting("m1499")
     assert len(redeliveries._failures) == 1000
-
-
-class Consumer:
-    """Raises the given errors in turn, and records its calls."""
-
-    def __init__(self, *errors, **options):
-        self.errors = list(errors)
-        self.calls = []
-        self.attempt = retries.RetryingHandler(
-            handle=lambda _, is_last: self._call("last" if is_last else "handle"),
-            dead_letter=lambda _, failure: self._call(f"dead letter {failure.attempts}"),
-            redeliveries=Redeliveries(max_attempts=2),
-            key=str,
-            logger=LOGGER,
-            **options,
-        ).attempt
-
-    def _call(self, name):
-        self.calls.append(name)
-        if self.errors:
-            raise self.errors.pop(0)
-
-
-@pytest.mark.parametrize("error", [ValueError(), SystemExit(), KeyboardInterrupt()])
-def test_a_failed_message_is_retried_and_forgotten_once_it_succeeds(error, clock):
-    consumer = Consumer(error)
-
-    assert consumer.attempt("m1").not_before == clock.now + 1
-    assert consumer.attempt("m1") is None
-    assert consumer.attempt("m1") is None
-    assert consumer.calls == ["handle", "last", "handle"]
-
-
-def test_a_message_is_not_done_until_its_dead_letter_is_confirmed(caplog):
-    consumer = Consumer(ValueError(), ValueError(), OSError("broker is down"))
-
-    assert [consumer.attempt("m1") is None for _ in range(3)] == [False, False, True]
-    assert consumer.calls == ["handle", "last", "dead letter 2", "dead letter 2"]
-    assert [record.levelname for record in caplog.records] == ["WARNING", "ERROR", "ERROR"]
-    assert "m1 could not be dead-lettered" in caplog.messages[1]
-
-
-def test_an_unreadable_message_is_dead_lettered_without_a_retry():
-    consumer = Consumer(EventDeserializationError("shop.order.paid", "total", "missing"))
-
-    assert consumer.attempt("m1") is None
-    assert consumer.calls == ["handle", "dead letter 1"]
-
-
-def test_the_caller_can_make_an_attempt_the_last():
-    consumer = Consumer(ValueError())
-
-    assert consumer.attempt("m1", is_last=True) is None
-    assert consumer.calls == ["last", "dead letter 1"]
-
-
-def test_a_transport_error_propagates_and_uses_no_attempt():
-    consumer = Consumer(ConnectionError(), transport_errors=(ConnectionError,))
-
-    with pytest.raises(ConnectionError):
-        consumer.attempt("m1")
-
-    assert consumer.attempt("m1") is None
-    assert consumer.calls == ["handle", "handle"]
-
-
-def test_an_unlisted_dead_letter_error_propagates_and_keeps_the_failure():
-    consumer = Consumer(ValueError(), ConnectionError(), dead_letter_errors=(PermissionError,))
-
-    with pytest.raises(ConnectionError):
-        consumer.attempt("m1", is_last=True)
-
-    assert consumer.attempt("m1") is None
-    assert consumer.calls == ["last", "dead letter 1", "dead letter 1"]
 
 
 def test_the_dead_letter_log_names_the_groups_topic(caplog):
