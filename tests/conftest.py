@@ -88,10 +88,17 @@ def _cited_tests() -> set[str]:
     return {each for binding, name in found for each in (name, f"{binding}::{name}")}
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection() -> None:
+    """Suspend the garbage collector, which would take a fifth of the collection time."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """Freeze the collected objects, so that ``gc.collect()`` in a test is fast."""
     _start_hypothesis()
     gc.freeze()
+    gc.enable()
 
 
 def _start_hypothesis() -> None:

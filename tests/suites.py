@@ -32,14 +32,14 @@ _SUITES = {
     "rocketmq_grpc": (_WAITING, ["tests/adapters/rocketmq_grpc"]),
     "rocketmq": (_WAITING, ["tests/adapters/rocketmq"]),
     "kafka": (_WAITING, ["tests/adapters/kafka"]),
-    "other": (_BUSY, []),
+    "other": (_WAITING, []),
     # One suite, because these use fixed topic and queue names.
     "docs_examples": (_BUSY, ["tests/docs", "tests/examples"]),
-    "contracts": (_BUSY, ["tests/contracts"]),
     "rabbitmq": (_WAITING, ["tests/adapters/rabbitmq"]),
     "redis": (_WAITING, ["tests/adapters/redis"]),
-    "unit": (_WAITING, ["tests/unit"]),
     "acceptance": (_BUSY, ["tests/acceptance"]),
+    "contracts": (_BUSY, ["tests/contracts"]),
+    "unit": (_WAITING, ["tests/unit"]),
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
 }
 # PyMySQL parses the system's CA bundle for every connection, which takes 30 ms of CPU time. The
