@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import pkgutil
 import re
 import sys
 import traceback
@@ -21,12 +20,12 @@ from pragmatic_ddd.application.configuration.urls import (
     ENCODE_AMPERSAND,
     describe_missing_scheme,
     options_after_password,
-    without_credentials,
     without_text_options,
 )
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError
-from pragmatic_ddd_relay.application import describe_error
+from pragmatic_ddd_relay.application import describe_error, import_application
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
     inbox_table,
@@ -141,26 +140,17 @@ def load_application(text: str) -> Application[Any]:
     Raises:
         CommandError: It is neither, or the application's code raised an exception.
     """
-    module, _, name = text.partition(":")
-    is_file = module.endswith(".py") and Path(module).is_file()
-    if is_file or not all(part.isidentifier() for part in [*module.split("."), *name.split(".")]):
-        problem = f"--app: expected MODULE:NAME, such as shop.app:app for shop/app.py, got {text!r}"
-        raise CommandError(without_credentials(problem, [text]), USAGE_ERROR)
     if (directory := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, directory)
     try:
         with contextlib.redirect_stdout(sys.stderr):  # standard output is for the result
-            found = pkgutil.resolve_name(text)
-            app = found() if callable(found) else found
-    except (Exception, SystemExit) as error:
-        problem = f"--app {text}: {describe_error(error)}{_location(error)}"
+            app = import_application(text)
+    except ConfigurationError as error:
+        problem = describe_error(error) + _location(error.__cause__ or error)
         raise CommandError(problem, USAGE_ERROR) from error
     if not isinstance(app, Application):
-        raise CommandError(
-            f"--app {text}: expected an Application, or a function without arguments that returns "
-            f"one, got {safe_repr(app)}",
-            USAGE_ERROR,
-        )
+        problem = f"--app {text}: the factory must return an Application, got {safe_repr(app)}"
+        raise CommandError(problem, USAGE_ERROR)
     return app
 
 

@@ -3,6 +3,7 @@
 import importlib
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
+from pathlib import Path
 
 import attrs
 
@@ -72,10 +73,7 @@ def load_application(text: str) -> RelayApplication:
             is missing, raises or returns the wrong type. If the module or the factory raised an
             exception, it is the ``__cause__``.
     """
-    module, colon, name = text.partition(":")
-    if not colon or not all(part.isidentifier() for part in [*module.split("."), *name.split(".")]):
-        raise _app_error(text, "expected module:name, such as shop.main:app")
-    result = _call(text, _find(text, module, name))
+    result = import_application(text)
     if create := getattr(result, _CREATE, None):
         result = _call(text, create)
     if isinstance(result, OutboxRelay):
@@ -89,39 +87,41 @@ def load_application(text: str) -> RelayApplication:
     return result
 
 
-def _find(text: str, module: str, name: str) -> Callable[[], object]:
+def import_application(text: str) -> object:
+    """Return the ``Application`` that ``--app`` names, or the result of the factory that it names.
+
+    Raises:
+        ConfigurationError: See ``load_application``.
+    """
+    module, _, name = text.partition(":")
+    is_file = module.endswith(".py") and Path(module).is_file()
+    if is_file or not all(part.isidentifier() for part in [*module.split("."), *name.split(".")]):
+        raise _app_error(text, "expected MODULE:NAME, such as shop.app:app for shop/app.py")
+    imported = _call(text, lambda: importlib.import_module(module), f"cannot import {module}:")
     try:
-        imported = importlib.import_module(module)
-    except PragmaticError as error:
-        raise _app_error(text, describe_error(error)) from error
-    except ModuleNotFoundError as error:
-        cause = None if _is_missing(module, error) else error
-        raise _app_error(text, f"cannot import {module}: {describe_error(error)}") from cause
-    except (Exception, SystemExit) as error:
-        raise _app_error(text, f"cannot import {module}: {describe_error(error)}") from error
-    try:
-        factory: object = attrgetter(name)(imported)
+        found: object = attrgetter(name)(imported)
     except AttributeError:
         raise _app_error(text, f"{module} has no attribute {name}") from None
-    factory = getattr(factory, _CREATE, factory)
-    if not callable(factory) or not takes_arguments(factory, 0):
+    if hasattr(found, _CREATE):
+        return found
+    if not callable(found) or not takes_arguments(found, 0):
         reason = f"{name} must be an Application, or a function without arguments that creates one"
-        raise _app_error(text, f"{reason}, got {safe_repr(factory)}")
-    return factory
+        raise _app_error(text, f"{reason}, got {safe_repr(found)}")
+    return _call(text, found)
 
 
-def _is_missing(module: str, error: ModuleNotFoundError) -> bool:
-    """Return whether the module or a parent package is missing, rather than one of its imports."""
-    return f"{module}.".startswith(f"{error.name}.")
-
-
-def _call(text: str, factory: Callable[[], object]) -> object:
+def _call(text: str, function: Callable[[], object], failure: str = "the factory raised") -> object:
     try:
-        return factory()
+        return function()
     except PragmaticError as error:
         raise _app_error(text, describe_error(error)) from error
-    except (Exception, SystemExit) as error:
-        raise _app_error(text, f"the factory raised {describe_error(error)}") from error
+    except (Exception, SystemExit) as error:  # noqa: BLE001  # raised again, with its cause
+        # A traceback helps only if the named module exists.
+        is_missing = isinstance(error, ModuleNotFoundError) and (
+            text.replace(":", ".").startswith(f"{error.name}.")
+        )
+        cause = None if is_missing else error
+        raise _app_error(text, f"{failure} {describe_error(error)}") from cause
 
 
 def _app_error(text: str, reason: str) -> ConfigurationError:

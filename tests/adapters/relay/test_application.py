@@ -27,12 +27,12 @@ def test_a_factory_may_belong_to_something_else() -> None:
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "expected module:name, such as shop.main:app"),
-        ("shop.relay", "expected module:name"),
-        (":application", "expected module:name"),
-        ("shop.relay:", "expected module:name"),
-        ("shop/relay.py:application", "expected module:name"),
-        ("shop.relay:make()", "expected module:name"),
+        ("", "expected MODULE:NAME, such as shop.app:app"),
+        ("shop.relay", "expected MODULE:NAME"),
+        (":application", "expected MODULE:NAME"),
+        ("shop.relay:", "expected MODULE:NAME"),
+        ("shop/relay.py:application", "expected MODULE:NAME"),
+        ("shop.relay:make()", "expected MODULE:NAME"),
         (f"{APPS}:missing", f"{APPS} has no attribute missing"),
         (
             f"{APPS}:NOT_CALLABLE",

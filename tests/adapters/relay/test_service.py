@@ -241,7 +241,7 @@ def test_the_log_level_can_be_chosen(start: Start) -> None:
 @pytest.mark.parametrize(
     ("app", "reason"),
     [
-        ("shop.relay", "expected module:name"),
+        ("shop.relay", "expected MODULE:NAME"),
         ("no_such_package.relay:make", "No module named 'no_such_package'"),
         ("tests.no_such_module:make", "No module named 'tests.no_such_module'"),
         (f"{_APPS}.no_such_module:make", "is not a package"),
