@@ -60,8 +60,8 @@ class BatchResults:
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether there is at least one message and the broker has confirmed them all."""
-        return bool(self.sent) and not (self.untried or self.failed or self.dead)
+        """Whether there are messages, all are confirmed, and no Ctrl-C is pending."""
+        return bool(self.sent) and not (self.untried or self.failed or self.dead or self.interrupt)
 
     def add(self, other: "BatchResults") -> None:
         """Merge other results into these."""

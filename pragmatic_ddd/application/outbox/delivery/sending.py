@@ -413,7 +413,7 @@ class PipelinedDelivery:
         return _unconfirmed(runs, f"{method} returned {mismatch}")
 
 
-Delivery = LaneDelivery | PipelinedDelivery
+BatchDelivery = LaneDelivery | PipelinedDelivery
 
 
 def delivery_for(
@@ -421,7 +421,7 @@ def delivery_for(
     classifier: ResultClassifier,
     monotonic: Callable[[], float],
     start: StartTask,
-) -> Delivery:
+) -> BatchDelivery:
     """Choose pipelined delivery if the event manager supports it, and lane delivery otherwise."""
     if is_pipelined(publisher):
         return PipelinedDelivery(publisher=publisher, classifier=classifier, monotonic=monotonic)

@@ -19,7 +19,8 @@ import attrs
 
 from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults, Sender
-from pragmatic_ddd.application.outbox.delivery.sending import Delivery
+from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery, join
+from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
 from pragmatic_ddd.application.threads import StartTask, Task, WakeUp
 from pragmatic_ddd.ports.metrics import PublishPath
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, Delivered, FailedTry
@@ -47,6 +48,39 @@ def log_slow_send(path: PublishPath, claimed: ClaimedMessage, timeout: dt.timede
         message.aggregate_id,
         timeout.total_seconds(),
     )
+
+
+def deliver_with_stand_in(
+    delivery: BatchDelivery,
+    batch: Batch,
+    after_seconds: float,
+    new_stand_in: Callable[[], "StandIn"],
+) -> BatchResults:
+    """Send a batch, starting a stand-in if it is slow, and return the unwritten results."""
+    started: list[tuple[StandIn, Task]] = []
+
+    def start_stand_in() -> None:
+        stand_in = new_stand_in()
+        task = Task("outbox-relay-stand-in", lambda: stand_in.context.copy().run(stand_in.run))
+        if task.begin(stand_in.start):
+            started.append((stand_in, task))
+
+    try:
+        with watchdog().watching(after_seconds, start_stand_in):
+            outcome = delivery.deliver_batch(batch)
+        if not started:
+            return outcome
+        stand_in, task = started[0]
+        stand_in.relay_returned()
+        join(task, outcome)
+    except BaseException:  # a second Ctrl-C: only one thread may use the store afterwards
+        for stand_in, task in started:
+            stand_in.abort()
+            task.join()
+        raise
+    rest = BatchResults()
+    rest.lost, rest.interrupt = stand_in.lost, outcome.interrupt
+    return rest
 
 
 @attrs.define(eq=False)
@@ -81,7 +115,7 @@ class StandIn:
 
     first: Batch
     context: contextvars.Context
-    delivery: Delivery
+    delivery: BatchDelivery
     start: StartTask
     send_timeout: dt.timedelta
     lease: dt.timedelta

@@ -40,7 +40,7 @@ class Lane:
         claim_at: The monotonic time of the next attempt to claim unowned messages.
         sending: The number of messages that are being sent or whose results are being recorded.
         claim_ticket: Identifies the lane's current entry in the claim schedule, if it has one.
-        size_bytes: The total payload size, including messages being sent. Updated by ``Lanes``.
+        size_bytes: The total payload size, including messages being sent. Updated by ``LaneTable``.
     """
 
     aggregate: tuple[str, str]
@@ -210,7 +210,7 @@ class _ClaimSchedule:
 
 
 @attrs.define(eq=False, kw_only=True)
-class Lanes:
+class LaneTable:
     """Holds the lane of each aggregate and moves it between states.
 
     Attributes:

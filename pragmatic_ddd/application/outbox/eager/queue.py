@@ -14,7 +14,7 @@ from pragmatic_ddd.application.outbox.eager.lanes import (
     DueClaim,
     FinishedLane,
     Lane,
-    Lanes,
+    LaneTable,
 )
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage, StoredMessage
 
@@ -42,7 +42,7 @@ class EagerQueue:
     _for_workers: "queue.SimpleQueue[None]" = attrs.field(factory=queue.SimpleQueue, init=False)
     _for_coordinator: threading.Condition = attrs.field(init=False)
     _for_idleness: threading.Condition = attrs.field(init=False)
-    _lanes: Lanes = attrs.field(init=False)
+    _lanes: LaneTable = attrs.field(init=False)
     _finished: list[FinishedLane] = attrs.field(factory=list, init=False)
     _capacity: Capacity = attrs.field(
         default=attrs.Factory(
@@ -58,7 +58,7 @@ class EagerQueue:
     def __attrs_post_init__(self) -> None:
         self._for_coordinator = threading.Condition(self._lock)
         self._for_idleness = threading.Condition(self._lock)
-        self._lanes = Lanes(
+        self._lanes = LaneTable(
             on_ready=self._wake_worker,
             on_waiting=self._wake_coordinator,
             free_capacity=self.free_capacity,

@@ -11,6 +11,7 @@ rounds for throughput: ``BatchPrefetcher`` claims the next batches during a send
 
 import contextvars
 import datetime as dt
+import functools
 import logging
 import time
 from collections import deque
@@ -23,9 +24,12 @@ from pragmatic_ddd.application.outbox.backoff import RelayErrors
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.delivery.results import Batch, BatchResults
-from pragmatic_ddd.application.outbox.delivery.sending import Delivery, join
-from pragmatic_ddd.application.outbox.delivery.slow_sends import SLOW_BATCH_SECONDS, StandIn
-from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
+from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery
+from pragmatic_ddd.application.outbox.delivery.slow_sends import (
+    SLOW_BATCH_SECONDS,
+    StandIn,
+    deliver_with_stand_in,
+)
 from pragmatic_ddd.application.threads import ReusedThreads, StartTask, Task, WakeUp, start_task
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox import IOutboxStore, ISingleConnectionStore
@@ -97,7 +101,7 @@ class RelayRounds:
     """
 
     store: IOutboxStore
-    delivery: Delivery
+    delivery: BatchDelivery
     threads: ReusedThreads
     metrics: IEventMetrics
     health: BrokerHealth
@@ -157,8 +161,7 @@ class RelayRounds:
             return RelayRound()
         self._prepare_to_send(claimed)
         done, outcome = self._send(claimed, size, setbacks, may_claim=True)
-        may_overlap = outcome.interrupt is None
-        self._record(outcome, self.writer.write_in_background if may_overlap else self.writer.write)
+        self._record(outcome, self.writer.write_in_background)
         self._release_during_outage()
         return done
 
@@ -277,31 +280,9 @@ class RelayRounds:
         elif not (may_claim or self.store.settles_beside_claims):
             # A custom store may have a single connection without declaring it.
             return self.delivery.deliver_batch(batch)
-        started: list[tuple[StandIn, Task]] = []
         context = contextvars.copy_context()
-
-        def start_stand_in() -> None:
-            stand_in = self._stand_in(batch, context, may_claim=may_claim)
-            task = Task("outbox-relay-stand-in", lambda: context.copy().run(stand_in.run))
-            if task.begin(self.threads.start):
-                started.append((stand_in, task))
-
-        try:
-            with watchdog().watching(slow_after, start_stand_in):
-                outcome = self.delivery.deliver_batch(batch)
-            if not started:
-                return outcome
-            stand_in, task = started[0]
-            stand_in.relay_returned()
-            join(task, outcome)
-        except BaseException:  # a second Ctrl-C: only one thread may use the store afterwards
-            for stand_in, task in started:
-                stand_in.abort()
-                task.join()
-            raise
-        rest = BatchResults()
-        rest.lost, rest.interrupt = stand_in.lost, outcome.interrupt
-        return rest
+        stand_in = functools.partial(self._stand_in, batch, context, may_claim=may_claim)
+        return deliver_with_stand_in(self.delivery, batch, slow_after, stand_in)
 
     def _stand_in(self, batch: Batch, context: contextvars.Context, *, may_claim: bool) -> StandIn:
         return StandIn(
@@ -327,11 +308,7 @@ class RelayRounds:
 
     def _record(self, outcome: BatchResults, write: Callable[[BatchResults], None]) -> None:
         confirmed, untried = outcome.is_confirmed, 0 < len(outcome.untried) == len(outcome)
-        try:
-            write(outcome)
-        finally:  # re-raise Ctrl-C even if the write failed
-            if outcome.interrupt is not None:
-                raise outcome.interrupt
+        write(outcome)
         if untried:
             self.health.give_back_probe()
         if confirmed:
@@ -359,7 +336,8 @@ class ResultWriter:
 
     A fully confirmed batch blocks no later message, so it can be written in the background while
     the next batch is claimed and sent. Any other batch is written immediately, so that no claim
-    takes the successors of a failed message.
+    takes the successors of a failed message. A Ctrl-C during sending travels with the results, and
+    is raised here once they are written.
 
     Attributes:
         store: The outbox store.
@@ -383,15 +361,21 @@ class ResultWriter:
 
         Raises:
             OutboxStoreError: The unwritten results are kept for the next call.
+            KeyboardInterrupt: A Ctrl-C that was deferred during sending, even if the write failed.
         """
-        self._finish_before(outcome)
-        self._write(outcome)
+        try:
+            self._finish_before(outcome)
+            self._write(outcome)
+        finally:
+            if outcome.interrupt is not None:
+                raise outcome.interrupt
 
     def write_in_background(self, outcome: BatchResults) -> None:
         """Write all earlier results and then these, in the background if that is safe.
 
         Raises:
             OutboxStoreError: As for ``write``.
+            KeyboardInterrupt: As for ``write``.
         """
         if not (self.store.settles_beside_claims and outcome.is_confirmed):
             self.write(outcome)

@@ -12,7 +12,7 @@ from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox.config import OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.failure_classification import BrokerHealth
 from pragmatic_ddd.application.outbox.delivery.results import Batch, Sender
-from pragmatic_ddd.application.outbox.delivery.sending import Delivery
+from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import ClaimedMessage
 
@@ -56,9 +56,9 @@ class Heartbeat:
         """Return a proxy that records the store's calls."""
         return cast("IOutboxStore", _Intercepted(store, self._call_store))
 
-    def watch_delivery(self, delivery: Delivery) -> Delivery:
+    def watch_delivery(self, delivery: BatchDelivery) -> BatchDelivery:
         """Return a proxy that records the batches, whose sends can then be timed."""
-        return cast("Delivery", _WatchedDelivery(delivery, self._add_batch))
+        return cast("BatchDelivery", _WatchedDelivery(delivery, self._add_batch))
 
     def check(self) -> ComponentHealth:
         """Return the state of a running relay."""
@@ -131,7 +131,7 @@ class _Intercepted:
 
 @attrs.frozen(eq=False)
 class _WatchedDelivery:
-    _delivery: Delivery
+    _delivery: BatchDelivery
     _on_batch: Callable[[Batch], None]
 
     def __getattr__(self, name: str) -> object:

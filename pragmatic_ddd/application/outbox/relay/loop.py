@@ -30,7 +30,7 @@ from pragmatic_ddd.application.outbox.delivery.failure_classification import (
     BrokerHealth,
     ResultClassifier,
 )
-from pragmatic_ddd.application.outbox.delivery.sending import Delivery, delivery_for
+from pragmatic_ddd.application.outbox.delivery.sending import BatchDelivery, delivery_for
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.relay.batches import RelayRound, RelayRounds
 from pragmatic_ddd.application.outbox.relay.heartbeat import Heartbeat
@@ -134,7 +134,7 @@ class OutboxRelay:
             monotonic=self.monotonic,
         )
 
-    def _new_delivery(self, threads: ReusedThreads) -> Delivery:
+    def _new_delivery(self, threads: ReusedThreads) -> BatchDelivery:
         classifier = ResultClassifier(
             health=self.health,
             backoff=self.config.backoff,
