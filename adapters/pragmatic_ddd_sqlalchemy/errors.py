@@ -55,9 +55,19 @@ PACKET_TOO_LARGE = 1153
 _CONFLICT = _SERIALIZATION_FAILURE | {"40P01", "55P03", 1205}
 # For MySQL: --read-only, a read-only transaction, a read-only InnoDB.
 _READ_ONLY = frozenset({"25006", 1290, 1792, 1836})
-_SQLITE_READ_ONLY = 8  # in the lowest byte of the extended result code
+_SQLITE_READ_ONLY = 8
 # Transaction resolution unknown, statement completion unknown, error during COMMIT.
 _UNKNOWN_OUTCOME = frozenset({"08007", "40003", 1180})
+
+# Crash shutdown, starting or shutting down; server shutdown. Not 57P01, which PostgreSQL also sends
+# to a single session that is terminated.
+_SHUTDOWN = frozenset({"57P02", "57P03", 1053})
+# Disk full, I/O error; disk full, table full.
+_STORAGE_FAILURE = frozenset({"53100", "58030", 1021, 1114})
+_SQLITE_STORAGE_FAILURE = (10, 13)  # I/O error, disk full
+# Invalid data, limit exceeded; out of range, mixed collations, invalid value (2), too long.
+_INVALID_VALUE_STATE_CLASSES = ("22", "54")
+_INVALID_VALUE_NUMBERS = frozenset({1264, 1267, 1292, 1366, 1406})
 
 # Unsupported feature, invalid data, constraint, unknown name, syntax or privilege, PL/pgSQL RAISE.
 _PERMANENT_STATE_CLASSES = ("0A", "10", "20", "21", "22", "23", "34", "3D", "3F", "42", "44", "P0")
@@ -134,8 +144,25 @@ def is_conflict(error: BaseException) -> bool:
 
 def is_read_only(error: BaseException | None) -> bool:
     """Return whether a write failed because the transaction or the server is read-only."""
-    sqlite_code = getattr(getattr(error, "orig", None), "sqlite_errorcode", 0)
-    return sqlite_code & 0xFF == _SQLITE_READ_ONLY or server_code(error) in _READ_ONLY
+    return _sqlite_code(error) == _SQLITE_READ_ONLY or server_code(error) in _READ_ONLY
+
+
+def is_shutdown(error: BaseException | None) -> bool:
+    """Return whether the server has reported that it is shutting down."""
+    return server_code(error) in _SHUTDOWN
+
+
+def is_storage_failure(error: BaseException | None) -> bool:
+    """Return whether the database's disk is full or has failed."""
+    return _sqlite_code(error) in _SQLITE_STORAGE_FAILURE or server_code(error) in _STORAGE_FAILURE
+
+
+def is_invalid_value(error: DBAPIError) -> bool:
+    """Return whether the database rejected a value, and might accept the statement with another."""
+    code = server_code(error)
+    if isinstance(code, str):
+        return code.startswith(_INVALID_VALUE_STATE_CLASSES)
+    return code in _INVALID_VALUE_NUMBERS
 
 
 def is_permanent(error: DBAPIError) -> bool:
@@ -247,6 +274,11 @@ def _is_missing(table: sa.Table, error: DBAPIError) -> bool:
     text = str(error.orig)
     is_missing_table = server_code(error) in _MISSING_TABLE or "no such table: " in text
     return is_missing_table and table.name in text
+
+
+def _sqlite_code(error: BaseException | None) -> int:
+    """Return SQLite's primary result code, which is the lowest byte of the extended one."""
+    return getattr(getattr(error, "orig", None), "sqlite_errorcode", 0) & 0xFF
 
 
 def _first_argument(error: DBAPIError) -> object:

@@ -1,4 +1,4 @@
-"""Pooled connections on which a store call can be interrupted when its timeout expires.
+"""Pooled connections on which a call can be interrupted when its timeout expires.
 
 The socket is shut down, so the driver reports a lost connection and SQLAlchemy replaces the pool's
 connections, as after any disconnect. The server may never notice and keep the transaction's row
@@ -6,19 +6,20 @@ locks, so that server session is terminated over another connection.
 
 An async driver does not expose its socket, so its task is cancelled instead.
 
-The hooks on the engine limit only a ``StoreCall``, never the application's own work.
+The hooks on the engine limit only a ``Checkout``, never the application's own work.
 """
 
 import asyncio
 import contextlib
+import enum
 import functools
 import logging
 import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
-from typing import Any
+from contextvars import ContextVar, Token
+from typing import Any, Self
 
 import attrs
 import sqlalchemy as sa
@@ -26,6 +27,7 @@ from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
 from pragmatic_ddd.ports.outbox import current_store_call
 from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     ApplicationLoop,
@@ -33,6 +35,7 @@ from pragmatic_ddd_sqlalchemy.connections.application_loop import (
     on_application_loop,
 )
 from pragmatic_ddd_sqlalchemy.connections.hosts import connect_asyncpg, host_count
+from pragmatic_ddd_sqlalchemy.connections.pools import with_new_pool
 from pragmatic_ddd_sqlalchemy.errors import server_code
 
 _logger = logging.getLogger(__name__)
@@ -51,26 +54,77 @@ _MYSQL_MARKER = (
     "SELECT CONCAT(host, ' ', @@hostname, ' ', @@port) FROM information_schema.processlist"
     " WHERE id = {id:d} AND INSTR(host, ':') > 0 AND {condition}"
 )
+# Whether a session is executing a statement. Without an id: whether any session of this user has
+# been executing one for a while.
+_POSTGRESQL_BUSY = sa.text("""
+SELECT 1 FROM pg_stat_activity WHERE state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
+AND COALESCE(pid = CAST(:id AS integer), usename = session_user AND backend_type = 'client backend'
+    AND query_start < now() - interval '1 second')
+""")
+_MYSQL_BUSY = sa.text("""
+SELECT 1 FROM information_schema.processlist WHERE command IN ('Query', 'Execute')
+AND COALESCE(id = :id, user = SUBSTRING_INDEX(USER(), '@', 1) AND time > 1)
+""")
+
+
+class SessionState(enum.Enum):
+    """What the server reports about a session, when it is asked over a new connection."""
+
+    BUSY = "is executing a statement"
+    IDLE = "is waiting for a request"
+    GONE = "no longer exists"
+    UNREACHABLE = "cannot be checked, because a new connection fails"
 
 
 @attrs.frozen
-class _ServerSession:
+class ServerSession:
+    """Identifies the server's end of a connection."""
+
     id: int
     marker: str
 
 
 @attrs.define(eq=False)
-class _Checkout:
-    """The driver connection that a store call is using, from the pre-ping until the check-in."""
+class Checkout:
+    """Tracks the driver connection that a ``with`` block uses, from pre-ping to check-in."""
 
+    engine: sa.Engine
     timeout_seconds: float
     connection: DBAPIConnection | None = None
     interrupted: DBAPIConnection | None = None
     task: "asyncio.Task[Any] | None" = None
     is_cancelled: bool = False
+    is_pinned: bool = False
+    is_invalidated: bool = False
+    session: ServerSession | None = None
     lock: threading.Lock = attrs.field(factory=threading.Lock)
+    _token: "Token[Checkout | None]" = attrs.field(init=False)
+
+    def __enter__(self) -> Self:
+        _install_hooks(self.engine)
+        if self.engine.dialect.is_async:
+            self.task = asyncio.current_task()
+        self._token = _checkout.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+        self.task = None
+        _checkout.reset(self._token)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the connection was interrupted or has failed."""
+        return self.is_invalidated or self.is_cancelled or self.interrupted is not None
+
+    def pin(self, connection: sa.Connection) -> None:
+        """Track only this connection from now on, and ignore others that the block checks out."""
+        self.connection, self.is_pinned = connection.connection.dbapi_connection, True
+        self.interrupted, self.is_invalidated = None, False  # a failed pre-ping has reconnected
+        self.session = _session_of(connection)
 
     def interrupt(self) -> bool:
+        """Make the block stop waiting for the server, from any thread; return whether it could."""
         if (task := self.task) is not None:
             task.get_loop().call_soon_threadsafe(self._cancel)
             return True
@@ -81,6 +135,7 @@ class _Checkout:
             return True
 
     def end(self) -> None:
+        """Stop tracking the connection."""
         with self.lock:
             self.connection = None
 
@@ -91,19 +146,18 @@ class _Checkout:
             self.task.get_loop().call_later(_CANCEL_AGAIN_SECONDS, self._cancel)
 
 
-_checkout: ContextVar[_Checkout | None] = ContextVar("outbox_checkout", default=None)
+_checkout: ContextVar[Checkout | None] = ContextVar("outbox_checkout", default=None)
 
 
 @attrs.frozen(eq=False)
 class InterruptibleConnections:
-    """Checks out the connections for one store's own transactions. Thread-safe."""
+    """Checks out a store's connections, and terminates the sessions of lost ones. Thread-safe."""
 
     engine: sa.Engine
-    _abandoned: set[_ServerSession] = attrs.field(factory=set, init=False)
+    _abandoned: set[ServerSession] = attrs.field(factory=set, init=False)
 
     def __attrs_post_init__(self) -> None:
-        if self.engine.dialect.name != "sqlite":
-            _install_hooks(self.engine)
+        _install_hooks(self.engine)
 
     @contextlib.contextmanager
     def connect(self, engine: sa.Engine) -> Iterator[sa.Connection]:
@@ -129,12 +183,49 @@ class InterruptibleConnections:
                     self._release_locks_now(engine)
             raise
 
+    def abandon(self, checkout: Checkout) -> bool:
+        """Terminate the session of a lost connection; return whether the server is reachable."""
+        if checkout.is_cancelled:
+            _replace_connections(self.engine)
+        if checkout.session is not None:
+            self._abandoned.add(checkout.session)
+        return self.probe(None, checkout.timeout_seconds) is not SessionState.UNREACHABLE
+
+    def retry_terminations(self, timeout_seconds: float) -> None:
+        """Terminate the sessions that were abandoned while the server was unreachable, if any."""
+        if self._abandoned:
+            self.probe(None, timeout_seconds)
+
+    def probe(self, session: ServerSession | None, timeout_seconds: float) -> SessionState:
+        """Ask the server about a session, outside the pool, which may be full or stale."""
+        engine = with_new_pool(self.engine)
+        checkout = Checkout(engine, timeout_seconds)
+
+        def interrupt() -> float:
+            checkout.interrupt()
+            return timeout_seconds
+
+        try:
+            with (
+                checkout,
+                watchdog().watching(timeout_seconds, interrupt),
+                contextlib.ExitStack() as stack,
+            ):
+                stack.callback(engine.pool.dispose)
+                connection = stack.enter_context(engine.connect())
+                self._terminate_abandoned(connection)
+                return _state_of(connection, session)
+        except asyncio.CancelledError:
+            if not checkout.is_cancelled:
+                raise
+        except Exception as error:  # noqa: BLE001  # async drivers and connectors raise any class
+            _logger.debug("a new connection failed: %r", error)
+        return SessionState.UNREACHABLE
+
     def _release_locks_now(self, engine: sa.Engine) -> None:
         """Try at once, because there may be no next call: ``run --once`` exits on the error."""
         if engine.dialect.is_async:
-            # Replace the other connections too, as SQLAlchemy does after a disconnect. Closing
-            # them with dispose() would wait for the silent server.
-            engine.pool._invalidate(None)  # type: ignore[arg-type]  # noqa: SLF001  # no public name
+            _replace_connections(engine)
         with (
             contextlib.suppress(SQLAlchemyError),
             interruptible(engine),
@@ -149,32 +240,30 @@ class InterruptibleConnections:
 
 
 @contextlib.contextmanager
-def interruptible(engine: sa.Engine) -> Iterator[_Checkout | None]:
+def interruptible(engine: sa.Engine) -> Iterator[Checkout | None]:
     """Let the current store call, if any, interrupt the connection that the block checks out."""
     call = current_store_call.get()
     if call is None:
         yield None
         return
-    checkout = _Checkout(call.timeout.total_seconds())
-    call.interrupt = checkout.interrupt
-    if engine.dialect.is_async:
-        checkout.task = asyncio.current_task()
-    token = _checkout.set(checkout)
-    try:
+    with Checkout(engine, call.timeout.total_seconds()) as checkout:
+        call.interrupt = checkout.interrupt
         yield checkout
-    finally:
-        checkout.end()
-        checkout.task = None
-        _checkout.reset(token)
+
+
+def _replace_connections(engine: sa.Engine) -> None:
+    """Do what SQLAlchemy does after a disconnect. ``dispose`` would wait for the silent server."""
+    engine.pool._invalidate(None)  # type: ignore[arg-type]  # noqa: SLF001  # no public name
 
 
 def _install_hooks(engine: sa.Engine) -> None:
     """Cover the waits inside the pool: no event precedes a pre-ping or surrounds a connect."""
     dialect = engine.dialect
-    if _HOOKED not in vars(dialect):
+    if _HOOKED not in vars(dialect) and dialect.name != "sqlite":
         # First, because other listeners may run statements.
         sa.event.listen(engine.pool, "checkout", _on_checkout, insert=True)
         sa.event.listen(engine.pool, "checkin", _on_checkin)
+        sa.event.listen(engine.pool, "invalidate", _on_invalidate)
         vars(dialect).update(
             {_HOOKED: True},
             do_ping=functools.partial(_ping, dialect.do_ping),
@@ -199,7 +288,7 @@ def _connect(
 ) -> DBAPIConnection:
     """Connect with a time limit that leaves no setting behind: the application shares the pool."""
     application_loop.has_no_creator = True
-    checkout, seconds = _checkout.get(), None
+    checkout, seconds = _unpinned_checkout(), None
     if checkout is not None:  # for each host, so that the last one still has time
         seconds = max(2, int(checkout.timeout_seconds / max(2, host_count(kwargs))))
     if driver == "asyncpg":
@@ -227,9 +316,19 @@ def _connect(
     return connection
 
 
+def _unpinned_checkout() -> Checkout | None:
+    checkout = _checkout.get()
+    return None if checkout is None or checkout.is_pinned else checkout
+
+
 def _on_checkout(connection: DBAPIConnection, *_: object) -> None:
-    if (checkout := _checkout.get()) is not None:
+    if (checkout := _unpinned_checkout()) is not None:
         checkout.connection = connection
+
+
+def _on_invalidate(connection: DBAPIConnection, *_: object) -> None:
+    if (checkout := _checkout.get()) is not None and connection is checkout.connection:
+        checkout.is_invalidated = True
 
 
 def _on_checkin(connection: DBAPIConnection | None, entry: ConnectionPoolEntry) -> None:
@@ -262,16 +361,16 @@ def _descriptor_of(connection: DBAPIConnection) -> int:
         return -1
 
 
-def _session_of(connection: sa.Connection) -> _ServerSession | None:
+def _session_of(connection: sa.Connection) -> ServerSession | None:
     """Return the server session, looked up once; ``None`` behind a pooler, which shares them."""
     if _SESSION_KEY not in connection.info:
         found = None
         with _optional(connection, "identify the server session"):
             session_id = _handshake_id(connection.connection.driver_connection)
             if marker := _marker_of(connection, session_id, is_own=True):
-                found = _ServerSession(session_id, marker)
+                found = ServerSession(session_id, marker)
         connection.info[_SESSION_KEY] = found
-    session: _ServerSession | None = connection.info[_SESSION_KEY]
+    session: ServerSession | None = connection.info[_SESSION_KEY]
     return session
 
 
@@ -294,7 +393,15 @@ def _marker_of(connection: sa.Connection, session_id: int, *, is_own: bool) -> s
     return connection.exec_driver_sql(query.format(id=session_id, condition=condition)).scalar()
 
 
-def _terminate(connection: sa.Connection, session: _ServerSession) -> None:
+def _state_of(connection: sa.Connection, session: ServerSession | None) -> SessionState:
+    if session is not None and _marker_of(connection, session.id, is_own=False) != session.marker:
+        return SessionState.GONE
+    query = _POSTGRESQL_BUSY if connection.dialect.name == "postgresql" else _MYSQL_BUSY
+    is_busy = connection.execute(query, {"id": session and session.id}).first()
+    return SessionState.BUSY if is_busy else SessionState.IDLE
+
+
+def _terminate(connection: sa.Connection, session: ServerSession) -> None:
     is_postgresql = connection.dialect.name == "postgresql"
     statement = "SELECT pg_terminate_backend({:d})" if is_postgresql else "KILL {:d}"
     with _optional(connection, f"terminate server session {session.id}"):
@@ -305,9 +412,10 @@ def _terminate(connection: sa.Connection, session: _ServerSession) -> None:
 
 @contextlib.contextmanager
 def _optional(connection: sa.Connection, action: str) -> Iterator[None]:
-    """Run a transaction that the outbox can do without, if the role lacks a privilege."""
+    """Run statements that the caller can do without, if the role lacks a privilege."""
+    begin = connection.begin_nested if connection.in_transaction() else connection.begin
     try:
-        with contextlib.closing(connection.begin()):  # nothing to commit
+        with contextlib.closing(begin()):  # nothing to commit
             yield
     except DBAPIError as error:
         if error.connection_invalidated:
@@ -315,7 +423,7 @@ def _optional(connection: sa.Connection, action: str) -> Iterator[None]:
         if server_code(error) == _MYSQL_UNKNOWN_THREAD:  # another thread has just terminated it
             return
         _logger.warning(
-            "could not %s: %s; outbox rows locked by a lost connection stay locked until the "
+            "could not %s: %s; rows locked by a lost connection stay locked until the "
             "server ends its session",
             action,
             error.orig,

@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import DBAPIError, InvalidRequestError, UnboundExecutionError
+from sqlalchemy.exc import InvalidRequestError, UnboundExecutionError
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.arguments import is_callable, safe_repr
@@ -30,7 +30,10 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     check_not_rolled_back,
     watch_errors,
 )
+from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, is_conflict, translated
+from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
+from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.transactions import back_off
 from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
 
@@ -72,6 +75,10 @@ class HandlerTransactions(Generic[WorkT]):
     begin: Callable[[], WorkT] = attrs.field(validator=is_callable())
     table: sa.Table
     _write: sa.Update = attrs.field(init=False, repr=False)
+    _outages: OutageClassifier = attrs.field(factory=OutageClassifier, init=False, repr=False)
+    _connections: dict[sa.Dialect, InterruptibleConnections] = attrs.field(
+        factory=dict, init=False, repr=False
+    )
 
     @begin.validator
     def _reject_async_sessions(self, _: object, begin: object) -> None:
@@ -91,6 +98,7 @@ class HandlerTransactions(Generic[WorkT]):
         self,
         mark: Callable[[sa.Connection], ReasonT | None],
         handler: Callable[[WorkT], object],
+        key: tuple[str, ...] = (),
     ) -> ReasonT | None:
         """Mark the event, call the handler and commit, all in one transaction.
 
@@ -98,30 +106,38 @@ class HandlerTransactions(Generic[WorkT]):
             mark: Marks the event, or returns a reason to skip the handler. After a conflict it is
                 retried in a new transaction.
             handler: Called at most once.
+            key: Identifies the event across its deliveries.
 
         Returns:
             ``None`` after a commit. Otherwise the reason from ``mark``, and nothing was written.
 
         Raises:
             ConcurrencyError: A concurrent transaction changed the same data.
-            OutboxStoreError: The database failed.
+            InboxUnavailableError: The database failed, and would fail for any other event.
+            OutboxStoreError: The database failed, possibly because of this event.
             UnitOfWorkError: The handler ended the transaction or wrote outside it, or the session
                 cannot provide an atomic transaction.
             Exception: Any error from the handler.
         """
-        for attempt in range(1, _MAX_ATTEMPTS):
+        attempt = 1
+        while True:
+            watch = TransactionWatch(self._connections)
             try:
-                return self._once(mark, handler)
-            except _MarkConflictError:
-                back_off(attempt)
-        try:
-            return self._once(mark, handler)
-        except _MarkConflictError as conflict:
-            with translated(), conflicts_translated():
-                raise conflict.error from None
+                with watch:
+                    return self._once(watch, mark, handler)
+            except Exception as error:
+                cause = error.__cause__ or error
+                if watch.step is Step.MARK and is_conflict(cause) and attempt < _MAX_ATTEMPTS:
+                    back_off(attempt)
+                    attempt += 1
+                elif self._outages.is_outage(error, watch, key):
+                    raise unavailable(error).with_traceback(error.__traceback__) from cause
+                else:
+                    raise
 
     def _once(
         self,
+        watch: TransactionWatch,
         mark: Callable[[sa.Connection], ReasonT | None],
         handler: Callable[[WorkT], object],
     ) -> ReasonT | None:
@@ -130,13 +146,18 @@ class HandlerTransactions(Generic[WorkT]):
         if session.in_transaction():  # do not close a transaction that the caller owns
             raise UnitOfWorkError(f"the session is already in a transaction: {_CANNOT_JOIN}")
         with work:
-            connection = self._connection(session)
-            skip_reason = self._marked(connection, mark)
-            if skip_reason is None:
-                self._handle(work, session, connection, handler)
-            return skip_reason
+            try:
+                connection = self._connection(session, watch)
+                with translated(connection, self.table):
+                    watch.connected(connection)
+                    skip_reason = mark(connection)
+                if skip_reason is None:
+                    self._handle(work, connection, handler, watch)
+                return skip_reason
+            finally:
+                watch.start_rollback()
 
-    def _connection(self, session: Session) -> sa.Connection:
+    def _connection(self, session: Session, watch: TransactionWatch) -> sa.Connection:
         if session.twophase:
             raise UnitOfWorkError(
                 "the inbox does not support two-phase commits, because a prepared event is "
@@ -155,6 +176,7 @@ class HandlerTransactions(Generic[WorkT]):
             raise UnitOfWorkError(
                 f"the session's connection is already in a transaction: {_CANNOT_JOIN}"
             )
+        watch.connect(bind.engine)
         with translated():
             connection = session.connection(bind_arguments={"bind": bind})
         watch_errors(connection.dialect)
@@ -168,26 +190,17 @@ class HandlerTransactions(Generic[WorkT]):
             raise ConfigurationError([f"{problem}: call make_sqlite_safe(engine) first"])
         return connection
 
-    def _marked(
-        self, connection: sa.Connection, mark: Callable[[sa.Connection], ReasonT | None]
-    ) -> ReasonT | None:
-        try:
-            return mark(connection)
-        except DBAPIError as error:
-            if is_conflict(error):
-                raise _MarkConflictError(error) from error
-            with translated(connection, self.table):
-                raise
-
     def _handle(
         self,
         work: WorkT,
-        session: Session,
         connection: sa.Connection,
         handler: Callable[[WorkT], object],
+        watch: TransactionWatch,
     ) -> None:
+        watch.start(Step.HANDLER)
+        session = _session_of(work)
         begun = session.get_transaction(), connection.get_transaction()
-        with _commits_guarded(session, connection) as guard:
+        with _commits_guarded(session, connection, watch) as guard:
             synchronous_result("handler", handler(work))
             root = connection.get_transaction()
             is_active = root is not None and root.is_active
@@ -207,14 +220,6 @@ class HandlerTransactions(Generic[WorkT]):
                     session.commit()
 
 
-class _MarkConflictError(Exception):
-    """Marking the event failed because of a concurrent transaction."""
-
-    def __init__(self, error: DBAPIError) -> None:
-        super().__init__(error)
-        self.error = error
-
-
 def _session_of(work: object) -> Session:
     if isinstance(work, SqlAlchemyUnitOfWork):
         return work.session
@@ -230,6 +235,7 @@ def _session_of(work: object) -> Session:
 class _CommitGuard:
     """Rejects every commit of a connection, direct or by its session, until it is opened."""
 
+    watch: TransactionWatch
     is_open: bool = False
 
     def check(self, connection: sa.Connection) -> None:
@@ -239,6 +245,7 @@ class _CommitGuard:
             UnitOfWorkError: The guard is closed. The transaction has been rolled back.
         """
         if self.is_open:
+            self.watch.start(Step.COMMIT)  # the handler's changes have been flushed
             return
         # SQLAlchemy assumes that a failed commit has ended the transaction.
         with contextlib.suppress(Exception):  # the connection may be lost
@@ -250,9 +257,11 @@ class _CommitGuard:
 
 
 @contextlib.contextmanager
-def _commits_guarded(session: Session, connection: sa.Connection) -> Iterator[_CommitGuard]:
+def _commits_guarded(
+    session: Session, connection: sa.Connection, watch: TransactionWatch
+) -> Iterator[_CommitGuard]:
     """Install the guards for this block only, since session and connection may be reused."""
-    guard = _CommitGuard()
+    guard = _CommitGuard(watch)
     _add_listener(connection, "commit", guard.check)
     try:
         with _other_engines_guarded(session, connection):

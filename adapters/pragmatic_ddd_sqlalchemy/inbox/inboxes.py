@@ -67,6 +67,7 @@ class SqlAlchemyInbox(Generic[WorkT]):
         skip_reason = self._transactions.run(
             lambda connection: None if self._sql.insert(connection, key) else Handling.REPEATED,
             handler,
+            (arrival.subscriber, arrival.message_id),
         )
         return Handling.HANDLED if skip_reason is None else skip_reason
 
@@ -154,7 +155,8 @@ class SqlAlchemyWatermarkInbox(Generic[WorkT]):
                 return None
             return self._lock_and_mark(connection, arrival, row, past_gap=past_gap)
 
-        skip_reason = cast("Handling | EventGap | None", self._transactions.run(mark, handler))
+        key = arrival.subscriber, arrival.message_id
+        skip_reason = cast("Handling | EventGap | None", self._transactions.run(mark, handler, key))
         return Handling.HANDLED if skip_reason is None else skip_reason
 
     def _advance(self, connection: sa.Connection, arrival: Arrival, row: Row) -> bool:

@@ -18,7 +18,7 @@ from pragmatic_ddd.application.inbox.arrival import is_redriven
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import is_true, synchronous_result
 from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports.unit_of_work import IUnitOfWork
 
 EventT = TypeVar("EventT", bound=DomainEvent)
@@ -63,12 +63,11 @@ class StateSubscriber(Generic[EventT, AggregateT]):
             ConfigurationError: The aggregate is unversioned, so concurrent deliveries would both
                 apply the event.
             ConcurrencyError: The aggregate was modified concurrently. Redeliver the event.
+            InboxUnavailableError: The database is unavailable, so the aggregate was not loaded.
             Exception: Any error from the unit of work or a callback. Nothing was stored.
         """
         with self.units_of_work() as work:
-            aggregate = work.get(
-                self.aggregate_type, synchronous_result("id_of", self.id_of(event))
-            )
+            aggregate = self._load(work, synchronous_result("id_of", self.id_of(event)))
             if not aggregate.new_version:
                 name = aggregate.aggregate_name
                 raise ConfigurationError(
@@ -88,6 +87,15 @@ class StateSubscriber(Generic[EventT, AggregateT]):
             reject_unfinished(self.apply(aggregate, event))
             work.add(aggregate)
             work.commit()
+
+    def _load(self, work: IUnitOfWork, aggregate_id: object) -> AggregateT:
+        try:
+            return work.get(self.aggregate_type, aggregate_id)
+        except OutboxStoreError as error:
+            if type(error) is not OutboxStoreError:  # a conflict or a rejected statement
+                raise
+            name = self.aggregate_type.aggregate_name
+            raise InboxUnavailableError(f"cannot load {name}: {error}") from error
 
 
 def once_by_state(

@@ -70,7 +70,14 @@ class OnceSubscriber(Generic[EventT, WorkT]):
         )
 
     def _resolve_gap(self, event: EventT, gap: EventGap) -> Handling | EventGap:
-        decision = self.on_gap.decide(gap)
+        try:
+            decision = self.on_gap.decide(gap)
+        except Exception:
+            # The policy may have read the inbox's database. If that is down, the inbox says so.
+            result = self._handle(event, gap.arrival, past_gap=False)
+            if isinstance(result, EventGap):
+                raise
+            return result
         for missing in decision.missing:
             if missing.event_id != gap.arrival.message_id:
                 # The handler must accept any event class that the policy fetches.

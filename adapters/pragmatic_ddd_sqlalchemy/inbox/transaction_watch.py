@@ -1,0 +1,154 @@
+"""Detects that the connection of an inbox transaction has gone silent, as after a failover.
+
+A slow statement looks the same to the client, and a duplicate may wait for a lock as long as the
+first delivery takes. So when a step is overdue, the server is asked about the session over a new
+connection::
+
+    step                        the connection is discarded
+    checkout, pre-ping, BEGIN   always
+    mark, COMMIT, ROLLBACK      unless the server is executing the statement
+    handler and its flush       only if the session no longer exists, so nothing can be committed
+
+A transaction that ends in time costs no statement and wakes no thread. SQLite is not watched,
+because it has a busy timeout.
+"""
+
+import asyncio
+import contextlib
+import enum
+import logging
+import threading
+import time
+from typing import Self
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.util import greenlet_spawn
+
+from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd_sqlalchemy.connections.timeouts import (
+    Checkout,
+    InterruptibleConnections,
+    SessionState,
+)
+
+_logger = logging.getLogger(__name__)
+
+TIMEOUT_SECONDS = 10.0
+
+
+class Step(enum.IntEnum):
+    """The steps of an inbox transaction, in order."""
+
+    BIND = enum.auto()
+    CONNECT = enum.auto()
+    MARK = enum.auto()
+    HANDLER = enum.auto()
+    COMMIT = enum.auto()
+
+
+@attrs.define(eq=False)
+class TransactionWatch:
+    """Watches one transaction, from ``connect`` until the end of the ``with`` block.
+
+    Attributes:
+        connections: By engine, the record of lost connections that all transactions share.
+        step: The last step that was started.
+        has_timed_out: Whether a statement of the inbox itself was interrupted.
+        is_lost: After the block, whether the connection was lost.
+        is_reachable: After the block, false if a new connection has failed too.
+    """
+
+    connections: dict[sa.Dialect, InterruptibleConnections]
+    step: Step = Step.BIND
+    has_timed_out: bool = False
+    is_lost: bool = False
+    is_reachable: bool = True
+    # The statement or step that is running, and its start time. Replaced as a whole.
+    _running: tuple[str, float] = ("", 0.0)
+    _checkout: Checkout | None = None
+    _stack: contextlib.ExitStack = attrs.field(factory=contextlib.ExitStack)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        self._stack.close()
+        checkout = self._checkout
+        if checkout is None or not checkout.is_lost:
+            return
+        is_timeout = checkout.is_cancelled and isinstance(error, asyncio.CancelledError)
+        if not (is_timeout or error is None or isinstance(error, Exception)):
+            return  # Ctrl-C or a cancellation by the caller must not wait for the server
+        self.is_lost = True
+        self.is_reachable = self.connections[checkout.engine.dialect].abandon(checkout)
+        if is_timeout:
+            raise OutboxStoreError(
+                f"the database did not respond within {checkout.timeout_seconds:g} s"
+            ) from error
+
+    def connect(self, engine: sa.Engine) -> None:
+        """Start watching, just before the session checks out a connection of this engine."""
+        if engine.dialect.name == "sqlite":
+            self.start(Step.CONNECT)
+            return
+        if engine.dialect not in self.connections:
+            self.connections.setdefault(engine.dialect, InterruptibleConnections(engine))
+        self.connections[engine.dialect].retry_terminations(TIMEOUT_SECONDS)
+        self.start(Step.CONNECT)
+        checkout = self._checkout = self._stack.enter_context(Checkout(engine, TIMEOUT_SECONDS))
+        self._stack.enter_context(
+            watchdog().watching(TIMEOUT_SECONDS, lambda: self._on_timer(checkout))
+        )
+
+    def connected(self, connection: sa.Connection) -> None:
+        """Start the mark on the connection that the session has checked out."""
+        if self._checkout is not None:
+            self._checkout.pin(connection)
+        self.has_timed_out = False
+        self.start(Step.MARK)
+
+    def start(self, step: Step) -> None:
+        """Start the timeout of the next step."""
+        self.step, self._running = step, (step.name, time.monotonic())
+
+    def start_rollback(self) -> None:
+        """Start the timeout for closing the session; ``step`` still shows how far it got."""
+        self._running = "ROLLBACK", time.monotonic()
+
+    def _on_timer(self, checkout: Checkout) -> float:
+        """Called by the watchdog, which must not block. Return the seconds until the next call."""
+        running = name, started = self._running
+        if (remaining := started + checkout.timeout_seconds - time.monotonic()) > 0:
+            return remaining
+        if name == Step.CONNECT.name:
+            self._interrupt(checkout, name, "was not established")
+        elif (task := checkout.task) is not None:
+            check = greenlet_spawn(self._check, checkout, running)
+            asyncio.run_coroutine_threadsafe(check, task.get_loop())
+        else:
+            threading.Thread(
+                target=self._check, args=(checkout, running), name="inbox-probe", daemon=True
+            ).start()
+        return checkout.timeout_seconds
+
+    def _check(self, checkout: Checkout, running: tuple[str, float]) -> None:
+        connections, (name, _) = self.connections[checkout.engine.dialect], running
+        state = connections.probe(checkout.session, checkout.timeout_seconds)
+        if name == Step.HANDLER.name:
+            is_silent = state is SessionState.GONE
+        else:
+            is_silent = state is not SessionState.BUSY
+        if is_silent and self._running[1] == running[1]:
+            self._interrupt(checkout, name, state.value)
+
+    def _interrupt(self, checkout: Checkout, name: str, state: str) -> None:
+        self.has_timed_out = name != Step.HANDLER.name
+        if checkout.interrupt():
+            _logger.warning(
+                "inbox: step %s has not ended after %g s, and its server session %s; reconnecting",
+                name,
+                checkout.timeout_seconds,
+                state,
+            )

@@ -1,0 +1,424 @@
+"""Inboxes when their database fails or goes silent, on sync and async drivers."""
+
+import contextlib
+import pickle
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import attrs
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import sessionmaker
+from sqlalchemy.util import greenlet_spawn
+
+from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
+from pragmatic_ddd.ports import Handling
+from pragmatic_ddd.testing.inbox import an_arrival
+from pragmatic_ddd_sqlalchemy import make_sqlite_safe
+from pragmatic_ddd_sqlalchemy.connections import timeouts
+from pragmatic_ddd_sqlalchemy.connections.event_loops import (
+    LoopThread,
+    call_on,
+    close_connections,
+    sleep,
+)
+from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
+from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
+from tests.adapters.sqlalchemy.outboxes import engine_of, set_on_connect
+from tests.inboxes import InboxDatabase, inbox_database
+from tests.tcp_gate import TcpGate
+from tests.unit.application.outbox.builders import eventually
+
+_SERVICES = {"postgresql": "postgresql", "mysql": "mariadb", "sqlite": "sqlite"}
+
+
+def on(*drivers, slow=()):
+    def param(driver):
+        service = _SERVICES[driver.partition("+")[0]]
+        marks = [] if service == "sqlite" else [pytest.mark.service(service)]
+        return pytest.param(driver, marks=marks + [pytest.mark.slow] * (driver in slow))
+
+    return pytest.mark.parametrize("driver", [param(one) for one in (*drivers, *slow)])
+
+
+_MAIN = ("postgresql+psycopg", "mysql+pymysql", "postgresql+asyncpg")
+_OTHERS = (
+    "postgresql+psycopg2",
+    "postgresql+pg8000",
+    "postgresql+psycopg_async",
+    "mysql+asyncmy",
+    "mysql+aiomysql",
+)
+on_servers = on(*_MAIN, slow=_OTHERS)
+on_one_server = on(_MAIN[0], slow=(*_MAIN[1:], *_OTHERS))
+on_all = on(*_MAIN, "sqlite+pysqlite", "sqlite+aiosqlite", slow=_OTHERS)
+
+
+@attrs.define
+class Consumer:
+    """An inbox that connects through a gate, and a direct connection to its database."""
+
+    database: InboxDatabase
+    gate: TcpGate
+    loop: LoopThread
+    url: sa.URL
+    engines: list = attrs.Factory(list)
+    inbox: object = None
+
+    def connect(self, *, watermark=False, **options):
+        if self.url.get_dialect().is_async:
+            engine = create_async_engine(self.url, **options).sync_engine
+        else:
+            engine = sa.create_engine(self.url, **options)
+        self.engines.append(make_sqlite_safe(engine))
+        make = self.database.watermark_inbox if watermark else self.database.message_inbox
+        self.inbox = make(sessionmaker(engine))
+        return engine
+
+    def run(self, function, *arguments):
+        if self.url.get_dialect().is_async:
+            return call_on(self.loop.loop, greenlet_spawn(function, *arguments))
+        return function(*arguments)
+
+    def handle(self, handler=None, of="event"):
+        def write(session):
+            self.database.write(session, of)
+            if handler is not None:
+                handler(session)
+
+        return self.run(self.inbox.handle, an_arrival(of=of), write)
+
+    def fill_pool(self):
+        def fill():
+            with self.engines[-1].connect(), self.engines[-1].connect():
+                pass
+
+        self.run(fill)
+        self.handle(of="before")
+
+    def by_backend(self, **statements):
+        return statements[self.url.get_backend_name()]
+
+    def kill(self, session):
+        query = self.by_backend(postgresql="pg_backend_pid()", mysql="connection_id()")
+        number = session.scalar(sa.text(f"SELECT {query}"))
+        with self.database.engine.connect() as other:
+            other.exec_driver_sql(
+                self.by_backend(
+                    postgresql=f"SELECT pg_terminate_backend({number}, 20000)",
+                    mysql=f"KILL {number}",
+                )
+            )
+
+    def close(self):
+        self.gate.cut()
+        for engine in self.engines:
+            if engine.dialect.is_async:
+                call_on(self.loop.loop, close_connections(engine.pool))
+            else:
+                engine.dispose()
+        self.loop.stop()
+
+
+@pytest.fixture
+def consumer(driver, tmp_path):
+    direct = engine_of(_SERVICES[driver.partition("+")[0]], tmp_path)
+    url = direct.url.set(drivername=driver)
+    with inbox_database(direct) as database, TcpGate((url.host, url.port)) as gate:
+        url = url.set(host="127.0.0.1", port=gate.port) if url.host else url
+        consumer = Consumer(database, gate, LoopThread("test-inbox"), url)
+        with contextlib.closing(consumer):
+            consumer.connect()
+            yield consumer
+
+
+@pytest.fixture
+def short_timeout(monkeypatch):
+    """Shorten the timeout within a block, so that a loaded machine cannot fail other steps."""
+
+    @contextlib.contextmanager
+    def shortened():
+        with monkeypatch.context() as patch:
+            patch.setattr(transaction_watch, "TIMEOUT_SECONDS", 0.5)
+            probe = timeouts.InterruptibleConnections.probe
+            patch.setattr(
+                timeouts.InterruptibleConnections, "probe", lambda it, one, _: probe(it, one, 20)
+            )
+            yield
+
+    return shortened
+
+
+def select_one(session):
+    session.execute(sa.text("SELECT 1"))
+
+
+def assert_applied_once(consumer):
+    consumer.handle()
+    assert consumer.database.committed_effects().count("event") == 1
+
+
+@on_servers
+@pytest.mark.parametrize("watermark", [False, True], ids=["rows", "watermark"])
+def test_lost_and_refused_connections_are_outages(consumer, watermark):
+    consumer.connect(watermark=watermark)
+    consumer.handle(of="before")
+
+    with consumer.gate.shut():
+        for _ in range(4):
+            with pytest.raises(InboxUnavailableError):
+                consumer.handle()
+
+    assert_applied_once(consumer)
+
+
+@on_servers
+def test_refused_login_is_an_outage(consumer):
+    consumer.url = consumer.url.set(username="unknown_user")
+    consumer.connect()
+
+    with pytest.raises(InboxUnavailableError, match="unknown_user"):
+        consumer.handle()
+
+
+@on_all
+def test_exhausted_pool_is_an_outage(consumer):
+    engine = consumer.connect(pool_size=1, max_overflow=0, pool_timeout=0.01)
+    held = consumer.run(engine.connect)
+
+    with pytest.raises(InboxUnavailableError, match="QueuePool limit"):
+        consumer.handle()
+
+    consumer.run(held.close)
+
+
+@on_all
+def test_read_only_database_is_an_outage(consumer):
+    statement = consumer.by_backend(
+        postgresql="SET TRANSACTION READ ONLY",
+        mysql="START TRANSACTION READ ONLY",
+        sqlite="PRAGMA query_only = ON",
+    )
+    sa.event.listen(consumer.connect(), "begin", lambda it: it.exec_driver_sql(statement))
+
+    for _ in range(4):
+        with pytest.raises(InboxUnavailableError, match=r"(?i)read.?only"):
+            consumer.handle()
+
+
+@on_all
+def test_missing_table_is_an_outage_that_names_the_fix(consumer):
+    consumer.database.messages.drop(consumer.database.engine)
+
+    with pytest.raises(InboxUnavailableError, match=r"inbox_ddl\(\)") as caught:
+        consumer.handle()
+
+    assert caught.value.retryable
+    assert isinstance(caught.value, RefusedByDatabaseError) or consumer.url.host is None
+    assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)
+
+
+@on("postgresql+psycopg", "sqlite+pysqlite")
+def test_lock_timeout_of_a_duplicate_is_an_outage(consumer):
+    first = consumer.database.message_inbox()
+    statement = consumer.by_backend(
+        postgresql="SET lock_timeout = 1; COMMIT", sqlite="PRAGMA busy_timeout = 1"
+    )
+    set_on_connect(consumer.connect(), statement)
+
+    def deliver_again(_):
+        with pytest.raises(InboxUnavailableError, match="lock"):
+            consumer.handle()
+
+    assert first.handle(an_arrival(of="event"), deliver_again) is Handling.HANDLED
+
+
+@on("sqlite+pysqlite")
+def test_full_disk_in_the_handler_is_an_outage(consumer):
+    set_on_connect(consumer.connect(), "PRAGMA max_page_count = 1")
+
+    for _ in range(4):
+        with pytest.raises(InboxUnavailableError, match="disk is full"):
+            consumer.handle(lambda session: consumer.database.write(session, "x" * 100_000))
+
+
+@on("postgresql+psycopg")
+def test_key_that_the_column_rejects_is_not_an_outage(consumer):
+    with consumer.database.engine.begin() as connection:
+        table = consumer.database.messages.name
+        connection.exec_driver_sql(f"ALTER TABLE {table} ALTER message_id TYPE varchar(50)")
+
+    with pytest.raises(RefusedByDatabaseError) as caught:
+        consumer.handle(of="x" * 100)
+
+    assert not isinstance(caught.value, InboxUnavailableError)
+
+
+@on_all
+def test_failed_statement_of_the_handler_is_not_an_outage(consumer):
+    with pytest.raises(DBAPIError) as caught:
+        consumer.handle(lambda session: session.execute(sa.text("SELECT * FROM missing_table")))
+
+    assert not isinstance(caught.value, InboxUnavailableError)
+
+
+@on_servers
+def test_outage_during_the_handler_keeps_the_sqlalchemy_error_type(consumer):
+    with contextlib.ExitStack() as outage:
+
+        def lose_the_database(session):
+            outage.enter_context(consumer.gate.shut())
+            select_one(session)
+
+        with pytest.raises(InboxUnavailableError) as caught:
+            consumer.handle(lose_the_database)
+
+    assert isinstance(caught.value, DBAPIError)
+    assert caught.value.connection_invalidated
+    assert_applied_once(consumer)
+
+
+@on_servers
+def test_handler_that_kills_its_connection_is_not_an_outage(consumer):
+    def kill(session):
+        consumer.kill(session)
+        select_one(session)
+
+    with pytest.raises(DBAPIError) as caught:
+        consumer.handle(kill)
+
+    assert not isinstance(caught.value, InboxUnavailableError)
+
+
+@on("postgresql+psycopg", "mysql+pymysql")
+def test_commit_that_is_lost_every_time_stops_being_an_outage(consumer):
+    outages = []
+    for _ in range(4):
+        with pytest.raises(OutboxStoreError) as caught:
+            consumer.handle(consumer.kill)
+        outages.append(isinstance(caught.value, InboxUnavailableError))
+
+    assert outages == [True, True, False, False]
+    with pytest.raises(InboxUnavailableError):
+        consumer.handle(consumer.kill, of="another")
+
+
+@on_servers
+@pytest.mark.parametrize("pre_ping", [False, True], ids=["no ping", "pre-ping"])
+def test_silent_pool_is_replaced_after_one_timeout(consumer, short_timeout, pre_ping, caplog):
+    consumer.connect(pool_pre_ping=pre_ping)
+    consumer.fill_pool()
+    consumer.gate.drop_open_connections()
+
+    with short_timeout(), contextlib.suppress(InboxUnavailableError):
+        consumer.handle()
+
+    assert "reconnecting" in caplog.text
+    assert_applied_once(consumer)
+
+
+@on_servers
+def test_silent_mark_releases_its_lock(consumer, short_timeout):
+    consumer.fill_pool()
+    consumer.gate.drop_open_connections(at_request=b"-stalls")
+
+    with short_timeout(), pytest.raises(InboxUnavailableError):
+        consumer.handle(of="it-stalls")
+
+    assert consumer.handle(of="it-stalls") is Handling.HANDLED
+
+
+@on_one_server
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
+def test_silent_end_of_the_transaction_is_an_outage(consumer, short_timeout, ending):
+    def go_silent(_):
+        consumer.gate.drop_open_connections()
+        if ending == "rollback":
+            raise LookupError
+
+    consumer.fill_pool()
+    with short_timeout(), pytest.raises(InboxUnavailableError):
+        consumer.handle(go_silent)
+
+    assert_applied_once(consumer)
+
+
+@on_one_server
+def test_lock_of_a_lost_session_is_released_once_the_server_is_reachable(consumer):
+    with contextlib.ExitStack() as outage:
+
+        def lose_only_this_end(session):
+            consumer.gate.drop_open_connections()
+            outage.enter_context(refusing(consumer))
+            session.connection().invalidate()
+
+        with pytest.raises(InboxUnavailableError):
+            consumer.handle(lose_only_this_end)
+
+    assert_applied_once(consumer)
+
+
+@contextlib.contextmanager
+def refusing(consumer):
+    """Fail new connections, and leave the server's end of the open ones as it is."""
+
+    def refuse(*_):
+        raise ConnectionRefusedError
+
+    sa.event.listen(consumer.engines[-1], "do_connect", refuse)
+    yield
+    sa.event.remove(consumer.engines[-1], "do_connect", refuse)
+
+
+@on_one_server
+def test_handler_stops_waiting_for_a_session_that_no_longer_exists(consumer, short_timeout, caplog):
+    def wait_for_the_old_primary(session):
+        query = consumer.by_backend(postgresql="pg_backend_pid()", mysql="connection_id()")
+        number = session.scalar(sa.text(f"SELECT {query}"))
+        consumer.gate.drop_open_connections()
+        kill = consumer.by_backend(postgresql="SELECT pg_terminate_backend({})", mysql="KILL {}")
+        with consumer.database.engine.connect() as other:
+            other.exec_driver_sql(kill.format(number))
+        select_one(session)
+
+    consumer.fill_pool()
+    with short_timeout(), pytest.raises((DBAPIError, OutboxStoreError)):
+        consumer.handle(wait_for_the_old_primary)
+
+    assert "no longer exists" in caplog.text
+    assert_applied_once(consumer)
+
+
+@on_servers
+@pytest.mark.parametrize(
+    "is_pooled", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["direct", "pooler"]
+)
+def test_slow_handler_and_waiting_duplicate_are_not_interrupted(consumer, monkeypatch, is_pooled):
+    states, is_inside = [], threading.Event()
+    probe = timeouts.InterruptibleConnections.probe
+
+    def record(connections, session, _):
+        states.append(probe(connections, session, 20))
+        return states[-1]
+
+    def wait_for_probes(_):
+        is_inside.set()
+        deadline = time.monotonic() + 30
+        while states.count(timeouts.SessionState.BUSY) < 2:
+            assert time.monotonic() < deadline
+            sleep(0.02)
+
+    if is_pooled:  # a pooler hides the session's id
+        monkeypatch.setattr(timeouts, "_handshake_id", lambda _: 0)
+    consumer.fill_pool()
+    monkeypatch.setattr(timeouts.InterruptibleConnections, "probe", record)
+    monkeypatch.setattr(transaction_watch, "TIMEOUT_SECONDS", 3 if is_pooled else 0.5)
+    with ThreadPoolExecutor(1) as thread:
+        first = thread.submit(consumer.handle, wait_for_probes)
+        eventually(is_inside.is_set)
+
+        assert consumer.handle() is Handling.REPEATED
+        assert first.result() is Handling.HANDLED
