@@ -5,11 +5,12 @@ coroutine runs on the event loop, so order, retries and dead letters work as for
 """
 
 import asyncio
+import contextvars
 import inspect
 import types
 import typing
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from typing import Any, Literal, TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -17,6 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.inbox import OnceSubscriber, Wait, once
 from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.domain import DomainEvent
@@ -29,6 +31,7 @@ from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, SqlAlchemyUnitOfWork, SqlA
 from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH
 
+T = TypeVar("T")
 InboxChoice = bool | Literal["watermark"] | IInbox[Any]
 Condition = Callable[[Any], bool | Awaitable[bool]]
 EventTypes = Sequence[type[DomainEvent]]
@@ -148,7 +151,7 @@ class _InboxOnLoop:
         self, arrival: Arrival, handler: Callable[[Any], object], *, past_gap: bool = False
     ) -> Handling | EventGap:
         handling = greenlet_spawn(self.inbox.handle, arrival, handler, past_gap=past_gap)
-        return call_on(self.loop(), handling)
+        return _run_on(self.loop(), handling)
 
 
 def event_types_of(
@@ -248,9 +251,32 @@ def _blocking(function: Callable[..., Any], context: HandlerContext) -> Callable
 
     def call(*arguments: object) -> object:
         result = function(*arguments)
-        return call_on(context.loop(), result) if inspect.iscoroutine(result) else result
+        return _run_on(context.loop(), result) if inspect.iscoroutine(result) else result
 
     return call
+
+
+def _run_on(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a subscriber's coroutine on the loop, with the effects of a call in this thread.
+
+    The context variables that it sets are set here too, for a commit that follows. Its exception
+    is raised here and not in its task, where ``SystemExit`` would stop the loop.
+    """
+
+    async def run() -> tuple[Any, Exception | None, contextvars.Context]:
+        try:
+            return await coroutine, None, contextvars.copy_context()
+        except BaseException as error:
+            if is_from_signal(error):
+                raise
+            return None, as_failure(error), contextvars.Context()
+
+    result, failure, variables = call_on(loop, run())
+    if failure is not None:
+        raise failure
+    for variable, value in variables.items():
+        variable.set(value)
+    return typing.cast("T", result)
 
 
 def _as_async(

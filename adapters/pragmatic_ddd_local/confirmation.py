@@ -4,11 +4,17 @@ from collections.abc import Sequence
 
 from pragmatic_ddd.application.events import Outcome, SubscriberOutcome
 from pragmatic_ddd.application.events.dispatch import cause, summary
-from pragmatic_ddd.errors import EventPublishError
+from pragmatic_ddd.errors import EventPublishError, InboxUnavailableError, PartitionUnavailableError
 from pragmatic_ddd.ports import Receipt
 
 TOPIC = "in-process"
 _MAX_RECEIPT_LENGTH = 500
+
+
+class InboxOutageError(PartitionUnavailableError):
+    """A subscriber's inbox is unavailable. The outbox waits, and keeps sending other aggregates."""
+
+    __str__ = EventPublishError.__str__
 
 
 def confirm(event_id: str, outcomes: Sequence[SubscriberOutcome]) -> None:
@@ -16,10 +22,13 @@ def confirm(event_id: str, outcomes: Sequence[SubscriberOutcome]) -> None:
 
     Raises:
         EventPublishError: At least one subscriber failed. The message lists all failures.
+        InboxOutageError: The same, but it uses no attempt, because an inbox was unavailable.
     """
     failures = [each for each in outcomes if each.outcome is Outcome.FAILED]
     if failures:
-        raise EventPublishError(event_id, TOPIC, summary(failures)) from cause(failures)
+        is_outage = any(isinstance(each.error, InboxUnavailableError) for each in failures)
+        kind = InboxOutageError if is_outage else EventPublishError
+        raise kind(event_id, TOPIC, summary(failures)) from cause(failures)
 
 
 def receipt_for(outcomes: Sequence[SubscriberOutcome]) -> Receipt:

@@ -1,5 +1,6 @@
 """An event manager that runs subscribers on a thread pool, without a broker."""
 
+import contextvars
 import datetime as dt
 import logging
 from collections.abc import Sequence
@@ -20,12 +21,14 @@ from pragmatic_ddd.application.events import (
     SubscriberRegistry,
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
+from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.metrics import NoMetrics
+from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.application.process import call_at_exit
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.event_snapshot import snapshot_of
-from pragmatic_ddd.errors import BrokerUnavailableError
+from pragmatic_ddd.errors import BrokerUnavailableError, InboxUnavailableError
 from pragmatic_ddd.ports import (
     Delivery,
     IConfigurationSource,
@@ -43,6 +46,7 @@ _logger = logging.getLogger(__name__)
 
 _ZERO = dt.timedelta()
 _SHORT_JOIN_TIMEOUT = dt.timedelta(milliseconds=100)
+_OUTAGE_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=30))
 
 
 @attrs.frozen(kw_only=True)
@@ -92,6 +96,7 @@ class _PooledCalls:
     """Runs subscribers on the pool in dependency order, with retries.
 
     When a subscriber's retries are exhausted, the error is logged and its dependents are skipped.
+    A subscriber whose inbox is unavailable waits, and uses no retries.
     """
 
     dispatcher: Dispatcher
@@ -107,12 +112,12 @@ class _PooledCalls:
             if subscriber.delivery is Delivery.DELAYED:
                 self.postpone(course, subscriber, event)
             else:
-                self.pool.submit(self._job(course, subscriber, event, repeats=0))
+                self.pool.submit(self._job(course, subscriber, event))
         return len(ready)
 
     def postpone(self, course: Course, subscriber: Subscriber, event: DomainEvent) -> None:
         """Schedule a subscriber to run after the configured delay, or at shutdown."""
-        job = self._job(course, subscriber, event, repeats=0)
+        job = self._job(course, subscriber, event)
         due = self.scheduler.monotonic() + self.config.delay.total_seconds()
 
         def run() -> None:
@@ -128,40 +133,52 @@ class _PooledCalls:
 
         self.scheduler.postpone(Job(job.description, run), self.config.delay)
 
+    def call(self, subscriber: Subscriber, event: DomainEvent) -> SubscriberOutcome:
+        """Call a subscriber in a copy of this thread's context. Only a signal raises an error."""
+        try:
+            return contextvars.copy_context().run(self.dispatcher.run, subscriber, event)
+        except BaseException as error:
+            if isinstance(error, Exception) or is_from_signal(error):
+                raise
+            return SubscriberOutcome(subscriber, Outcome.FAILED, as_failure(error))
+
     def _job(
-        self, course: Course, subscriber: Subscriber, event: DomainEvent, *, repeats: int
+        self,
+        course: Course,
+        subscriber: Subscriber,
+        event: DomainEvent,
+        *,
+        repeats: int = 0,
+        outages: int = 0,
     ) -> Job:
         return Job(
             f"{subscriber.code} of {event.event_type} {event.event_id}",
-            lambda: self._call(course, subscriber, event, repeats),
+            lambda: self._attempt(course, subscriber, event, repeats, outages),
         )
 
-    def _call(
-        self, course: Course, subscriber: Subscriber, event: DomainEvent, repeats: int
+    def _attempt(
+        self, course: Course, subscriber: Subscriber, event: DomainEvent, repeats: int, outages: int
     ) -> None:
-        is_last = repeats >= self.config.retries
-        outcome = self.dispatcher.call(subscriber, event, final=is_last)
-        if outcome.outcome is Outcome.FAILED and not is_last:
-            self._retry(course, outcome, event, repeats + 1)
-            return
-        course.record(outcome)
-        if outcome.outcome is Outcome.FAILED:
+        outcome = self.call(subscriber, event)
+        if (error := outcome.error) is not None:
+            # The shutdown skips every backoff, so it cannot wait for the end of an outage.
+            is_outage = isinstance(error, InboxUnavailableError) and not self.scheduler.skips_delays
+            is_last = repeats >= self.config.retries and not is_outage
+            self.dispatcher.metrics.consume_failed(event.event_type, subscriber.code, final=is_last)
+            if is_outage:
+                if not outages:
+                    _warn(outcome, event, "waits for the inbox's database, and uses no retries")
+                again = self._job(course, subscriber, event, repeats=repeats, outages=outages + 1)
+                self.scheduler.postpone(again, _OUTAGE_BACKOFF.delay(outages + 1))
+                return
+            if not is_last:
+                _warn(outcome, event, f"failed, retrying in {self.config.retry_delay}")
+                again = self._job(course, subscriber, event, repeats=repeats + 1)
+                self.scheduler.postpone(again, self.config.retry_delay)
+                return
             self._report(outcome, event)
+        course.record(outcome)
         self.schedule_ready(course, event)
-
-    def _retry(
-        self, course: Course, failed: SubscriberOutcome, event: DomainEvent, repeats: int
-    ) -> None:
-        _logger.warning(
-            "event %s (%s): subscriber %s failed, retrying in %s: %s",
-            event.event_id,
-            event.event_type,
-            failed.subscriber.code,
-            self.config.retry_delay,
-            failed.error,
-        )
-        again = self._job(course, failed.subscriber, event, repeats=repeats)
-        self.scheduler.postpone(again, self.config.retry_delay)
 
     def _report(self, failed: SubscriberOutcome, event: DomainEvent) -> None:
         code = failed.subscriber.code
@@ -176,6 +193,17 @@ class _PooledCalls:
             ", ".join(sorted(dependents)) or "none",
             exc_info=failed.error,
         )
+
+
+def _warn(failed: SubscriberOutcome, event: DomainEvent, what: str) -> None:
+    _logger.warning(
+        "event %s (%s): subscriber %s %s: %s",
+        event.event_id,
+        event.event_type,
+        failed.subscriber.code,
+        what,
+        failed.error,
+    )
 
 
 @attrs.define(eq=False)
@@ -266,10 +294,10 @@ class ThreadPoolEventManager(EventManagerBase):
         course = self._dispatcher.begin(event)
         roots = course.ready()
         outcomes = [
-            self._dispatcher.call(root, event, final=False)
-            for root in roots
-            if root.delivery is Delivery.IMMEDIATE
+            self._calls.call(root, event) for root in roots if root.delivery is Delivery.IMMEDIATE
         ]
+        for failed in (one for one in outcomes if one.error is not None):
+            self.metrics.consume_failed(event.event_type, failed.subscriber.code, final=False)
         confirm(message.message_id, outcomes)
         for outcome in outcomes:
             course.record(outcome)

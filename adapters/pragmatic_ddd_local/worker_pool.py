@@ -115,7 +115,7 @@ class WorkerPool:
         while (job := self._next()) is not None:
             try:
                 self._do(job)
-            except BaseException:  # the thread's outermost frame: a handler may call sys.exit()
+            except BaseException:  # the thread's outermost frame
                 _logger.exception("%s aborted and will not be retried", job.description)
 
     def _next(self) -> Job | None:
@@ -172,6 +172,11 @@ class DelayScheduler:
                 self._changed.notify()
                 return
         self.pool.submit(job)
+
+    @property
+    def skips_delays(self) -> bool:
+        """Whether the shutdown has begun."""
+        return self._skips_delays
 
     def skip_delays(self) -> None:
         """Submit all waiting and future jobs without delay."""

@@ -37,7 +37,9 @@ def a_stored(event: OrderPaid) -> OutboxMessage:
     return EventEncoding(serializer=a_serializer()).encode(event, aggregate_type="shop.order")
 
 
-def failing(times: int, error: Exception, then: Callable[[], object]) -> Callable[[object], None]:
+def failing(
+    times: int, error: BaseException, then: Callable[[], object]
+) -> Callable[[object], None]:
     """A handler that fails that many times, and then succeeds."""
     left = [times]
 

@@ -1,7 +1,9 @@
+import contextvars
 import datetime as dt
 import gc
 import logging
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -13,7 +15,12 @@ from pathlib import Path
 import pytest
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
-from pragmatic_ddd.errors import BrokerUnavailableError, ConfigurationError, EventPublishError
+from pragmatic_ddd.errors import (
+    BrokerUnavailableError,
+    ConfigurationError,
+    EventPublishError,
+    InboxUnavailableError,
+)
 from pragmatic_ddd.ports import Delivery, PublishPath
 from pragmatic_ddd_local import (
     CountingMetrics,
@@ -97,6 +104,85 @@ def test_a_subscriber_that_always_fails_is_given_up_with_one_error(
     assert metrics.count("consume_failed", subscriber="mail", final=True) == 1
     assert metrics.count("consumed", subscriber="log") == 0
     assert metrics.count("consumed", subscriber="stock") == 1
+
+
+@pytest.mark.parametrize("error", [SystemExit(2), KeyboardInterrupt(), GeneratorExit()], ids=repr)
+def test_base_exception_on_a_worker_is_retried(error: BaseException) -> None:
+    metrics = CountingMetrics()
+    manager = a_manager(metrics)
+    manager.register_subscriber("mail", OrderPaid, failing(1, error, list))
+
+    with manager:
+        manager.publish(a_payment())
+        assert manager.wait_until_idle(A_WHILE)
+
+    assert metrics.count("consume_failed", final=False) == 1
+    assert metrics.count("consumed") == 1
+
+
+def test_exit_of_a_root_subscriber_fails_the_message_but_ctrl_c_is_raised() -> None:
+    manager = a_manager()
+    manager.register_subscriber("exit", OrderPaid, failing(1, SystemExit(2), list))
+    manager.register_subscriber(
+        "ctrl-c",
+        OrderPaid,
+        lambda event: signal.raise_signal(signal.SIGINT) if event.total else None,
+    )
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with manager:
+            with pytest.raises(EventPublishError, match="SystemExit"):
+                manager.publish_stored(a_stored(a_payment()))
+            with pytest.raises(KeyboardInterrupt):
+                manager.publish_stored(a_stored(a_payment(1)))
+    finally:
+        signal.signal(signal.SIGINT, previous)
+
+
+def test_inbox_outage_uses_no_retries(caplog: pytest.LogCaptureFixture) -> None:
+    metrics = CountingMetrics()
+    manager = a_manager(metrics, retries=0)
+    manager.register_subscriber("ship", OrderPaid, failing(3, InboxUnavailableError("down"), list))
+
+    with manager:
+        manager.publish(a_payment())
+        assert manager.wait_until_idle(A_WHILE)
+
+    assert metrics.count("consumed") == 1
+    assert metrics.count("consume_failed", final=True) == 0
+    assert caplog.text.count("waits for the inbox's database") == 1
+
+
+def test_shutdown_during_an_inbox_outage_reports_the_lost_call(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    manager = a_manager()
+    manager.register_subscriber("ship", OrderPaid, failing(99, InboxUnavailableError("down"), list))
+
+    with manager:
+        manager.publish(a_payment())
+
+    [error] = errors(caplog)
+    assert "ship failed" in error
+
+
+@pytest.mark.parametrize("is_stored", [False, True], ids=["on a worker", "in the caller"])
+def test_context_variables_do_not_reach_the_next_event(*, is_stored: bool) -> None:
+    tenant = contextvars.ContextVar("tenant", default=0)
+    manager = a_manager(workers=1)
+    seen: list[int] = []
+
+    def handle(event: OrderPaid) -> None:
+        seen.append(tenant.get())
+        tenant.set(event.total)
+
+    manager.register_subscriber("ship", OrderPaid, handle)
+    with manager:
+        for event in (a_payment(1), a_payment(2)):
+            _ = manager.publish_stored(a_stored(event)) if is_stored else manager.publish(event)
+
+    assert seen == [0, 0]
 
 
 def test_a_retry_waits() -> None:

@@ -1,0 +1,186 @@
+"""A handler's exceptions and context variables do not affect the process or the next event."""
+
+import asyncio
+import contextvars
+import datetime as dt
+import signal
+import sys
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
+from pragmatic_ddd_sqlalchemy.connections.event_loops import run_main
+from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, Shipped, an_app, column, database
+
+_tenant = contextvars.ContextVar("tenant", default="none")
+_ERRORS = [
+    SystemExit(2),
+    KeyboardInterrupt(),
+    asyncio.CancelledError(),
+    GeneratorExit(),
+    StopIteration(),
+    BaseExceptionGroup("group", [SystemExit()]),
+]
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with database("sqlite", tmp_path) as engine:
+        yield engine
+
+
+def as_async(engine):
+    return create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"))
+
+
+async def deliver(app, *orders):
+    def store(session):
+        session.add_all(orders)
+        session.commit()
+
+    async with app.lifespan():
+        session = app.session()
+        if hasattr(session, "run_sync"):
+            async with session:
+                await session.run_sync(store)
+        else:
+            with session:
+                store(session)
+        assert await asyncio.to_thread(app.wait_until_idle, dt.timedelta(seconds=30))
+
+
+@pytest.mark.parametrize("place", ["handler", "condition", "inbox"])
+def test_any_exception_of_a_coroutine_is_an_ordinary_failure(engine, place):
+    settings = FAST_RETRIES | {"outbox.max-attempts": 1}
+    app = an_app(as_async(engine) if place == "inbox" else engine, settings=settings)
+
+    async def fail(event, *_):
+        await asyncio.sleep(0)
+        raise _ERRORS[event.cents]
+
+    if place == "condition":
+        app.subscriber("fail", event_type=Paid, condition=fail)(lambda _: None)
+    else:
+        app.subscriber("fail", event_type=Paid, inbox=place == "inbox")(fail)
+
+    # A stand-in for a server's handler: with Python's own, KeyboardInterrupt may be a real Ctrl-C.
+    previous = signal.signal(signal.SIGINT, lambda *_: None)
+    try:
+        asyncio.run(deliver(app, *(Order(id=n).pay(n) for n in range(len(_ERRORS)))))
+    finally:
+        signal.signal(signal.SIGINT, previous)
+
+    query = "SELECT last_error FROM outbox_message WHERE status = 'FAILED' ORDER BY aggregate_id"
+    for error, text in zip(_ERRORS, column(engine, query), strict=True):
+        assert type(error).__name__ in text
+        assert "fail: failed" in text
+
+
+def test_exit_in_a_task_of_a_handler_does_not_stop_the_loop_of_run(engine):
+    app, calls = an_app(engine), []
+
+    async def convert():
+        calls.append(None)
+        if len(calls) == 1:
+            sys.exit(2)
+
+    @app.subscriber("convert")
+    async def handle(_: Paid):
+        await asyncio.gather(convert())
+
+    run_main(deliver(app, Order(id=1).pay(1)))
+
+    assert len(calls) == 2
+
+
+@pytest.mark.parametrize(
+    ("handler", "expected"),
+    [(signal.default_int_handler, KeyboardInterrupt), (lambda *_: sys.exit(), SystemExit)],
+    ids=["default", "custom"],
+)
+def test_signal_during_an_async_handler_still_stops_the_loop(engine, handler, expected):
+    app, signals = an_app(engine), [signal.SIGINT]
+
+    @app.subscriber("interrupted")
+    async def interrupted(_: Paid):
+        if signals:
+            signal.raise_signal(signals.pop())
+
+    previous = signal.signal(signal.SIGINT, handler)
+    try:
+        with pytest.raises(expected):
+            run_main(deliver(app, Order(id=1).pay(1)))
+    finally:
+        signal.signal(signal.SIGINT, previous)
+
+
+@pytest.mark.parametrize("kind", ["sync", "async", "async handler of a sync inbox"])
+@pytest.mark.parametrize("inbox", [True, "watermark"])
+def test_context_lasts_until_the_commit_and_does_not_reach_the_next_event(engine, kind, inbox):
+    app = an_app(
+        as_async(engine) if kind == "async" else engine,
+        headers=lambda: {"tenant": _tenant.get()},
+        settings=FAST_RETRIES | {"event.local.workers": 1},
+    )
+    tenants = {}
+
+    def ship(event, session):
+        if event.note:
+            _tenant.set(event.note)
+        session.add(Order(id=event.cents).ship())
+
+    async def ship_async(event, session):
+        await asyncio.sleep(0)
+        ship(event, session)
+
+    if kind == "async handler of a sync inbox":
+        inbox = SqlAlchemyInbox(app.session)
+    app.subscriber("ship", event_type=Paid, inbox=inbox)(ship if kind == "sync" else ship_async)
+
+    @app.subscriber("observe")
+    def observe(event: Shipped):
+        tenants[event.aggregate_id] = origin_of(event).headers["tenant"], _tenant.get()
+
+    asyncio.run(deliver(app, Order(id=1).pay(2, "acme").pay(3)))
+
+    assert tenants == {"2": ("acme", "none"), "3": ("none", "none")}
+
+
+def test_async_condition_shares_its_context_with_the_handler_only(engine):
+    app, seen = an_app(engine), []
+
+    async def set_tenant(event):
+        if event.note:
+            _tenant.set(event.note)
+        return True
+
+    @app.subscriber("record", condition=set_tenant)
+    async def record(_: Paid):
+        seen.append(_tenant.get())
+
+    asyncio.run(deliver(app, Order(id=1).pay(1, "acme").pay(2)))
+
+    assert seen == ["acme", "none"]
+
+
+def test_inbox_outage_without_a_broker_uses_no_outbox_attempts(engine):
+    app, failures, handled = (
+        an_app(engine, settings=FAST_RETRIES | {"outbox.max-attempts": 1}),
+        [],
+        [],
+    )
+
+    @sa.event.listens_for(engine, "before_cursor_execute", retval=True)
+    def hide_the_table(_connection, _cursor, statement, parameters, *_):
+        if "INTO inbox_message" in statement and len(failures) < 3:
+            failures.append(statement)
+            statement = statement.replace("inbox_message", "missing_table")
+        return statement, parameters
+
+    app.subscriber("ship", event_type=Paid, inbox=True)(lambda paid, _: handled.append(paid.cents))
+    asyncio.run(deliver(app, Order(id=1).pay(1).pay(2)))
+
+    assert (len(failures), handled) == (3, [1, 2])
