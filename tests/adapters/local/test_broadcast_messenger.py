@@ -8,7 +8,7 @@ from pragmatic_ddd.testing.broadcast_messenger import an_envelope
 from pragmatic_ddd_local import Broadcast, InMemoryBroadcastMessenger
 
 
-def test_what_was_sent_is_kept_in_order() -> None:
+def test_sent_messages_are_recorded_in_order() -> None:
     messenger = InMemoryBroadcastMessenger()
     first, second = an_envelope(), an_envelope()
 
@@ -18,7 +18,7 @@ def test_what_was_sent_is_kept_in_order() -> None:
     assert messenger.sent == [Broadcast("a", first), Broadcast("b", second)]
 
 
-def test_a_handler_that_fails_makes_sending_fail_and_holds_back_no_other() -> None:
+def test_a_failed_handler_fails_the_send_but_other_handlers_run() -> None:
     messenger = InMemoryBroadcastMessenger()
     came: list[AggregateMessageEnvelope] = []
     failure = TimeoutError("no answer")
@@ -43,7 +43,7 @@ def test_a_handler_that_fails_makes_sending_fail_and_holds_back_no_other() -> No
     assert messenger.sent == []
 
 
-def test_a_handler_is_a_function() -> None:
+def test_a_handler_must_be_callable() -> None:
     wrong: Any = "print"
 
     with pytest.raises(TypeError, match=r"^handler = 'print': expected a function$"):

@@ -7,7 +7,7 @@ from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests.adapters.local.shop import OrderPaid, a_payment, a_serializer, a_stored, failing
 
 
-def test_it_lists_what_was_published() -> None:
+def test_published_events_are_listed() -> None:
     first, second, third = (a_payment(number) for number in range(3))
     with InMemoryEventManager(a_serializer()) as manager:
         manager.publish(first)
@@ -17,7 +17,7 @@ def test_it_lists_what_was_published() -> None:
         assert manager.published == [first, second, third]
 
 
-def test_what_failed_is_not_listed() -> None:
+def test_failed_events_are_not_listed() -> None:
     manager = InMemoryEventManager(a_serializer())
     manager.register_subscriber("stock", OrderPaid, failing(2, LookupError("away"), list))
     event = a_payment()
@@ -33,7 +33,7 @@ def test_what_failed_is_not_listed() -> None:
         assert manager.published == [event]
 
 
-def test_everybody_is_called_before_it_returns() -> None:
+def test_all_subscribers_are_called_before_publish_returns() -> None:
     manager = InMemoryEventManager(a_serializer())
     called: list[str] = []
     manager.register_subscriber(
@@ -50,7 +50,7 @@ def test_everybody_is_called_before_it_returns() -> None:
     assert receipt.text == "in-process: later: succeeded; after: succeeded"
 
 
-def test_a_failed_successor_fails_the_publishing_too() -> None:
+def test_a_failed_dependent_subscriber_fails_the_publish() -> None:
     manager = InMemoryEventManager(a_serializer())
     manager.register_subscriber("stock", OrderPaid, lambda _: None)
     manager.register_subscriber(
@@ -91,7 +91,7 @@ def test_publishing_without_an_outbox_is_counted() -> None:
     assert metrics.count("consumed", subscriber="stock") == 2
 
 
-def test_a_long_receipt_is_cut() -> None:
+def test_a_long_receipt_is_truncated() -> None:
     manager = InMemoryEventManager(a_serializer())
     for number in range(100):
         manager.register_subscriber(f"subscriber-{number}", OrderPaid, lambda _: None)
@@ -100,7 +100,7 @@ def test_a_long_receipt_is_cut() -> None:
         assert len(manager.publish(a_payment()).text) == 500
 
 
-def test_a_subscriber_whose_event_could_never_be_read_is_refused_at_the_start() -> None:
+def test_a_subscriber_of_an_unregistered_event_fails_the_start() -> None:
     registry = EventTypeRegistry()
     manager = InMemoryEventManager(OrjsonEventSerializer(registry))
     heard: list[OrderPaid] = []

@@ -27,7 +27,7 @@ def test_a_batch_has_at_least_one_message() -> None:
         InMemoryOutboxStore().claim_pending(batch_size=0, lease=A_MINUTE)
 
 
-def test_successors_that_were_due_earlier_are_taken_in_order() -> None:
+def test_successors_that_were_due_earlier_are_claimed_in_order() -> None:
     clock = SettableClock()
     store = InMemoryOutboxStore(clock)
     clock.advance(A_MINUTE)
@@ -43,7 +43,7 @@ def test_successors_that_were_due_earlier_are_taken_in_order() -> None:
     assert len(claimed) == 3
 
 
-def test_what_waits_for_many_hours_is_not_taken_for_stranded() -> None:
+def test_a_message_with_a_long_backoff_is_not_treated_as_stranded() -> None:
     store = InMemoryOutboxStore(SettableClock())
     store.store([a_stored(a_payment(1)), a_stored(a_payment(2, of="2"))])
     later, _ = store.claim_pending(batch_size=10, lease=300 * A_MINUTE)
@@ -55,7 +55,7 @@ def test_what_waits_for_many_hours_is_not_taken_for_stranded() -> None:
     assert store.next_due_in() == 300 * A_MINUTE
 
 
-def test_a_message_that_failed_is_taken_again_before_its_successors() -> None:
+def test_a_failed_message_is_claimed_again_before_its_successors() -> None:
     clock = SettableClock()
     store = InMemoryOutboxStore(clock)
     store.store([a_stored(a_payment(1))])
@@ -131,7 +131,7 @@ class Shop:
             pause.wait(0.02)
 
 
-def test_eager_and_relay_bring_everything_out_in_order() -> None:
+def test_eager_publisher_and_relay_publish_everything_in_order() -> None:
     shop = Shop()
     ids = [str(number) for number in range(5)]
     for order_id in ids:

@@ -9,7 +9,7 @@ from pragmatic_ddd_local import InMemoryReconcileDedup
 _A_MINUTE = dt.timedelta(minutes=1)
 
 
-def test_what_is_older_than_the_window_is_forgotten() -> None:
+def test_entries_older_than_the_window_expire() -> None:
     clock = SettableClock()
     dedup = InMemoryReconcileDedup(_A_MINUTE, clock)
     for number in range(100):
@@ -20,7 +20,7 @@ def test_what_is_older_than_the_window_is_forgotten() -> None:
     assert len(dedup._begun) == 1
 
 
-def test_a_clock_that_steps_back_blocks_nothing_for_long() -> None:
+def test_a_clock_that_steps_back_does_not_extend_the_window() -> None:
     clock = SettableClock()
     dedup = InMemoryReconcileDedup(_A_MINUTE, clock)
     assert dedup.begin("orders", "o1")
@@ -29,7 +29,7 @@ def test_a_clock_that_steps_back_blocks_nothing_for_long() -> None:
     assert dedup.begin("orders", "o1")
 
 
-def test_a_window_that_is_none_is_refused() -> None:
+def test_an_invalid_window_is_rejected() -> None:
     make: Callable[..., object] = InMemoryReconcileDedup
     with pytest.raises(ValueError, match=r"^window = datetime.timedelta\(0\): must be positive$"):
         make(dt.timedelta())

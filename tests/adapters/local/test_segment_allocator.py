@@ -10,7 +10,7 @@ from tests.script import needs_fork
 
 
 @needs_fork
-def test_a_forked_child_is_refused_instead_of_repeating_its_parent() -> None:
+def test_a_forked_child_raises_instead_of_repeating_ids() -> None:
     allocator = InMemorySegmentAllocator({"test": 1})
     child = os.fork()
     if child == 0:
@@ -33,6 +33,6 @@ def test_a_forked_child_is_refused_instead_of_repeating_its_parent() -> None:
         ([], "first_ids = <list object>: expected a Mapping"),
     ],
 )
-def test_what_it_is_made_of_is_checked(first_ids: dict[str, int], message: str) -> None:
+def test_constructor_arguments_are_validated(first_ids: dict[str, int], message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
         InMemorySegmentAllocator(first_ids)

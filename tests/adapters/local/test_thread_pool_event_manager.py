@@ -82,7 +82,7 @@ def test_a_failed_subscriber_is_called_again() -> None:
     assert metrics.count("published", path=PublishPath.DIRECT) == 1
 
 
-def test_a_subscriber_that_always_fails_is_given_up_with_one_error(
+def test_exhausted_retries_are_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     metrics = CountingMetrics()
@@ -262,7 +262,7 @@ def test_a_failed_successor_does_not_fail_a_stored_message(
     assert len(errors(caplog)) == 1
 
 
-def test_a_delayed_subscriber_waits_for_its_time() -> None:
+def test_a_delayed_subscriber_waits_for_its_delay() -> None:
     manager = a_manager(delay=AN_HOUR)
     done: list[str] = []
     manager.register_subscriber(
@@ -280,7 +280,7 @@ def test_a_delayed_subscriber_waits_for_its_time() -> None:
     assert done == ["later", "after"]
 
 
-def test_shutdown_waits_no_longer_than_it_may(caplog: pytest.LogCaptureFixture) -> None:
+def test_shutdown_stops_waiting_at_its_timeout(caplog: pytest.LogCaptureFixture) -> None:
     manager = a_manager(workers=1, shutdown_timeout=dt.timedelta(milliseconds=50))
     gate, started = threading.Event(), threading.Event()
     event = a_payment()
@@ -301,7 +301,7 @@ def test_shutdown_waits_no_longer_than_it_may(caplog: pytest.LogCaptureFixture) 
     assert f"1 calls not finished: mail of shop.order.paid {event.event_id}" in error
 
 
-def test_a_burst_is_handled_by_whoever_publishes() -> None:
+def test_a_full_queue_runs_subscribers_in_the_publishing_thread() -> None:
     config = LocalEventManagerConfig(workers=1, queue_size=2)
     manager = ThreadPoolEventManager(a_serializer(), config)
     handled: list[int] = []
@@ -325,7 +325,7 @@ def a_child() -> Iterator[tuple[int, int]]:
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform does not fork")
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_a_forked_process_refuses_and_shuts_down_at_once() -> None:
+def test_a_forked_process_cannot_publish_and_shuts_down_immediately() -> None:
     manager = a_manager()
     handled: list[int] = []
     manager.register_subscriber("stock", OrderPaid, lambda event: handled.append(event.total))
@@ -350,7 +350,7 @@ def test_a_forked_process_refuses_and_shuts_down_at_once() -> None:
     assert handled == [7]
 
 
-def test_what_waits_when_the_interpreter_ends_is_still_done() -> None:
+def test_delayed_calls_run_at_interpreter_exit() -> None:
     program = """
 from pragmatic_ddd.ports import Delivery
 from tests.adapters.local.shop import OrderPaid, a_payment
@@ -378,7 +378,7 @@ manager.publish(a_payment(7))
     assert "before its delay ends" in at_shutdown
 
 
-def test_it_is_not_kept_alive_for_the_end_of_the_interpreter() -> None:
+def test_the_exit_hook_does_not_keep_the_manager_alive() -> None:
     manager = a_manager()
     manager.start()
     manager.shutdown()
@@ -409,7 +409,7 @@ def test_settings_are_bound_and_checked() -> None:
     assert len(caught.value.problems) == 2
 
 
-def test_the_defaults_are_those_of_the_documentation() -> None:
+def test_the_defaults_match_the_documentation() -> None:
     config = LocalEventManagerConfig()
 
     assert (config.workers, config.queue_size, config.retries) == (4, 1000, 3)

@@ -68,7 +68,7 @@ def test_events_and_observers_are_not_state(orders: InMemoryRepository[Order]) -
     assert len(stored(orders).triggered_events) == 0
 
 
-def test_who_loaded_an_older_version_is_refused(orders: InMemoryRepository[Order]) -> None:
+def test_saving_a_stale_version_is_rejected(orders: InMemoryRepository[Order]) -> None:
     orders.save(Order(id="1"))
     first, second = stored(orders), stored(orders)
     first.lines.append("book")
@@ -90,7 +90,7 @@ def test_an_id_is_inserted_once(orders: InMemoryRepository[Order]) -> None:
     assert stored(orders).lines == ["book"]
 
 
-def test_a_transaction_sees_its_own_changes_and_nobody_else_does(
+def test_uncommitted_changes_are_visible_only_to_their_transaction(
     orders: InMemoryRepository[Order],
     store: InMemoryOutboxStore,
     transactions: InMemoryTransactionOperations,
@@ -152,7 +152,7 @@ def test_an_inner_transaction_joins_the_outer_one(
     assert store.messages() == []
 
 
-def test_a_transaction_whose_part_failed_cannot_be_committed(
+def test_a_failed_inner_transaction_prevents_the_commit(
     store: InMemoryOutboxStore, transactions: InMemoryTransactionOperations
 ) -> None:
     def fail() -> None:
@@ -195,7 +195,7 @@ def test_two_transactions_do_not_change_one_aggregate(
     assert stored(orders).version == 2
 
 
-def test_many_threads_change_one_aggregate_one_after_the_other(
+def test_concurrent_changes_to_one_aggregate_are_serialized(
     orders: InMemoryRepository[Order],
     store: InMemoryOutboxStore,
     transactions: InMemoryTransactionOperations,

@@ -15,7 +15,7 @@ def a_pool(*, workers: int = 1, queue_size: int = 1) -> WorkerPool:
     return WorkerPool("test", workers, queue_size)
 
 
-def test_workers_do_the_jobs() -> None:
+def test_workers_run_the_jobs() -> None:
     pool = a_pool(workers=3, queue_size=100)
     pool.start()
     threads: set[str] = set()
@@ -29,7 +29,7 @@ def test_workers_do_the_jobs() -> None:
     pool.join(A_WHILE)
 
 
-def test_a_full_queue_makes_the_caller_do_the_job() -> None:
+def test_a_full_queue_runs_the_job_in_the_caller() -> None:
     pool = a_pool()
     pool.start()
     started, gate, by = threading.Event(), threading.Event(), []
@@ -51,7 +51,7 @@ def test_a_full_queue_makes_the_caller_do_the_job() -> None:
     pool.join(A_WHILE)
 
 
-def test_a_closed_pool_makes_the_caller_do_the_job() -> None:
+def test_a_closed_pool_runs_the_job_in_the_caller() -> None:
     pool = a_pool()
     pool.start()
     pool.close()
@@ -63,7 +63,7 @@ def test_a_closed_pool_makes_the_caller_do_the_job() -> None:
     assert done == [threading.current_thread().name]
 
 
-def test_a_job_that_ends_its_thread_ends_no_worker(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_worker_survives_system_exit(caplog: pytest.LogCaptureFixture) -> None:
     pool = a_pool(queue_size=10)
     pool.start()
     done = threading.Event()
@@ -79,7 +79,7 @@ def test_a_job_that_ends_its_thread_ends_no_worker(caplog: pytest.LogCaptureFixt
     pool.join(A_WHILE)
 
 
-def test_closing_names_what_is_not_finished() -> None:
+def test_close_returns_the_unfinished_jobs() -> None:
     pool = a_pool(queue_size=10)
     pool.start()
     started, gate = threading.Event(), threading.Event()
@@ -100,7 +100,7 @@ def test_closing_names_what_is_not_finished() -> None:
     assert never == []
 
 
-def test_a_scheduler_waits_for_room_and_does_no_job_itself() -> None:
+def test_the_scheduler_waits_for_capacity_and_never_runs_a_job() -> None:
     pool = a_pool()
     scheduler = DelayScheduler("delay", pool)
     pool.start()
@@ -125,7 +125,7 @@ def test_a_scheduler_waits_for_room_and_does_no_job_itself() -> None:
     scheduler.join(A_WHILE)
 
 
-def test_jobs_are_due_in_the_order_of_their_times() -> None:
+def test_jobs_run_in_order_of_due_time() -> None:
     now = [0.0]
     pool = a_pool(queue_size=100)
     scheduler = DelayScheduler("delay", pool, lambda: now[0])
@@ -149,7 +149,7 @@ def test_jobs_are_due_in_the_order_of_their_times() -> None:
     scheduler.join(A_WHILE)
 
 
-def test_in_a_hurry_nothing_waits() -> None:
+def test_skip_delays_submits_jobs_immediately() -> None:
     pool = a_pool(queue_size=10)
     scheduler = DelayScheduler("delay", pool)
     pool.start()
@@ -167,7 +167,7 @@ def test_in_a_hurry_nothing_waits() -> None:
     scheduler.join(A_WHILE)
 
 
-def test_a_closed_scheduler_leaves_its_jobs_undone() -> None:
+def test_a_closed_scheduler_does_not_submit_its_jobs() -> None:
     pool = a_pool()
     scheduler = DelayScheduler("delay", pool)
     scheduler.postpone(Job("held", lambda: None), AN_HOUR)

@@ -66,7 +66,7 @@ def _fail(session: Session) -> None:
 
 @pytest.mark.service("postgresql")
 @pytest.mark.parametrize("is_told", [True, False], ids=["driver knows", "server is asked"])
-def test_a_handler_that_swallows_an_error_does_not_count_as_having_handled(
+def test_a_handler_that_swallows_a_database_error_fails(
     postgresql: InboxDatabase, monkeypatch: pytest.MonkeyPatch, *, is_told: bool
 ) -> None:
     """PostgreSQL rolls back at the COMMIT, and no driver raises an error for it."""
@@ -99,7 +99,7 @@ def test_a_watermark_does_not_move_for_an_error_that_was_swallowed(
     assert postgresql.count(postgresql.watermarks) == 0
 
 
-def test_an_error_within_a_savepoint_undoes_no_more_than_that(database: InboxDatabase) -> None:
+def test_an_error_in_a_savepoint_rolls_back_only_the_savepoint(database: InboxDatabase) -> None:
     def try_something(session: Session) -> None:
         database.write(session, "before")
         with pytest.raises(DBAPIError), session.begin_nested():
@@ -111,7 +111,7 @@ def test_an_error_within_a_savepoint_undoes_no_more_than_that(database: InboxDat
 
 
 @pytest.mark.service("postgresql")
-def test_a_rollback_in_sql_is_noticed(postgresql: InboxDatabase) -> None:
+def test_a_rollback_in_raw_sql_is_detected(postgresql: InboxDatabase) -> None:
     with pytest.raises(OutboxStoreError, match="has already ended it"):
         postgresql.message_inbox().handle(
             an_arrival(), lambda session: session.execute(sa.text("ROLLBACK"))
@@ -134,7 +134,7 @@ def test_a_handler_must_not_commit_the_connection(database: InboxDatabase) -> No
 @pytest.mark.parametrize(
     "commit", [Session.commit, lambda session: session.connection().commit()], ids=["own", "below"]
 )
-def test_a_handler_that_hides_a_refused_commit_has_failed(
+def test_a_handler_that_catches_a_rejected_commit_fails(
     database: InboxDatabase, commit: Callable[[Session], None]
 ) -> None:
     def hide(session: Session) -> None:
@@ -148,7 +148,7 @@ def test_a_handler_that_hides_a_refused_commit_has_failed(
     assert _nothing_happened(database)
 
 
-def test_what_was_refused_is_not_left_to_the_next_user_of_the_connection(
+def test_a_rejected_commit_is_rolled_back_before_the_connection_is_reused(
     server: InboxDatabase,
 ) -> None:
     engine = sa.create_engine(server.engine.url, pool_size=1, pool_reset_on_return=None)
@@ -166,14 +166,14 @@ def test_what_was_refused_is_not_left_to_the_next_user_of_the_connection(
     engine.dispose()
 
 
-def test_a_two_phase_session_is_refused(sqlite: InboxDatabase) -> None:
+def test_a_two_phase_session_is_rejected(sqlite: InboxDatabase) -> None:
     sessions = sessionmaker(sqlite.engine, twophase=True)
 
     with pytest.raises(UnitOfWorkError, match="two-phase"):
         sqlite.message_inbox(sessions).handle(an_arrival(), _fail)
 
 
-def test_a_session_that_is_used_again_forgets_a_handler_that_has_failed(
+def test_a_session_can_be_reused_after_a_failed_handler(
     database: InboxDatabase,
 ) -> None:
     sessions = scoped_session(database.sessions)
@@ -192,7 +192,7 @@ def test_a_session_that_is_used_again_forgets_a_handler_that_has_failed(
     assert database.committed_effects() == ["whole", "without an inbox"]
 
 
-def test_a_connection_that_is_used_again_is_free_of_a_handler_that_has_failed(
+def test_a_connection_can_be_reused_after_a_failed_handler(
     database: InboxDatabase,
 ) -> None:
     def fail(session: Session) -> None:
@@ -212,7 +212,7 @@ def test_a_connection_that_is_used_again_is_free_of_a_handler_that_has_failed(
     assert database.committed_effects() == ["whole", "without an inbox"]
 
 
-def test_an_inbox_joins_no_transaction_of_a_session(database: InboxDatabase) -> None:
+def test_an_inbox_does_not_join_the_transaction_of_a_session(database: InboxDatabase) -> None:
     with database.sessions() as session:
         database.write(session, "somebody else's")
 
@@ -224,7 +224,7 @@ def test_an_inbox_joins_no_transaction_of_a_session(database: InboxDatabase) -> 
     assert database.committed_effects() == ["somebody else's"]
 
 
-def test_an_inbox_joins_no_transaction_of_a_connection(database: InboxDatabase) -> None:
+def test_an_inbox_does_not_join_the_transaction_of_a_connection(database: InboxDatabase) -> None:
     """It would say that an event was handled before anybody has committed it."""
     with database.engine.connect() as connection, connection.begin():
         sessions = sessionmaker(connection)
@@ -248,7 +248,7 @@ def elsewhere(tmp_path: Path) -> Iterator[InboxDatabase]:
     ],
     ids=["insert", "update", "delete"],
 )
-def test_a_write_to_another_database_is_refused(
+def test_a_write_to_another_database_is_rejected(
     database: InboxDatabase, elsewhere: InboxDatabase, write: Callable[[sa.Table], Any]
 ) -> None:
     def write_to_both(session: Session) -> None:
@@ -274,7 +274,7 @@ def test_a_write_to_another_database_is_refused(
         "COPY {} (effect) FROM STDIN",
     ],
 )
-def test_what_is_written_elsewhere_in_plain_sql_is_refused(
+def test_a_raw_sql_write_to_another_database_is_rejected(
     sqlite: InboxDatabase, elsewhere: InboxDatabase, text: str
 ) -> None:
     statement = sa.text(text.format(elsewhere.effects.name))
@@ -315,7 +315,7 @@ def test_a_handler_may_read_elsewhere(database: InboxDatabase, elsewhere: InboxD
     assert database.committed_effects() == ["there"]
 
 
-def test_a_connection_that_is_lost_in_a_handler_leaves_nothing(server: InboxDatabase) -> None:
+def test_a_connection_lost_in_a_handler_stores_nothing(server: InboxDatabase) -> None:
     name = server.engine.dialect.name
 
     def be_cut_off(session: Session) -> None:
@@ -336,7 +336,7 @@ def test_a_connection_that_is_lost_in_a_handler_leaves_nothing(server: InboxData
 
 
 @pytest.mark.parametrize("has_arrived", [True, False], ids=["committed", "rolled back"])
-def test_what_a_commit_without_an_answer_has_done_is_found_by_the_next_delivery(
+def test_redelivery_resolves_an_unknown_commit_outcome(
     server: InboxDatabase, monkeypatch: pytest.MonkeyPatch, *, has_arrived: bool
 ) -> None:
     commit = server.engine.dialect.do_commit

@@ -77,7 +77,7 @@ def test_a_handler_must_not_commit(database: InboxDatabase) -> None:
     assert _nothing_happened(database)
 
 
-def test_a_handler_that_hides_its_refused_commit_commits_nothing_by_itself(
+def test_a_rejected_commit_that_the_handler_catches_commits_nothing(
     database: InboxDatabase,
 ) -> None:
     def commit_anyway(session: Session) -> None:
@@ -127,7 +127,7 @@ def test_a_handler_may_use_savepoints(database: InboxDatabase) -> None:
     assert database.count(database.messages) == 1
 
 
-def test_what_the_database_refuses_at_the_commit_leaves_no_mark(database: InboxDatabase) -> None:
+def test_a_constraint_violation_leaves_no_inbox_row(database: InboxDatabase) -> None:
     def write_twice(session: Session) -> None:
         session.execute(sa.insert(database.effects).values(id=1, effect="one"))
         session.execute(sa.insert(database.effects).values(id=1, effect="two"))
@@ -138,7 +138,7 @@ def test_what_the_database_refuses_at_the_commit_leaves_no_mark(database: InboxD
     assert _nothing_happened(database)
 
 
-def test_an_event_takes_one_statement_beside_those_of_its_handler(database: InboxDatabase) -> None:
+def test_the_inbox_adds_one_statement_per_event(database: InboxDatabase) -> None:
     inbox = database.message_inbox()
     inbox.handle(an_arrival(of="warm"), _do_nothing)
 
@@ -149,12 +149,12 @@ def test_an_event_takes_one_statement_beside_those_of_its_handler(database: Inbo
 
 
 @pytest.mark.parametrize("key", ["", "a" * 201, "a ", "a\0b"])
-def test_a_key_that_a_database_would_change_is_refused(sqlite: InboxDatabase, key: str) -> None:
+def test_a_key_that_a_database_would_alter_is_rejected(sqlite: InboxDatabase, key: str) -> None:
     with pytest.raises(RefusedByDatabaseError, match="subscriber"):
         sqlite.message_inbox().handle(an_arrival(subscriber=key), _do_nothing)
 
 
-def test_the_longest_keys_are_kept(database: InboxDatabase) -> None:
+def test_keys_of_maximum_length_are_stored(database: InboxDatabase) -> None:
     arrival = an_arrival(of="ü" * 160, subscriber="ß" * 200)
 
     answers = [database.message_inbox().handle(arrival, _do_nothing) for _ in range(2)]
@@ -162,7 +162,7 @@ def test_the_longest_keys_are_kept(database: InboxDatabase) -> None:
     assert answers == [Handling.HANDLED, Handling.REPEATED]
 
 
-def test_what_was_handled_long_ago_is_forgotten_in_batches(database: InboxDatabase) -> None:
+def test_old_rows_are_purged_in_batches(database: InboxDatabase) -> None:
     inbox = database.message_inbox()
     for of in "abcde":
         inbox.handle(an_arrival(of=of), _do_nothing)
@@ -181,7 +181,7 @@ def test_what_was_handled_long_ago_is_forgotten_in_batches(database: InboxDataba
 
 @pytest.mark.service("mariadb")
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
-def test_a_purge_waits_for_no_handler(level: str) -> None:
+def test_a_purge_does_not_wait_for_a_handler(level: str) -> None:
     engine = mariadb_engine(level)
     set_on_connect(engine, "SET SESSION innodb_lock_wait_timeout = 1")
     with inbox_database(engine) as database, ThreadPoolExecutor(1) as elsewhere:
@@ -195,7 +195,7 @@ def test_a_purge_waits_for_no_handler(level: str) -> None:
 
 
 @pytest.mark.service("postgresql")
-def test_a_batch_is_no_larger_than_it_says_whatever_the_plan_is() -> None:
+def test_a_purge_respects_its_batch_size_with_any_query_plan() -> None:
     """A nested loop runs a subquery again for each row, and finds the next ones to delete."""
     plans = " ".join(f"-c enable_{one}=off" for one in ("hashagg", "hashjoin", "mergejoin", "sort"))
     options = {"options": f"{plans} -c enable_material=off"}
@@ -218,7 +218,7 @@ def test_a_batch_is_no_larger_than_it_says_whatever_the_plan_is() -> None:
         ({"older_than": dt.timedelta(), "batch_size": "2"}, TypeError),
     ],
 )
-def test_a_purge_by_mistake_is_refused(
+def test_invalid_purge_arguments_are_rejected(
     sqlite: InboxDatabase, given: dict[str, Any], error: type[Exception]
 ) -> None:
     with pytest.raises(error, match=list(given)[-1]):
@@ -244,7 +244,7 @@ def _fail_marks(engine: sa.Engine, times: int) -> list[str]:
     return failed
 
 
-def test_a_mark_that_has_lost_a_race_is_written_again(sqlite: InboxDatabase) -> None:
+def test_a_mark_is_retried_after_a_deadlock(sqlite: InboxDatabase) -> None:
     failed = _fail_marks(sqlite.engine, 3)
     calls: list[object] = []
 
@@ -253,7 +253,7 @@ def test_a_mark_that_has_lost_a_race_is_written_again(sqlite: InboxDatabase) -> 
     assert len(calls) == 1
 
 
-def test_a_mark_that_loses_every_race_is_an_error_that_may_pass(sqlite: InboxDatabase) -> None:
+def test_a_mark_that_always_deadlocks_raises_a_retryable_error(sqlite: InboxDatabase) -> None:
     failed = _fail_marks(sqlite.engine, 1000)
 
     with pytest.raises(OutboxStoreError, match="Deadlock found") as refusal:
@@ -308,7 +308,7 @@ def test_a_handler_is_not_repeated_by_the_inbox(sqlite: InboxDatabase) -> None:
     assert len(calls) == 1
 
 
-def test_a_missing_table_is_an_error_of_the_store(tmp_path: Path) -> None:
+def test_a_missing_table_raises_a_store_error(tmp_path: Path) -> None:
     engine = sqlite_engine(tmp_path)
 
     with pytest.raises(OutboxStoreError, match="no such table: inbox_message"):
@@ -316,7 +316,7 @@ def test_a_missing_table_is_an_error_of_the_store(tmp_path: Path) -> None:
     engine.dispose()
 
 
-def test_a_session_that_commits_by_itself_is_refused(database: InboxDatabase) -> None:
+def test_an_autocommit_session_is_rejected(database: InboxDatabase) -> None:
     sessions = sessionmaker(database.engine.execution_options(isolation_level="AUTOCOMMIT"))
 
     with pytest.raises(UnitOfWorkError, match="AUTOCOMMIT"):
@@ -325,7 +325,7 @@ def test_a_session_that_commits_by_itself_is_refused(database: InboxDatabase) ->
     assert _nothing_happened(database)
 
 
-def test_a_sqlite_engine_that_begins_too_late_is_refused(tmp_path: Path) -> None:
+def test_a_sqlite_engine_that_delays_begin_is_rejected(tmp_path: Path) -> None:
     engine = sa.create_engine(f"sqlite:///{tmp_path}/late.db")
 
     with pytest.raises(ConfigurationError, match="make_sqlite_safe"):
@@ -333,14 +333,14 @@ def test_a_sqlite_engine_that_begins_too_late_is_refused(tmp_path: Path) -> None
     engine.dispose()
 
 
-def test_a_session_without_a_bind_for_the_inbox_is_refused(sqlite: InboxDatabase) -> None:
+def test_a_session_without_a_bind_for_the_inbox_is_rejected(sqlite: InboxDatabase) -> None:
     sessions = sessionmaker(binds={sqlite.effects: sqlite.engine})
 
     with pytest.raises(UnitOfWorkError, match="no bind for the inbox"):
         sqlite.message_inbox(sessions).handle(an_arrival(), _do_nothing)
 
 
-def test_a_session_with_several_binds_works_where_the_inbox_is(
+def test_a_session_with_several_binds_uses_the_bind_of_the_inbox(
     sqlite: InboxDatabase, tmp_path: Path
 ) -> None:
     elsewhere = create_sqlite_engine(tmp_path / "elsewhere.db")
@@ -354,7 +354,7 @@ def test_a_session_with_several_binds_works_where_the_inbox_is(
     elsewhere.dispose()
 
 
-def test_what_makes_no_session_is_named(sqlite: InboxDatabase) -> None:
+def test_a_factory_that_does_not_return_a_session_is_rejected(sqlite: InboxDatabase) -> None:
     inbox: SqlAlchemyInbox[Any] = SqlAlchemyInbox(sqlite.engine.connect, sqlite.messages)
 
     with pytest.raises(TypeError, match="Connection object"):
@@ -402,7 +402,7 @@ def test_a_handler_must_not_commit_its_unit_of_work(
     assert shop.rows() == ["order.placed"]
 
 
-def test_a_handler_that_hides_that_it_committed_its_unit_of_work_is_refused(
+def test_a_handler_that_catches_the_rejected_commit_of_its_unit_of_work_fails(
     shop: Shop, inbox_in_shop: SqlAlchemyInbox[SqlAlchemyUnitOfWork]
 ) -> None:
     shop.place("o1")
@@ -419,7 +419,7 @@ def test_a_handler_that_hides_that_it_committed_its_unit_of_work_is_refused(
 
 
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "mariadb", "sqlite"])
-def test_a_migration_is_given_table_and_index(dialect: str) -> None:
+def test_the_ddl_creates_the_table_and_its_index(dialect: str) -> None:
     table, index = inbox_ddl(dialect)
 
     assert table.startswith("CREATE TABLE inbox_message")
@@ -427,12 +427,12 @@ def test_a_migration_is_given_table_and_index(dialect: str) -> None:
     assert index == "CREATE INDEX inbox_message_handled ON inbox_message (handled_at)"
 
 
-def test_a_migration_of_another_database_is_refused() -> None:
+def test_ddl_for_an_unsupported_database_is_rejected() -> None:
     with pytest.raises(ValueError, match="oracle"):
         inbox_ddl("oracle")
 
 
-def test_a_table_that_was_made_by_hand_is_the_same(tmp_path: Path) -> None:
+def test_a_table_created_from_the_ddl_works(tmp_path: Path) -> None:
     engine = sqlite_engine(tmp_path)
     with engine.begin() as connection:
         for statement in inbox_ddl("sqlite"):
@@ -445,7 +445,7 @@ def test_a_table_that_was_made_by_hand_is_the_same(tmp_path: Path) -> None:
     engine.dispose()
 
 
-def test_a_database_that_nobody_knows_is_named(sqlite: InboxDatabase) -> None:
+def test_an_unsupported_database_is_named_in_the_error(sqlite: InboxDatabase) -> None:
     sqlite.engine.dialect.name = "oracle"
 
     with pytest.raises(OutboxSchemaError, match="unsupported database 'oracle'"):

@@ -54,7 +54,7 @@ def _stored(ground: Ground) -> list[OutboxMessage]:
     return [one.message for one in entries if one is not None]
 
 
-def test_a_history_that_comes_in_any_order_is_handled_in_its_own(
+def test_reordered_events_are_handled_in_sequence_order(
     ground: Ground, database: InboxDatabase
 ) -> None:
     ground.place("o1")
@@ -88,7 +88,7 @@ def _take(subscriber: object, event: DomainEvent) -> bool:
     return True
 
 
-def test_in_process_the_relay_brings_places_as_well(
+def test_in_process_delivery_includes_sequence_positions(
     ground: Ground, database: InboxDatabase
 ) -> None:
     inbox = database.watermark_inbox()

@@ -45,7 +45,9 @@ def test_an_event_in_order_takes_one_statement(database: InboxDatabase) -> None:
     assert _statements(database, an_arrival(2, previous=a_place(1))) == 1
 
 
-def test_where_nothing_can_be_missing_it_takes_one_or_two(database: InboxDatabase) -> None:
+def test_an_event_without_a_known_predecessor_takes_one_or_two_statements(
+    database: InboxDatabase,
+) -> None:
     most = 2 if database.engine.dialect.name == "mysql" else 1
 
     assert _statements(database, an_arrival(of="warm")) >= most  # a connection says more at first
@@ -80,7 +82,7 @@ def test_there_is_one_row_for_each_aggregate(database: InboxDatabase) -> None:
     assert database.count(database.watermarks) == 2
 
 
-def test_events_without_a_place_may_have_an_inbox_of_their_own(database: InboxDatabase) -> None:
+def test_events_without_a_position_use_the_fallback_inbox(database: InboxDatabase) -> None:
     inbox = database.watermark_inbox(unplaced=database.message_inbox())
     recorded = attrs.evolve(an_arrival(), place=None, previous=None, unplaced_because="recorded")
 
@@ -91,7 +93,9 @@ def test_events_without_a_place_may_have_an_inbox_of_their_own(database: InboxDa
     assert database.count(database.watermarks) == 0
 
 
-def test_events_without_a_place_are_refused_before_anything_is_begun(sqlite: InboxDatabase) -> None:
+def test_events_without_a_position_are_rejected_before_a_transaction_begins(
+    sqlite: InboxDatabase,
+) -> None:
     recorded = attrs.evolve(an_arrival(), place=None, unplaced_because="recorded")
 
     with (
@@ -111,14 +115,14 @@ def test_events_without_a_place_are_refused_before_anything_is_begun(sqlite: Inb
         an_arrival(aggregate_type=""),
     ],
 )
-def test_a_key_that_a_database_would_change_is_refused(
+def test_a_key_that_a_database_would_alter_is_rejected(
     sqlite: InboxDatabase, arrival: Arrival
 ) -> None:
     with pytest.raises(RefusedByDatabaseError):
         sqlite.watermark_inbox().handle(arrival, _do_nothing)
 
 
-def test_the_longest_keys_and_the_largest_places_are_kept(database: InboxDatabase) -> None:
+def test_maximum_keys_and_positions_are_stored(database: InboxDatabase) -> None:
     arrival = an_arrival(
         2**63 - 1,
         index=2**31 - 1,
@@ -135,14 +139,14 @@ def test_the_longest_keys_and_the_largest_places_are_kept(database: InboxDatabas
 
 
 @pytest.mark.parametrize("dialect", ["postgresql", "mysql", "mariadb", "sqlite"])
-def test_a_migration_is_given_the_table(dialect: str) -> None:
+def test_the_ddl_creates_the_table(dialect: str) -> None:
     [table] = watermark_ddl(dialect)
 
     assert table.startswith("CREATE TABLE inbox_watermark")
     assert "PRIMARY KEY (subscriber, aggregate_type, aggregate_id)" in table
 
 
-def test_a_forgotten_table_is_told_with_what_creates_it(database: InboxDatabase) -> None:
+def test_the_error_for_a_missing_table_names_its_ddl_function(database: InboxDatabase) -> None:
     database.watermarks.drop(database.engine)
     with pytest.raises(OutboxStoreError, match=r"create it with the statements from watermark_ddl"):
         database.watermark_inbox().handle(an_arrival(), _do_nothing)

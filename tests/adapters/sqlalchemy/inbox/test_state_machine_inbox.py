@@ -18,7 +18,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         yield shop
 
 
-def test_an_aggregate_without_a_version_is_refused(shop: Shop) -> None:
+def test_an_aggregate_without_a_version_is_rejected(shop: Shop) -> None:
     """Two deliveries at once would both find the state before, and both apply the event."""
     with shop.sessions.begin() as session:
         session.add(Note(id="n1"))
