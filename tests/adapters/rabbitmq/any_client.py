@@ -1,4 +1,4 @@
-"""RabbitMQ as any client sees it: what lies in a queue, without an event manager."""
+"""Inspects and changes RabbitMQ with a plain AMQP client."""
 
 import contextlib
 from collections.abc import Mapping, Sequence

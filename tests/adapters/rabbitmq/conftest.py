@@ -1,4 +1,4 @@
-"""Names of its own for each test, and an event manager that publishes."""
+"""Unique names for each test, and an event manager that publishes."""
 
 from collections.abc import Iterator
 

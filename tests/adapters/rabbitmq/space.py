@@ -1,4 +1,4 @@
-"""Names on the broker that no other test uses, and what takes them down."""
+"""Unique exchange and queue names for a test, and their cleanup."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,11 +1,11 @@
-"""AMQP URIs, and that they keep their secret."""
+"""Parsing AMQP URIs without revealing the password."""
 
 import pytest
 
 from pragmatic_ddd_rabbitmq.broker_address import BrokerAddress, parse_addresses
 
 
-def test_a_uri_is_read() -> None:
+def test_a_uri_is_parsed() -> None:
     address = BrokerAddress.parse("amqps://sh%40p:s%2Fcret@rabbit:5670/orders%2Feu")
 
     assert address == BrokerAddress(
@@ -20,7 +20,7 @@ def test_a_uri_is_read() -> None:
 
 
 @pytest.mark.parametrize("text", ["amqp://rabbit", "amqp://rabbit/", "amqp://rabbit/%2F"])
-def test_what_is_left_out_is_as_usual(text: str) -> None:
+def test_omitted_parts_have_defaults(text: str) -> None:
     address = BrokerAddress.parse(text)
 
     assert (address.port, address.virtual_host) == (5672, "/")
@@ -28,11 +28,11 @@ def test_what_is_left_out_is_as_usual(text: str) -> None:
     assert BrokerAddress.parse("amqps://rabbit").port == 5671
 
 
-def test_an_address_may_be_a_number() -> None:
+def test_the_host_may_be_an_ip_address() -> None:
     assert str(BrokerAddress.parse("amqp://[::1]:5673")) == "amqp://[::1]:5673"
 
 
-def test_a_cluster_has_several() -> None:
+def test_a_cluster_has_several_addresses() -> None:
     addresses = parse_addresses("amqp://a:5672/shop, amqp://b:5672/shop")
 
     assert [address.host for address in addresses] == ["a", "b"]
@@ -54,7 +54,7 @@ def test_a_cluster_has_several() -> None:
         "amqp://u:top/secret@rabbit",
     ],
 )
-def test_what_is_no_address_is_refused_without_being_shown(text: str) -> None:
+def test_an_invalid_address_is_rejected_without_being_shown(text: str) -> None:
     with pytest.raises(ValueError, match="amqp://user:password@host") as caught:
         parse_addresses(text)
 

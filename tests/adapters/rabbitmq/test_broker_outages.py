@@ -1,4 +1,4 @@
-"""A broker that is killed, frozen, stopped, or out of memory: one of these tests' own."""
+"""A disposable broker that is killed, frozen, stopped, reconfigured or out of memory."""
 
 import contextlib
 import datetime as dt
@@ -141,7 +141,7 @@ def _files_of_names(broker: Service) -> list[Path]:
     return list(broker.folder.glob("data/*/quorum/*/names.dets"))
 
 
-def test_a_broker_that_is_killed_loses_nothing_that_was_confirmed(
+def test_a_killed_broker_loses_no_confirmed_event(
     own_broker: Service, own_space: Space, publisher: RabbitMqEventManager
 ) -> None:
     confirmed: list[str] = []
@@ -178,7 +178,7 @@ def test_a_broker_that_is_killed_loses_nothing_that_was_confirmed(
 
 
 @pytest.mark.slow
-def test_after_a_restart_the_first_event_goes_out_at_once(
+def test_the_first_send_after_a_broker_restart_succeeds(
     own_broker: Service, own_space: Space, publisher: RabbitMqEventManager
 ) -> None:
     publisher.publish_stored(a_stored_event())
@@ -205,7 +205,7 @@ def test_a_frozen_broker_causes_a_timeout_and_no_duplicates(
     assert ids(own_space)[1:] == [message.message_id for message in messages]
 
 
-def test_a_broker_that_is_frozen_before_anybody_connects_holds_up_nobody_for_longer(
+def test_concurrent_sends_to_a_frozen_broker_share_one_connect_timeout(
     own_broker: Service, own_space: Space
 ) -> None:
     with (
@@ -228,7 +228,7 @@ def test_a_broker_that_is_frozen_before_anybody_connects_holds_up_nobody_for_lon
 
 
 @pytest.mark.parametrize("shortage", [out_of_memory, out_of_disk])
-def test_a_broker_without_memory_or_disk_takes_nothing_and_gets_nothing_twice(
+def test_a_memory_or_disk_alarm_blocks_publishing_without_duplicates(
     own_broker: Service,
     own_space: Space,
     publisher: RabbitMqEventManager,
@@ -247,7 +247,7 @@ def test_a_broker_without_memory_or_disk_takes_nothing_and_gets_nothing_twice(
     assert ids(own_space)[1:] == [first.message_id, second.message_id]
 
 
-def test_a_message_above_the_broker_s_own_limit_is_refused_alone(
+def test_only_the_message_above_the_broker_size_limit_is_rejected(
     own_broker: Service, own_space: Space
 ) -> None:
     _control(own_broker, "eval", "application:set_env(rabbit, max_message_size, 100000).")
@@ -266,7 +266,7 @@ def test_a_message_above_the_broker_s_own_limit_is_refused_alone(
 
 
 @pytest.mark.parametrize("heartbeat_seconds", [1, 60])
-def test_a_broker_that_is_frozen_while_it_is_consumed_from_brings_every_event_in_order(
+def test_consuming_resumes_in_order_after_the_broker_was_frozen(
     own_broker: Service,
     own_space: Space,
     publisher: RabbitMqEventManager,
@@ -326,7 +326,7 @@ def test_without_the_configure_permission_requeued_events_are_handled_with_a_war
 
 
 @pytest.mark.slow
-def test_consuming_goes_on_after_a_restart_and_handles_every_event(
+def test_consuming_resumes_after_a_broker_restart(
     own_broker: Service, own_space: Space, publisher: RabbitMqEventManager
 ) -> None:
     handled: list[int] = []
@@ -352,7 +352,7 @@ def test_consuming_goes_on_after_a_restart_and_handles_every_event(
 
 
 @pytest.mark.slow
-def test_a_queue_that_its_node_has_forgotten_goes_on_once_it_has_a_leader(
+def test_a_leaderless_queue_resumes_after_an_election(
     own_broker: Service, own_space: Space, publisher: RabbitMqEventManager
 ) -> None:
     """As after the loss of a node that had not written the name of a new queue down yet."""

@@ -1,4 +1,4 @@
-"""A connection, and what has come on it."""
+"""One connection and its channels."""
 
 import datetime as dt
 import time
@@ -31,7 +31,7 @@ def test_a_rejected_request_does_not_use_up_a_channel(link: BrokerLink) -> None:
     assert set(link.connection.channels) == before
 
 
-def test_what_came_together_with_an_answer_is_seen_in_the_next_turn(link: BrokerLink) -> None:
+def test_frames_buffered_with_a_response_are_processed_by_the_next_poll(link: BrokerLink) -> None:
     link.transport._incoming += _BLOCKED
 
     link.poll()

@@ -111,7 +111,7 @@ def test_the_url_is_never_shown() -> None:
         ("largest_body_bytes", "0", ">= 1"),
     ],
 )
-def test_a_wrong_setting_is_named_with_its_rule(name: str, text: str, rule: str) -> None:
+def test_an_invalid_setting_is_named_with_its_rule(name: str, text: str, rule: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         bound(url="amqp://rabbit", **{name: text})
 
@@ -120,7 +120,7 @@ def test_a_wrong_setting_is_named_with_its_rule(name: str, text: str, rule: str)
     assert rule in problem
 
 
-def test_an_event_is_not_held_for_longer_than_the_broker_bears() -> None:
+def test_the_total_backoff_must_stay_below_the_consumer_timeout() -> None:
     with pytest.raises(ConfigurationError, match="RabbitMQ closes the channel"):
         bound(url="amqp://rabbit", max_attempts="50", retry_backoff_cap="1min")
 
@@ -151,7 +151,7 @@ def test_a_file_that_cannot_be_used_is_named(field: str, tmp_path: Path) -> None
         ("durability", "mirrored"),
     ],
 )
-def test_a_wrong_value_is_named_without_a_source_too(name: str, value: object) -> None:
+def test_an_invalid_constructor_argument_is_named(name: str, value: object) -> None:
     settings: dict[str, Any] = {"url": _URL, name: value}
 
     with pytest.raises(ValueError, match=f"^{name} = {re.escape(repr(value))}"):

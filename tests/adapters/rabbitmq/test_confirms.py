@@ -1,4 +1,4 @@
-"""What the broker says of messages under way."""
+"""Matching publisher confirms and returns to messages in flight."""
 
 import math
 
@@ -34,7 +34,7 @@ def test_each_message_has_its_own_confirmation() -> None:
     assert len(confirms) == 1
 
 
-def test_one_confirmation_may_be_for_all_up_to_it() -> None:
+def test_a_multiple_confirmation_covers_all_earlier_messages() -> None:
     confirms = Confirms("shop 1")
     publications = _sent(confirms, 4)
 
@@ -72,7 +72,7 @@ def test_a_return_is_forgotten_with_its_message() -> None:
     assert isinstance(again.result, Confirmation)
 
 
-def test_no_is_no_confirmation() -> None:
+def test_a_nack_is_not_a_confirmation() -> None:
     confirms = Confirms("shop 1")
     first, second = _sent(confirms, 2)
 
@@ -82,7 +82,7 @@ def test_no_is_no_confirmation() -> None:
         assert isinstance(publication.result, NotConfirmedError)
 
 
-def test_what_is_not_under_way_changes_nothing() -> None:
+def test_responses_for_unknown_messages_are_ignored() -> None:
     confirms = Confirms("shop 1")
 
     confirms.acked(7, True)
@@ -92,7 +92,7 @@ def test_what_is_not_under_way_changes_nothing() -> None:
     assert len(confirms) == 0
 
 
-def test_the_next_try_finds_the_one_under_way() -> None:
+def test_a_retry_finds_the_publication_in_flight() -> None:
     confirms = Confirms("shop 1")
     (first,) = _sent(confirms, 1)
 
@@ -102,7 +102,7 @@ def test_the_next_try_finds_the_one_under_way() -> None:
     assert confirms.earlier_attempt(for_one.identity) is None
 
 
-def test_a_confirmation_that_comes_too_late_is_for_the_next_try_alone() -> None:
+def test_a_late_confirmation_is_used_by_one_retry() -> None:
     confirms = Confirms("shop 1")
     late, in_time = _sent(confirms, 2)
     late.call = None
@@ -114,7 +114,7 @@ def test_a_confirmation_that_comes_too_late_is_for_the_next_try_alone() -> None:
     assert confirms.earlier_attempt(in_time.identity) is None
 
 
-def test_a_refusal_that_comes_too_late_is_forgotten() -> None:
+def test_a_late_rejection_is_discarded() -> None:
     confirms = Confirms("shop 1")
     (late,) = _sent(confirms, 1)
     late.call = None
@@ -124,7 +124,7 @@ def test_a_refusal_that_comes_too_late_is_forgotten() -> None:
     assert confirms.earlier_attempt(late.identity) is None
 
 
-def test_late_confirmations_are_kept_for_a_while_and_not_without_end(
+def test_the_retention_of_late_confirmations_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(confirms_module, "_MAX_LATE_CONFIRMATIONS", 2)
@@ -141,7 +141,7 @@ def test_late_confirmations_are_kept_for_a_while_and_not_without_end(
     assert confirms.earlier_attempt(publications[2].identity) is None
 
 
-def test_who_waits_is_woken_by_the_last_answer() -> None:
+def test_the_caller_is_woken_by_the_last_response() -> None:
     confirms = Confirms("shop 1")
     call = Call()
     publications = _sent(confirms, 3, call=call)
@@ -158,7 +158,7 @@ def test_who_waits_is_woken_by_the_last_answer() -> None:
     assert call.missing == 0
 
 
-def test_the_oldest_without_an_answer_says_since_when_answers_are_awaited() -> None:
+def test_the_wait_is_measured_from_the_oldest_unconfirmed_message() -> None:
     confirms = Confirms("shop 1")
     assert confirms.oldest_sent_at() == math.inf
     first, second = _sent(confirms, 2)

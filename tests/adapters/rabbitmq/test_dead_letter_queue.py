@@ -74,7 +74,7 @@ def let_the_broker_dead_letter(space):
     return event
 
 
-def test_looking_keeps_the_order_of_the_queue_and_every_operator_sees_all(space):
+def test_reading_keeps_the_queue_order_and_every_operator_sees_all_letters(space):
     name = put_letters(space, 40)
     queue = a_queue(space)
 
@@ -116,7 +116,7 @@ def test_a_copy_that_no_queue_accepts_removes_nothing(space, has_exchange):
 
 
 @pytest.mark.slow
-def test_identical_letters_are_one_and_dropped_headers_are_a_problem(space):
+def test_identical_letters_are_merged_and_dropped_headers_are_reported(space):
     for _ in range(2):
         put_letters(space, 1, dead_letter_at="", dead_letter_dropped_headers="3")
     queue = a_queue(space)
@@ -128,7 +128,7 @@ def test_identical_letters_are_one_and_dropped_headers_are_a_problem(space):
     assert list(queue.read()) == []
 
 
-def test_what_the_broker_dead_lettered_is_redriven_to_the_group_only(space):
+def test_a_message_that_the_broker_dead_lettered_is_redriven_to_the_group_only(space):
     space.keep_everything()
     event = let_the_broker_dead_letter(space)
     queue = a_queue(space)

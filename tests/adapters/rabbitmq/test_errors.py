@@ -1,4 +1,4 @@
-"""The table of translations."""
+"""Translating errors."""
 
 import ssl
 
@@ -33,7 +33,7 @@ from pragmatic_ddd_rabbitmq.errors import (
         (NotConfirmedError("no answer"), EventUnconfirmedError, True),
     ],
 )
-def test_each_error_of_sending_is_one_of_the_port(
+def test_each_send_error_is_translated_to_a_port_error(
     error: SendError, expected: type[EventPublishError], *, retryable: bool
 ) -> None:
     found = translated(error, "event-1", "shop-events")
@@ -63,7 +63,7 @@ def test_each_error_of_sending_is_one_of_the_port(
         (ssl.SSLError("handshake"), NotConnectedError),
     ],
 )
-def test_what_closes_a_connection_says_something_of_the_message(
+def test_the_reply_code_determines_the_send_error(
     error: Exception, expected: type[Exception]
 ) -> None:
     lost = link_lost(error)
@@ -73,14 +73,14 @@ def test_what_closes_a_connection_says_something_of_the_message(
     assert str(lost)
 
 
-def test_a_refused_destination_refuses_every_message() -> None:
+def test_a_rejected_destination_applies_to_every_message() -> None:
     assert link_lost(amqp.NotFound("no exchange")).is_about_destination
     assert link_lost(amqp.AccessRefused("no")).is_about_destination
     assert link_lost(amqp.PreconditionFailed("inequivalent", (40, 10))).is_about_destination
     assert not link_lost(amqp.PreconditionFailed("too large")).is_about_destination
 
 
-def test_a_loss_stays_what_it_is() -> None:
+def test_a_link_lost_error_is_not_translated_again() -> None:
     lost = LinkLostError("silent")
 
     assert link_lost(lost) is lost

@@ -38,7 +38,7 @@ def came(message: OutgoingMessage, **changes: Any) -> ReceivedMessage:  # noqa: 
     return received(theirs, queue="warehouse", session=2)
 
 
-def test_an_event_comes_as_it_went() -> None:
+def test_an_event_survives_a_round_trip() -> None:
     stored = a_stored_event(headers={"tenant": "Zürich", "correlation-id": "c-1"})
 
     found = event_of(came(outgoing(stored, "shop-events")))
@@ -48,7 +48,7 @@ def test_an_event_comes_as_it_went() -> None:
     assert found.topic == "shop-events"
 
 
-def test_its_properties_say_what_it_is() -> None:
+def test_the_amqp_properties_describe_the_event() -> None:
     stored = a_stored_event(
         message_id="event-1", payload=b'{"occurred_at": "2026-11-30T10:00:00.5Z", "total": 5}'
     )
@@ -89,7 +89,7 @@ def test_its_properties_say_what_it_is() -> None:
 
 
 @pytest.mark.parametrize("time", ["1969-12-31T23:59:59Z", "2016-12-31T23:59:60Z"])
-def test_a_time_that_amqp_cannot_say_is_left_out(time: str) -> None:
+def test_a_time_that_amqp_cannot_represent_is_omitted(time: str) -> None:
     stored = a_stored_event(payload=f'{{"occurred_at": "{time}"}}'.encode())
 
     message = outgoing(stored, "shop-events")
@@ -98,7 +98,7 @@ def test_a_time_that_amqp_cannot_say_is_left_out(time: str) -> None:
     assert message.headers["cloudEvents_time"] == time
 
 
-def test_a_copy_says_whom_it_is_for_and_is_another_message() -> None:
+def test_a_copy_has_an_addressee_and_its_own_identity() -> None:
     stored = a_stored_event()
     mail = Addressee(subscriber="mail", only_this=True, consumer_group="warehouse")
 
@@ -129,7 +129,7 @@ def test_both_prefixes_of_the_binding_are_understood() -> None:
         (b"\xff", "\N{REPLACEMENT CHARACTER}"),
     ],
 )
-def test_values_of_other_clients_are_text(value: object, text: str) -> None:
+def test_header_values_of_other_clients_are_converted_to_text(value: object, text: str) -> None:
     assert text_of(value) == text
 
 
@@ -151,7 +151,7 @@ def test_a_message_without_attributes_has_a_key_that_survives_redelivery() -> No
     assert foreign.key != attrs.evolve(foreign, attributes={"subject": "other"}).key
 
 
-def test_a_quorum_queue_says_how_often_a_message_came_back() -> None:
+def test_the_delivery_count_is_read() -> None:
     message = outgoing(a_stored_event(), "e")
 
     assert came(message).returns == 0
@@ -160,12 +160,12 @@ def test_a_quorum_queue_says_how_often_a_message_came_back() -> None:
 
 
 @pytest.mark.parametrize("name", ["", "amq.topic", "a\nb", "x" * 256, "ü" * 128])
-def test_an_exchange_has_a_name_that_is_allowed(name: str) -> None:
+def test_an_invalid_exchange_name_is_rejected(name: str) -> None:
     with pytest.raises(ValueError, match="exchange"):
         checked_exchange(name)
 
 
-def test_an_exchange_may_be_called_almost_anything() -> None:
+def test_an_unusual_exchange_name_is_accepted() -> None:
     assert checked_exchange("shop.events/eu ü") == "shop.events/eu ü"
 
 

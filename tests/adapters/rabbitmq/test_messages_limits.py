@@ -1,4 +1,4 @@
-"""What py-amqp is given to publish, and what it is not given."""
+"""Validating messages against the limits of AMQP."""
 
 import datetime as dt
 from typing import Any
@@ -16,7 +16,7 @@ def _content(message: OutgoingMessage) -> Any:  # noqa: ANN401  # of a library w
     return publish_content(message, frame_max_bytes=_FRAME_MAX)
 
 
-def test_a_message_says_all_that_it_is() -> None:
+def test_all_properties_are_passed_to_the_client() -> None:
     message = a_message(
         body=b'{"total": 5}',
         message_id="event-1",
@@ -43,7 +43,7 @@ def test_without_a_time_there_is_no_timestamp() -> None:
     assert "timestamp" not in _content(a_message(timestamp=None)).properties
 
 
-def test_the_largest_headers_that_are_taken_fill_a_frame() -> None:
+def test_the_largest_accepted_headers_fill_a_frame() -> None:
     empty = _content(a_message(message_id="e", headers={"a": ""}, timestamp=1))
     head = 12
     room = _FRAME_MAX - 8 - head - len(empty._serialize_properties())
@@ -68,6 +68,8 @@ def test_the_largest_headers_that_are_taken_fill_a_frame() -> None:
         ({"message_id": "\ud800"}, "message id: cannot be encoded"),
     ],
 )
-def test_what_does_not_fit_into_amqp_is_refused(changes: dict[str, Any], rule: str) -> None:
+def test_a_message_that_exceeds_an_amqp_limit_is_rejected(
+    changes: dict[str, Any], rule: str
+) -> None:
     with pytest.raises(RejectedMessageError, match=rule):
         _content(a_message(**changes))

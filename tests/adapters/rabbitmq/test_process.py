@@ -33,7 +33,7 @@ def run(space: Space, body: str) -> str:
 
 
 @needs_fork
-def test_a_child_is_refused_and_its_parent_goes_on(space: Space) -> None:
+def test_a_forked_child_is_rejected_and_the_parent_continues(space: Space) -> None:
     space.keep_everything()
 
     run(
@@ -77,7 +77,7 @@ def test_a_child_is_refused_and_its_parent_goes_on(space: Space) -> None:
     assert space.client.ready(space.everything) == 23
 
 
-def test_ctrl_c_while_it_waits_leaves_it_usable(space: Space) -> None:
+def test_the_publisher_is_usable_after_ctrl_c_during_a_send(space: Space) -> None:
     space.keep_everything()
 
     run(
@@ -123,7 +123,7 @@ def test_ctrl_c_while_it_waits_leaves_it_usable(space: Space) -> None:
     )
 
 
-def test_a_signal_handler_may_shut_it_down_in_the_midst_of_anything(space: Space) -> None:
+def test_a_signal_handler_may_shut_down_during_a_send(space: Space) -> None:
     space.keep_everything()
 
     run(
@@ -148,7 +148,7 @@ def test_a_signal_handler_may_shut_it_down_in_the_midst_of_anything(space: Space
     )
 
 
-def test_a_process_that_is_killed_in_a_handler_gives_its_events_to_the_next_in_order(
+def test_the_events_of_a_killed_process_are_redelivered_in_order(
     space: Space,
 ) -> None:
     handled: list[int] = []
@@ -184,7 +184,7 @@ def test_a_process_that_is_killed_in_a_handler_gives_its_events_to_the_next_in_o
     assert handled[-2:] == [2, 3]  # and 1 before them, if its acknowledgement had not left
 
 
-def test_a_process_that_does_not_shut_down_ends_all_the_same(space: Space) -> None:
+def test_a_process_exits_without_a_shutdown(space: Space) -> None:
     space.keep_everything()
 
     out = run(

@@ -1,4 +1,4 @@
-"""Publishing to a real broker: confirmed, returned, refused, in the middle of a batch."""
+"""Publishing to a real broker: confirms, returns and rejections."""
 
 import datetime as dt
 import functools
@@ -74,7 +74,7 @@ def through(gate: TcpGate) -> str:
     return f"amqp://guest:guest@127.0.0.1:{gate.port}/"
 
 
-def test_a_message_is_persistent_and_says_what_it_is(
+def test_a_message_is_persistent_and_has_its_properties(
     events: RabbitMqEventManager, space: Space
 ) -> None:
     message = stored(an_order_paid(5))
@@ -103,7 +103,7 @@ def test_a_body_of_many_frames_arrives_whole(events: RabbitMqEventManager, space
     assert found.body == payload
 
 
-def test_what_no_queue_is_bound_for_is_not_confirmed(space: Space) -> None:
+def test_an_unroutable_event_fails(space: Space) -> None:
     message = a_stored_event()
     with an_event_manager(space.exchange) as events:
         with pytest.raises(EventPublishError, match=r"NO_ROUTE.*no queue is bound") as caught:
@@ -115,7 +115,7 @@ def test_what_no_queue_is_bound_for_is_not_confirmed(space: Space) -> None:
         assert events.publish_stored(message).text
 
 
-def test_in_a_batch_those_without_a_queue_fail_and_the_others_do_not(space: Space) -> None:
+def test_only_the_unroutable_events_of_a_batch_fail(space: Space) -> None:
     space.client.exchange(space.exchange)
     queue = space.queue(f"{space.exchange}-paid", "shop.order.paid")
     messages = many(40)
@@ -215,7 +215,7 @@ class _TwoExchanges:
         return self.special.get(event_type, self.default)
 
 
-def test_too_large_for_the_settings_is_refused_before_it_is_sent(space: Space) -> None:
+def test_an_oversized_body_is_rejected_before_it_is_sent(space: Space) -> None:
     space.keep_everything()
     messages = many(5)
     messages[2] = attrs.evolve(messages[2], payload=b'{"note": "' + b"x" * 1000 + b'"}')
@@ -227,7 +227,7 @@ def test_too_large_for_the_settings_is_refused_before_it_is_sent(space: Space) -
     assert "at most 500" in str(answers[2])
 
 
-def test_headers_that_fit_into_no_frame_are_refused_before_they_are_sent(
+def test_oversized_headers_are_rejected_before_they_are_sent(
     events: RabbitMqEventManager,
 ) -> None:
     messages = many(3)
@@ -239,7 +239,7 @@ def test_headers_that_fit_into_no_frame_are_refused_before_they_are_sent(
     assert "fit into a frame" in str(answers[1])
 
 
-def test_a_setting_that_is_no_exchange_fails_its_own_events_alone(space: Space) -> None:
+def test_an_invalid_exchange_name_fails_only_its_own_events(space: Space) -> None:
     space.keep_everything()
     messages = many(3)
     messages[0] = attrs.evolve(messages[0], event_type="shop.order.placed")
@@ -252,7 +252,7 @@ def test_a_setting_that_is_no_exchange_fails_its_own_events_alone(space: Space) 
     assert kinds(answers) == [EventPublishError, Receipt, Receipt]
 
 
-def test_who_may_not_write_is_told_and_may_try_again(space: Space) -> None:
+def test_a_missing_write_permission_is_a_retryable_error(space: Space) -> None:
     space.keep_everything()
     url = servers.rabbitmq_url().replace("guest:guest", "restricted:restricted")
     for topology in (TopologyMode.DECLARE, TopologyMode.TRUST):
@@ -271,9 +271,7 @@ def test_who_may_not_write_is_told_and_may_try_again(space: Space) -> None:
 @pytest.mark.parametrize(
     ("login", "said"), [("guest:wrong", "ACCESS_REFUSED"), ("nobody:x", "ACCESS_REFUSED")]
 )
-def test_who_may_not_log_in_is_told_and_no_event_is_to_blame(
-    login: str, said: str, space: Space
-) -> None:
+def test_a_rejected_login_is_reported_as_an_outage(login: str, said: str, space: Space) -> None:
     url = servers.rabbitmq_url().replace("guest:guest", login)
     with (
         an_event_manager(space.exchange, url=url) as events,
@@ -283,7 +281,7 @@ def test_who_may_not_log_in_is_told_and_no_event_is_to_blame(
     assert login.split(":")[1] not in str(caught.value).replace("ACCESS", "")
 
 
-def test_a_virtual_host_that_is_not_there_is_told(space: Space) -> None:
+def test_a_missing_virtual_host_is_reported(space: Space) -> None:
     with (
         an_event_manager(space.exchange, url=f"{servers.rabbitmq_url()}nowhere") as events,
         pytest.raises(BrokerUnavailableError, match="nowhere"),
@@ -291,7 +289,7 @@ def test_a_virtual_host_that_is_not_there_is_told(space: Space) -> None:
         events.publish_stored(a_stored_event())
 
 
-def test_a_full_queue_says_no_for_the_events_that_do_not_fit(space: Space) -> None:
+def test_a_full_queue_nacks_the_events_that_do_not_fit(space: Space) -> None:
     space.client.exchange(space.exchange)
     space.queue(f"{space.exchange}-full", "#", max_length=2, overflow="reject-publish")
 
@@ -319,7 +317,7 @@ def test_many_threads_share_one_connection(space: Space) -> None:
     assert space.client.ready(space.everything) == 480
 
 
-def test_a_channel_closed_over_one_thread_s_event_costs_no_other_thread_its_events(
+def test_an_event_that_closes_the_channel_does_not_fail_other_threads(
     space: Space,
 ) -> None:
     space.keep_everything()
@@ -354,7 +352,7 @@ def test_a_channel_closed_over_one_thread_s_event_costs_no_other_thread_its_even
 
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("topology", [TopologyMode.TRUST, TopologyMode.DECLARE])
-def test_what_was_not_sent_yet_is_not_blamed_for_a_closed_channel(
+def test_an_unsent_event_is_not_blamed_for_a_closed_channel(
     space: Space, monkeypatch: pytest.MonkeyPatch, topology: TopologyMode, count: int
 ) -> None:
     space.keep_everything()
@@ -412,7 +410,7 @@ def test_heartbeats_keep_an_idle_connection(space: Space) -> None:
     assert first.text.split(" on ")[1].split(",")[0] == second.text.split(" on ")[1].split(",")[0]
 
 
-def test_a_silent_broker_is_given_up_after_two_heartbeats(space: Space, gate: TcpGate) -> None:
+def test_a_silent_connection_is_closed_after_two_heartbeats(space: Space, gate: TcpGate) -> None:
     space.keep_everything()
     with an_event_manager(
         space.exchange,
@@ -437,9 +435,7 @@ def test_a_silent_broker_is_given_up_after_two_heartbeats(space: Space, gate: Tc
     assert "has been silent" in reasons[1]
 
 
-def test_a_try_that_was_not_confirmed_in_time_is_not_sent_twice(
-    space: Space, gate: TcpGate
-) -> None:
+def test_a_retry_after_a_confirm_timeout_sends_no_duplicate(space: Space, gate: TcpGate) -> None:
     """The next try waits for the first one's answer, or takes it, if it has come meanwhile."""
     space.keep_everything()
     messages = many(20)
@@ -456,9 +452,7 @@ def test_a_try_that_was_not_confirmed_in_time_is_not_sent_twice(
     assert found == [message.message_id for message in messages]
 
 
-def test_nothing_is_overtaken_by_the_retry_of_what_was_not_confirmed(
-    space: Space, gate: TcpGate
-) -> None:
+def test_retrying_an_unconfirmed_event_keeps_the_order(space: Space, gate: TcpGate) -> None:
     space.keep_everything()
     first, second = a_stored_event(), a_stored_event()
     with an_event_manager(
@@ -501,7 +495,9 @@ def test_waiting_for_a_missing_response_times_out(
     assert list(dict.fromkeys(found)) == [first.message_id, second.message_id]
 
 
-def test_an_answer_that_is_lost_costs_a_copy_and_no_order(space: Space, gate: TcpGate) -> None:
+def test_a_lost_confirmation_causes_a_duplicate_but_keeps_the_order(
+    space: Space, gate: TcpGate
+) -> None:
     space.keep_everything()
     first, second = a_stored_event(), a_stored_event()
     with an_event_manager(space.exchange, url=through(gate)) as events:
@@ -516,7 +512,7 @@ def test_an_answer_that_is_lost_costs_a_copy_and_no_order(space: Space, gate: Tc
     assert ids_in(space, space.everything)[1:] == expected
 
 
-def test_an_exchange_that_is_deleted_is_made_again_and_its_events_wait_for_a_queue(
+def test_a_deleted_exchange_is_declared_again_and_its_events_wait_for_a_queue(
     space: Space,
 ) -> None:
     queue = space.keep_everything()
@@ -535,7 +531,7 @@ def test_an_exchange_that_is_deleted_is_made_again_and_its_events_wait_for_a_que
     assert ids_in(space, queue)[1:] == [message.message_id]
 
 
-def test_ctrl_c_before_it_connects_keeps_nobody_from_connecting(
+def test_ctrl_c_before_connecting_does_not_block_later_connections(
     space: Space, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(_: SharedLink) -> None:
@@ -551,7 +547,7 @@ def test_ctrl_c_before_it_connects_keeps_nobody_from_connecting(
         assert events.publish_stored(a_stored_event()).text
 
 
-def test_ctrl_c_before_a_reader_says_that_it_has_read_keeps_nobody_from_reading(
+def test_ctrl_c_during_a_read_does_not_block_later_reads(
     space: Space,
 ) -> None:
     space.keep_everything()
@@ -562,14 +558,14 @@ def test_ctrl_c_before_a_reader_says_that_it_has_read_keeps_nobody_from_reading(
         assert events.publish_stored(a_stored_event()).text
 
 
-def test_the_first_address_that_answers_is_taken(space: Space) -> None:
+def test_the_first_reachable_address_is_used(space: Space) -> None:
     space.keep_everything()
     url = f"amqp://guest:guest@127.0.0.1:1/,{servers.rabbitmq_url()}"
     with an_event_manager(space.exchange, url=url) as events:
         assert events.publish_stored(a_stored_event()).text
 
 
-def test_without_a_broker_publishing_says_where_it_is_not(space: Space) -> None:
+def test_the_error_names_the_unreachable_address(space: Space) -> None:
     with (
         an_event_manager(space.exchange, url="amqp://u:topsecret@127.0.0.1:1/") as events,
         pytest.raises(BrokerUnavailableError, match=r"amqp://127\.0\.0\.1:1") as caught,
@@ -578,7 +574,7 @@ def test_without_a_broker_publishing_says_where_it_is_not(space: Space) -> None:
     assert "topsecret" not in str(caught.value)
 
 
-def test_a_shutdown_waits_for_what_is_under_way(space: Space) -> None:
+def test_shutdown_waits_for_sends_in_flight(space: Space) -> None:
     space.keep_everything()
     events = an_event_manager(space.exchange)
     events.start()

@@ -174,7 +174,7 @@ def test_the_documented_permissions_are_sufficient(broker, space, mode, caplog):
     assert "configure permission" not in caplog.text
 
 
-def test_looking_never_reaches_the_delivery_limit_of_an_existing_queue(space):
+def test_reading_never_reaches_the_delivery_limit_of_an_existing_queue(space):
     name = put_letters(space, 40)
     death = {"queue": space.group, "reason": "rejected", "time": dt.datetime.now(dt.UTC)}
     put_letters(space, 1, **{"x-death": [death]})
@@ -188,7 +188,7 @@ def test_looking_never_reaches_the_delivery_limit_of_an_existing_queue(space):
     assert [int(found.body) for found in space.client.messages(name)] == [*range(40), 0]
 
 
-def test_looking_leaves_an_unlimited_queue_alone(space):
+def test_reading_does_not_renew_an_unlimited_queue(space):
     let_the_broker_dead_letter(space)
     queue = a_queue(space)
     letters = wait_for_letters(queue, 1)

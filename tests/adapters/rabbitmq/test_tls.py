@@ -1,4 +1,4 @@
-"""Encrypted connections: the broker's certificate is checked, ours is shown."""
+"""TLS connections, with server and client certificates."""
 
 import shutil
 from collections.abc import Iterator
@@ -52,7 +52,9 @@ def port(server: tuple[str, int], of_broker: Certificates) -> Iterator[int]:
         yield port
 
 
-def test_events_go_and_come_encrypted(space: Space, port: int, of_broker: Certificates) -> None:
+def test_events_are_published_and_consumed_over_tls(
+    space: Space, port: int, of_broker: Certificates
+) -> None:
     handled: list[int] = []
     events = an_event_manager(
         space.exchange,
@@ -74,7 +76,7 @@ def test_events_go_and_come_encrypted(space: Space, port: int, of_broker: Certif
     assert handled[:5] == [0, 1, 2, 3, 4]
 
 
-def test_a_broker_with_an_unknown_certificate_is_not_told_the_password(
+def test_the_password_is_not_sent_to_a_broker_with_an_untrusted_certificate(
     space: Space, port: int
 ) -> None:
     with (
@@ -84,7 +86,7 @@ def test_a_broker_with_an_unknown_certificate_is_not_told_the_password(
         events.publish_stored(a_stored_event())
 
 
-def test_a_certificate_is_for_its_host(space: Space, port: int, of_broker: Certificates) -> None:
+def test_the_host_name_is_verified(space: Space, port: int, of_broker: Certificates) -> None:
     with (
         an_event_manager(
             space.exchange,
@@ -96,7 +98,7 @@ def test_a_certificate_is_for_its_host(space: Space, port: int, of_broker: Certi
         events.publish_stored(a_stored_event())
 
 
-def test_our_own_certificate_is_shown_where_it_is_asked_for(
+def test_the_client_certificate_is_sent_on_request(
     space: Space, server: tuple[str, int], of_broker: Certificates, of_client: Certificates
 ) -> None:
     space.keep_everything()
@@ -119,7 +121,7 @@ def test_our_own_certificate_is_shown_where_it_is_asked_for(
             assert events.publish_stored(a_stored_event()).text
 
 
-def test_a_broker_that_speaks_no_tls_is_away(space: Space, server: tuple[str, int]) -> None:
+def test_a_broker_without_tls_is_unavailable(space: Space, server: tuple[str, int]) -> None:
     with (
         an_event_manager(
             space.exchange, url=f"amqps://guest:guest@{server[0]}:{server[1]}/"

@@ -1,4 +1,4 @@
-"""Exchanges and queues: declared, checked, or somebody else's affair."""
+"""Declared, checked and trusted exchanges and queues."""
 
 import contextlib
 import datetime as dt
@@ -46,7 +46,7 @@ def is_refused(space: Space, queue: str, **arguments: object) -> bool:
     return False
 
 
-def test_a_group_s_queue_is_a_quorum_queue_with_one_active_consumer(space: Space) -> None:
+def test_the_default_is_a_quorum_queue_with_a_single_active_consumer(space: Space) -> None:
     with a_consumer(space):
         pass
 
@@ -64,7 +64,7 @@ def test_a_group_s_queue_is_a_quorum_queue_with_one_active_consumer(space: Space
     )
 
 
-def test_a_weaker_queue_has_to_be_chosen_by_name(space: Space) -> None:
+def test_a_classic_queue_must_be_configured(space: Space) -> None:
     with a_consumer(space, durability="classic"):
         pass
 
@@ -79,7 +79,7 @@ def test_a_weaker_queue_has_to_be_chosen_by_name(space: Space) -> None:
     )
 
 
-def test_what_is_there_and_different_stops_the_start(space: Space) -> None:
+def test_an_existing_queue_with_other_arguments_fails_the_start(space: Space) -> None:
     with a_consumer(space, durability="classic"):
         pass
 
@@ -106,7 +106,7 @@ def test_a_start_that_failed_may_be_repeated(space: Space) -> None:
         wait_until(lambda: handled == [7])
 
 
-def test_a_checked_topology_has_to_be_there(space: Space) -> None:
+def test_a_checked_topology_must_exist(space: Space) -> None:
     delay = dt.timedelta(seconds=1)
     with pytest.raises(RabbitMqStartError, match=r"NOT_FOUND.*rabbitmq\.topology = declare"):
         a_consumer(space, topology=TopologyMode.CHECK, delay=delay).__enter__()
@@ -118,7 +118,7 @@ def test_a_checked_topology_has_to_be_there(space: Space) -> None:
         wait_until(lambda: handled == [7])
 
 
-def test_a_trusted_topology_is_not_looked_at_and_the_broker_may_come_later(space: Space) -> None:
+def test_a_trusted_topology_starts_without_a_broker(space: Space) -> None:
     with a_consumer(space):
         pass
     with a_consumer(space, topology=TopologyMode.TRUST) as (events, handled):
@@ -130,20 +130,22 @@ def test_a_trusted_topology_is_not_looked_at_and_the_broker_may_come_later(space
 
 
 @pytest.mark.parametrize("topology", [TopologyMode.DECLARE, TopologyMode.CHECK])
-def test_without_a_broker_nobody_can_begin_to_consume(topology: TopologyMode, space: Space) -> None:
+def test_a_declared_or_checked_topology_needs_a_broker_to_start(
+    topology: TopologyMode, space: Space
+) -> None:
     with pytest.raises(RabbitMqStartError, match=r"127\.0\.0\.1:1") as caught:
         a_consumer(space, topology=topology, url="amqp://127.0.0.1:1").__enter__()
     assert caught.value.retryable
 
 
-def test_who_may_not_declare_is_told_what_to_do(space: Space) -> None:
+def test_a_missing_configure_permission_is_reported_with_its_fix(space: Space) -> None:
     url = servers.rabbitmq_url().replace("guest:guest", "restricted:restricted")
 
     with pytest.raises(RabbitMqStartError, match=r"ACCESS_REFUSED.*set rabbitmq\.topology"):
         a_consumer(space, url=url).__enter__()
 
 
-def test_another_number_of_queues_is_refused_as_long_as_the_old_ones_are_there(
+def test_a_changed_queue_count_is_rejected_while_the_old_queues_exist(
     space: Space,
 ) -> None:
     with a_consumer(space, queues=3):
@@ -167,7 +169,7 @@ def test_subscribers_need_a_group(space: Space) -> None:
         events.start()
 
 
-def test_an_old_broker_is_refused_for_quorum_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_old_broker_is_rejected_for_quorum_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     """One that is too old takes the arguments of such a queue, and makes a classic one."""
     monkeypatch.setattr(BrokerLink, "server_version", (3, 7, 28))
     preparation = GroupPreparation(topology=a_group("quorum"), mode=TopologyMode.DECLARE)
@@ -178,7 +180,7 @@ def test_an_old_broker_is_refused_for_quorum_queues(monkeypatch: pytest.MonkeyPa
     assert link.failure is not None
 
 
-def test_the_broker_says_its_version() -> None:
+def test_the_server_version_is_parsed() -> None:
     link = a_link()
     try:
         assert link.server_version >= (3, 8)

@@ -1,4 +1,4 @@
-"""TLS in front of a server that speaks none, with certificates made for the occasion."""
+"""A TLS proxy for a plain server, with generated certificates."""
 
 import contextlib
 import selectors

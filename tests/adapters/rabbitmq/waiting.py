@@ -1,4 +1,4 @@
-"""Waiting for what nobody tells."""
+"""Polls a condition until a deadline."""
 
 import time
 from collections.abc import Callable
