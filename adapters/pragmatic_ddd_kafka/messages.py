@@ -9,7 +9,7 @@
 """
 
 from collections.abc import Sequence
-from typing import Final, Self
+from typing import Final, Self, cast
 
 import attrs
 from confluent_kafka import Message
@@ -105,7 +105,8 @@ class ReceivedRecord:
         headers: Sequence[tuple[str, bytes | None]] = ()
         flaw = None
         try:
-            headers = _encoded(message)
+            # The stub also lists the types that only a producer accepts.
+            headers = cast("list[tuple[str, bytes | None]]", message.headers() or ())
         except (SystemError, UnicodeError) as error:  # a name that is not UTF-8
             flaw = f"its headers cannot be read: {error.__cause__ or error}"
         return cls(
@@ -134,12 +135,6 @@ class ReceivedRecord:
     def identity(self) -> str:
         """The id under which the record's attempts are counted."""
         return f"{self.where}/{self.timestamp_ms}"
-
-
-def _encoded(message: Message) -> list[tuple[str, bytes | None]]:
-    headers = message.headers() or []
-    pairs = headers.items() if isinstance(headers, dict) else headers
-    return [(name, value.encode() if isinstance(value, str) else value) for name, value in pairs]
 
 
 def outgoing(
@@ -173,8 +168,10 @@ def event_type_of(record: ReceivedRecord) -> str:
     if record.flaw is not None:
         raise EventDeserializationError("", "headers", f"record {record.where}: {record.flaw}")
     wanted = _HEADER_OF[TYPE]
-    values = [value for name, value in record.headers if name == wanted and value]
-    return values[-1].decode(errors="replace") if values else ""
+    for name, value in reversed(record.headers):
+        if name == wanted and value:
+            return value.decode(errors="replace")
+    return ""
 
 
 def received(record: ReceivedRecord) -> ReceivedEvent:
@@ -188,7 +185,13 @@ def received(record: ReceivedRecord) -> ReceivedEvent:
     for header, value in record.headers:
         name = _ATTRIBUTE_OF.get(header)
         if name is not None and value is not None:
-            attributes[name] = _text(record, header, value)
+            try:
+                attributes[name] = value.decode()
+            except UnicodeDecodeError as error:
+                reason = f"record {record.where}: invalid UTF-8: {error}"
+                raise EventDeserializationError(
+                    event_type_of(record), f"headers[{header!r}]", reason
+                ) from error
         elif header == DEAD_LETTER_AT:
             redriven = True
     return received_event(
@@ -203,13 +206,3 @@ def received(record: ReceivedRecord) -> ReceivedEvent:
 def header_of(attribute: str) -> str:
     """Return the name of the header for a CloudEvents attribute."""
     return _HEADER_OF.get(attribute, PREFIX + attribute)
-
-
-def _text(record: ReceivedRecord, header: str, value: bytes) -> str:
-    try:
-        return value.decode()
-    except UnicodeDecodeError as error:
-        reason = f"record {record.where}: invalid UTF-8: {error}"
-        raise EventDeserializationError(
-            event_type_of(record), f"headers[{header!r}]", reason
-        ) from error
