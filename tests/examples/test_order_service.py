@@ -99,9 +99,9 @@ def test_relay_process_sends_pending_events(database_url: str) -> None:
 
     assert values(outbox_message.c.status) == ["PENDING"] * 2
 
-    factory = "examples.order_service.relay:application"
+    factory = "examples.order_service.composition_root:create_app"
     done = subprocess.run(
-        [sys.executable, "-m", "pragmatic_ddd_relay", "run", "--once", "--app", factory],
+        [sys.executable, "-m", "pragmatic_ddd_cli", "run", "--once", "--app", factory],
         capture_output=True,
         text=True,
         timeout=60,

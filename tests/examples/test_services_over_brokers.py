@@ -19,11 +19,6 @@ from tests import servers
 from tests.acceptance.brokers.catalogue import broker
 
 TIMEOUT_SECONDS = 90
-MODULES = (
-    "examples.order_service.consumer",
-    "examples.shipping_service",
-    "tests.examples.order_writer",
-)
 EVERY_BROKER = [
     pytest.param("rocketmq", marks=pytest.mark.service("rocketmq")),
     pytest.param(
@@ -74,10 +69,16 @@ def test_paid_orders_are_listed_packed_and_shipped(name: str, tmp_path: Path) ->
             & values(shipping, "SELECT id FROM shipment")
         )
 
+    python = broker(name).python
+    commands = {
+        "warehouse": consumer_arguments("order_service", name),
+        "shipping": consumer_arguments("shipping_service", name),
+        "writer": ["-m", "tests.examples.order_writer"],
+    }
     with ExitStack() as stack:
         processes = [
-            stack.enter_context(running(broker(name).python, module, environment, tmp_path))
-            for module in MODULES
+            stack.enter_context(running([python, *command], environment, tmp_path / f"{log}.log"))
+            for log, command in commands.items()
         ]
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while not delivered() and all(process.poll() is None for process in processes):
@@ -89,16 +90,21 @@ def test_paid_orders_are_listed_packed_and_shipped(name: str, tmp_path: Path) ->
     assert values(orders, "SELECT status FROM outbox_message") == {"SENT"}
 
 
+def consumer_arguments(service: str, broker_name: str) -> list[str]:
+    """Return the interpreter's arguments for running the subscribers of an example."""
+    module = f"examples.{service}.composition_root"
+    if broker_name == "rocketmq_grpc":  # .venv-grpc lacks the cli extra
+        return ["-c", f"from {module} import create_app; create_app().run(roles='consume')"]
+    return ["-m", "pragmatic_ddd_cli", "run", "--app", f"{module}:create_app", "--roles", "consume"]
+
+
 @contextmanager
 def running(
-    python: Path, module: str, environment: dict[str, str], folder: Path
+    command: list[str | Path], environment: dict[str, str], log: Path
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a module, and check that it exits cleanly on SIGTERM."""
-    log = folder / f"{module}.log"
+    """Run a command, and check that it exits cleanly on SIGTERM."""
     with log.open("wb") as output:
-        process = subprocess.Popen(
-            [python, "-m", module], env=environment, stdout=output, stderr=output
-        )
+        process = subprocess.Popen(command, env=environment, stdout=output, stderr=output)
     try:
         yield process
     finally:

@@ -1,10 +1,4 @@
-"""The shipping consumer. Run several processes to share the work.
-
-export SHIPPING_BROKER_URL=kafka://127.0.0.1:29092
-python -m examples.shipping_service
-"""
-
-import logging
+"""Creates the application, which wires the broker, the inbox and the subscribers."""
 
 import sqlalchemy as sa
 
@@ -12,12 +6,11 @@ from examples.shipping_service.events import EVENTS
 from examples.shipping_service.settings import Settings
 from examples.shipping_service.subscribers import subscribe
 from examples.shipping_service.tables import map_shipments, metadata
-from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
 
 
-def main() -> None:
-    logging.basicConfig(level=logging.INFO, format="%(message)s")
+def create_app() -> Application[sa.Engine]:
+    """Return the application, without starting it. Settings come from the environment."""
     settings = Settings.from_environment()
     map_shipments()
     app = Application(
@@ -31,11 +24,4 @@ def main() -> None:
     )
     subscribe(app)
     metadata.create_all(app.engine)  # use migrations in production
-    app.run()
-
-
-if __name__ == "__main__":
-    try:
-        main()
-    except ConfigurationError as error:
-        raise SystemExit(str(error)) from None
+    return app
