@@ -39,7 +39,7 @@ class BrokerOutageContract(BrokerBinding):
     ) -> None:
         self._require_outage()
         manager.start()
-        manager.publish_stored(stored(a_parcel(0)))
+        self._publish_until_confirmed(manager, stored, a_parcel(0))
 
         with broker.outage():
             self._fails_in_time(manager, stored)
@@ -51,7 +51,7 @@ class BrokerOutageContract(BrokerBinding):
     ) -> None:
         self._require_silence()
         manager.start()
-        manager.publish_stored(stored(a_parcel(0)))
+        self._publish_until_confirmed(manager, stored, a_parcel(0))
 
         with broker.silence():
             self._fails_in_time(manager, stored)
@@ -78,7 +78,7 @@ class BrokerOutageContract(BrokerBinding):
         manager.register_subscriber("desk", ParcelSent, desk.handle)
         manager.start()
         first, second, third = parcels("p-1", 3)
-        manager.publish_stored(stored(first))
+        self._publish_until_confirmed(manager, stored, first)
         desk.done.wait_for(1, self._seconds)
 
         with broker.outage():
@@ -101,7 +101,7 @@ class BrokerOutageContract(BrokerBinding):
         manager.start()
         first, second = parcels("p-1", 2)
         for event in (first, second):
-            manager.publish_stored(stored(event))
+            self._publish_until_confirmed(manager, stored, event)
         slow.begun.wait_for(1, self._seconds)
 
         with broker.outage():
@@ -123,7 +123,7 @@ class BrokerOutageContract(BrokerBinding):
     ) -> None:
         self._require_outage()
         manager.start()
-        manager.publish_stored(stored(a_parcel(0)))
+        self._publish_until_confirmed(manager, stored, a_parcel(0))
         message = stored(a_parcel(1))
         outbox.store.store([message])
 
@@ -164,7 +164,7 @@ class BrokerOutageContract(BrokerBinding):
         desk = ParcelDesk()
         manager.register_subscriber("desk", ParcelSent, desk.handle)
         manager.start()
-        manager.publish_stored(stored(a_parcel(0)))
+        self._publish_until_confirmed(manager, stored, a_parcel(0))
         desk.done.wait_for(1, self._seconds)
 
         with broker.outage():
@@ -208,14 +208,17 @@ class BrokerOutageContract(BrokerBinding):
     def _publish_until_confirmed(
         self, manager: IEventManager, stored: Stored, event: ParcelSent
     ) -> None:
-        """Resend the same message until it is confirmed, as the outbox does."""
+        """Resend the same message until it is confirmed, as the outbox does.
+
+        Also use this before an outage: a first send can time out on a busy machine.
+        """
         message = stored(event)
         deadline = time.monotonic() + self._seconds
         while True:
             try:
                 manager.publish_stored(message)
             except (BrokerUnavailableError, EventUnconfirmedError):
-                assert time.monotonic() < deadline, "publishing did not recover after the outage"
+                assert time.monotonic() < deadline, "the message was not confirmed in time"
                 time.sleep(_POLL_SECONDS)
             else:
                 return
@@ -280,7 +283,8 @@ class BrokerLifeContract(BrokerBinding):
             leaving.shutdown()
 
             self._start_consumer(broker, desk)
-            desk.done.wait_for(2, self._seconds)
+            # Not the number of calls: a rebalance can deliver the first event twice.
+            self._wait_until(lambda: 1 in desk.numbers_done("p-1"), desk.done.so_far)
         finally:
             slow.go_on.set()
         assert first_times(desk.numbers_done("p-1")) == [0, 1]
