@@ -101,7 +101,8 @@ class IInbox(Protocol[WorkT_co]):
 
         Raises:
             ConcurrencyError: A concurrent transaction conflicted. Redeliver the event.
-            OutboxStoreError: The database failed.
+            InboxUnavailableError: The database failed, whatever the event, which should wait.
+            OutboxStoreError: The database failed, possibly because of this event.
             UnitOfWorkError: The handler has ended the transaction; it was rolled back.
             UnplacedEventError: The inbox requires a sequence position, but the event has none.
             Exception: Any exception from the handler.
