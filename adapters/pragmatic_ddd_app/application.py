@@ -9,7 +9,6 @@
     Administration   tables, topics and dead letters; ApplicationChecks adds doctor
 """
 
-import asyncio
 import contextlib
 import datetime as dt
 import functools
@@ -68,7 +67,7 @@ from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_relay import RelayApplication
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, SqlAlchemyUnitOfWork
-from pragmatic_ddd_sqlalchemy.connections.event_loops import running_loop, uninterrupted
+from pragmatic_ddd_sqlalchemy.connections.event_loops import run_main, running_loop, uninterrupted
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 from pragmatic_ddd_sqlalchemy.operations.checks import LONG_TRANSACTION, CheckResult
 
@@ -465,7 +464,7 @@ class Application(Generic[EngineT]):
             raise RuntimeError("run() starts an event loop: in a coroutine, use `async with app`")
         server = health_server(health_host, health_port, self.health_response)
         with ChildSignalReset(), server as serve:
-            asyncio.run(run_until_signal(self.lifespan(roles=roles), serve))
+            run_main(run_until_signal(self.lifespan(roles=roles), serve))
 
     def wait_until_idle(self, timeout: dt.timedelta = _IDLE_TIMEOUT) -> bool:
         """Block until the outbox has nothing left to send; return ``False`` on timeout.
