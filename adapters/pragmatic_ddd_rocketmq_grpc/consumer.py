@@ -23,6 +23,7 @@ from pragmatic_ddd_rocketmq_grpc.messages import HeldMessage
 from pragmatic_ddd_rocketmq_grpc.polling import Poller
 from pragmatic_ddd_rocketmq_grpc.receiver import Receiver, ReceivingError
 from pragmatic_ddd_rocketmq_remoting.events import QueueName, ReceivedMessage, inbound
+from pragmatic_ddd_rocketmq_remoting.settings import GROUP_OPTIONS
 
 _logger = logging.getLogger(__name__)
 
@@ -147,7 +148,7 @@ class GrpcSource:
         group = self.receiver.group
         raise SourceUnavailableError(
             f"group {group} is not orderly, so its messages would overtake each other; run: "
-            f"mqadmin updateSubGroup ... -g {group} -o true",
+            f"mqadmin updateSubGroup ... -g {group} {GROUP_OPTIONS}",
             is_denied=True,
         )
 

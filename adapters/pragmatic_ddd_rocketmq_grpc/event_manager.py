@@ -55,7 +55,7 @@ from pragmatic_ddd_rocketmq_grpc.receiver import Receiver
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_rocketmq_remoting.lag import consumer_lag
 from pragmatic_ddd_rocketmq_remoting.settings import (
-    GROUP_RETRY_LIMIT,
+    GROUP_OPTIONS,
     redeliveries_of,
     retry_limit_problem,
 )
@@ -323,14 +323,14 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             problem = (
                 f"rocketmq-grpc.consumer-group = {group!r}: the group does not exist or is not "
                 f"orderly, so its events could be reordered; run `pragmatic-ddd topics create`, "
-                f"or: mqadmin updateSubGroup ... -g {group} -o true"
+                f"or: mqadmin updateSubGroup ... -g {group} {GROUP_OPTIONS}"
             )
             raise ConfigurationError([problem])
         if is_ordered is None and self.config.check_at_start:
             raise RocketMqGrpcStartError(f"the proxy at {self.config.endpoints} did not respond")
         deliveries = receiver.max_deliveries
         if deliveries is not None and (risk := retry_limit_problem(group, deliveries - 1)):
-            fix = f"mqadmin updateSubGroup ... -g {group} -o true -r {GROUP_RETRY_LIMIT}"
+            fix = f"mqadmin updateSubGroup ... -g {group} {GROUP_OPTIONS}"
             _logger.warning("%s; run: %s", risk, fix)
 
     def _consumption_of(self, group: str, producer: Producer) -> EventConsumption:

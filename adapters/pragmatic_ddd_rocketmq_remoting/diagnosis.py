@@ -10,7 +10,11 @@ from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, Unknow
 from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, ResponseCode, decode_json
 from pragmatic_ddd_rocketmq_remoting.routes import Broker, NameServers, Route
-from pragmatic_ddd_rocketmq_remoting.settings import GROUP_RETRY_LIMIT, retry_limit_problem
+from pragmatic_ddd_rocketmq_remoting.settings import (
+    GROUP_OPTIONS,
+    GROUP_RETRY_LIMIT,
+    retry_limit_problem,
+)
 from pragmatic_ddd_rocketmq_remoting.start_positions import earlier_events
 
 USE_BUILTIN = "set rocketmq.sender = builtin, or connect to the name servers"
@@ -203,7 +207,7 @@ class ClusterCheck:
             retries = int((found or {}).get("retryMaxTimes", GROUP_RETRY_LIMIT))
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise RemotingError(f"{broker} sent an invalid list of groups") from error
-        orderly = f" -o true -r {GROUP_RETRY_LIMIT}" if self.uses_proxy else ""
+        orderly = f" {GROUP_OPTIONS}" if self.uses_proxy else ""
         fix = self._mqadmin("updateSubGroup", f"-b {broker.host_and_port} -g {group}{orderly}")
         if found is None:
             yield _error("topics", f"consumer group {group} does not exist on {broker}", fix)

@@ -15,6 +15,7 @@ from pragmatic_ddd_rocketmq_remoting.validation import MAX_TOPIC_LENGTH
 # The proxy counts every delivery against a group's retryMaxTimes, also after a clean restart, and
 # then moves the message to %DLQ%<group> without notice. Consumers count attempts themselves.
 GROUP_RETRY_LIMIT: Final = 1_000_000
+GROUP_OPTIONS: Final = f"-o true -r {GROUP_RETRY_LIMIT}"  # for mqadmin updateSubGroup
 
 _LOW_RETRY_LIMIT = 1000
 _MAX_DURATION = dt.timedelta(minutes=10)

@@ -17,7 +17,7 @@ from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
 from pragmatic_ddd_rocketmq_remoting.connection import Address, request
 from pragmatic_ddd_rocketmq_remoting.protocol import Response, ResponseCode, decode_json
 from pragmatic_ddd_rocketmq_remoting.routes import NameServers
-from pragmatic_ddd_rocketmq_remoting.settings import GROUP_RETRY_LIMIT
+from pragmatic_ddd_rocketmq_remoting.settings import GROUP_OPTIONS, GROUP_RETRY_LIMIT
 
 _QUEUES = 8
 _MIN_TIMEOUT_SECONDS = 15.0  # a broker writes its tables and registers before it responds
@@ -242,7 +242,7 @@ class _Setup:
             _call(self.client, one.address, _Request.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, body)
         for one in masters:
             if self.uses_proxy and one.groups.get(name) is False:
-                fix = f"{self._mqadmin('updateSubGroup', one.name)} -g {name} -o true"
+                fix = f"{self._mqadmin('updateSubGroup', one.name)} -g {name} {GROUP_OPTIONS}"
                 return SetupStatus.FAILED, f"it is not orderly on {one.name}; run: {fix}"
         status = self._created if missing else SetupStatus.EXISTS
         return status, f"on {', '.join(one.name for one in masters)}"

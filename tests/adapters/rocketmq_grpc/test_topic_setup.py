@@ -40,7 +40,7 @@ def test_a_wrong_type_and_an_unordered_group_are_reported_and_kept():
 
         assert (normal.status, unordered.status) == ("failed", "failed")
         assert normal.detail.endswith(f"-t {topic} -r 3 -w 3 -p 6 -a +message.type=FIFO")
-        assert unordered.detail.endswith(f"-g {group} -o true")
+        assert unordered.detail.endswith(f"-g {group} -o true -r 1000000")
 
 
 def test_the_name_server_is_required():
