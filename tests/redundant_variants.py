@@ -55,6 +55,9 @@ VARIANTS = {
     # The consumer engine does this. CI has it on Redis and on the native RocketMQ client.
     "adapters/(kafka|rabbitmq|rocketmq_grpc)/test_broker_contract.py": [
         r"\w+::test_retry_skips_subscribers_that_already_succeeded",
+        r"\w+::test_context_variable_does_not_reach_the_next_event",
+        r"\w+::test_inbox_outage_uses_no_attempts_and_ends_readiness",
+        r"\w+::test_slow_retry_is_visible_in_the_health_report",
     ],
     "adapters/kafka/test_broker_contract.py": [
         # test_silent_broker.py has these.
@@ -75,6 +78,8 @@ VARIANTS = {
     ],
     # test_consumer.py checks the order when a member is killed or suspended.
     "adapters/rocketmq_grpc/test_broker_contract.py": [
+        # test_redelivery.py checks the retry limit on which this depends.
+        "TestRocketMqGrpc::test_clean_restarts_do_not_dead_letter_waiting_events",
         "TestRocketMqGrpc::test_order_is_preserved_when_consumers_join_and_leave",
     ],
     # CI has every way to exit on SQLite, and a normal exit on each database.

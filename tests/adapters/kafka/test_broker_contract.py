@@ -14,6 +14,7 @@ from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.testing.broker import (
     BrokerContract,
+    BrokerEngineContract,
     BrokerMessage,
     ContractOutbox,
     IBrokerUnderTest,
@@ -131,7 +132,7 @@ def _as_anybody_reads(message: Message) -> BrokerMessage:
 
 
 @pytest.mark.service("kafka")
-class TestKafka(EventManagerContract, BrokerContract):
+class TestKafka(EventManagerContract, BrokerContract, BrokerEngineContract):
     patience = dt.timedelta(seconds=60)
     attempts = ATTEMPTS
     delay = DELAY

@@ -15,7 +15,7 @@ from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import EventPublishError
 from pragmatic_ddd.ports import IEventMetrics
-from pragmatic_ddd.testing.broker import BrokerContract
+from pragmatic_ddd.testing.broker import BrokerContract, BrokerEngineContract
 from pragmatic_ddd.testing.broker.binding import (
     BrokerMessage,
     ContractOutbox,
@@ -130,7 +130,7 @@ def _rabbitmq(**settings: Any) -> Iterator[RabbitMqUnderTest]:  # noqa: ANN401
             broker.shut_down()
 
 
-class _RabbitMq(EventManagerContract, BrokerContract):
+class _RabbitMq(EventManagerContract, BrokerContract, BrokerEngineContract):
     works_in_process = False
     largest_body_bytes = _LARGEST_BODY_BYTES
     misnamed_topic = "amq.events"

@@ -18,7 +18,12 @@ from pragmatic_ddd.application.configuration import MappingConfigurationSource
 from pragmatic_ddd.application.events import ConfigurableTopicResolver
 from pragmatic_ddd.errors import EventPublishError, EventUnconfirmedError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
-from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, ContractOutbox
+from pragmatic_ddd.testing.broker import (
+    BrokerContract,
+    BrokerEngineContract,
+    BrokerMessage,
+    ContractOutbox,
+)
 from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_rocketmq import RocketMqEventManager
 from pragmatic_ddd_rocketmq.messages import MAX_BODY_BYTES
@@ -184,7 +189,7 @@ def gated_broker(attempts: int = _ATTEMPTS, sender: str = "auto") -> Iterator[Ga
 
 
 @pytest.mark.service("rocketmq")
-class TestRocketMq(EventManagerContract, BrokerContract):
+class TestRocketMq(EventManagerContract, BrokerContract, BrokerEngineContract):
     """What the native client cannot do is said here.
 
     A consumer goes on where it was when the broker is back, after half a minute: the request that

@@ -19,7 +19,12 @@ from pragmatic_ddd.errors import (
     PartitionUnavailableError,
 )
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
-from pragmatic_ddd.testing.broker import BrokerContract, BrokerMessage, ContractOutbox
+from pragmatic_ddd.testing.broker import (
+    BrokerContract,
+    BrokerEngineContract,
+    BrokerMessage,
+    ContractOutbox,
+)
 from pragmatic_ddd.testing.event_manager import EventManagerContract
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcEventManager
 from pragmatic_ddd_rocketmq_grpc.messages import OutgoingMessage
@@ -134,7 +139,7 @@ class GatedProxy:
 
 
 @pytest.mark.service("rocketmq-grpc")
-class TestRocketMqGrpc(EventManagerContract, BrokerContract):
+class TestRocketMqGrpc(EventManagerContract, BrokerContract, BrokerEngineContract):
     patience: ClassVar[dt.timedelta] = dt.timedelta(seconds=60)
     attempts: ClassVar[int] = _ATTEMPTS
     delay: ClassVar[dt.timedelta | None] = _DELAY
