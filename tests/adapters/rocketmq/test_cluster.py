@@ -27,7 +27,8 @@ from tests.services import remoting
 from tests.services.process import holds
 from tests.services.rocketmq_cluster import QUEUES_PER_BROKER, acl_settings, disposable_cluster
 
-pytestmark = pytest.mark.service("rocketmq")
+# The first test also waits for the whole cluster to start.
+pytestmark = [pytest.mark.service("rocketmq"), pytest.mark.timeout(300)]
 
 _BROKERS = ("broker-a", "broker-b")
 _ACCOUNT = {"access_key": "shop", "secret_key": "right-secret"}

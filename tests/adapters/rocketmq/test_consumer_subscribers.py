@@ -11,7 +11,7 @@ from tests.adapters.rocketmq.shop import (
     OrderPaid,
     unique,
 )
-from tests.adapters.rocketmq.unreadable_messages import dead_letters
+from tests.adapters.rocketmq.unreadable_messages import dead_letters, send_raw
 from tests.services.admin import create_consumer_group, create_topic
 from tests.services.rocketmq_messages import stored_messages
 
@@ -72,7 +72,7 @@ events.register_subscriber("show", OrderPaid, show)
     assert all(totals == list(range(40)) for totals in arrived.values())
 
 
-def test_a_dead_letter_records_its_origin_and_error(events, topic):
+def test_a_dead_letter_records_its_origin_and_error(topic):
     group = unique("warehouse")
     create_topic(f"{group}-dead-letter", 1)
     wiring = """
@@ -81,7 +81,9 @@ def fail(event):
 events.register_subscriber("stock", OrderPaid, fail)
 """
     # Only gRPC rejects this control character, so the letter must keep it to be redriven.
-    events.publish(OrderPaid(aggregate_id="order\x851", total=1))
+    properties = {"ce_source": "/a\x85b", "KEYS": "event-1", "TAGS": OrderPaid.event_type}
+    body = b'{"aggregate_id":"order-1"}'
+    send_raw(topic, OrderPaid.event_type, "event-1", body, properties=properties)
 
     script = a_consumer(topic, wiring, group=group, settings="max_reconsume_times=0")
     with child.started(script) as consumer:
@@ -90,7 +92,7 @@ events.register_subscriber("stock", OrderPaid, fail)
     (original,) = stored_messages(topic)
     (letter,) = dead_letters(group, 1).values()
     assert letter.body == original.body
-    for name in ("TAGS", "KEYS", "ce_id", "ce_type", "ce_subject"):
+    for name in ("TAGS", "KEYS", "ce_id", "ce_type", "ce_source"):
         assert letter.properties[name] == original.properties[name]
     assert letter.properties["dead_letter_topic"] == topic
     assert letter.properties["dead_letter_queue"] == str(original.queue)
