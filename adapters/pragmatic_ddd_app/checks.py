@@ -65,6 +65,7 @@ class ApplicationChecks:
         self.manager = wiring.messaging.inspected
         self.roles = wiring.roles if roles is None else checked_roles(roles, has_broker=True)
         self.consumers = self.subscriptions.run_by(self.roles)
+        self._asks_broker = True
         self._lag: Sequence[ConsumerLag] | None = None
         segments = [one for one in administration.tables() if one.info[DDL] == "id_segment_ddl"]
         self.database = DatabaseChecks(
@@ -78,19 +79,20 @@ class ApplicationChecks:
 
     def run(self, skip: Collection[str]) -> list[CheckResult]:
         """Return a result for every check."""
+        self._asks_broker = isinstance(skip, str) or "broker" not in skip  # a str is rejected below
         checks: dict[str, Check] = {
-            "dead-letters": functools.partial(self._dead_letters, asks_broker="broker" not in skip),
+            "dead-letters": self._dead_letters,
             "aggregates": self._aggregates,
             "settings": self._settings,
             "broker": functools.partial(self._from_broker, "broker"),
             "topics": functools.partial(self._from_broker, "topics"),
-            "size-limits": functools.partial(self._size_limits, asks_broker="broker" not in skip),
+            "size-limits": self._size_limits,
             "decoding": self._decoding,
-            "cdc": functools.partial(self._cdc, asks_broker="broker" not in skip),
+            "cdc": self._cdc,
             "subscribers": self._subscribers,
             "consumer-lag": self._consumer_lag,
         }
-        if not isinstance(skip, str) and "broker" in skip:
+        if not self._asks_broker:
             skip = [*skip, "topics", "consumer-lag"]
         return [
             LagResult(check=one.check, findings=one.findings, topics=self._lag)
@@ -99,10 +101,10 @@ class ApplicationChecks:
             for one in self.database.run_with(checks, skip)
         ]
 
-    def _dead_letters(self, *, asks_broker: bool) -> Iterator[Problem]:
+    def _dead_letters(self) -> Iterator[Problem]:
         yield from self.database.read(row_checks.dead_letter_problems, self.database.store.table)
         queue = self.administration.dead_letters()
-        if queue is None or not asks_broker or not self.consumers:
+        if queue is None or not self._asks_broker or not self.consumers:
             return
         self._skip_if_broker_is_down()
         if getattr(self.manager, "diagnoses_dead_letters", False):
@@ -193,7 +195,7 @@ class ApplicationChecks:
             return [warning(f"cannot read the lag of group {group}: {cause}", fix)]
         return problems
 
-    def _cdc(self, *, asks_broker: bool) -> Iterator[Problem]:
+    def _cdc(self) -> Iterator[Problem]:
         store = self.database.store
         reason = database_problem(store) or broker_problem(self.manager)
         if reason and store.mode is OutboxMode.RELAY:
@@ -205,7 +207,7 @@ class ApplicationChecks:
                 problem, _, fix = text.partition(": ") if reason else (text, "", "correct it")
                 yield Problem(problem, fix)
             return
-        if connector.is_in_use and not asks_broker:
+        if connector.is_in_use and not self._asks_broker:
             raise CheckSkippedError("the broker is skipped on request")
         for one in connector.diagnose():
             yield Problem(one.problem, one.fix, one.severity)
@@ -239,10 +241,10 @@ class ApplicationChecks:
         if any((one.check, one.severity) == ("broker", Severity.ERROR) for one in findings):
             raise CheckSkippedError("cannot ask the broker: see broker")
 
-    def _size_limits(self, *, asks_broker: bool) -> Iterator[Problem]:
+    def _size_limits(self) -> Iterator[Problem]:
         skipped = None
         try:
-            if asks_broker and self._broker_findings is not None:
+            if self._asks_broker and self._broker_findings is not None:
                 yield from self._from_broker("size-limits")
         except CheckSkippedError as error:
             skipped = error

@@ -133,8 +133,10 @@ class Lifecycle:
 
     def relay_application(self) -> RelayApplication:
         roles = frozenset(["relay"] if self.wiring.messaging.has_broker else ["relay", "consume"])
-        rest = Runtime(self.wiring, self.subscriptions, roles, starts_relay=False)
-        return RelayApplication(relay=rest.container.resolve(OutboxRelay), lifecycles=[rest])
+        runtime = Runtime(self.wiring, self.subscriptions, roles, checks_only=True)
+        parts = (runtime, runtime.manager, runtime.confirmation, runtime.purge)
+        lifecycles = [one for one in parts if one is not None]
+        return RelayApplication(relay=runtime.container.resolve(OutboxRelay), lifecycles=lifecycles)
 
     def _launch(self, roles: frozenset[str], loop: asyncio.AbstractEventLoop | None) -> None:
         self.subscriptions.loop = loop

@@ -84,13 +84,13 @@ class InboxPurge:
     _stop: WakeUp = attrs.field(factory=WakeUp, init=False)
     _thread: JoinableThread | None = attrs.field(default=None, init=False)
 
-    def __enter__(self) -> None:
+    def start(self) -> None:
         """Purge now, and then once a minute."""
         self._thread = JoinableThread("inbox-purge", self._run)
         self._thread.start()
 
-    def __exit__(self, *_: object) -> None:
-        """Stop after the current batch."""
+    def shutdown(self) -> None:
+        """Stop after the current batch. Idempotent."""
         self._stop.notify()
         if self._thread is not None:
             self._thread.join(_SHUTDOWN_SECONDS)

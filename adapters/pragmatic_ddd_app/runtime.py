@@ -29,7 +29,7 @@ _POLL_SECONDS = 0.01
 class Runtime:
     """Starts the parts that a process's roles need, and stops them in reverse order.
 
-    With ``starts_relay=False``, the caller resolves the relay from ``container`` and runs it.
+    With ``checks_only``, it prepares the database, and the caller starts the parts.
     """
 
     def __init__(
@@ -38,17 +38,21 @@ class Runtime:
         subscriptions: Subscriptions,
         roles: frozenset[str],
         *,
-        starts_relay: bool = True,
+        checks_only: bool = False,
     ) -> None:
         self._wiring, self._subscriptions, self._roles = wiring, subscriptions, roles
-        self._starts_relay = starts_relay and "relay" in roles
+        self._checks_only = checks_only
         self.manager = wiring.messaging.new_event_manager()
         subscriptions.prepare(self.manager, roles)
-        self._confirmation: ConfirmationLoop | None = None
+        self.confirmation: ConfirmationLoop | None = None
         if roles and not wiring.sends:
             checked = wiring.connector()  # checks the database and the broker in every role
             if "relay" in roles:
-                self._confirmation = confirmation_for(checked, wiring.messaging.metrics)
+                self.confirmation = confirmation_for(checked, wiring.messaging.metrics)
+        self.purge: InboxPurge | None = None
+        if (retention := subscriptions.inbox.retention) and subscriptions.tables(roles):
+            table, namespace = subscriptions.context.inbox_table, subscriptions.inbox.namespace
+            self.purge = InboxPurge(wiring.limited_store(), table, retention, namespace)
         self.senders = wiring.notifier.senders = Senders()
         self._started: contextlib.ExitStack | None = None
 
@@ -71,11 +75,8 @@ class Runtime:
             self._validate()
             uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
             stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
-            if roles:
-                self._start_messaging(stack)
-            if (retention := subscriptions.inbox.retention) and subscriptions.tables(roles):
-                table, namespace = subscriptions.context.inbox_table, subscriptions.inbox.namespace
-                stack.enter_context(InboxPurge(limited, table, retention, namespace))
+            if roles and not self._checks_only:
+                self._start_parts(stack)
             self._started = stack.pop_all()
         _logger.info("application started with the roles: %s", ", ".join(sorted(roles)) or "none")
 
@@ -87,7 +88,7 @@ class Runtime:
 
     def health(self) -> dict[str, ComponentHealth]:
         """Return the state of each part that runs."""
-        parts = {"relay": self.senders.relay, "confirmation": self._confirmation}
+        parts = {"relay": self.senders.relay, "confirmation": self.confirmation}
         found = {name: part.check_health() for name, part in parts.items() if part is not None}
         if self._subscriptions.run_by(self._roles):
             health = self.manager.check_health() if offers(self.manager, IReportsHealth) else None
@@ -107,19 +108,22 @@ class Runtime:
         left = dt.timedelta(seconds=max(0, end - time.monotonic()))
         return not offers(self.manager, IWaitsUntilIdle) or bool(self.manager.wait_until_idle(left))
 
-    def _start_messaging(self, stack: contextlib.ExitStack) -> None:
+    def _start_parts(self, stack: contextlib.ExitStack) -> None:
         relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
         self.manager.start()
         stack.callback(self.manager.shutdown)
-        if self._starts_relay:
+        if "relay" in self._roles:
             self.senders.relay = stack.enter_context(relay)
-        if self._confirmation is not None:
-            stack.enter_context(self._confirmation)
+        if self.confirmation is not None:
+            stack.enter_context(self.confirmation)
         if "write" in self._roles:
             eager: EagerOutboxPublisher = self.container.resolve(EagerOutboxPublisher)
             if self.senders.relay is None and self._wiring.store.notify:
                 eager.wake_relay = self._wiring.store.notify_relays
             self.senders.eager = stack.enter_context(eager)
+        if self.purge is not None:
+            self.purge.start()
+            stack.callback(self.purge.shutdown)
 
     def _validate(self) -> None:
         wiring, roles = self._wiring, self._roles

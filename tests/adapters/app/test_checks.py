@@ -158,7 +158,7 @@ def test_nothing_is_changed_and_no_id_is_used(app):
 
     results = with_inbox(app).run_checks()
 
-    skipped = {"broker", "topics", "cdc"}
+    skipped = {"broker", "topics", "cdc", "consumer-lag"}
     skipped |= {"long-transactions"} if app.engine.name == "sqlite" else set()
     assert {one.check for one in results if one.status != "ok"} == skipped
     assert app.operations.search() == before
@@ -521,9 +521,7 @@ def test_dead_letters_that_the_user_may_not_read_are_skipped(new_app):
             client.delete(f"{name}-dead-letter")
 
     assert "cannot read the dead letters" in results[CHECKS.index("dead-letters")].skip_reason
-    (finding,) = [one for result in results for one in result.findings]
-    assert (finding.check, finding.severity) == ("consumer-lag", "warning")
-    assert "cannot read the lag" in finding.problem
+    assert [one.findings for one in results if one.findings] == []
 
 
 @on_sqlite
