@@ -153,7 +153,7 @@ def test_events_stored_before_the_start_warn_once_and_are_delivered_later(engine
     assert len(seen) == 2
 
 
-def test_it_starts_again_after_a_shutdown_and_leaves_no_threads(engine):
+def test_the_application_restarts_after_a_shutdown_and_leaves_no_threads(engine):
     before = set(threading.enumerate())
     app = an_app(engine)
     seen = recording(app)

@@ -68,7 +68,7 @@ def test_the_argument_overrides_the_setting_and_a_custom_store_must_agree(engine
 
 
 @needs_postgresql
-def test_what_cdc_needs_is_named_at_construction_or_start(engine, closed_port):
+def test_missing_cdc_requirements_are_named_at_construction_or_start(engine, closed_port):
     with pytest.raises(ConfigurationError, match="needs Kafka, got RedisStreamsEventManager"):
         an_app(engine, mode="cdc", broker=f"redis://{closed_port}", topic="shop")
     with pytest.raises(ConfigurationError, match="needs Kafka, got ThreadPoolEventManager"):

@@ -102,7 +102,7 @@ def test_redrive_changes_only_what_was_confirmed(cli, shop, group):
     assert listed(cli) == ["c"]
 
 
-def test_what_cannot_be_redriven_is_reported_and_can_be_discarded(cli, shop, client, group):
+def test_an_unredrivable_dead_letter_is_reported_and_can_be_discarded(cli, shop, client, group):
     junk = client.xadd(f"{group}-dead-letter", {"data": b"\xff\x1b[2J"}).decode()
     event_id = shop.app.dead_letters.search()[0].message_id
     shop.shelves.add("pot")

@@ -70,7 +70,7 @@ def other_site(html):
             server.shutdown()
 
 
-def test_a_replayed_dead_letter_and_its_successors_go_out(page):
+def test_a_replayed_dead_letter_and_its_successors_are_sent(page):
     problems = []
     page.on("console", lambda message: problems.append(message.text))  # such as CSP violations
     open_dead_letter(page, "TimeoutError")

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 VARIABLE = "PRAGMATIC_DDD_CONSOLE_TOKEN"
 
 
-def test_it_serves_on_loopback_and_never_prints_a_given_token(store):
+def test_the_console_serves_on_loopback_and_never_prints_a_given_token(store):
     token = "0123456789abcdef"
     arguments = ["console", "--database", str(store.engine.url), "--port", "0", "--read-only"]
     with subprocess.Popen(

@@ -236,7 +236,7 @@ def test_bad_input_gives_a_page_that_names_it(store):
         assert (page.status_code, problem in text_of(page)) == (status, True), url
 
 
-def test_it_works_behind_a_proxy_that_removes_a_prefix(store):
+def test_the_console_works_behind_a_proxy_that_removes_a_prefix(store):
     api = FastAPI()
     api.mount("/console", Console(OutboxOperations(store), auth=lambda _: "operator"))
 

@@ -76,12 +76,12 @@ def container() -> punq.Container:
 
 
 @pytest.mark.parametrize("service", CORE_SERVICES)
-def test_every_service_is_made_once(container: punq.Container, service: type) -> None:
+def test_every_service_is_a_singleton(container: punq.Container, service: type) -> None:
     assert container.resolve(service) is container.resolve(service)
 
 
 @pytest.mark.parametrize("service", CORE_SERVICES)
-def test_nothing_is_made_before_it_is_asked_for(service: type) -> None:
+def test_services_are_created_lazily(service: type) -> None:
     container = punq.Container()
 
     register_core_services(container)
@@ -90,7 +90,7 @@ def test_nothing_is_made_before_it_is_asked_for(service: type) -> None:
     assert container.resolve(service) is not None
 
 
-def test_relay_and_eager_publisher_share_what_they_need(container: punq.Container) -> None:
+def test_relay_and_eager_publisher_share_their_dependencies(container: punq.Container) -> None:
     relay: OutboxRelay = container.resolve(OutboxRelay)
     eager: EagerOutboxPublisher = container.resolve(EagerOutboxPublisher)
 
@@ -138,7 +138,7 @@ def test_configurations_are_read_from_the_settings(*, before: bool) -> None:
     assert container.resolve(EagerPoolConfig).workers == 2
 
 
-def test_a_wrong_setting_is_named_when_the_relay_is_asked_for(container: punq.Container) -> None:
+def test_an_invalid_setting_is_named_when_the_relay_is_resolved(container: punq.Container) -> None:
     settings = MappingConfigurationSource({"outbox.poll-interval": "soon"})
     container.register(IConfigurationSource, instance=settings)
 
@@ -146,7 +146,7 @@ def test_a_wrong_setting_is_named_when_the_relay_is_asked_for(container: punq.Co
         container.resolve(OutboxRelay)
 
 
-def test_the_application_gets_a_clock_and_metrics_that_count_nothing(
+def test_a_clock_and_no_op_metrics_are_registered_by_default(
     container: punq.Container,
 ) -> None:
     assert isinstance(container.resolve(IClock), SystemClock)
@@ -154,7 +154,7 @@ def test_the_application_gets_a_clock_and_metrics_that_count_nothing(
 
 
 @pytest.mark.parametrize("before", [True, False])
-def test_what_the_application_has_registered_itself_is_used(*, before: bool) -> None:
+def test_the_applications_registrations_take_precedence(*, before: bool) -> None:
     container = punq.Container()
     clock, metrics, config = SettableClock(), CountingMetrics(), OutboxRelayConfig(batch_size=7)
 
@@ -176,7 +176,7 @@ def test_what_the_application_has_registered_itself_is_used(*, before: bool) -> 
     assert relay.config is config
 
 
-def test_headers_that_cannot_be_used_are_reported(caplog) -> None:
+def test_ignored_headers_are_reported(caplog) -> None:
     container = punq.Container()
     encoding = EventEncoding(serializer=OrjsonEventSerializer(EventTypeRegistry()))
     container.register(EventEncoding, instance=encoding)
@@ -212,7 +212,7 @@ def test_all_missing_ports_are_named_at_once(service: type) -> None:
     )
 
 
-def test_a_service_can_be_made_without_the_ports_that_it_does_not_need() -> None:
+def test_a_service_resolves_without_unrelated_ports() -> None:
     container = punq.Container()
     container.register(IEventSerializer, instance=OrjsonEventSerializer(EventTypeRegistry()))
     register_core_services(container)
@@ -223,7 +223,7 @@ def test_a_service_can_be_made_without_the_ports_that_it_does_not_need() -> None
     assert len(caught.value.problems) == 2
 
 
-def test_a_port_that_is_made_anew_for_each_who_asks_is_refused() -> None:
+def test_a_transient_port_is_rejected() -> None:
     container = punq.Container()
     register_ports(container)
     container.register(IOutboxStore, a_store)
@@ -237,7 +237,7 @@ def test_a_port_that_is_made_anew_for_each_who_asks_is_refused() -> None:
     assert relay.store is container.resolve(IOutboxStore)
 
 
-def test_a_service_is_made_again_once_its_ports_are_there() -> None:
+def test_a_failed_resolution_succeeds_once_the_ports_are_registered() -> None:
     container = punq.Container()
     register_core_services(container)
     with pytest.raises(ConfigurationError):
@@ -253,7 +253,7 @@ def test_a_child_container_shares_the_services(container: punq.Container) -> Non
     assert container.child().resolve(OutboxRelay) is container.resolve(OutboxRelay)
 
 
-def test_a_class_of_the_application_gets_them_by_its_type_hints(container: punq.Container) -> None:
+def test_services_are_injected_by_type_hint(container: punq.Container) -> None:
     container.register(Housekeeping)
 
     housekeeping: Housekeeping = container.resolve(Housekeeping)
@@ -261,7 +261,7 @@ def test_a_class_of_the_application_gets_them_by_its_type_hints(container: punq.
     assert housekeeping.relay is container.resolve(OutboxRelay)
 
 
-def test_threads_that_ask_at_once_get_the_same() -> None:
+def test_concurrent_resolutions_return_the_same_instance() -> None:
     container = punq.Container()
     register_ports(container)
     register_core_services(container)
@@ -289,7 +289,7 @@ def test_threads_that_ask_at_once_get_the_same() -> None:
     assert found[0] is found[1]
 
 
-def test_two_containers_have_nothing_in_common() -> None:
+def test_two_containers_share_no_services() -> None:
     one, other = punq.Container(), punq.Container()
     for container in (one, other):
         register_ports(container)

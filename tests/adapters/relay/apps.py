@@ -28,13 +28,13 @@ def say(text: str) -> None:
 
 
 @attrs.define(eq=False)
-class TalkingStore(InMemoryOutboxStore):
+class PrintingStore(InMemoryOutboxStore):
     def release(self, claimed: Sequence[ClaimedMessage]) -> int:
         say(f"released {len(claimed)}")
         return super().release(claimed)
 
 
-class AwayStore(TalkingStore):
+class UnavailableStore(PrintingStore):
     def claim_pending(
         self, *, batch_size: int, lease: dt.timedelta, confirmed_token: str | None = None
     ) -> list[ClaimedMessage]:
@@ -43,7 +43,7 @@ class AwayStore(TalkingStore):
 
 
 @attrs.define
-class TalkingPublisher:
+class PrintingPublisher:
     """Publishes once a file exists, so that a test can see it in the middle of a send."""
 
     longest_call: dt.timedelta = dt.timedelta(seconds=20)
@@ -58,13 +58,13 @@ class TalkingPublisher:
         return Receipt("")
 
 
-class AwayPublisher(TalkingPublisher):
+class UnavailablePublisher(PrintingPublisher):
     def publish_stored(self, message: OutboxMessage) -> Receipt:
         raise BrokerUnavailableError(message.message_id, "topic", "connection refused")
 
 
 @attrs.define
-class TalkingLifecycle:
+class PrintingLifecycle:
     name: str
     fails_to_start: bool = False
     fails_to_end: bool = False
@@ -81,8 +81,8 @@ class TalkingLifecycle:
             raise self.error(f"{self.name} cannot end")
 
 
-def a_relay(publisher: TalkingPublisher | None = None, *, messages: int = 3) -> OutboxRelay:
-    store = TalkingStore()
+def a_relay(publisher: PrintingPublisher | None = None, *, messages: int = 3) -> OutboxRelay:
+    store = PrintingStore()
     for number in range(messages):
         store.store(
             [
@@ -96,7 +96,7 @@ def a_relay(publisher: TalkingPublisher | None = None, *, messages: int = 3) -> 
             ]
         )
     config = OutboxRelayConfig(batch_size=2, poll_interval=dt.timedelta(minutes=5))
-    return OutboxRelay(store=store, publisher=publisher or TalkingPublisher(), config=config)
+    return OutboxRelay(store=store, publisher=publisher or PrintingPublisher(), config=config)
 
 
 def just_a_relay() -> OutboxRelay:
@@ -105,37 +105,37 @@ def just_a_relay() -> OutboxRelay:
 
 def with_lifecycles() -> RelayApplication:
     return RelayApplication(
-        relay=a_relay(), lifecycles=[TalkingLifecycle("a"), TalkingLifecycle("b")]
+        relay=a_relay(), lifecycles=[PrintingLifecycle("a"), PrintingLifecycle("b")]
     )
 
 
 def slow() -> RelayApplication:
-    publisher = TalkingPublisher(gate=Path(os.environ["GATE"]))
+    publisher = PrintingPublisher(gate=Path(os.environ["GATE"]))
     return RelayApplication(
-        relay=a_relay(publisher), lifecycles=[TalkingLifecycle("a"), TalkingLifecycle("b")]
+        relay=a_relay(publisher), lifecycles=[PrintingLifecycle("a"), PrintingLifecycle("b")]
     )
 
 
 def idle() -> RelayApplication:
-    class Ready(TalkingLifecycle):
+    class Ready(PrintingLifecycle):
         def start(self) -> None:
             say("ready")
 
     return RelayApplication(relay=a_relay(messages=0), lifecycles=[Ready("a")])
 
 
-def broker_away() -> OutboxRelay:
-    return a_relay(AwayPublisher())
+def broker_down() -> OutboxRelay:
+    return a_relay(UnavailablePublisher())
 
 
-def one_broker_away_and_no_retention() -> RelayApplication:
-    class Publisher(TalkingPublisher):
+def one_broker_down_and_no_retention() -> RelayApplication:
+    class Publisher(PrintingPublisher):
         def publish_stored(self, message: OutboxMessage) -> Receipt:
             if message.message_id == "m0":
                 raise PartitionUnavailableError("m0", "topic", "connection refused")
             return Receipt("")
 
-    class Report(TalkingLifecycle):
+    class Report(PrintingLifecycle):
         def shutdown(self) -> None:
             say(f"rows: {[one.message_id for one in relay.store.messages()]}")
 
@@ -144,9 +144,9 @@ def one_broker_away_and_no_retention() -> RelayApplication:
     return RelayApplication(relay=relay, lifecycles=[Report("a")])
 
 
-def database_away() -> OutboxRelay:
+def database_down() -> OutboxRelay:
     config = OutboxRelayConfig(poll_interval=dt.timedelta(minutes=5))
-    return OutboxRelay(store=AwayStore(), publisher=TalkingPublisher(), config=config)
+    return OutboxRelay(store=UnavailableStore(), publisher=PrintingPublisher(), config=config)
 
 
 def never_in_time() -> OutboxRelay:
@@ -155,22 +155,22 @@ def never_in_time() -> OutboxRelay:
 
 
 def cannot_start() -> RelayApplication:
-    lifecycles = [TalkingLifecycle("a"), TalkingLifecycle("b", fails_to_start=True)]
+    lifecycles = [PrintingLifecycle("a"), PrintingLifecycle("b", fails_to_start=True)]
     return RelayApplication(relay=a_relay(), lifecycles=lifecycles)
 
 
-def cannot_end() -> RelayApplication:
-    lifecycles = [TalkingLifecycle("a"), TalkingLifecycle("b", fails_to_end=True)]
+def cannot_shut_down() -> RelayApplication:
+    lifecycles = [PrintingLifecycle("a"), PrintingLifecycle("b", fails_to_end=True)]
     return RelayApplication(relay=a_relay(), lifecycles=lifecycles)
 
 
 def exits_during_shutdown() -> RelayApplication:
-    lifecycle = TalkingLifecycle("a", fails_to_end=True, error=SystemExit)
+    lifecycle = PrintingLifecycle("a", fails_to_end=True, error=SystemExit)
     return RelayApplication(relay=a_relay(), lifecycles=[lifecycle])
 
 
-def cannot_end_as_expected() -> RelayApplication:
-    lifecycle = TalkingLifecycle("a", fails_to_end=True, error=OutboxStoreError)
+def known_shutdown_error() -> RelayApplication:
+    lifecycle = PrintingLifecycle("a", fails_to_end=True, error=OutboxStoreError)
     return RelayApplication(relay=a_relay(), lifecycles=[lifecycle])
 
 
@@ -184,7 +184,7 @@ def hangs_in_a_destructor() -> OutboxRelay:
     return a_relay()
 
 
-def says_goodbye() -> OutboxRelay:
+def with_exit_handler() -> OutboxRelay:
     import atexit
 
     atexit.register(lambda: say("goodbye"))
@@ -219,7 +219,7 @@ def returns_text() -> str:
     return "relay"
 
 
-def has_a_lifecycle_without_an_end() -> RelayApplication:
+def lifecycle_without_shutdown() -> RelayApplication:
     return RelayApplication(relay=a_relay(), lifecycles=[object()])  # type: ignore[list-item]
 
 

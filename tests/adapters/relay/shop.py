@@ -6,7 +6,7 @@ from pathlib import Path
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd_relay import RelayApplication
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, create_sqlite_engine
-from tests.adapters.relay.apps import TalkingLifecycle, TalkingPublisher
+from tests.adapters.relay.apps import PrintingLifecycle, PrintingPublisher
 
 
 def outbox_in(file: Path) -> SqlAlchemyOutboxStore:
@@ -15,6 +15,6 @@ def outbox_in(file: Path) -> SqlAlchemyOutboxStore:
 
 def application() -> RelayApplication:
     relay = OutboxRelay(
-        store=outbox_in(Path(os.environ["OUTBOX_FILE"])), publisher=TalkingPublisher()
+        store=outbox_in(Path(os.environ["OUTBOX_FILE"])), publisher=PrintingPublisher()
     )
-    return RelayApplication(relay=relay, lifecycles=[TalkingLifecycle("a", fails_to_start=True)])
+    return RelayApplication(relay=relay, lifecycles=[PrintingLifecycle("a", fails_to_start=True)])

@@ -2,25 +2,25 @@ import pytest
 
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_relay import RelayApplication, load_application
-from tests.adapters.relay.apps import TalkingLifecycle, a_relay
+from tests.adapters.relay.apps import PrintingLifecycle, a_relay
 
 APPS = "tests.adapters.relay.apps"
 
 
-def test_a_factory_makes_the_application() -> None:
+def test_a_factory_creates_the_application() -> None:
     application = load_application(f"{APPS}:with_lifecycles")
 
     assert [repr(one) for one in application.lifecycles] == [
-        repr(TalkingLifecycle("a")),
-        repr(TalkingLifecycle("b")),
+        repr(PrintingLifecycle("a")),
+        repr(PrintingLifecycle("b")),
     ]
 
 
-def test_a_factory_may_make_just_a_relay() -> None:
+def test_a_factory_may_return_only_a_relay() -> None:
     assert load_application(f"{APPS}:just_a_relay").lifecycles == ()
 
 
-def test_a_factory_may_belong_to_something_else() -> None:
+def test_a_factory_may_be_a_nested_attribute() -> None:
     assert isinstance(load_application(f"{APPS}:Root.relay"), RelayApplication)
 
 
@@ -44,7 +44,7 @@ def test_a_factory_may_belong_to_something_else() -> None:
         (f"{APPS}:is_misconfigured", "OUTBOX_POLL_INTERVAL=1: expected a duration; OUTBOX_LEASE"),
         (f"{APPS}:returns_text", "a RelayApplication or an OutboxRelay, got 'relay'"),
         (
-            f"{APPS}:has_a_lifecycle_without_an_end",
+            f"{APPS}:lifecycle_without_shutdown",
             (
                 "the factory raised TypeError: lifecycles must have start() and shutdown() "
                 "methods, but <object o"
@@ -57,7 +57,7 @@ def test_a_factory_may_belong_to_something_else() -> None:
         ),
     ],
 )
-def test_what_makes_no_application_is_refused_with_the_reason(text: str, reason: str) -> None:
+def test_an_invalid_target_is_rejected_with_the_reason(text: str, reason: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         load_application(text)
 
@@ -66,14 +66,14 @@ def test_what_makes_no_application_is_refused_with_the_reason(text: str, reason:
     assert reason in problem
 
 
-def test_what_was_raised_is_the_cause() -> None:
+def test_the_factorys_exception_is_the_cause() -> None:
     with pytest.raises(ConfigurationError) as caught:
         load_application(f"{APPS}:raises")
 
     assert isinstance(caught.value.__cause__, ZeroDivisionError)
 
 
-def test_something_without_start_is_no_lifecycle() -> None:
+def test_a_lifecycle_without_start_is_rejected() -> None:
     class OnlyShutdown:
         def shutdown(self) -> None: ...
 
@@ -81,6 +81,6 @@ def test_something_without_start_is_no_lifecycle() -> None:
         RelayApplication(relay=a_relay(), lifecycles=[OnlyShutdown()])  # type: ignore[list-item]
 
 
-def test_something_else_than_a_relay_is_refused() -> None:
+def test_a_relay_of_the_wrong_type_is_rejected() -> None:
     with pytest.raises(TypeError, match="relay"):
         RelayApplication(relay="relay")  # type: ignore[arg-type]

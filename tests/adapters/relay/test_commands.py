@@ -94,7 +94,7 @@ def test_the_backlog_is_counted_without_starting_anything(operator: Operator) ->
     assert 0 <= float(seconds) < 600
 
 
-def test_dead_letters_are_listed_one_on_each_line_in_columns(operator: Operator) -> None:
+def test_dead_letters_are_listed_one_per_line_in_columns(operator: Operator) -> None:
     operator.add_dead_letters(
         a_message("m1", of="a\tb\x1b[2J"), error="RuntimeError: first\nsecond " + "x" * 3000
     )
@@ -121,7 +121,7 @@ def test_dead_letters_are_listed_one_on_each_line_in_columns(operator: Operator)
     assert second.split("\t")[2] == "é"
 
 
-def test_what_the_terminal_cannot_show_is_escaped(operator: Operator) -> None:
+def test_unprintable_characters_are_escaped(operator: Operator) -> None:
     operator.add_dead_letters(a_message("m1", of="é"))
 
     done = operator.run_process("failed", encoding="ascii")
@@ -130,7 +130,7 @@ def test_what_the_terminal_cannot_show_is_escaped(operator: Operator) -> None:
     assert done.stdout.split("\t")[2] == r"\xe9"
 
 
-def test_dead_letters_come_a_page_at_a_time(operator: Operator) -> None:
+def test_dead_letters_are_paginated(operator: Operator) -> None:
     operator.add_dead_letters(*[a_message(f"m{number}", of=str(number)) for number in range(3)])
 
     page = operator.run("failed", "--limit", "2")
@@ -144,7 +144,7 @@ def test_dead_letters_come_a_page_at_a_time(operator: Operator) -> None:
     assert nothing.stderr == "no dead letters after id 99\n"
 
 
-def test_a_reader_that_reads_no_further_ends_the_list_in_silence(operator: Operator) -> None:
+def test_a_closed_pipe_ends_the_list_without_an_error(operator: Operator) -> None:
     operator.add_dead_letters(*[a_message(f"m{number}", of=str(number)) for number in range(50)])
     operator.add_dead_letters(a_message("m", of="a"), error="x" * 4000)
     command = f"{sys.executable} -m pragmatic_ddd_relay failed --app tests.adapters.relay.shop:"
@@ -162,7 +162,7 @@ def test_a_reader_that_reads_no_further_ends_the_list_in_silence(operator: Opera
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_where_nothing_is_dead_it_is_said(operator: Operator) -> None:
+def test_an_empty_list_of_dead_letters_is_reported(operator: Operator) -> None:
     done = operator.run("failed")
 
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "no dead letters\n")
@@ -178,7 +178,7 @@ def test_dead_letters_are_replayed(operator: Operator) -> None:
     assert operator.status("m1") == operator.status("m2") == OutboxStatus.PENDING
 
 
-def test_what_was_not_replayed_is_said_and_fails_the_command(operator: Operator) -> None:
+def test_ignored_ids_are_reported_and_fail_the_replay(operator: Operator) -> None:
     operator.add_dead_letters(a_message("m1", of="a"), a_message("m2", of="b"))
     operator.store.skip(["m2"], by="ann", reason="no")
 
@@ -192,7 +192,7 @@ def test_what_was_not_replayed_is_said_and_fails_the_command(operator: Operator)
     ]
 
 
-def test_what_was_skipped_is_replayed_where_that_is_asked_for(operator: Operator) -> None:
+def test_skipped_messages_are_replayed_with_out_of_order(operator: Operator) -> None:
     operator.add_dead_letters(a_message("m1"))
     operator.store.skip(["m1"], by="ann", reason="no")
 
@@ -202,7 +202,7 @@ def test_what_was_skipped_is_replayed_where_that_is_asked_for(operator: Operator
     assert operator.status("m1") == OutboxStatus.PENDING
 
 
-def test_dead_letters_are_skipped_by_somebody_for_a_reason(operator: Operator) -> None:
+def test_skip_stores_the_operator_and_the_reason(operator: Operator) -> None:
     operator.add_dead_letters(a_message("m1"))
 
     done = operator.run_process(
@@ -219,7 +219,7 @@ def test_dead_letters_are_skipped_by_somebody_for_a_reason(operator: Operator) -
     assert "there are no unicorns" in str(entry.last_error)
 
 
-def test_an_outbox_that_cannot_be_read_is_one_sentence(operator: Operator) -> None:
+def test_an_unreadable_outbox_gives_a_one_line_error(operator: Operator) -> None:
     metadata.drop_all(operator.store.engine)
 
     done = operator.run("failed")
@@ -241,7 +241,7 @@ def test_an_outbox_that_cannot_be_read_is_one_sentence(operator: Operator) -> No
         (["failed", "--limit", "x"], "argument --limit"),
     ],
 )
-def test_wrong_arguments_change_nothing(
+def test_invalid_arguments_change_nothing(
     operator: Operator, arguments: list[str], reason: str
 ) -> None:
     operator.add_dead_letters(a_message("m1"))

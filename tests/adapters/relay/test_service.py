@@ -83,7 +83,7 @@ def run(start: Start, factory: str, *options: str) -> Process:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_finishes_the_send_in_hand_and_gives_back_the_rest(
+def test_a_signal_finishes_the_in_flight_send_and_releases_the_rest(
     start: Start, number: int
 ) -> None:
     process = run(start, "slow")
@@ -105,7 +105,7 @@ def test_a_signal_finishes_the_send_in_hand_and_gives_back_the_rest(
     ]
 
 
-def test_a_signal_cuts_the_sleep_short(start: Start) -> None:
+def test_a_signal_interrupts_the_sleep(start: Start) -> None:
     process = run(start, "idle")
     process.says("ready")
 
@@ -116,7 +116,7 @@ def test_a_signal_cuts_the_sleep_short(start: Start) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_second_signal_leaves_at_once(start: Start, number: int) -> None:
+def test_a_second_signal_exits_immediately(start: Start, number: int) -> None:
     process = run(start, "slow")
     process.says("publishing m0")
     process.signal(signal.SIGTERM)
@@ -141,22 +141,22 @@ def test_once_runs_until_nothing_is_due(start: Start) -> None:
     ]
 
 
-def test_once_fails_where_something_due_cannot_be_sent(start: Start) -> None:
-    process = run(start, "broker_away", "--once")
+def test_once_fails_if_a_due_message_cannot_be_sent(start: Start) -> None:
+    process = run(start, "broker_down", "--once")
 
     assert process.exit_code() == 1
     assert "the broker is unavailable: due messages stay in the outbox" in process.logged()
 
 
 def test_once_applies_retention_and_reports_a_partial_outage(start: Start) -> None:
-    process = run(start, "one_broker_away_and_no_retention", "--once")
+    process = run(start, "one_broker_down_and_no_retention", "--once")
 
     assert process.exit_code() == 1
     assert process.said() == ["start a", "rows: ['m0']"]
 
 
-def test_once_says_in_one_sentence_that_the_database_is_away(start: Start) -> None:
-    process = run(start, "database_away", "--once")
+def test_once_reports_a_database_outage_in_one_line(start: Start) -> None:
+    process = run(start, "database_down", "--once")
 
     assert process.exit_code() == 1
     (line,) = process.logged().splitlines()
@@ -165,7 +165,7 @@ def test_once_says_in_one_sentence_that_the_database_is_away(start: Start) -> No
     assert len(line) < 1200
 
 
-def test_once_does_not_turn_in_circles_where_no_send_would_end_within_its_lease(
+def test_once_does_not_loop_if_no_send_fits_in_the_lease(
     start: Start,
 ) -> None:
     process = run(start, "never_in_time", "--once")
@@ -175,7 +175,7 @@ def test_once_does_not_turn_in_circles_where_no_send_would_end_within_its_lease(
     assert "2 messages are due and cannot be sent" in process.logged()
 
 
-def test_what_cannot_start_is_logged_and_what_was_started_is_shut_down(start: Start) -> None:
+def test_a_failed_start_is_logged_and_started_lifecycles_are_shut_down(start: Start) -> None:
     process = run(start, "cannot_start")
 
     assert process.exit_code() == 1
@@ -186,37 +186,37 @@ def test_what_cannot_start_is_logged_and_what_was_started_is_shut_down(start: St
     assert "\n    RuntimeError: b cannot start\n" in logged
 
 
-def test_what_cannot_end_does_not_keep_the_others_from_ending(start: Start) -> None:
-    process = run(start, "cannot_end", "--once")
+def test_a_failed_shutdown_does_not_skip_the_other_lifecycles(start: Start) -> None:
+    process = run(start, "cannot_shut_down", "--once")
 
     assert process.exit_code() == 1
     assert process.said()[-2:] == ["shutdown b", "shutdown a"]
     assert "RuntimeError: b cannot end" in process.logged()
 
 
-def test_what_cannot_end_for_a_known_reason_is_one_sentence(start: Start) -> None:
-    process = run(start, "cannot_end_as_expected", "--once")
+def test_a_known_shutdown_error_is_logged_in_one_line(start: Start) -> None:
+    process = run(start, "known_shutdown_error", "--once")
 
     assert process.exit_code() == 1
     assert process.logged().splitlines()[-1].endswith("could not be shut down: a cannot end")
     assert "Traceback" not in process.logged()
 
 
-def test_it_ends_though_a_native_client_hangs_in_its_destructor(start: Start) -> None:
+def test_the_process_exits_although_a_native_destructor_hangs(start: Start) -> None:
     process = run(start, "hangs_in_a_destructor", "--once")
 
     assert process.exit_code() == 0
     assert "published m2" in process.said()
 
 
-def test_what_was_registered_for_the_end_is_called(start: Start) -> None:
-    process = run(start, "says_goodbye", "--once")
+def test_exit_handlers_are_called(start: Start) -> None:
+    process = run(start, "with_exit_handler", "--once")
 
     assert process.exit_code() == 0
     assert process.said() == ["goodbye"]
 
 
-def test_a_traceback_follows_its_record_line_by_line_and_cannot_be_taken_for_one(
+def test_a_traceback_is_indented_below_its_log_record(
     start: Start,
 ) -> None:
     process = run(start, "logs_a_traceback", "--once")
@@ -257,9 +257,7 @@ def test_the_log_level_can_be_chosen(start: Start) -> None:
         ),
     ],
 )
-def test_what_makes_no_application_for_a_known_reason_is_one_sentence(
-    start: Start, app: str, reason: str
-) -> None:
+def test_a_known_load_error_is_one_line(start: Start, app: str, reason: str) -> None:
     process = start("run", "--app", app)
 
     assert process.exit_code() == 2
@@ -279,7 +277,7 @@ def test_what_makes_no_application_for_a_known_reason_is_one_sentence(
         ),
     ],
 )
-def test_where_something_unexpected_was_raised_is_shown(
+def test_an_unexpected_load_error_shows_its_traceback(
     start: Start, app: str, place: str, reason: str
 ) -> None:
     process = start("run", "--app", app)
@@ -301,14 +299,14 @@ def test_where_something_unexpected_was_raised_is_shown(
         (["stop"], "stop"),
     ],
 )
-def test_wrong_arguments_are_explained(start: Start, arguments: list[str], reason: str) -> None:
+def test_invalid_arguments_are_explained(start: Start, arguments: list[str], reason: str) -> None:
     process = start(*arguments)
 
     assert process.exit_code() == 2
     assert reason in process.logged()
 
 
-def test_the_process_ends_and_says_that_it_has_failed(start: Start) -> None:
+def test_the_process_exits_with_a_failure_code(start: Start) -> None:
     process = run(start, "exits_during_shutdown", "--once")
 
     assert process.exit_code() == 1
