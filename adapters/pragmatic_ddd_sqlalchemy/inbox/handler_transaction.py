@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.exc import InvalidRequestError, UnboundExecutionError
+from sqlalchemy.exc import InvalidRequestError, SQLAlchemyError, UnboundExecutionError
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.arguments import is_callable, safe_repr
@@ -31,7 +31,12 @@ from pragmatic_ddd_sqlalchemy.connections.rollbacks import (
     watch_errors,
 )
 from pragmatic_ddd_sqlalchemy.connections.timeouts import InterruptibleConnections
-from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, is_conflict, translated
+from pragmatic_ddd_sqlalchemy.errors import (
+    conflicts_translated,
+    is_conflict,
+    translate_error,
+    translated,
+)
 from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.transactions import back_off
@@ -148,9 +153,11 @@ class HandlerTransactions(Generic[WorkT]):
         with work:
             try:
                 connection = self._connection(session, watch)
-                with translated(connection, self.table):
+                try:
                     watch.connected(connection)
                     skip_reason = mark(connection)
+                except SQLAlchemyError as error:
+                    raise translate_error(error, connection, self.table) from error
                 if skip_reason is None:
                     self._handle(work, connection, handler, watch)
                 return skip_reason
@@ -209,9 +216,11 @@ class HandlerTransactions(Generic[WorkT]):
                     "the handler has ended the transaction in which the event is marked: only "
                     "the inbox may commit, roll back or close it"
                 )
+            watch.start(Step.COMMIT)  # with some drivers, these checks query the server
             with translated(connection):
                 check_not_rolled_back(connection)
                 check_not_aborted(connection)
+            watch.start(Step.HANDLER)  # the flush is part of the handler's work
             guard.is_open = True
             if isinstance(work, SqlAlchemyUnitOfWork):
                 work.commit()

@@ -14,7 +14,6 @@ because it has a busy timeout.
 """
 
 import asyncio
-import contextlib
 import enum
 import logging
 import threading
@@ -25,7 +24,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
-from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
+from pragmatic_ddd.application.outbox.delivery.timeouts import Watch, watchdog
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd_sqlalchemy.connections.timeouts import (
     Checkout,
@@ -38,7 +37,7 @@ _logger = logging.getLogger(__name__)
 TIMEOUT_SECONDS = 10.0
 
 
-class Step(enum.IntEnum):
+class Step(enum.Enum):
     """The steps of an inbox transaction, in order."""
 
     BIND = enum.auto()
@@ -46,6 +45,7 @@ class Step(enum.IntEnum):
     MARK = enum.auto()
     HANDLER = enum.auto()
     COMMIT = enum.auto()
+    ROLLBACK = enum.auto()
 
 
 @attrs.define(eq=False)
@@ -54,7 +54,7 @@ class TransactionWatch:
 
     Attributes:
         connections: By engine, the record of lost connections that all transactions share.
-        step: The last step that was started.
+        step: The last step that was started, other than the rollback.
         has_timed_out: Whether a statement of the inbox itself was interrupted.
         is_lost: After the block, whether the connection was lost.
         is_reachable: After the block, false if a new connection has failed too.
@@ -65,18 +65,22 @@ class TransactionWatch:
     has_timed_out: bool = False
     is_lost: bool = False
     is_reachable: bool = True
-    # The statement or step that is running, and its start time. Replaced as a whole.
-    _running: tuple[str, float] = ("", 0.0)
+    # The step that is running, and its start time. Replaced as a whole.
+    _running: tuple[Step, float] = (Step.BIND, 0.0)
     _checkout: Checkout | None = None
-    _stack: contextlib.ExitStack = attrs.field(factory=contextlib.ExitStack)
+    _timer: Watch | None = None
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
-        self._stack.close()
-        checkout = self._checkout
-        if checkout is None or not checkout.is_lost:
+        if self._timer is not None:
+            self._timer.__exit__()
+            self._timer = None  # it refers back to this object
+        if (checkout := self._checkout) is None:
+            return
+        checkout.__exit__()
+        if not checkout.is_lost:
             return
         is_timeout = checkout.is_cancelled and isinstance(error, asyncio.CancelledError)
         if not (is_timeout or error is None or isinstance(error, Exception)):
@@ -97,10 +101,10 @@ class TransactionWatch:
             self.connections.setdefault(engine.dialect, InterruptibleConnections(engine))
         self.connections[engine.dialect].retry_terminations(TIMEOUT_SECONDS)
         self.start(Step.CONNECT)
-        checkout = self._checkout = self._stack.enter_context(Checkout(engine, TIMEOUT_SECONDS))
-        self._stack.enter_context(
-            watchdog().watching(TIMEOUT_SECONDS, lambda: self._on_timer(checkout))
-        )
+        # Not an ExitStack, because this runs for every event.
+        checkout = self._checkout = Checkout(engine, TIMEOUT_SECONDS).__enter__()
+        self._timer = watchdog().watching(TIMEOUT_SECONDS, lambda: self._on_timer(checkout))
+        self._timer.__enter__()
 
     def connected(self, connection: sa.Connection) -> None:
         """Start the mark on the connection that the session has checked out."""
@@ -111,19 +115,19 @@ class TransactionWatch:
 
     def start(self, step: Step) -> None:
         """Start the timeout of the next step."""
-        self.step, self._running = step, (step.name, time.monotonic())
+        self.step, self._running = step, (step, time.monotonic())
 
     def start_rollback(self) -> None:
         """Start the timeout for closing the session; ``step`` still shows how far it got."""
-        self._running = "ROLLBACK", time.monotonic()
+        self._running = Step.ROLLBACK, time.monotonic()
 
     def _on_timer(self, checkout: Checkout) -> float:
         """Called by the watchdog, which must not block. Return the seconds until the next call."""
-        running = name, started = self._running
+        running = step, started = self._running
         if (remaining := started + checkout.timeout_seconds - time.monotonic()) > 0:
             return remaining
-        if name == Step.CONNECT.name:
-            self._interrupt(checkout, name, "was not established")
+        if step is Step.CONNECT:
+            self._interrupt(checkout, step, "was not established")
         elif (task := checkout.task) is not None:
             check = greenlet_spawn(self._check, checkout, running)
             asyncio.run_coroutine_threadsafe(check, task.get_loop())
@@ -133,22 +137,22 @@ class TransactionWatch:
             ).start()
         return checkout.timeout_seconds
 
-    def _check(self, checkout: Checkout, running: tuple[str, float]) -> None:
-        connections, (name, _) = self.connections[checkout.engine.dialect], running
+    def _check(self, checkout: Checkout, running: tuple[Step, float]) -> None:
+        connections, (step, _) = self.connections[checkout.engine.dialect], running
         state = connections.probe(checkout.session, checkout.timeout_seconds)
-        if name == Step.HANDLER.name:
+        if step is Step.HANDLER:
             is_silent = state is SessionState.GONE
         else:
             is_silent = state is not SessionState.BUSY
-        if is_silent and self._running[1] == running[1]:
-            self._interrupt(checkout, name, state.value)
+        if is_silent and self._running is running:
+            self._interrupt(checkout, step, state.value)
 
-    def _interrupt(self, checkout: Checkout, name: str, state: str) -> None:
-        self.has_timed_out = name != Step.HANDLER.name
+    def _interrupt(self, checkout: Checkout, step: Step, state: str) -> None:
+        self.has_timed_out = step is not Step.HANDLER
         if checkout.interrupt():
             _logger.warning(
                 "inbox: step %s has not ended after %g s, and its server session %s; reconnecting",
-                name,
+                step.name,
                 checkout.timeout_seconds,
                 state,
             )

@@ -102,9 +102,11 @@ class Consumer:
     def by_backend(self, **statements):
         return statements[self.url.get_backend_name()]
 
-    def kill(self, session):
+    def kill(self, session, *, silently=False):
         query = self.by_backend(postgresql="pg_backend_pid()", mysql="connection_id()")
         number = session.scalar(sa.text(f"SELECT {query}"))
+        if silently:
+            self.gate.drop_open_connections()
         with self.database.engine.connect() as other:
             other.exec_driver_sql(
                 self.by_backend(
@@ -376,12 +378,7 @@ def refusing(consumer):
 @on_one_server
 def test_handler_stops_waiting_for_a_session_that_no_longer_exists(consumer, short_timeout, caplog):
     def wait_for_the_old_primary(session):
-        query = consumer.by_backend(postgresql="pg_backend_pid()", mysql="connection_id()")
-        number = session.scalar(sa.text(f"SELECT {query}"))
-        consumer.gate.drop_open_connections()
-        kill = consumer.by_backend(postgresql="SELECT pg_terminate_backend({})", mysql="KILL {}")
-        with consumer.database.engine.connect() as other:
-            other.exec_driver_sql(kill.format(number))
+        consumer.kill(session, silently=True)
         select_one(session)
 
     consumer.fill_pool()
