@@ -102,24 +102,20 @@ def test_rebalance_waits_for_a_running_handler_until_its_timeout(
         "max_poll_interval": (300 if is_in_time else 3) * SECOND,
     }
     caplog.set_level(logging.INFO)
-    first = stage.join("a", block)
+    *_, moving = stage.one_of_each_partition()  # "range" gives it to the last client id
+    stage.join("a", block, client_id="a")
     stage.members.callback(may_end.set)
-    stage.publish(["order-1"], range(2))
+    stage.publish([moving], range(2))
     wait_until(has_begun.is_set)
-    stage.join("b")
 
+    stage.join("b", client_id="b")
+    wait_until(lambda: "is giving up" in caplog.text)
     if is_in_time:
-        wait_until(lambda: "is giving up" in caplog.text)
-    else:
-        wait_until(lambda: "while a handler was running" in caplog.text)
-        wait_until(lambda: caplog.text.count("was assigned") >= 3)
-    may_end.set()
+        may_end.set()
 
-    stage.recorded.wait_for(2)
-    first.shutdown()
-    wait_until(lambda: stage.committed() == 2)
-    if is_in_time:
-        assert stage.recorded.numbers()["order-1"] == [0, 1]
+    wait_until(lambda: 1 in stage.recorded.numbers("b")[moving])
+    assert stage.recorded.numbers("b")[moving] == ([1] if is_in_time else [0, 1])
+    wait_until(lambda: ("while a handler was running" in caplog.text) is not is_in_time)
 
 
 def test_members_of_one_process_handle_concurrently(stage: Stage) -> None:
