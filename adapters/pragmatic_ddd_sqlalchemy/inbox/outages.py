@@ -69,7 +69,8 @@ def unavailable(error: Exception) -> InboxUnavailableError:
     is_matched = isinstance(error, SQLAlchemyError | OutboxStoreError | UnitOfWorkError | OSError)
     if not is_matched or isinstance(error, InboxUnavailableError):
         return InboxUnavailableError(message)
-    combined = _combined_with(type(error))
+    original: type = type(error)
+    combined = _combined_with(original)
     result = combined.__new__(combined)  # the constructors differ
     vars(result).update(vars(error))
     result.args = (message,)
