@@ -42,12 +42,13 @@ class Lanes(Generic[RawT]):
         self._numbers = itertools.count()
         self._size = 0
         self._running_batches = 0
+        self._idle_threads = 0
         self._has_exclusive = False
         self._deadline: float | None = None
         self._conditions: list[Callable[[], bool]] = []
-        lock = threading.RLock()
-        self._work_changed = threading.Condition(lock)
-        self._condition_met = threading.Condition(lock)
+        self._lock = threading.RLock()
+        self._work_changed = threading.Condition(self._lock)
+        self._condition_met = threading.Condition(self._lock)
 
     @property
     def is_open(self) -> bool:
@@ -67,29 +68,31 @@ class Lanes(Generic[RawT]):
     @property
     def runnable(self) -> int:
         """The number of messages in lanes that are not paused."""
-        with self._work_changed:
+        with self._lock:
+            if not self._paused:
+                return self._size
             return self._size - sum(len(lane.waiting) for _, _, lane in self._paused)
 
     @property
     def busy_lanes(self) -> int:
         """The number of lanes that are ready or running."""
-        with self._work_changed:
+        with self._lock:
             return len(self._lanes) - len(self._paused)
 
     def size(self, lane: Hashable) -> int:
         """Return the number of waiting and running messages of a lane."""
-        with self._work_changed:
+        with self._lock:
             found = self._lanes.get(lane)
             return 0 if found is None else len(found.waiting) + found.running
 
     def is_running(self, lane: Hashable) -> bool:
         """Return whether a message of the lane was taken and is not back yet."""
-        with self._work_changed:
+        with self._lock:
             return lane in self._lanes and self._lanes[lane].running > 0
 
     def add(self, messages: Iterable[InboundMessage[RawT]]) -> None:
         """Append messages to their lanes."""
-        with self._work_changed:
+        with self._lock:
             for message in messages:
                 self._size += 1
                 if (lane := self._lanes.get(message.lane)) is not None:
@@ -101,7 +104,7 @@ class Lanes(Generic[RawT]):
 
     def revoke(self, lanes: Collection[Hashable] | None = None) -> list[InboundMessage[RawT]]:
         """Remove and return the waiting messages of these lanes, or of all lanes."""
-        with self._work_changed:
+        with self._lock:
             removed: list[InboundMessage[RawT]] = []
             for name in list(self._lanes if lanes is None else lanes):
                 if (lane := self._lanes.get(name)) is None:
@@ -121,7 +124,7 @@ class Lanes(Generic[RawT]):
     def wait_until(self, condition: Callable[[], bool], timeout: float) -> bool:
         """Wait for a condition, the timeout or ``has_ended``, and return the condition's value."""
         end = time.monotonic() + timeout
-        with self._condition_met:
+        with self._lock:
             self._conditions.append(condition)
             try:
                 while not condition() and not self.has_ended and (now := time.monotonic()) < end:
@@ -135,15 +138,17 @@ class Lanes(Generic[RawT]):
 
         The caller must pass them to ``finish`` or ``postpone``, and then call this again.
         """
-        with self._work_changed:
+        with self._lock:
             while self.is_open:
                 wait = self._resume_due_lanes()
                 if batch := self._next_batch(limit):
                     self._running_batches += 1
-                    if self._ready or self._paused:  # another thread must take over the waiting
+                    if self._idle_threads and (self._ready or self._paused):  # one must take over
                         self._work_changed.notify()
                     return batch
+                self._idle_threads += 1
                 self._work_changed.wait(wait)
+                self._idle_threads -= 1
         return []
 
     def is_revoked(self, message: InboundMessage[RawT]) -> bool:
@@ -152,7 +157,7 @@ class Lanes(Generic[RawT]):
 
     def finish(self, batch: Sequence[InboundMessage[RawT]]) -> None:
         """Remove messages that were acknowledged or released."""
-        with self._work_changed:
+        with self._lock:
             self._size -= len(batch)
             self._end_run(batch, until=0.0)
 
@@ -164,7 +169,7 @@ class Lanes(Generic[RawT]):
         Returns:
             The messages that were removed instead, because their lanes were revoked.
         """
-        with self._work_changed:
+        with self._lock:
             revoked = [message for message in batch if self.is_revoked(message)]
             self._size -= len(revoked)
             for message in reversed(batch):
@@ -177,7 +182,7 @@ class Lanes(Generic[RawT]):
 
     def close(self, deadline: float) -> None:
         """Stop handing out messages, and give running handlers until ``deadline``. Idempotent."""
-        with self._work_changed:
+        with self._lock:
             if self._deadline is None:
                 self._deadline = deadline
             self._work_changed.notify_all()
@@ -206,13 +211,15 @@ class Lanes(Generic[RawT]):
     def _end_run(self, batch: Sequence[InboundMessage[RawT]], until: float) -> None:
         self._running_batches -= 1
         self._has_exclusive = False
-        for name in dict.fromkeys(message.lane for message in batch):
-            lane = self._lanes[name]
+        for message in batch:
+            lane = self._lanes.get(message.lane)
+            if lane is None or not lane.running:  # an earlier message of the batch has ended it
+                continue
             was_revoked, lane.is_revoked, lane.running = lane.is_revoked, False, 0
             if lane.waiting:
                 self._schedule(lane, 0.0 if was_revoked else until)
             else:
-                del self._lanes[name]
+                del self._lanes[lane.name]
         self._wake_reader()
 
     def _schedule(self, lane: _Lane[RawT], until: float = 0.0) -> None:
@@ -232,8 +239,9 @@ class Lanes(Generic[RawT]):
 
     def _wake_reader(self) -> None:
         # Waking the reader for every message would cost more than a fast handler.
-        if not self.is_open or any(condition() for condition in self._conditions):
-            self._condition_met.notify_all()
+        for condition in self._conditions:
+            if self._deadline is not None or condition():
+                self._condition_met.notify_all()
 
 
 def _can_share_a_batch(message: InboundMessage[RawT]) -> bool:

@@ -1,11 +1,9 @@
 """Reports what holds a consumer up: a database outage, retries, or a slow handler."""
 
-import contextlib
 import datetime as dt
 import logging
 import threading
 import time
-from collections.abc import Iterator
 from typing import Any
 
 import attrs
@@ -25,13 +23,6 @@ _REMINDER_SECONDS = 60.0
 _OVERDUE_SECONDS = 5.0
 
 
-@attrs.define(eq=False)
-class _Attempt:
-    message: InboundMessage[Any]
-    started_at: float
-    warnings: int = 0
-
-
 @attrs.define(eq=False, kw_only=True)
 class ConsumerMonitor:
     """Watches the messages of one consumer group in this process. Thread-safe.
@@ -42,6 +33,7 @@ class ConsumerMonitor:
         slow_after: How long a handler may run before it is reported.
         metrics: Receives the stalled time.
         logger: The adapter's logger.
+        running: When each running attempt started. Handler threads add and remove their own.
     """
 
     group: str
@@ -49,7 +41,7 @@ class ConsumerMonitor:
     slow_after: dt.timedelta
     metrics: IEventMetrics
     logger: logging.Logger
-    _running: set[_Attempt] = attrs.field(factory=set, init=False)
+    running: dict[InboundMessage[Any], float] = attrs.field(factory=dict, init=False)
     _outage_logged_at: float | None = attrs.field(default=None, init=False)
     _stopped: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
     _threads: list[threading.Thread] = attrs.field(factory=list, init=False, repr=False)
@@ -62,16 +54,6 @@ class ConsumerMonitor:
         """Stop the thread. Idempotent."""
         self._stopped.set()
         join_all(dt.timedelta(seconds=_MAX_INTERVAL_SECONDS), self._threads)
-
-    @contextlib.contextmanager
-    def watching(self, message: InboundMessage[Any]) -> Iterator[None]:
-        """Record that a message is being handled during the block."""
-        attempt = _Attempt(message, time.monotonic())
-        self._running.add(attempt)
-        try:
-            yield
-        finally:
-            self._running.discard(attempt)
 
     def report_outage(self, message: InboundMessage[Any], error: BaseException) -> None:
         """Log that a message waits for the inbox's database, at most once a minute."""
@@ -94,13 +76,13 @@ class ConsumerMonitor:
 
     def _stalls(self) -> dict[StallReason, list[float]]:
         """Return, for each reason, how long each affected message has been held up."""
-        now, running = time.monotonic(), self._running.copy()
-        ages = (now - attempt.started_at for attempt in running)
+        now, running = time.monotonic(), self.running.copy()
+        ages = (now - started_at for started_at in running.values())
         stalls: dict[StallReason, list[float]] = {reason: [] for reason in StallReason}
         stalls[StallReason.SLOW_HANDLER] += (
             age for age in ages if age >= self.slow_after.total_seconds()
         )
-        running_keys = {attempt.message.key for attempt in running}
+        running_keys = {message.key for message in running}
         for key, failure in self.redeliveries.failures().items():
             if key in running_keys or now < failure.not_before + _OVERDUE_SECONDS:
                 reason = StallReason.DATABASE if is_outage(failure.error) else StallReason.RETRY
@@ -117,23 +99,25 @@ class ConsumerMonitor:
             now, stalls = time.monotonic(), self._stalls()
             for reason in filter(stalls.get, StallReason):
                 report_stall(self.metrics, self.group, reason, now - last)
+            self._log_slow_handlers(last, now)
             last = now
-            self._log_slow_handlers(now)
             if self._outage_logged_at is not None and not stalls[StallReason.DATABASE]:
                 self._outage_logged_at = None
                 self.logger.info("group %s no longer waits for the inbox's database", self.group)
 
-    def _log_slow_handlers(self, now: float) -> None:
+    def _log_slow_handlers(self, last: float, now: float) -> None:
         """Log each slow handler at the threshold, and whenever its time has doubled."""
-        for attempt in self._running.copy():
-            seconds = now - attempt.started_at
-            if seconds >= self.slow_after.total_seconds() * 2**attempt.warnings:
-                attempt.warnings += 1
+        for message, started_at in self.running.copy().items():
+            before, after = (
+                int(max(0.0, moment - started_at) / self.slow_after.total_seconds())
+                for moment in (last, now)
+            )
+            if after.bit_length() > before.bit_length():
                 self.logger.warning(
                     "%s: a handler has been running for %.0f s, and later messages wait for it; "
                     "if that is expected, raise consumer.slow-handler-threshold",
-                    attempt.message.description,
-                    seconds,
+                    message.description,
+                    now - started_at,
                 )
 
 

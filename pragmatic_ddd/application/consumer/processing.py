@@ -121,12 +121,14 @@ class MessageProcessor:
         """Pass messages to ``handle_batch``; the result is that of ``attempt``."""
         if self.handle_batch is None:
             raise TypeError("attempt_batch requires handle_batch")
+        self._monitor.running[batch[0]] = time.monotonic()
         try:
-            with self._monitor.watching(batch[0]):
-                contextvars.copy_context().run(self.handle_batch, batch)
+            contextvars.copy_context().run(self.handle_batch, batch)
         except BaseException:  # noqa: BLE001  # the single attempts report the cause
             self.logger.info("a batch of %s messages failed; retrying them singly", len(batch))
             return time.monotonic()
+        finally:
+            del self._monitor.running[batch[0]]
         return None
 
     def settle(
@@ -165,8 +167,9 @@ class MessageProcessor:
         if message.rejection is not None:
             return self._record(message, message.rejection, done)
         run = contextvars.copy_context().run
+        self._monitor.running[message] = time.monotonic()
         try:
-            with self._monitor.watching(message), message.around_attempt():
+            with message.around_attempt():
                 if self.handle_batch is not None:
                     run(self.handle_batch, [message])
                 else:
@@ -174,6 +177,8 @@ class MessageProcessor:
                     run(deliver, message.event_type, message.read, done=done, where=where)
         except BaseException as error:  # noqa: BLE001  # SystemExit must not stop the consumer
             return self._record(message, error, done)
+        finally:
+            del self._monitor.running[message]
         return None
 
     def _record(

@@ -73,6 +73,8 @@ class Course:
 
     def ready(self) -> list[Subscriber]:
         """Remove and return the subscribers whose dependencies are met, in registration order."""
+        if not self._waiting:  # nothing is ever added
+            return []
         with self._lock:
             ready = [each for each in self._waiting.values() if self._is_ready(each)]
             for each in ready:
@@ -227,6 +229,8 @@ def _line(outcome: SubscriberOutcome) -> str:
 
 def reject_unfinished(result: object) -> None:
     """Raise ``TypeError`` if a handler returned a future, an awaitable or a generator."""
+    if result is None:
+        return
     is_later = isinstance(result, Future) or inspect.isawaitable(result)
     if is_later or inspect.isgenerator(result) or inspect.isasyncgen(result):
         if inspect.iscoroutine(result):
