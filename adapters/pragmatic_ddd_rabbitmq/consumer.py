@@ -133,8 +133,6 @@ class QueueSource:
 
     def dead_letter(self, message: _Message, failure: Failure) -> None:
         self.dead_letters.send(message.raw, failure)
-        if isinstance(failure.error, PoisonMessageError):
-            self._markers.forget(message.key)
 
     def close(self) -> None:
         try:

@@ -6,7 +6,8 @@ running, and an empty queue, its *marker*, exists during each attempt. A crash l
 
     <group>-attempt-<hash of the message's key>-<number of the crash>
 
-Errors are on the safe side: if a marker cannot be declared, the attempt runs without it.
+If a marker cannot be declared, the attempt runs without it. Markers expire after a day, and a
+redriven copy does not see them, because it has another key.
 """
 
 import contextlib
@@ -14,7 +15,7 @@ import hashlib
 import logging
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Final
 
 import attrs
@@ -77,10 +78,6 @@ class CrashMarkers:
         finally:
             self._unmark()
 
-    def forget(self, key: str) -> None:
-        """Delete the markers of a dead letter, so that it is handled if it is redriven."""
-        self._delete(_names(self.group, key))
-
     def close(self) -> None:
         """Delete the marker of a running attempt: a shutdown is not a crash."""
         self._is_closed = True
@@ -100,16 +97,15 @@ class CrashMarkers:
     def _unmark(self) -> None:
         with self._lock:
             if self._running is not None:
-                self._delete([self._running])
+                self._delete(self._running)
                 self._running = None
 
-    def _delete(self, names: Sequence[str]) -> None:
+    def _delete(self, name: str) -> None:
         try:
             with self._channel() as channel:
-                for name in names:
-                    channel.queue_delete(name)
+                channel.queue_delete(name)
         except LinkLostError as lost:
-            _logger.warning("cannot delete %s, which counts as a crash: %s", names[0], lost)
+            _logger.warning("cannot delete %s, which counts as a crash: %s", name, lost)
 
     @contextlib.contextmanager
     def _channel(self) -> Iterator[AmqpChannel]:

@@ -67,7 +67,7 @@ class DeadLetterWriter:
             exchange=self.exchange,
             routing_key=message.routing_key,
             body=message.body,
-            message_id=short_string(message.message_id or message.key),
+            message_id=short_string(message.message_id or message.derived_id),
             type=short_string(message.event_type),
             content_type=short_string(message.content_type or JSON),
             headers={

@@ -15,6 +15,7 @@ import datetime as dt
 import functools
 import hashlib
 import re
+import zlib
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -34,6 +35,7 @@ from pragmatic_ddd.application.events.wire_format import (
     DEAD_LETTER_AT,
     DEFAULT_SOURCE,
     ID,
+    SOURCE,
     SUBJECT,
     SUBSCRIBER,
     TIME,
@@ -174,7 +176,17 @@ class ReceivedMessage:
 
     @property
     def key(self) -> str:
-        """Identifies the message across redeliveries. Delayed copies of one event differ in it."""
+        """Identifies the message across redeliveries, in every process.
+
+        An id is not enough: another producer may use it too, and so does a redriven copy.
+        """
+        get, redriven = self.attributes.get, self.headers.get(DEAD_LETTER_AT)
+        origin = f"{get(SOURCE)} {get(TYPE)} {get(SUBJECT)} {redriven}"
+        return f"{self.derived_id} {origin} {zlib.crc32(self.body)}"
+
+    @property
+    def derived_id(self) -> str:
+        """Stands in for a missing ``message_id``. Delayed copies of one event differ in it."""
         attributes = self.attributes
         if ID not in attributes:
             properties = ascii((self.message_id, sorted(attributes.items())))

@@ -141,6 +141,21 @@ def test_a_missing_attribute_is_named_with_the_message() -> None:
         event_of(came(attrs.evolve(message, headers=headers)))
 
 
+def test_only_a_redelivery_has_the_same_key() -> None:
+    message = came(outgoing(a_stored_event(), "e"))
+    others = [
+        attrs.evolve(message, body=b"other"),
+        attrs.evolve(message, headers={"dead_letter_at": "2030-01-01T00:00:00+00:00"}),
+        *(
+            attrs.evolve(message, attributes={**message.attributes, name: "other"})
+            for name in ("id", "source", "type", "subject")
+        ),
+    ]
+
+    assert message.key == attrs.evolve(message, session=3, delivery_tag=1, returns=1).key
+    assert message.key not in {other.key for other in others}
+
+
 def test_a_message_without_attributes_has_a_key_that_survives_redelivery() -> None:
     message = came(outgoing(a_stored_event(), "e"))
     foreign = attrs.evolve(message, attributes={}, headers={})

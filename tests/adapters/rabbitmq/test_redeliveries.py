@@ -6,10 +6,12 @@ import threading
 import time
 from urllib.parse import urlsplit
 
+import attrs
 import pytest
 
 from pragmatic_ddd_rabbitmq import RabbitMqConfig
-from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager, an_order_paid
+from pragmatic_ddd_rabbitmq.messages import outgoing
+from tests.adapters.rabbitmq.shop import OrderPaid, an_event_manager, an_order_paid, stored
 from tests.adapters.rabbitmq.waiting import wait_until
 from tests.dead_letter_queues import ids_of, no_progress
 from tests.script import run_script
@@ -137,6 +139,30 @@ def test_a_requeued_event_keeps_all_its_attempts(space):
     (letter,) = dead_letters(space)
     assert letter.headers["dead_letter_attempts"] == "3"
     assert "ZeroDivisionError" in letter.headers["dead_letter_error"]
+
+
+def test_events_with_the_same_id_do_not_share_their_retry_state(space):
+    handled, failed = [], threading.Event()
+
+    def fail(_):
+        failed.set()
+        raise LookupError("out of stock")
+
+    def publish(aggregate, source):
+        event = attrs.evolve(stored(an_order_paid(of=aggregate)), message_id="1")
+        message = outgoing(event, space.exchange, source=source)
+        space.client.publish(space.exchange, message.routing_key, message.body, message.headers)
+
+    backoff = {"retry_backoff_base": _TIMEOUT, "retry_backoff_cap": _TIMEOUT}
+    events = a_consumer(
+        space, lambda event: handled.append(event.aggregate_id), consumer_threads=1, **backoff
+    )
+    events.register_subscriber("mail", OrderPaid, fail)
+    with events:
+        publish("a", "/shop")
+        assert failed.wait(_TIMEOUT.total_seconds())
+        publish("b", "/marketplace")
+        wait_until(lambda: handled == ["a", "b"], lambda: handled)
 
 
 def test_requeued_events_are_handled_one_at_a_time(space):
