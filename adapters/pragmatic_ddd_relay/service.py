@@ -170,7 +170,7 @@ class RelayService:
                 done.untried,
             )
         if relay.health.partition_failures:
-            _logger.error("a broker is unavailable: its aggregates' messages stay in the outbox")
+            _logger.error("partial outage: messages of affected aggregates stay in the outbox")
             return FAILURE
         return SUCCESS
 
