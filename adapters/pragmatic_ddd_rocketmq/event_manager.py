@@ -38,6 +38,7 @@ from pragmatic_ddd_rocketmq.consumer import ConsumerAccess, NativeConsumer
 from pragmatic_ddd_rocketmq.dead_letter_queue import RocketMqDeadLetterQueue
 from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError, translated
 from pragmatic_ddd_rocketmq.messages import (
+    CONTROL,
     MAX_BODY_BYTES,
     OutgoingMessage,
     checked_topic,
@@ -338,7 +339,11 @@ class RocketMqEventManager(ConfiguredEventManager):
         if library is None or group is None:
             return None
         writer = DeadLetterWriter(
-            group=group, max_body_bytes=MAX_BODY_BYTES, build=dead_letter, send=producer.send
+            group=group,
+            max_body_bytes=MAX_BODY_BYTES,
+            control=CONTROL,
+            build=dead_letter,
+            send=producer.send,
         )
         consumer = NativeConsumer(
             library=library,

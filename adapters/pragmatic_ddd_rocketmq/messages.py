@@ -8,13 +8,8 @@ from typing import Any
 
 import attrs
 
-from pragmatic_ddd.application.events import (
-    EVERYBODY,
-    Addressee,
-)
-from pragmatic_ddd.application.events.wire_format import (
-    DEFAULT_SOURCE,
-)
+from pragmatic_ddd.application.events import EVERYBODY, Addressee
+from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import MAX_WORD_LENGTH, Letter
@@ -37,9 +32,10 @@ from pragmatic_ddd_rocketmq_remoting.validation import checked_topic as checked_
 MAX_BODY_BYTES = 4 * 1024 * 1024 - 64 * 1024  # the broker's 4 MiB count after compression
 MAX_PROPERTIES_BYTES = 31 * 1024  # of the broker's 32 KiB: client and broker add their own
 MAX_DELAY_LEVEL = 18
+CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
 _SEPARATORS_BYTES = 2  # one after the name, one after the value
-_check_text = functools.partial(check_text, control=re.compile(r"[\x00-\x1f\x7f]"))
+_check_text = functools.partial(check_text, control=CONTROL)
 
 # Reserved by the client and the broker (MessageConst of RocketMQ 5.3).
 _SYSTEM_PROPERTIES = frozenset(

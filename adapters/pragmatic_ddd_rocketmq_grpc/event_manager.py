@@ -43,6 +43,7 @@ from pragmatic_ddd_rocketmq_grpc.errors import (
     translated,
 )
 from pragmatic_ddd_rocketmq_grpc.messages import (
+    CONTROL,
     MAX_BODY_BYTES,
     HeldMessage,
     OutgoingMessage,
@@ -269,7 +270,11 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             long_poll=self.config.long_poll,
         )
         writer = DeadLetterWriter(
-            group=group, max_body_bytes=MAX_BODY_BYTES, build=dead_letter, send=producer.send
+            group=group,
+            max_body_bytes=MAX_BODY_BYTES,
+            control=CONTROL,
+            build=dead_letter,
+            send=producer.send,
         )
         processor = MessageProcessor(
             consumption=self._consumption_of(group, producer),

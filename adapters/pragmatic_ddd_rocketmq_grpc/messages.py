@@ -12,13 +12,8 @@ from typing import Any, Final
 
 import attrs
 
-from pragmatic_ddd.application.events import (
-    EVERYBODY,
-    Addressee,
-)
-from pragmatic_ddd.application.events.wire_format import (
-    DEFAULT_SOURCE,
-)
+from pragmatic_ddd.application.events import EVERYBODY, Addressee
+from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import Letter
@@ -52,8 +47,9 @@ MAX_BODY_BYTES: Final = 4 * 1024 * 1024
 MAX_PROPERTIES_BYTES: Final = 16 * 1024  # names, values, key and tag
 MAX_PROPERTIES: Final = 128
 MAX_DELAY: Final = dt.timedelta(days=1)
+CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
-_check_text = functools.partial(check_text, control=re.compile(r"[\x00-\x1f\x7f-\x9f]"))
+_check_text = functools.partial(check_text, control=CONTROL)
 
 _COMPRESSED = 2  # Encoding.GZIP, which the proxy reports for every compression format
 

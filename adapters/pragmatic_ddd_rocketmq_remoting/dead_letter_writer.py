@@ -27,7 +27,6 @@ ALTERED: Final = "dead_letter_altered"
 MAX_WORD_LENGTH: Final = 255
 
 _MAX_PROPERTIES = 128
-_UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]+")
 _NO_TEXT = "none"
 
 
@@ -50,12 +49,14 @@ class DeadLetterWriter(Generic[MessageT]):
     Attributes:
         group: The consumer group.
         max_body_bytes: The adapter's limit. A larger body is truncated.
+        control: Matches a control character that the adapter cannot send.
         build: Returns the adapter's message, or raises ``RejectedMessageError``.
         send: Sends it, and returns when the broker has confirmed it.
     """
 
     group: str
     max_body_bytes: int
+    control: re.Pattern[str]
     build: Callable[[Letter], MessageT]
     send: Callable[[MessageT], object]
 
@@ -66,16 +67,14 @@ class DeadLetterWriter(Generic[MessageT]):
     def _valid_letter(self, message: ReceivedMessage, failure: Failure) -> MessageT:
         """Build a valid dead letter from any message: an invalid one would block its queue.
 
-        If necessary, shorten the error, replace control characters, and drop the largest
-        properties, in that order. Only a letter with its original properties can be redriven.
+        If the properties do not fit, shorten the error, then drop the largest ones.
         """
-        original = _event_properties(message)
-        by_size = sorted(original.items(), key=lambda item: len("".join(item)))
-        kept = {_printable(name): _printable(value) for name, value in by_size[:_MAX_PROPERTIES]}
-        full, short = dead_letter_headers(failure), dead_letter_headers(failure, short=True)
-        for properties, headers in ((original, full), (original, short), (kept, full)):
-            with suppress(RejectedMessageError):
-                return self._letter(message, properties, headers)
+        by_size = sorted(_event_properties(message).items(), key=lambda item: len("".join(item)))
+        printable = self._printable
+        kept = {printable(name): printable(value) for name, value in by_size[:_MAX_PROPERTIES]}
+        with suppress(RejectedMessageError):
+            return self._letter(message, kept, dead_letter_headers(failure))
+        short = dead_letter_headers(failure, short=True)
         while kept:
             with suppress(RejectedMessageError):
                 return self._letter(message, kept, short)
@@ -86,7 +85,7 @@ class DeadLetterWriter(Generic[MessageT]):
         self, message: ReceivedMessage, properties: Mapping[str, str], headers: Mapping[str, str]
     ) -> MessageT:
         body = message.body[: self.max_body_bytes] or b"null"  # RocketMQ rejects an empty body
-        message_id = _word(message.message_id) or _NO_TEXT
+        message_id = self._word(message.message_id) or _NO_TEXT
         altered = {
             "body": body != message.body,
             "properties": properties != _event_properties(message),
@@ -94,9 +93,9 @@ class DeadLetterWriter(Generic[MessageT]):
         letter = Letter(
             topic=self.group + DEAD_LETTER_SUFFIX,
             body=body,
-            sharding_key=_printable(message.sharding_key) or message_id,
-            key=_word(next(iter(message.keys), "")) or message_id,
-            tag=_word(message.tag) or _NO_TEXT,
+            sharding_key=self._printable(message.sharding_key) or message_id,
+            key=self._word(next(iter(message.keys), "")) or message_id,
+            tag=self._word(message.tag) or _NO_TEXT,
             properties={
                 **properties,
                 ORIGINAL_TOPIC: message.queue.topic,
@@ -109,14 +108,12 @@ class DeadLetterWriter(Generic[MessageT]):
         )
         return self.build(letter)
 
+    def _printable(self, text: str) -> str:
+        return re.sub(rf"(?:{self.control.pattern}|[\ud800-\udfff])+", " ", text)
+
+    def _word(self, text: str) -> str:
+        return SEPARATORS.sub("_", self._printable(text).strip())[:MAX_WORD_LENGTH]
+
 
 def _event_properties(message: ReceivedMessage) -> dict[str, str]:
     return {name: value for name, value in message.properties.items() if name.startswith(PREFIX)}
-
-
-def _printable(text: str) -> str:
-    return _UNPRINTABLE.sub(" ", text)
-
-
-def _word(text: str) -> str:
-    return SEPARATORS.sub("_", _printable(text).strip())[:MAX_WORD_LENGTH]

@@ -80,8 +80,8 @@ def fail(event):
     raise ValueError("out of stock: Größe\\n😀")
 events.register_subscriber("stock", OrderPaid, fail)
 """
-    # Only gRPC rejects this control character, so the letter must keep it to be redriven.
-    properties = {"ce_source": "/a\x85b", "KEYS": "event-1", "TAGS": OrderPaid.event_type}
+    # Only gRPC rejects these control characters, so the letter must keep them.
+    properties = {"ce_source": "/a\x85b", "KEYS": "event\x801", "TAGS": OrderPaid.event_type}
     body = b'{"aggregate_id":"order-1"}'
     send_raw(topic, OrderPaid.event_type, "event-1", body, properties=properties)
 
