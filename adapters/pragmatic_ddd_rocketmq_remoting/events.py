@@ -68,7 +68,7 @@ class ReceivedMessage:
 
     @property
     def where(self) -> str:
-        """A description of the message for logs and errors."""
+        """Identifies the message across redeliveries, and describes it in logs and errors."""
         return f"message {self.message_id} of {self.queue}, offset {self.queue_offset}"
 
 
@@ -76,7 +76,7 @@ def inbound(message: ReceivedMessage, raw: RawT) -> InboundMessage[RawT]:
     """Return a message as the engine and the processor need it."""
     return InboundMessage(
         raw=raw,
-        key=message.message_id,
+        key=message.where,  # a producer may reuse an id
         lane=message.queue,
         description=message.where,
         event_type=event_type_of(message),

@@ -12,6 +12,7 @@ from pragmatic_ddd_rocketmq_remoting.events import (
     QueueName,
     ReceivedMessage,
     event_type_of,
+    inbound,
     received,
 )
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
@@ -52,6 +53,17 @@ def test_sharding_key_lookup_key_and_tag_come_from_the_event() -> None:
     assert message.sharding_key == "order 1"
     assert message.key == "event%201"
     assert message.tag == "shop.order.paid"
+
+
+def test_only_a_redelivery_has_the_same_key() -> None:
+    message = delivered(outgoing(a_stored_event(), "shop-events"))
+    others = [
+        attrs.evolve(message, queue_offset=6),
+        attrs.evolve(message, queue=QueueName("shop-events", "", 3)),
+    ]
+
+    assert inbound(message, None).key == inbound(attrs.evolve(message), None).key
+    assert inbound(message, None).key not in {inbound(other, None).key for other in others}
 
 
 def test_tag_contains_no_separators() -> None:
