@@ -38,6 +38,7 @@ class Leases:
     _renewing: set[HeldMessage] = attrs.field(factory=set, init=False)
     _to_acknowledge: deque[HeldMessage] = attrs.field(factory=deque, init=False)
     _requests: "set[Future[None]]" = attrs.field(factory=set, init=False)
+    _is_renewal_failing: bool = attrs.field(default=False, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     def add(self, messages: Sequence[HeldMessage], *, since: float) -> None:
@@ -112,10 +113,12 @@ class Leases:
         request.add_done_callback(done)
 
     def _on_renewed(self, until: float, message: HeldMessage, error: BaseException | None) -> None:
-        if error is not None:
-            _logger.debug("could not renew the lease of %s: %r", message.message.where, error)
-        elif message.is_leased():
+        if error is None and message.is_leased():
             message.lease_until = until
+        elif error is not None and not self._is_renewal_failing:
+            where = message.message.where
+            _logger.warning("cannot extend the invisible time of %s; retrying: %r", where, error)
+        self._is_renewal_failing = error is not None
         with self._lock:
             self._renewing.remove(message)
 

@@ -139,3 +139,4 @@ def test_a_handler_that_loses_its_lease_is_not_repeated(events, topic, proxy, ca
             assert holds(lambda: 2 in calls, _DEADLINE)
 
     assert calls == [0, 1, 2]
+    assert "cannot extend the invisible time" in caplog.text
