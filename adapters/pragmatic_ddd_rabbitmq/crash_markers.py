@@ -29,7 +29,7 @@ from pragmatic_ddd_rabbitmq.transport import AmqpChannel
 
 _logger = logging.getLogger("pragmatic_ddd_rabbitmq.consumer")
 
-# One marker may be left by an unrelated kill, or by a broker outage that prevented its deletion.
+# One marker may be left by an unrelated kill, or belong to an attempt that runs in another process.
 MAX_CRASHES: Final = 2
 _ARGUMENTS: Final = {"x-queue-type": "classic", "x-expires": 24 * 60 * 60 * 1000}
 
@@ -54,16 +54,15 @@ class CrashMarkers:
     group: str
     connector: Connector
     timeout_seconds: float
-    _running: str | None = attrs.field(default=None, init=False)
+    _own: set[str] = attrs.field(factory=set, init=False)  # declared here, and not deleted yet
     _is_closed: bool = attrs.field(default=False, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     def crashes(self, link: BrokerLink, key: str) -> int:
-        """Return the number of a message's markers, or raise ``LinkLostError``."""
-        running = self._running
+        """Count the markers that other processes have left, or raise ``LinkLostError``."""
         with link.synchronous(time.monotonic() + self.timeout_seconds) as channel:
             for count, name in enumerate(_names(self.group, key)):
-                if name == running or not exists(channel, "queue", name):
+                if name in self._own or not exists(channel, "queue", name):
                     return count
         return MAX_CRASHES
 
@@ -84,28 +83,26 @@ class CrashMarkers:
         self._unmark()
 
     def _declare(self, name: str) -> None:
-        self._running = name  # even after an error, the queue may exist
+        self._own.add(name)  # even after an error, the queue may exist
         try:
             with self._channel() as channel:
                 channel.queue_declare(name, durable=True, auto_delete=False, arguments=_ARGUMENTS)
         except LinkLostError as lost:
             if lost.code == ACCESS_REFUSED:  # reported at the start
-                self._running = None
+                self._own.discard(name)
             else:
                 _logger.warning("cannot declare %s, so a crash is not counted: %s", name, lost)
 
     def _unmark(self) -> None:
+        """Delete the marker of the last attempt, and any that an outage has left."""
         with self._lock:
-            if self._running is not None:
-                self._delete(self._running)
-                self._running = None
-
-    def _delete(self, name: str) -> None:
-        try:
-            with self._channel() as channel:
-                channel.queue_delete(name)
-        except LinkLostError as lost:
-            _logger.warning("cannot delete %s, which counts as a crash: %s", name, lost)
+            try:
+                for name in list(self._own):
+                    with self._channel() as channel:
+                        channel.queue_delete(name)
+                    self._own.remove(name)
+            except LinkLostError as lost:
+                _logger.warning("cannot delete %s; other consumers count a crash: %s", name, lost)
 
     @contextlib.contextmanager
     def _channel(self) -> Iterator[AmqpChannel]:

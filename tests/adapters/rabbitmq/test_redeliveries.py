@@ -249,3 +249,28 @@ def test_lost_connections_during_an_attempt_are_not_crashes(space, caplog):
 
     assert calls == [0, 0, 1]
     assert dead_letters(space) == []
+
+
+def test_broker_outages_that_outlast_an_attempt_are_not_crashes(space, caplog):
+    fill_queue(space, "a", requeues=3)
+    calls, finish = [], threading.Semaphore(0)
+
+    def handle(event):
+        calls.append(event.total)
+        if len(calls) <= 2 and finish.acquire(timeout=60):
+            raise LookupError("out of stock")
+
+    server = urlsplit(space.client.url)
+    with TcpGate((server.hostname, server.port)) as gate:
+        url = f"amqp://guest:guest@127.0.0.1:{gate.port}/"
+        with a_consumer(space, handle, url=url, max_attempts=3):
+            for outages in (1, 2):
+                wait_until(lambda outages=outages: len(calls) == outages)
+                with gate.shut():
+                    wait_until(lambda n=outages: caplog.text.count("cannot receive") == n)
+                    finish.release()
+                    wait_until(lambda n=outages: caplog.text.count("cannot delete") == n)
+            wait_until(lambda: len(calls) == 3 or "was dead-lettered" in caplog.text)
+
+    assert calls == [0, 0, 0]
+    assert dead_letters(space) == []
