@@ -19,6 +19,7 @@ from pragmatic_ddd.application.events import (
 )
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
+from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
 from pragmatic_ddd.ports.consumer import ConsumerLag
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
@@ -295,8 +296,11 @@ class RedisStreamsEventManager(ConfiguredEventManager):
 
     def _disconnect(self) -> None:
         """Let handlers finish, and publish while they do; then disconnect."""
-        if self._engine is not None:
-            self._engine.close(within=self.config.shutdown_timeout)
+        if (engine := self._engine) is not None:
+            engine.close(within=self.config.shutdown_timeout)
+            if engine.is_handler_thread:  # its acknowledgement still needs the connections
+                start_thread("Redis shutdown", self.shutdown)
+                return
         if self._membership is not None:
             self._membership.leave()
         self._engine = self._membership = self._publisher = None

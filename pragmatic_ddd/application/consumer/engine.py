@@ -54,10 +54,16 @@ class ConsumerEngine(Generic[RawT]):
     batch_size: int = attrs.field(default=1, validator=attrs.validators.ge(1))
     close_timeout: dt.timedelta = dt.timedelta(seconds=10)
     _runners: "list[_SourceRunner[RawT]]" = attrs.field(factory=list, init=False, repr=False)
+    _is_closed: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         if self.batch_size > 1 and self.processor.handle_batch is None:
             raise ValueError("batch_size above 1 requires a processor with handle_batch")
+
+    @property
+    def is_handler_thread(self) -> bool:
+        """Whether the caller is a handler of this engine."""
+        return any(runner.is_handler_thread for runner in self._runners)
 
     def start(self) -> None:
         """Open the sources and start the threads. If that fails, close those that were opened."""
@@ -67,10 +73,14 @@ class ConsumerEngine(Generic[RawT]):
                 runner = _SourceRunner(source, self.processor, self.batch_size)
                 source.open(runner.lanes)
                 self._runners.append(runner)
+                if self._is_closed:  # by a signal handler
+                    runner.lanes.close(time.monotonic())
                 runner.start(self.threads)
         except BaseException:
             self.close(within=dt.timedelta())
             raise
+        if self._is_closed:
+            self.close(within=dt.timedelta())
 
     def check_health(self) -> ComponentHealth:
         """Return the state of the threads and the messages, without a call to the broker."""
@@ -80,7 +90,7 @@ class ConsumerEngine(Generic[RawT]):
     def close(self, *, within: dt.timedelta) -> bool:
         """Stop consuming, wait for running handlers, and close the sources. Idempotent.
 
-        If a handler calls this, it returns at once, and the sources close after that handler.
+        If a handler calls this, it waits for the other handlers, and its source closes afterwards.
 
         Args:
             within: How long to wait for handlers. Unfinished messages are redelivered.
@@ -88,12 +98,16 @@ class ConsumerEngine(Generic[RawT]):
         Returns:
             Whether all handlers finished.
         """
+        self._is_closed = True
+        threads: list[threading.Thread] = []
         for runner in self._runners:
             runner.lanes.close(time.monotonic() + within.total_seconds())
             runner.source.wake()
-        if not any(threading.current_thread() in runner.handlers for runner in self._runners):
-            readers = [runner.reader for runner in self._runners if runner.reader is not None]
-            join_all(within + self.close_timeout, readers)
+            if runner.is_handler_thread:  # its reader waits for the caller
+                threads += runner.handlers
+            elif runner.reader is not None:
+                threads.append(runner.reader)
+        join_all(within + self.close_timeout, threads)
         self.processor.stop()
         return all(runner.lanes.is_idle for runner in self._runners)
 
@@ -115,10 +129,18 @@ class _SourceRunner(Generic[RawT]):
     def _logger(self) -> logging.Logger:
         return self.processor.logger
 
+    @property
+    def is_handler_thread(self) -> bool:
+        return threading.current_thread() in self.handlers
+
     def start(self, threads: int) -> None:
+        try:
+            self.reader = start_thread(f"{self.source.name}, reader", self._read)
+        except RuntimeError:  # otherwise the reader closes it
+            self.source.close()
+            raise
         for number in range(1, threads + 1):
             self.handlers.append(start_thread(f"{self.source.name}, handler {number}", self._work))
-        self.reader = start_thread(f"{self.source.name}, reader", self._read)
 
     def check_health(self) -> ComponentHealth:
         is_failing = self._failures_in_a_row > 0

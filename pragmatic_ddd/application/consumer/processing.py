@@ -15,7 +15,7 @@ import logging
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Final
 
 import attrs
@@ -37,7 +37,7 @@ from pragmatic_ddd.errors import SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, InboundMessage, RawT
 
 ERROR_BACKOFF_SECONDS: Final = 1.0
-_MAX_REMEMBERED_MESSAGES = 1000
+_MAX_REMEMBERED_LANES = 1000
 
 DeadLetter = Callable[[InboundMessage[RawT], Failure], None]
 
@@ -61,9 +61,9 @@ class MessageProcessor:
     logger: logging.Logger
     handle_batch: Callable[[Sequence[InboundMessage[Any]]], None] | None = None
     _monitor: ConsumerMonitor = attrs.field(init=False, repr=False)
-    # Settled messages that are expected again, by key. A dead-lettered one is stored as the value,
-    # and only that same delivery is skipped, because a redriven copy may have its key.
-    _settled: OrderedDict[str, InboundMessage[Any] | None] = attrs.field(
+    # Settled messages that are expected again, by lane and key. A dead-lettered one is stored as the
+    # value, and only that same delivery is skipped, because a redriven copy may have its key.
+    _settled: OrderedDict[Hashable, dict[str, InboundMessage[Any] | None]] = attrs.field(
         factory=OrderedDict, init=False, repr=False
     )
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
@@ -141,26 +141,31 @@ class MessageProcessor:
 
         Args:
             messages: The messages.
-            expected_again: Those whose acknowledgement has failed or came too late. Their next
-                attempt in this process succeeds without calling a subscriber.
+            expected_again: Those whose acknowledgement has failed or came too late. If they are
+                the next of their lane in this process, they succeed without calling a subscriber.
         """
         for message in messages:
             if message in expected_again:
                 was_dead_lettered = self.redeliveries.given_up(message.key) is not None
                 with self._lock:
-                    self._settled.setdefault(message.key, message if was_dead_lettered else None)
-                    if len(self._settled) > _MAX_REMEMBERED_MESSAGES:
+                    of_lane = self._settled.setdefault(message.lane, {})
+                    of_lane.setdefault(message.key, message if was_dead_lettered else None)
+                    if len(self._settled) > _MAX_REMEMBERED_LANES:
                         self._settled.popitem(last=False)
             elif self._settled:
                 with self._lock:
-                    self._settled.pop(message.key, None)
+                    self._settled.get(message.lane, {}).pop(message.key, None)
             self.redeliveries.settled(message.key)
 
     def _is_settled(self, message: InboundMessage[Any]) -> bool:
+        """Return whether this is an expected redelivery, which comes first in its lane."""
         with self._lock:
-            if self._settled.get(message.key) not in (None, message):
-                del self._settled[message.key]
-            return message.key in self._settled
+            of_lane = self._settled.get(message.lane, {})
+            if message.key not in of_lane or of_lane[message.key] not in (None, message):
+                self._settled.pop(message.lane, None)  # so that a later replay is handled
+                return False
+        self.logger.info("%s was already processed; acknowledging it", message.description)
+        return True
 
     def _call(self, message: InboundMessage[Any], done: Outcomes) -> Failure | None:
         """Call the subscribers in a context of their own, and return the failure, if any."""

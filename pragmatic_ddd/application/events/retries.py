@@ -13,7 +13,9 @@ from pragmatic_ddd.application.events.consumption import SubscribersFailedError
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.ports.consumer import Failure as Failure  # noqa: PLC0414  # released here
 
+# Beyond this number, messages that were abandoned, such as to another consumer, are forgotten.
 _MAX_TRACKED_MESSAGES = 1000
+_ABANDONED_SECONDS = 3600.0
 _MAX_LOGGED_CHARACTERS = 1000
 
 
@@ -93,8 +95,11 @@ class Redeliveries:
     def _track(self, message_id: str, error: BaseException) -> Failure:
         failure = self._failures.setdefault(message_id, Failure(error))
         failure.error = error
+        failure.not_before = now = time.monotonic()
         self._failures.move_to_end(message_id)
         while len(self._failures) > _MAX_TRACKED_MESSAGES:
+            if now < next(iter(self._failures.values())).not_before + _ABANDONED_SECONDS:
+                break
             self._failures.popitem(last=False)
         return failure
 

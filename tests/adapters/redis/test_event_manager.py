@@ -319,3 +319,21 @@ def test_a_stuck_handler_does_not_block_shutdown(
         assert "still running" in caplog.text
     finally:
         gate.set()
+
+
+def test_the_event_of_a_handler_that_shuts_its_manager_down_is_acknowledged(
+    client: "redis.Redis", topic: str, group: str, calls: SubscriberCalls
+) -> None:
+    manager = an_event_manager(topic, consumer_group=group, partitions=1)
+
+    def stop(event: OrderPaid) -> None:
+        manager.shutdown()
+        calls.add("desk", event)
+
+    manager.register_subscriber("desk", OrderPaid, stop)
+    with manager:
+        manager.publish(OrderPaid(aggregate_id="order-1"))
+        calls.wait_for(1, _PATIENCE_SECONDS)
+
+    assert [lag.messages for lag in manager.consumer_lag([topic])] == [0]
+    assert list(client.scan_iter(f"pragmatic-ddd:{group}:*", count=1000)) == []

@@ -447,3 +447,76 @@ def test_a_handler_can_shut_its_consumer_down(consumer):
     consumer.start("a1", "a2")
 
     consumer.expect("acknowledge a1", "release a2", "close")
+
+
+def test_a_shutdown_by_a_handler_waits_for_the_other_handlers(consumer):
+    order = []
+
+    def handle(event):
+        if event.note == "a1":
+            eventually(lambda: "b1" in consumer.handled)
+            consumer.engine.close(within=_LONG)
+        else:
+            eventually(lambda: not consumer.source.lanes.is_open)
+            time.sleep(0.05)
+        order.append(event.note)
+
+    consumer.during_call = handle
+    consumer.start("a1", "b1", threads=2)
+
+    consumer.expect("acknowledge b1", "acknowledge a1", "close")
+    assert order == ["b1", "a1"]
+
+
+def test_a_shutdown_during_the_start_leaves_no_source_running(consumer):
+    other = Source()
+
+    def open_and_get_a_signal(lanes):
+        consumer.source.lanes = lanes
+        consumer.engine.close(within=_LONG)
+
+    consumer.source.open = open_and_get_a_signal
+
+    consumer.start(sources=[consumer.source, other])
+
+    assert (consumer.source.calls, other.calls, other.receives) == (["close"], ["close"], 0)
+
+
+def test_a_source_is_closed_if_its_threads_cannot_start(consumer, monkeypatch):
+    def fail(*_):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(engine, "start_thread", fail)
+
+    with pytest.raises(RuntimeError, match="new thread"):
+        consumer.start()
+
+    assert consumer.source.calls == ["close"]
+
+
+@pytest.mark.parametrize(
+    "arriving",
+    [["a0", "a1"], [a_message("a2", key="a1", lane="b")]],
+    ids=["replay", "same key in another lane"],
+)
+def test_a_late_acknowledgement_skips_only_the_redelivery(consumer, arriving):
+    consumer.during_call = lambda event: consumer.source.lanes.revoke()
+    consumer.start("a1")
+    eventually(lambda: consumer.source.calls and consumer.source.lanes.is_idle)
+    consumer.during_call = lambda event: None
+
+    consumer.add(*arriving)
+
+    eventually(lambda: len(consumer.source.calls) > len(arriving))
+    assert len(consumer.handled) == 1 + len(arriving)
+
+
+def test_attempts_are_counted_however_many_messages_fail_at_once(consumer, caplog):
+    caplog.set_level(logging.CRITICAL, "tests.engine")
+    count = 1001
+    consumer.errors = [ValueError() for _ in range(3 * count)]
+
+    consumer.start(*(a_message(f"a{one}", lane=one) for one in range(count)))
+
+    eventually(lambda: sum("acknowledge" in call for call in consumer.source.calls) == count)
+    assert len(consumer.handled) == 2 * count

@@ -160,14 +160,15 @@ def test_a_settled_message_is_forgotten(clock: Clock) -> None:
     assert redeliveries.given_up("m1") is None
 
 
-def test_the_number_of_tracked_failures_is_limited(clock: Clock) -> None:
+def test_the_number_of_abandoned_failures_is_limited(clock: Clock) -> None:
     redeliveries = Redeliveries(max_attempts=2)
     for number in range(1500):
         redeliveries.failed(f"m{number}", ValueError(), is_final=False)
+    clock.now += 2 * 3600
 
-    assert not redeliveries.is_waiting("m0")
-    assert redeliveries.is_waiting("m1499")
-    assert len(redeliveries._failures) == 1000
+    redeliveries.failed("new", ValueError(), is_final=False)
+
+    assert list(redeliveries.failures()) == [*(f"m{one}" for one in range(501, 1500)), "new"]
 
 
 def test_the_dead_letter_log_names_the_groups_topic(caplog):
