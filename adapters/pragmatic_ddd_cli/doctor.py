@@ -28,6 +28,7 @@ from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, CheckResult, Data
 from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
 
 _COMMAND = re.compile(r"(`pragmatic-ddd (?![^`]*--app)[^`]+)`")
+_PREFETCHED = "; a consumer may be stuck on prefetched ones, which only its health report shows"
 _INDENT = " " * 9
 
 
@@ -129,7 +130,9 @@ def _print(result: CheckResult, option: str) -> None:
     print_line(f"{result.status:{len(_INDENT)}}{result.check}{reason}")
     for lag in result.topics if isinstance(result, LagResult) else ():
         age = f", the oldest {lag.oldest_seconds:.0f} s old" if lag.oldest_seconds else ""
-        print_line(f"{_INDENT}{lag.topic}: {counted(lag.messages, 'unacknowledged message')}{age}")
+        kind = "undelivered message" if lag.excludes_prefetched else "unacknowledged message"
+        note = _PREFETCHED if lag.excludes_prefetched else ""
+        print_line(f"{_INDENT}{lag.topic}: {counted(lag.messages, kind)}{age}{note}")
     for finding in result.findings:
         severity = "" if finding.severity == result.status else f"{finding.severity}: "
         print_line(f"{_INDENT}{severity}{finding.problem}")

@@ -66,8 +66,10 @@ def consumer_lag(config: RabbitMqConfig) -> list[ConsumerLag]:
         with _connected(config) as link:
             for queue in config.topology_of(config.consumer_group).queues:
                 with contextlib.suppress(NotFound), spare_channel(link.channel) as spare:
-                    count = spare.queue_declare(queue, passive=True).message_count
-                    lags.append(ConsumerLag(topic=queue, messages=count))
+                    _, count, consumers = spare.queue_declare(queue, passive=True)
+                    lags.append(
+                        ConsumerLag(topic=queue, messages=count, excludes_prefetched=consumers > 0)
+                    )
     except (LinkLostError, ConfigurationError) as error:
         raise InfrastructureError(f"cannot read the lag from RabbitMQ: {error}") from error
     return lags

@@ -213,8 +213,11 @@ class ConsumerLag:
         topic: The topic or queue.
         messages: Their number.
         oldest_seconds: The age of the oldest, or ``None`` if the broker does not report it.
+        excludes_prefetched: Whether ``messages`` omits those that a running consumer has received.
+            It can then be zero although that consumer is stuck.
     """
 
     topic: str
     messages: int
     oldest_seconds: float | None = None
+    excludes_prefetched: bool = False

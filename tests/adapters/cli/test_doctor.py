@@ -2,6 +2,7 @@
 
 import json
 import sys
+import threading
 import types
 
 import pytest
@@ -13,6 +14,7 @@ from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS
 from tests import servers
 from tests.adapters.app.shop import Paid, an_app
 from tests.adapters.cli.test_commands import cli, module, pytestmark, store
+from tests.adapters.rabbitmq.space import a_space
 from tests.adapters.redis.conftest import client, group, topic
 from tests.adapters.sqlalchemy.test_operations import fail
 from tests.databases import EVERY_DATABASE, own_database
@@ -89,6 +91,29 @@ def test_the_lag_of_the_group_is_listed_for_each_topic(cli, store, monkeypatch, 
     (lag,) = report["consumer_lag"]
     assert (lag["topic"], lag["messages"]) == (topic, 2)
     assert lag["oldest_seconds"] >= 0
+
+
+@pytest.mark.service("rabbitmq")
+def test_a_lag_without_the_prefetched_events_says_so(cli, store, monkeypatch):
+    engine = sa.create_engine(store.engine.url, poolclass=sa.NullPool)
+    started, finish = threading.Event(), threading.Event()
+
+    def hang(_):
+        started.set()
+        finish.wait(60)
+
+    with a_space() as space:
+        arguments = {"broker": space.client.url, "topic": space.exchange, "group": space.group}
+        app = an_app(engine, metadata=sa.MetaData(), **arguments)
+        app.subscriber("packing", event_type=Paid)(hang)
+        monkeypatch.setitem(sys.modules, "stuck", types.SimpleNamespace(app=app))
+        with app:
+            app.event_manager.publish(Paid(aggregate_id=1, cents=1))
+            assert started.wait(60)
+            text = cli("doctor --app stuck:app")
+            finish.set()
+
+    assert f"{space.group}: 0 undelivered messages; a consumer may be stuck" in text.out
 
 
 @pytest.mark.service("postgresql")
