@@ -61,8 +61,8 @@ class MessageProcessor:
     logger: logging.Logger
     handle_batch: Callable[[Sequence[InboundMessage[Any]]], None] | None = None
     _monitor: ConsumerMonitor = attrs.field(init=False, repr=False)
-    # Settled messages that are expected again, by lane and key. A dead-lettered one is stored as the
-    # value, and only that same delivery is skipped, because a redriven copy may have its key.
+    # Settled messages that are expected again, by lane and key. A dead-lettered one is stored as
+    # the value, and only that same delivery is skipped, because a redriven copy may have its key.
     _settled: OrderedDict[Hashable, dict[str, InboundMessage[Any] | None]] = attrs.field(
         factory=OrderedDict, init=False, repr=False
     )

@@ -1,5 +1,6 @@
 """What every broker consumer does, tested once over a message source in memory."""
 
+import contextlib
 import contextvars
 import datetime as dt
 import logging
@@ -9,7 +10,13 @@ import time
 import attrs
 import pytest
 
-from pragmatic_ddd.application.consumer import ConsumerEngine, MessageProcessor, engine, processing
+from pragmatic_ddd.application.consumer import (
+    ConsumerEngine,
+    MessageProcessor,
+    engine,
+    monitor,
+    processing,
+)
 from pragmatic_ddd.application.events import (
     Dispatcher,
     EventConsumption,
@@ -520,3 +527,81 @@ def test_attempts_are_counted_however_many_messages_fail_at_once(consumer, caplo
 
     eventually(lambda: sum("acknowledge" in call for call in consumer.source.calls) == count)
     assert len(consumer.handled) == 2 * count
+
+
+@pytest.mark.parametrize("is_handling", [False, True])
+def test_shutdown_wakes_a_blocked_reader_and_ends_all_threads(consumer, is_handling):
+    source, wakes, others = consumer.source, threading.Semaphore(0), set(threading.enumerate())
+
+    def receive():
+        source.receives += 1
+        wakes.acquire(timeout=2 * _LONG.total_seconds())
+
+    source.receive, source.wake = receive, wakes.release
+    consumer.during_call = lambda event: eventually(lambda: source.receives > 1)
+    consumer.start(*["a1"] * is_handling)
+    eventually(lambda: source.receives and len(consumer.handled) == is_handling)
+
+    consumer.engine.close(within=_LONG)
+
+    assert source.calls == [*["acknowledge a1"] * is_handling, "close"]
+    eventually(lambda: set(threading.enumerate()) <= others)
+
+
+def test_a_failed_receive_is_retried_after_a_backoff(consumer, monkeypatch):
+    monkeypatch.setattr(engine, "_MIN_RECONNECT_SECONDS", 0.1)
+    consumer.source.errors["receive"] = [SourceUnavailableError("refused")]
+    started_at = time.monotonic()
+
+    consumer.start()
+
+    eventually(lambda: consumer.engine.check_health().is_ready and consumer.source.receives > 1)
+    assert time.monotonic() - started_at >= 0.05
+
+
+def test_a_failed_dead_letter_is_retried_after_a_longer_backoff(consumer):
+    consumer.source.errors["dead_letter"] = [OSError("broker is down")] * 2
+    started_at = time.monotonic()
+
+    consumer.start(a_message("a1", rejection=ValueError()), pause=dt.timedelta(seconds=0.02))
+
+    consumer.expect("dead_letter a1", "acknowledge a1")
+    assert time.monotonic() - started_at >= 0.04 + 0.08
+
+
+def test_a_redriven_message_gets_all_its_attempts_again(consumer):
+    consumer.errors = [ValueError()] * 3
+
+    consumer.start("a1", "a1")
+
+    consumer.expect("dead_letter a1", "acknowledge a1", "acknowledge a1")
+    assert consumer.handled == ["a1"] * 4
+
+
+def test_the_sources_context_manager_surrounds_each_attempt(consumer):
+    @contextlib.contextmanager
+    def mark():
+        consumer.handled.append("enter")
+        try:
+            yield
+        finally:
+            consumer.handled.append("exit")
+
+    consumer.errors = [ValueError()]
+
+    consumer.start(a_message("a1", around_attempt=mark))
+
+    consumer.expect("acknowledge a1")
+    assert consumer.handled == ["enter", "a1", "exit"] * 2
+
+
+def test_readiness_returns_when_a_waiting_message_moves_to_another_consumer(consumer, monkeypatch):
+    monkeypatch.setattr(monitor, "_OVERDUE_SECONDS", 0.0)
+    monkeypatch.setattr(processing, "ERROR_BACKOFF_SECONDS", 0.05)
+    consumer.errors = [InboxUnavailableError("connection refused")] * 10_000
+    consumer.start("a1")
+    eventually(lambda: not consumer.engine.check_health().is_ready)
+
+    consumer.source.lanes.revoke()
+
+    eventually(lambda: consumer.engine.check_health().is_ready)

@@ -1,5 +1,6 @@
 """Which received messages may be handled, together with which, and when."""
 
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -83,18 +84,6 @@ def test_a_delayed_message_waits_with_its_successors():
     assert time.monotonic() >= until
 
 
-def test_an_idle_thread_takes_a_retry_while_the_thread_that_failed_is_busy(take_later):
-    lanes = lanes_with("a1", "a2", "b1", "b2")
-    failed, other = lanes.take(), lanes.take()
-    waiting = take_later(lanes)
-
-    lanes.postpone(failed, time.monotonic() + 0.05)
-    lanes.finish(other)
-    own = lanes.take()
-
-    assert sorted(names(own + waiting.result(_SECONDS))) == ["a1", "b2"]
-
-
 def test_an_exclusive_message_runs_alone(take_later):
     lanes = lanes_with("a1", a_message("b1", is_exclusive=True), "c1")
     first = lanes.take()
@@ -108,8 +97,12 @@ def test_an_exclusive_message_runs_alone(take_later):
     lanes.finish(first)
     lanes.finish(second)
 
-    assert names(lanes.take(10)) == ["b2"]
-    take_later(lanes)
+    exclusive = lanes.take(10)
+    assert names(exclusive) == ["b2"]
+    waiting = take_later(lanes)
+    lanes.finish(exclusive)
+    lanes.add([a_message("e1")])
+    assert names(waiting.result(_SECONDS)) == ["c2"]
 
 
 def test_a_redelivered_message_waits_for_the_revoked_attempt():
@@ -158,8 +151,10 @@ def test_closed_lanes_end_when_their_handlers_finish():
 
     assert lanes.take() == []
     assert not lanes.has_ended
+    is_waiting = threading.Event()
     with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(lanes.wait_until, lambda: False, 3600)
+        waiting = pool.submit(lanes.wait_until, lambda: bool(is_waiting.set()), 2 * _SECONDS)
+        is_waiting.wait(_SECONDS)
         lanes.finish(running)
         assert waiting.result(_SECONDS) is False
     assert lanes.has_ended
@@ -186,3 +181,56 @@ def test_many_threads_keep_the_order_of_each_lane():
         lanes.close(0)
     assert [each.exception() for each in working] == [None] * 8
     assert list(done.values()) == [list(range(100))] * 5
+
+
+def test_lanes_take_turns():
+    lanes, taken = lanes_with("a1", "a2", "a3", "b1", "b2"), []
+
+    while lanes.runnable:
+        lanes.finish(batch := lanes.take())
+        taken += names(batch)
+
+    assert taken == ["a1", "b1", "a2", "b2", "a3"]
+
+
+@pytest.mark.parametrize("backoff", [0.0, 0.1])
+def test_a_thread_that_takes_a_message_wakes_another_for_the_rest(take_later, backoff):
+    lanes = lanes_with("a1", "b1", "b2")
+    failed, other = lanes.take(), lanes.take()
+    waiting = take_later(lanes)
+
+    lanes.finish(other)
+    lanes.postpone(failed, time.monotonic() + backoff)
+
+    assert names(lanes.take()) == ["b2"]
+    assert names(waiting.result(_SECONDS)) == ["a1"]
+
+
+def test_a_reader_wakes_when_its_condition_is_met():
+    lanes, is_waiting = lanes_with("a1"), threading.Event()
+    running = lanes.take()
+
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(
+            lanes.wait_until, lambda: is_waiting.set() or not lanes.size("a"), 2 * _SECONDS
+        )
+        is_waiting.wait(_SECONDS)
+        lanes.finish(running)
+        assert waiting.result(_SECONDS)
+
+
+@pytest.mark.parametrize("special", [{"is_last_attempt": True}, {"rejection": ValueError()}])
+def test_a_message_that_may_be_dead_lettered_at_once_shares_no_batch(special):
+    lanes = lanes_with("a1", a_message("a2", **special), a_message("b1", **special), "c1")
+
+    assert [names(lanes.take(10)) for _ in range(3)] == [["a1"], ["b1"], ["c1"]]
+
+
+def test_closing_again_keeps_the_first_deadline():
+    lanes = lanes_with("a1")
+    lanes.take()
+
+    lanes.close(time.monotonic() + 3600)
+    lanes.close(0)
+
+    assert not lanes.has_ended
