@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     ConfigurationError,
@@ -24,6 +25,7 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import Delivery, PublishPath
 from pragmatic_ddd_local import (
     CountingMetrics,
+    InMemoryOutboxStore,
     LocalEventManagerConfig,
     ThreadPoolEventManager,
 )
@@ -152,6 +154,23 @@ def test_inbox_outage_uses_no_retries(caplog: pytest.LogCaptureFixture) -> None:
     assert metrics.count("consumed") == 1
     assert metrics.count("consume_failed", final=True) == 0
     assert caplog.text.count("waits for the inbox's database") == 1
+
+
+def test_stored_event_waits_in_the_outbox_during_an_inbox_outage(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    manager, store, message = a_manager(), InMemoryOutboxStore(), a_stored(a_payment())
+    manager.register_subscriber("ship", OrderPaid, failing(1, InboxUnavailableError("down"), list))
+    store.store([message])
+
+    with manager:
+        assert OutboxRelay(store=store, publisher=manager).run_once().failed == 1
+
+    row = store.find(message.message_id)
+    assert row is not None
+    assert row.attempts == 0
+    assert "InboxUnavailableError: down" in caplog.text
+    assert "broker" not in caplog.text
 
 
 def test_shutdown_during_an_inbox_outage_reports_the_lost_call(

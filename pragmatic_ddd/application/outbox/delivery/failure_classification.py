@@ -181,7 +181,7 @@ class BrokerHealth:
             if now < self._next_partition_warning:
                 return
             self._next_partition_warning = now + _PARTITION_WARNING_INTERVAL_SECONDS
-        _logger.warning("partial broker outage, affected aggregates wait in the outbox: %s", error)
+        _logger.warning("partial outage, affected aggregates wait in the outbox: %s", error)
 
     def _record_outage(self, error: BaseException, *, certain: bool) -> None:
         with self._lock:

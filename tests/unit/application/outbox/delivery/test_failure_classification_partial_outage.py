@@ -36,7 +36,7 @@ def test_affected_aggregates_use_no_attempts_and_delay_no_others(relay, caplog):
             assert (done.sent, done.failed) == (5, 5)
             store.clock.advance(seconds(30))
     assert store.find("0.1").attempts == 0
-    assert len(caplog.records) == caplog.text.count("partial broker outage") == 15
+    assert len(caplog.records) == caplog.text.count("partial outage") == 15
 
     while relay.run_once().claimed:
         pass
