@@ -89,6 +89,10 @@ class RefusedByDatabaseError(OutboxStoreError):
     retryable: ClassVar[bool] = False
 
 
+class InvalidValueError(OutboxStoreError):
+    """A value of the statement is invalid, so the error does not indicate an outage."""
+
+
 class SerializationFailureError(ConcurrencyError, OutboxStoreError):
     """The database rolled back the transaction in favor of a concurrent one. Safe to retry."""
 
@@ -226,7 +230,8 @@ def translate_error(
     if table is not None and isinstance(error, StatementError):
         error.hide_parameters = True  # keeps payloads out of tracebacks
     if not isinstance(error, DBAPIError):
-        return OutboxStoreError(f"{type(error).__name__}: {error}")
+        kind = InvalidValueError if isinstance(error, StatementError) else OutboxStoreError
+        return kind(f"{type(error).__name__}: {error}")
     if connection is not None:
         _invalidate_if_unusable(connection, error)
     return _translate_driver_error(error, table)
@@ -267,7 +272,9 @@ def _translate_driver_error(error: DBAPIError, table: sa.Table | None) -> Outbox
             "; if the session routes to replicas, its get_bind() must return the primary for "
             "Insert, Update and Delete"
         )
-    return RefusedByDatabaseError(text) if is_permanent(error) else OutboxStoreError(text)
+    if is_permanent(error):
+        return RefusedByDatabaseError(text)
+    return InvalidValueError(text) if is_invalid_value(error) else OutboxStoreError(text)
 
 
 def _is_missing(table: sa.Table, error: DBAPIError) -> bool:

@@ -1,15 +1,27 @@
 """State machines as inboxes on a database, where the version check replaces the inbox row."""
 
+import datetime as dt
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
+from pragmatic_ddd import AggregateRoot
 from pragmatic_ddd.application.inbox import StateSubscriber, once_by_state
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitsOfWork
 from tests.adapters.sqlalchemy.models import Note, OrderPaid
 from tests.adapters.sqlalchemy.shop import Shop, sqlite_shop
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Day(Base, AggregateRoot, name="test.inbox.day"):
+    __tablename__ = "day"
+    id: Mapped[dt.date] = mapped_column(primary_key=True)
 
 
 @pytest.fixture
@@ -34,3 +46,18 @@ def test_an_aggregate_without_a_version_is_rejected(shop: Shop) -> None:
         subscriber(OrderPaid(aggregate_id="n1"))
 
     assert applied == []
+
+
+def test_an_id_that_cannot_be_bound_is_not_an_outage(shop: Shop) -> None:
+    """Otherwise the event would wait for ever."""
+    subscriber: StateSubscriber[OrderPaid, Day] = once_by_state(
+        SqlAlchemyUnitsOfWork(shop.sessions),
+        Day,
+        is_applied=lambda day, event: False,
+        apply=lambda day, event: None,
+    )
+
+    with pytest.raises(OutboxStoreError, match="only accepts Python date") as caught:
+        subscriber(OrderPaid(aggregate_id="yesterday"))
+
+    assert not isinstance(caught.value, InboxUnavailableError)
