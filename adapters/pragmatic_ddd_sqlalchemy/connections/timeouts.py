@@ -45,6 +45,8 @@ _CANCEL_AGAIN_SECONDS = 0.5
 _SESSION_KEY = "pragmatic_ddd.server_session"
 _HOOKED = "_pragmatic_ddd_interruptible"
 
+# After SET ROLE, PostgreSQL hides even the user's own sessions. The rollback restores the role.
+_POSTGRESQL_LOGIN_ROLE = sa.text("SELECT set_config('role', 'none', true)")
 # A session's id may be reused after a restart or a failover; together with this marker it is not.
 _POSTGRESQL_MARKER = (
     "SELECT CAST(EXTRACT(EPOCH FROM backend_start) AS text) FROM pg_stat_get_activity({id:d})"
@@ -57,13 +59,20 @@ _MYSQL_MARKER = (
 # Whether a session is executing a statement. Without an id: whether any session of this user has
 # been executing one for a while.
 _POSTGRESQL_BUSY = sa.text("""
-SELECT 1 FROM pg_stat_activity WHERE state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'
+SELECT 1 FROM pg_stat_activity
+WHERE state IN ('active', 'disabled') AND wait_event_type IS DISTINCT FROM 'Client'
 AND COALESCE(pid = CAST(:id AS integer), usename = session_user AND backend_type = 'client backend'
     AND query_start < now() - interval '1 second')
 """)
 _MYSQL_BUSY = sa.text("""
 SELECT 1 FROM information_schema.processlist WHERE command IN ('Query', 'Execute')
 AND COALESCE(id = :id, user = SUBSTRING_INDEX(USER(), '@', 1) AND time > 1)
+""")
+# Whether the session may be on another server: this one is a replica, or one of several primaries.
+_POSTGRESQL_HAS_PEER = sa.text("SELECT 1 WHERE pg_is_in_recovery()")
+_MYSQL_HAS_PEER = sa.text("""
+SHOW GLOBAL VARIABLES WHERE Value = 'ON' AND Variable_name IN ('read_only', 'innodb_read_only',
+    'wsrep_on', 'group_replication_enforce_update_everywhere_checks')
 """)
 
 
@@ -73,7 +82,7 @@ class SessionState(enum.Enum):
     BUSY = "is executing a statement"
     IDLE = "is waiting for a request"
     GONE = "no longer exists"
-    UNREACHABLE = "cannot be checked, because a new connection fails"
+    UNKNOWN = "cannot be checked, because a new connection fails or reaches another server"
 
 
 @attrs.frozen
@@ -125,6 +134,8 @@ class Checkout:
 
     def interrupt(self) -> bool:
         """Make the block stop waiting for the server, from any thread; return whether it could."""
+        if self.is_pinned and self.connection is None:  # already back in the pool
+            return False
         if (task := self.task) is not None:
             task.get_loop().call_soon_threadsafe(self._cancel)
             return True
@@ -183,13 +194,13 @@ class InterruptibleConnections:
                     self._release_locks_now(engine)
             raise
 
-    def abandon(self, checkout: Checkout) -> bool:
-        """Terminate the session of a lost connection; return whether the server is reachable."""
+    def abandon(self, checkout: Checkout) -> None:
+        """Terminate the session of a lost connection, now or once the server is reachable."""
         if checkout.is_cancelled:
             _replace_connections(self.engine)
         if checkout.session is not None:
             self._abandoned.add(checkout.session)
-        return self.probe(None, checkout.timeout_seconds) is not SessionState.UNREACHABLE
+        self.retry_terminations(checkout.timeout_seconds)
 
     def retry_terminations(self, timeout_seconds: float) -> None:
         """Terminate the sessions that were abandoned while the server was unreachable, if any."""
@@ -220,7 +231,7 @@ class InterruptibleConnections:
                 raise
         except Exception as error:  # noqa: BLE001  # async drivers and connectors raise any class
             _logger.debug("a new connection failed: %r", error)
-        return SessionState.UNREACHABLE
+        return SessionState.UNKNOWN
 
     def _release_locks_now(self, engine: sa.Engine) -> None:
         """Try at once, because there may be no next call: ``run --once`` exits on the error."""
@@ -386,6 +397,7 @@ def _handshake_id(connection: Any) -> int:  # noqa: ANN401  # differs by driver
 
 def _marker_of(connection: sa.Connection, session_id: int, *, is_own: bool) -> str | None:
     if connection.dialect.name == "postgresql":
+        connection.execute(_POSTGRESQL_LOGIN_ROLE)
         query, own_id = _POSTGRESQL_MARKER, "pg_backend_pid()"
     else:
         query, own_id = _MYSQL_MARKER, "CONNECTION_ID()"
@@ -394,9 +406,12 @@ def _marker_of(connection: sa.Connection, session_id: int, *, is_own: bool) -> s
 
 
 def _state_of(connection: sa.Connection, session: ServerSession | None) -> SessionState:
+    if is_postgresql := connection.dialect.name == "postgresql":
+        connection.execute(_POSTGRESQL_LOGIN_ROLE)
     if session is not None and _marker_of(connection, session.id, is_own=False) != session.marker:
-        return SessionState.GONE
-    query = _POSTGRESQL_BUSY if connection.dialect.name == "postgresql" else _MYSQL_BUSY
+        peer = connection.execute(_POSTGRESQL_HAS_PEER if is_postgresql else _MYSQL_HAS_PEER)
+        return SessionState.UNKNOWN if peer.first() else SessionState.GONE
+    query = _POSTGRESQL_BUSY if is_postgresql else _MYSQL_BUSY
     is_busy = connection.execute(query, {"id": session and session.id}).first()
     return SessionState.BUSY if is_busy else SessionState.IDLE
 

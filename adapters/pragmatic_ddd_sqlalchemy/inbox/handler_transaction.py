@@ -12,9 +12,10 @@ the first has succeeded. Reading from another engine is allowed.
 """
 
 import contextlib
+import functools
 import re
 from collections.abc import Callable, Iterator
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 import attrs
 import sqlalchemy as sa
@@ -57,6 +58,7 @@ _WRITES = re.compile(
 
 # A key in ``Session.info``. The pytest plugin sets it on sessions whose commit is a savepoint.
 IN_TEST_TRANSACTION = "pragmatic_ddd.in_test_transaction"
+_GUARD = "pragmatic_ddd.inbox_guard"
 
 _MAX_ATTEMPTS = 8
 _CANNOT_JOIN = (
@@ -84,6 +86,9 @@ class HandlerTransactions(Generic[WorkT]):
     _connections: dict[sa.Dialect, InterruptibleConnections] = attrs.field(
         factory=dict, init=False, repr=False
     )
+
+    def __attrs_post_init__(self) -> None:
+        _listen_to_sessions()
 
     @begin.validator
     def _reject_async_sessions(self, _: object, begin: object) -> None:
@@ -150,7 +155,7 @@ class HandlerTransactions(Generic[WorkT]):
         session = _session_of(work)
         if session.in_transaction():  # do not close a transaction that the caller owns
             raise UnitOfWorkError(f"the session is already in a transaction: {_CANNOT_JOIN}")
-        with work:
+        with work, _Guard(session, watch) as guard:
             try:
                 connection = self._connection(session, watch)
                 try:
@@ -159,7 +164,7 @@ class HandlerTransactions(Generic[WorkT]):
                 except SQLAlchemyError as error:
                     raise translate_error(error, connection, self.table) from error
                 if skip_reason is None:
-                    self._handle(work, connection, handler, watch)
+                    self._handle(work, connection, handler, guard)
                 return skip_reason
             finally:
                 watch.start_rollback()
@@ -202,31 +207,31 @@ class HandlerTransactions(Generic[WorkT]):
         work: WorkT,
         connection: sa.Connection,
         handler: Callable[[WorkT], object],
-        watch: TransactionWatch,
+        guard: "_Guard",
     ) -> None:
+        session, watch = guard.session, guard.watch
         watch.start(Step.HANDLER)
-        session = _session_of(work)
         begun = session.get_transaction(), connection.get_transaction()
-        with _commits_guarded(session, connection, watch) as guard:
-            synchronous_result("handler", handler(work))
-            root = connection.get_transaction()
-            is_active = root is not None and root.is_active
-            if not is_active or (session.get_transaction(), root) != begun:
-                raise UnitOfWorkError(
-                    "the handler has ended the transaction in which the event is marked: only "
-                    "the inbox may commit, roll back or close it"
-                )
-            watch.start(Step.COMMIT)  # with some drivers, these checks query the server
-            with translated(connection):
-                check_not_rolled_back(connection)
-                check_not_aborted(connection)
-            watch.start(Step.HANDLER)  # the flush is part of the handler's work
-            guard.is_open = True
-            if isinstance(work, SqlAlchemyUnitOfWork):
-                work.commit()
-            else:
-                with translated(connection), conflicts_translated():
-                    session.commit()
+        guard.protect(connection)
+        synchronous_result("handler", handler(work))
+        root = connection.get_transaction()
+        is_active = root is not None and root.is_active
+        if not is_active or (session.get_transaction(), root) != begun:
+            raise UnitOfWorkError(
+                "the handler has ended the transaction in which the event is marked: only the "
+                "inbox may commit, roll back or close it"
+            )
+        watch.start(Step.COMMIT)  # with some drivers, these checks query the server
+        with translated(connection):
+            check_not_rolled_back(connection)
+            check_not_aborted(connection)
+        watch.start(Step.HANDLER)  # the flush is part of the handler's work
+        guard.is_open = True
+        if isinstance(work, SqlAlchemyUnitOfWork):
+            work.commit()
+        else:
+            with translated(connection), conflicts_translated():
+                session.commit()
 
 
 def _session_of(work: object) -> Session:
@@ -241,11 +246,42 @@ def _session_of(work: object) -> Session:
 
 
 @attrs.define(eq=False)
-class _CommitGuard:
-    """Rejects every commit of a connection, direct or by its session, until it is opened."""
+class _Guard:
+    """Follows a session for one block only, since session and connection may be reused.
 
+    After ``protect``, it rejects writes to other engines, and every commit until it is opened.
+    """
+
+    session: Session
     watch: TransactionWatch
     is_open: bool = False
+    _connection: sa.Connection | None = None
+    _others: list[sa.Connection] = attrs.field(factory=list)
+
+    def __enter__(self) -> Self:
+        self.session.info[_GUARD] = self
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.session.info.pop(_GUARD, None)
+        connection, self._connection = self._connection, None
+        if connection is not None and not connection.closed:
+            _remove_listener(connection, "commit", self.check)
+        for other in self._others:
+            _remove_listener(other, "before_cursor_execute", _reject_write)
+
+    def protect(self, connection: sa.Connection) -> None:
+        """Guard the connection on which the event is marked."""
+        _add_listener(connection, "commit", self.check)
+        self._connection = connection
+
+    def after_begin(self, begun: sa.Connection) -> None:
+        """Note that the session has begun a transaction on a connection."""
+        if self._connection is None:
+            self.watch.start(Step.AFTER_BEGIN)
+        elif begun.engine is not self._connection.engine and begun not in self._others:
+            self._others.append(begun)
+            _add_listener(begun, "before_cursor_execute", _reject_write)
 
     def check(self, connection: sa.Connection) -> None:
         """Reject the commit unless the guard is open.
@@ -265,37 +301,21 @@ class _CommitGuard:
         )
 
 
-@contextlib.contextmanager
-def _commits_guarded(
-    session: Session, connection: sa.Connection, watch: TransactionWatch
-) -> Iterator[_CommitGuard]:
-    """Install the guards for this block only, since session and connection may be reused."""
-    guard = _CommitGuard(watch)
-    _add_listener(connection, "commit", guard.check)
-    try:
-        with _other_engines_guarded(session, connection):
-            yield guard
-    finally:
-        _remove_listener(connection, "commit", guard.check)
+@functools.cache
+def _listen_to_sessions() -> None:
+    """Listen on the class, because a listener for each session takes a tenth of an event's time."""
+    sa.event.listen(Session, "after_begin", _after_begin, insert=True)
+    sa.event.listen(Session, "after_commit", _after_commit, insert=True)
 
 
-@contextlib.contextmanager
-def _other_engines_guarded(session: Session, connection: sa.Connection) -> Iterator[None]:
-    """Raise ``UnitOfWorkError`` when the session writes to another engine."""
-    others: list[sa.Connection] = []
+def _after_begin(session: Session, _: object, connection: sa.Connection) -> None:
+    if (guard := session.info.get(_GUARD)) is not None:
+        guard.after_begin(connection)
 
-    def on_begin(_: object, __: object, begun: sa.Connection) -> None:
-        if begun.engine is not connection.engine and begun not in others:
-            others.append(begun)
-            _add_listener(begun, "before_cursor_execute", _reject_write)
 
-    sa.event.listen(session, "after_begin", on_begin)
-    try:
-        yield
-    finally:
-        sa.event.remove(session, "after_begin", on_begin)
-        for one in others:
-            _remove_listener(one, "before_cursor_execute", _reject_write)
+def _after_commit(session: Session) -> None:
+    if (guard := session.info.get(_GUARD)) is not None and guard.is_open:
+        guard.watch.start(Step.HANDLER)  # the application's listeners have no time limit either
 
 
 def _reject_write(

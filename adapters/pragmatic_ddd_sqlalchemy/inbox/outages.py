@@ -2,11 +2,11 @@
 
 Until the handler is called, the event has contributed only its key. Every database error is then an
 outage, including a missing table, a missing permission and a lock timeout, unless the key itself
-is rejected.
+is rejected. The exception is an ``after_begin`` listener, which may select the event's tenant.
 
 Afterwards, the event may be the cause: its handler can outlast the server's idle timeout, or crash
-the server. A lost connection is then an outage only with further evidence, and only twice for the
-same event. In a real outage, the next delivery does not get as far as the handler.
+the server. A lost connection is then an outage only twice for the same event. In a real outage, the
+next delivery does not get as far as the handler.
 """
 
 import functools
@@ -23,6 +23,7 @@ from pragmatic_ddd.errors import (
 )
 from pragmatic_ddd_sqlalchemy.errors import (
     is_invalid_value,
+    is_permanent,
     is_read_only,
     is_shutdown,
     is_storage_failure,
@@ -49,12 +50,12 @@ class OutageClassifier:
             return False
         if watch.step is Step.CONNECT:  # async drivers and connectors raise any class
             return isinstance(error, OutboxStoreError) or not isinstance(error, PragmaticError)
-        if watch.step is Step.MARK:
-            return watch.is_lost or (isinstance(cause, DBAPIError) and not is_invalid_value(cause))
+        if watch.step in (Step.AFTER_BEGIN, Step.MARK):
+            is_rejected = is_invalid_value if watch.step is Step.MARK else is_permanent
+            return watch.is_lost or (isinstance(cause, DBAPIError) and not is_rejected(cause))
         if is_storage_failure(cause):
             return True
-        has_evidence = watch.step is Step.COMMIT or watch.has_timed_out or not watch.is_reachable
-        is_likely = (watch.is_lost and has_evidence) or is_shutdown(cause) or is_read_only(cause)
+        is_likely = watch.is_lost or is_shutdown(cause) or is_read_only(cause)
         if not is_likely or self._interrupted.count(key) >= _MAX_OUTAGES_PER_EVENT:
             return False
         self._interrupted.append(key)

@@ -4,10 +4,10 @@ A slow statement looks the same to the client, and a duplicate may wait for a lo
 first delivery takes. So when a step is overdue, the server is asked about the session over a new
 connection::
 
-    step                        the connection is discarded
-    checkout, pre-ping, BEGIN   always
-    mark, COMMIT, ROLLBACK      unless the server is executing the statement
-    handler and its flush       only if the session no longer exists, so nothing can be committed
+    step                                  the connection is discarded
+    checkout, pre-ping, BEGIN             always
+    after_begin, mark, COMMIT, ROLLBACK   unless the server is executing the statement
+    handler, its flush, after_commit      only if the session no longer exists
 
 A transaction that ends in time costs no statement and wakes no thread. SQLite is not watched,
 because it has a busy timeout.
@@ -42,6 +42,7 @@ class Step(enum.Enum):
 
     BIND = enum.auto()
     CONNECT = enum.auto()
+    AFTER_BEGIN = enum.auto()
     MARK = enum.auto()
     HANDLER = enum.auto()
     COMMIT = enum.auto()
@@ -55,16 +56,12 @@ class TransactionWatch:
     Attributes:
         connections: By engine, the record of lost connections that all transactions share.
         step: The last step that was started, other than the rollback.
-        has_timed_out: Whether a statement of the inbox itself was interrupted.
         is_lost: After the block, whether the connection was lost.
-        is_reachable: After the block, false if a new connection has failed too.
     """
 
     connections: dict[sa.Dialect, InterruptibleConnections]
     step: Step = Step.BIND
-    has_timed_out: bool = False
     is_lost: bool = False
-    is_reachable: bool = True
     # The step that is running, and its start time. Replaced as a whole.
     _running: tuple[Step, float] = (Step.BIND, 0.0)
     _checkout: Checkout | None = None
@@ -86,7 +83,7 @@ class TransactionWatch:
         if not (is_timeout or error is None or isinstance(error, Exception)):
             return  # Ctrl-C or a cancellation by the caller must not wait for the server
         self.is_lost = True
-        self.is_reachable = self.connections[checkout.engine.dialect].abandon(checkout)
+        self.connections[checkout.engine.dialect].abandon(checkout)
         if is_timeout:
             raise OutboxStoreError(
                 f"the database did not respond within {checkout.timeout_seconds:g} s"
@@ -110,7 +107,6 @@ class TransactionWatch:
         """Start the mark on the connection that the session has checked out."""
         if self._checkout is not None:
             self._checkout.pin(connection)
-        self.has_timed_out = False
         self.start(Step.MARK)
 
     def start(self, step: Step) -> None:
@@ -128,6 +124,8 @@ class TransactionWatch:
             return remaining
         if step is Step.CONNECT:
             self._interrupt(checkout, step, "was not established")
+        elif step is Step.HANDLER and checkout.session is None:
+            pass  # behind a pooler, a probe would take a server connection and learn nothing
         elif (task := checkout.task) is not None:
             check = greenlet_spawn(self._check, checkout, running)
             asyncio.run_coroutine_threadsafe(check, task.get_loop())
@@ -148,7 +146,6 @@ class TransactionWatch:
             self._interrupt(checkout, step, state.value)
 
     def _interrupt(self, checkout: Checkout, step: Step, state: str) -> None:
-        self.has_timed_out = step is not Step.HANDLER
         if checkout.interrupt():
             _logger.warning(
                 "inbox: step %s has not ended after %g s, and its server session %s; reconnecting",

@@ -29,6 +29,7 @@ from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.inbox import transaction_watch
 from tests.adapters.sqlalchemy.outboxes import engine_of, set_on_connect
 from tests.inboxes import InboxDatabase, inbox_database
+from tests.services.disposable import disposable
 from tests.tcp_gate import TcpGate
 from tests.unit.application.outbox.builders import eventually
 
@@ -66,6 +67,7 @@ class Consumer:
     loop: LoopThread
     url: sa.URL
     engines: list = attrs.Factory(list)
+    sessions: object = None
     inbox: object = None
 
     def connect(self, *, watermark=False, **options):
@@ -75,7 +77,8 @@ class Consumer:
             engine = sa.create_engine(self.url, **options)
         self.engines.append(make_sqlite_safe(engine))
         make = self.database.watermark_inbox if watermark else self.database.message_inbox
-        self.inbox = make(sessionmaker(engine))
+        self.sessions = sessionmaker(engine)
+        self.inbox = make(self.sessions)
         return engine
 
     def run(self, function, *arguments):
@@ -267,6 +270,33 @@ def test_failed_statement_of_the_handler_is_not_an_outage(consumer):
     assert not isinstance(caught.value, InboxUnavailableError)
 
 
+@on("postgresql+psycopg")
+@pytest.mark.parametrize("error", [LookupError, RefusedByDatabaseError])
+def test_session_listener_that_rejects_the_event_is_not_an_outage(consumer, error):
+    @sa.event.listens_for(consumer.sessions, "after_begin")
+    def select_tenant(_session, _transaction, connection):
+        if error is LookupError:
+            raise error
+        connection.exec_driver_sql("SET LOCAL ROLE unknown_tenant")
+
+    with pytest.raises(error) as caught:
+        consumer.handle()
+
+    assert not isinstance(caught.value, InboxUnavailableError)
+
+
+@on("postgresql+psycopg")
+def test_connection_lost_in_a_session_listener_is_an_outage(consumer):
+    @sa.event.listens_for(consumer.sessions, "after_begin")
+    def lose(_session, _transaction, connection):
+        consumer.kill(connection)
+        select_one(connection)
+
+    for _ in range(4):
+        with pytest.raises(InboxUnavailableError):
+            consumer.handle()
+
+
 @on_servers
 def test_outage_during_the_handler_keeps_the_sqlalchemy_error_type(consumer):
     with contextlib.ExitStack() as outage:
@@ -284,28 +314,22 @@ def test_outage_during_the_handler_keeps_the_sqlalchemy_error_type(consumer):
 
 
 @on_servers
-def test_handler_that_kills_its_connection_is_not_an_outage(consumer):
+@pytest.mark.parametrize("step", ["handler", "commit"])
+def test_connection_that_is_lost_every_time_stops_being_an_outage(consumer, step):
     def kill(session):
         consumer.kill(session)
-        select_one(session)
+        if step == "handler":
+            select_one(session)
 
-    with pytest.raises(DBAPIError) as caught:
-        consumer.handle(kill)
-
-    assert not isinstance(caught.value, InboxUnavailableError)
-
-
-@on("postgresql+psycopg", "mysql+pymysql")
-def test_commit_that_is_lost_every_time_stops_being_an_outage(consumer):
     outages = []
     for _ in range(4):
-        with pytest.raises(OutboxStoreError) as caught:
-            consumer.handle(consumer.kill)
+        with pytest.raises((DBAPIError, OutboxStoreError)) as caught:
+            consumer.handle(kill)
         outages.append(isinstance(caught.value, InboxUnavailableError))
 
     assert outages == [True, True, False, False]
     with pytest.raises(InboxUnavailableError):
-        consumer.handle(consumer.kill, of="another")
+        consumer.handle(kill, of="another")
 
 
 @on_servers
@@ -318,7 +342,7 @@ def test_silent_pool_is_replaced_after_one_timeout(consumer, short_timeout, pre_
     with short_timeout(), contextlib.suppress(InboxUnavailableError):
         consumer.handle()
 
-    assert "reconnecting" in caplog.text
+    eventually(lambda: "reconnecting" in caplog.text)  # logged by the probe's thread
     assert_applied_once(consumer)
 
 
@@ -382,40 +406,141 @@ def test_handler_stops_waiting_for_a_session_that_no_longer_exists(consumer, sho
         select_one(session)
 
     consumer.fill_pool()
-    with short_timeout(), pytest.raises((DBAPIError, OutboxStoreError)):
+    with short_timeout(), pytest.raises(InboxUnavailableError):
         consumer.handle(wait_for_the_old_primary)
 
-    assert "no longer exists" in caplog.text
+    eventually(lambda: "no longer exists" in caplog.text)  # logged by the probe's thread
     assert_applied_once(consumer)
 
 
-@on_servers
-@pytest.mark.parametrize(
-    "is_pooled", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["direct", "pooler"]
-)
-def test_slow_handler_and_waiting_duplicate_are_not_interrupted(consumer, monkeypatch, is_pooled):
-    states, is_inside = [], threading.Event()
-    probe = timeouts.InterruptibleConnections.probe
+@pytest.fixture
+def probes(monkeypatch):
+    """The results of the probes so far. A probe has time to connect on a loaded machine."""
+    states, probe = [], timeouts.InterruptibleConnections.probe
 
     def record(connections, session, _):
         states.append(probe(connections, session, 20))
         return states[-1]
 
+    monkeypatch.setattr(timeouts.InterruptibleConnections, "probe", record)
+    return states
+
+
+def wait_until(condition):
+    """Wait inside a transaction of the inbox, without blocking an event loop."""
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline
+        sleep(0.02)
+
+
+def assert_duplicate_waits(consumer, probes):
+    is_inside = threading.Event()
+
     def wait_for_probes(_):
         is_inside.set()
-        deadline = time.monotonic() + 30
-        while states.count(timeouts.SessionState.BUSY) < 2:
-            assert time.monotonic() < deadline
-            sleep(0.02)
+        wait_until(lambda: probes.count(timeouts.SessionState.BUSY) >= 2)
 
-    if is_pooled:  # a pooler hides the session's id
-        monkeypatch.setattr(timeouts, "_handshake_id", lambda _: 0)
-    consumer.fill_pool()
-    monkeypatch.setattr(timeouts.InterruptibleConnections, "probe", record)
-    monkeypatch.setattr(transaction_watch, "TIMEOUT_SECONDS", 3 if is_pooled else 0.5)
     with ThreadPoolExecutor(1) as thread:
         first = thread.submit(consumer.handle, wait_for_probes)
         eventually(is_inside.is_set)
 
         assert consumer.handle() is Handling.REPEATED
         assert first.result() is Handling.HANDLED
+
+
+@on_servers
+@pytest.mark.parametrize(
+    "is_pooled", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["direct", "pooler"]
+)
+def test_slow_handler_and_waiting_duplicate_are_not_interrupted(
+    consumer, probes, monkeypatch, is_pooled
+):
+    if is_pooled:  # a pooler hides the session's id
+        monkeypatch.setattr(timeouts, "_handshake_id", lambda _: 0)
+    consumer.fill_pool()
+    monkeypatch.setattr(transaction_watch, "TIMEOUT_SECONDS", 3 if is_pooled else 0.5)
+
+    assert_duplicate_waits(consumer, probes)
+
+
+@on("postgresql+psycopg")
+@pytest.mark.parametrize(
+    "setting",
+    ["role = pg_write_all_data", pytest.param("track_activities = off", marks=pytest.mark.slow)],
+)
+def test_duplicate_is_not_interrupted_if_the_server_hides_its_activity(
+    consumer, probes, monkeypatch, setting
+):
+    with consumer.database.engine.begin() as connection:
+        connection.exec_driver_sql(f"GRANT SELECT ON {consumer.database.messages.name} TO PUBLIC")
+        connection.exec_driver_sql(f"GRANT SELECT ON {consumer.database.effects.name} TO PUBLIC")
+    set_on_connect(consumer.connect(), f"SET {setting}; COMMIT")
+    consumer.fill_pool()
+    monkeypatch.setattr(transaction_watch, "TIMEOUT_SECONDS", 0.5)
+
+    assert_duplicate_waits(consumer, probes)
+
+
+@on("postgresql+asyncpg", slow=["postgresql+psycopg"])
+def test_slow_listener_after_the_commit_is_not_interrupted(consumer, probes, monkeypatch, caplog):
+    consumer.fill_pool()
+    monkeypatch.setattr(transaction_watch, "TIMEOUT_SECONDS", 0.5)
+
+    @sa.event.listens_for(consumer.sessions, "after_commit")
+    def wait_for_probes(_):
+        before = len(probes)
+        wait_until(lambda: len(probes) >= before + 2 or "reconnecting" in caplog.text)
+
+    assert consumer.handle() is Handling.HANDLED
+    assert "reconnecting" not in caplog.text
+
+
+@on(slow=["postgresql+psycopg", "mysql+pymysql"])
+def test_slow_handler_is_not_interrupted_if_a_replica_answers_the_probe(
+    consumer, probes, monkeypatch, tmp_path
+):
+    name = consumer.by_backend(postgresql="postgresql-cdc", mysql="mariadb-cdc")
+    with disposable(name, tmp_path / "replica") as replica:
+        url = sa.make_url(replica.url).set(drivername=consumer.url.drivername)
+        direct = sa.create_engine(url, poolclass=sa.NullPool)
+        if name == "postgresql-cdc":
+            replica.stop()
+            (tmp_path / "replica/data/standby.signal").touch()
+            replica.start()
+        else:
+            with direct.connect() as connection:
+                connection.exec_driver_sql("SET GLOBAL read_only = ON")
+        consumer.fill_pool()
+        monkeypatch.setattr(transaction_watch, "TIMEOUT_SECONDS", 0.5)
+
+        @sa.event.listens_for(consumer.engines[-1], "do_connect")
+        def balance(dialect, _record, _arguments, options):
+            options.update(dialect.create_connect_args(url)[1])
+
+        assert consumer.handle(lambda _: wait_until(lambda: len(probes) >= 2)) is Handling.HANDLED
+        assert set(probes) == {timeouts.SessionState.UNKNOWN}
+
+
+@on(slow=["postgresql+psycopg", "mysql+pymysql"])
+def test_server_that_shuts_down_in_the_handler_is_an_outage(driver, tmp_path):
+    name = "postgresql-cdc" if driver.startswith("postgresql") else "mariadb-cdc"
+    with disposable(name, tmp_path / "server") as server:
+        engine = sa.create_engine(sa.make_url(server.url).set(drivername=driver))
+
+        def restart(session):
+            server.stop()
+            server.start()
+            select_one(session)
+
+        with inbox_database(engine) as database:
+            inbox = database.message_inbox()
+            with pytest.raises(InboxUnavailableError):
+                inbox.handle(an_arrival(), restart)
+            server.stop()
+            for _ in range(4):
+                with pytest.raises(InboxUnavailableError):
+                    inbox.handle(an_arrival(), select_one)
+            server.start()
+
+            assert inbox.handle(an_arrival(), select_one) is Handling.HANDLED
