@@ -1,5 +1,6 @@
 """The application that the relay process runs, and loading it from ``--app module:name``."""
 
+import contextlib
 import importlib
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
@@ -16,6 +17,7 @@ from pragmatic_ddd.ports import ILifecycle
 
 _MAX_LINE_LENGTH = 1000
 _CREATE = "relay_application"  # the method of pragmatic_ddd_app.Application
+_MISSING = object()
 
 
 def describe_error(error: BaseException) -> str:
@@ -98,13 +100,19 @@ def import_application(text: str) -> object:
     if is_file or not all(part.isidentifier() for part in [*module.split("."), *name.split(".")]):
         raise _app_error(text, "expected MODULE:NAME, such as shop.app:app for shop/app.py")
     imported = _call(text, lambda: importlib.import_module(module), f"cannot import {module}:")
-    try:
-        found: object = attrgetter(name)(imported)
-    except AttributeError:
-        raise _app_error(text, f"{module} has no attribute {name}") from None
-    if hasattr(found, _CREATE):
+
+    def find() -> object:  # a lazy attribute may raise anything
+        with contextlib.suppress(AttributeError):
+            return attrgetter(name)(imported)
+        return _MISSING
+
+    found = _call(text, find, f"cannot import {name}:")
+    if found is _MISSING:
+        raise _app_error(text, f"{module} has no attribute {name}")
+    if takes_arguments(getattr(found, _CREATE, None), 0):  # a subclass is a factory instead
         return found
-    if not callable(found) or not takes_arguments(found, 0):
+    # A decorator may supply the arguments in the signature.
+    if not callable(found) or not (takes_arguments(found, 0) or hasattr(found, "__wrapped__")):
         reason = f"{name} must be an Application, or a function without arguments that creates one"
         raise _app_error(text, f"{reason}, got {safe_repr(found)}")
     return _call(text, found)

@@ -58,6 +58,21 @@ app = Application(sa.create_engine("sqlite:///shop.db"), metadata=sa.MetaData(),
 @app.subscriber("printer")
 def on_paid(event: Paid) -> None:
     print("handled", event.aggregate_id, flush=True)
+
+class Shop(Application):
+    def __init__(self, engine=app.engine):
+        super().__init__(engine, metadata=sa.MetaData(), events=[Paid])
+
+def create_on(engine):
+    return Shop(engine)
+
+def injected():
+    return create_on(app.engine)
+
+injected.__wrapped__ = create_on  # as with a decorator that supplies the arguments
+
+def __getattr__(name):
+    raise KeyError("DATABASE_URL") if name == "lazy" else AttributeError(name)
 """
 
 
@@ -378,11 +393,20 @@ def test_an_unreachable_database_gives_one_line(cli, driver):
         cli("status --database", url).assert_error(1, "127.0.0.1")
 
 
+@pytest.mark.parametrize("name", ["Shop", "injected"])
+def test_a_factory_may_be_a_subclass_or_a_decorated_function(cli, module, name):
+    result = cli("schema --app", f"{module}:{name}")
+
+    assert result.code == 0, result.err
+    assert "CREATE TABLE" in result.out
+
+
 def test_a_failing_factory_gives_one_line(cli, module):
     cli("schema --app", f"{module}:app")  # prints while it is imported
 
     cli("status --app", f"{module}:broken").assert_error(2, "RuntimeError: cannot reach")
     cli("status --app", f"{module}:broken").assert_error(2, f"({module}.py, line 25)")
+    cli("status --app", f"{module}:lazy").assert_error(2, "KeyError: 'DATABASE_URL'")
     cli("status --app", f"{module}.py:app").assert_error(2, "shop.app:app for shop/app.py")
     cli("dead-letters list --app", f"{module}:app").assert_error(2, "list --status failed")
 
