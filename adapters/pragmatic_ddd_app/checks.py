@@ -66,7 +66,7 @@ class ApplicationChecks:
         self.roles = wiring.roles if roles is None else checked_roles(roles, has_broker=True)
         self.consumers = self.subscriptions.run_by(self.roles)
         self._asks_broker = True
-        self._lag: Sequence[ConsumerLag] | None = None
+        self._lag: Sequence[ConsumerLag] = ()
         segments = [one for one in administration.tables() if one.info[DDL] == "id_segment_ddl"]
         self.database = DatabaseChecks(
             wiring.store,
@@ -96,7 +96,7 @@ class ApplicationChecks:
             skip = [*skip, "topics", "consumer-lag"]
         return [
             LagResult(check=one.check, findings=one.findings, topics=self._lag)
-            if one.check == "consumer-lag" and self._lag is not None
+            if one.check == "consumer-lag" and self._lag
             else one
             for one in self.database.run_with(checks, skip)
         ]
@@ -193,6 +193,8 @@ class ApplicationChecks:
             cause = without_passwords(describe_error(error))
             fix = "fix the cause of that error, or pass --skip consumer-lag"
             return [warning(f"cannot read the lag of group {group}: {cause}", fix)]
+        if not self._lag:
+            raise CheckSkippedError(f"the broker does not report it for group {group}")
         return problems
 
     def _cdc(self) -> Iterator[Problem]:

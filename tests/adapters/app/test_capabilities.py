@@ -90,6 +90,13 @@ def test_missing_members_and_members_that_are_none_are_not_used(engine):
         assert app.health().components["consumers"].detail == "started; not monitored"
 
 
+def test_a_lag_that_the_broker_does_not_report_is_skipped_instead_of_ok(engine):
+    result = lag_result(app_with(engine, consumer_lag=lambda _: []))
+
+    assert result.status == "skipped"
+    assert "warehouse" in result.skip_reason
+
+
 def test_an_old_unacknowledged_message_is_a_warning(engine):
     (finding,) = with_lag(engine, [3], oldest_seconds=61).diagnose()
 
