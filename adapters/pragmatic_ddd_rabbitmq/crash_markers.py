@@ -96,13 +96,14 @@ class CrashMarkers:
     def _unmark(self) -> None:
         """Delete the marker of the last attempt, and any that an outage has left."""
         with self._lock:
-            try:
-                for name in list(self._own):
+            for name in list(self._own):
+                try:
                     with self._channel() as channel:
                         channel.queue_delete(name)
-                    self._own.remove(name)
-            except LinkLostError as lost:
-                _logger.warning("cannot delete %s; other consumers count a crash: %s", name, lost)
+                except LinkLostError as lost:
+                    _logger.warning("cannot delete %s, which may count as a crash: %s", name, lost)
+                    return
+                self._own.remove(name)
 
     @contextlib.contextmanager
     def _channel(self) -> Iterator[AmqpChannel]:
