@@ -539,7 +539,7 @@ def test_shutdown_wakes_a_blocked_reader_and_ends_all_threads(consumer, is_handl
 
     source.receive, source.wake = receive, wakes.release
     consumer.during_call = lambda event: eventually(lambda: source.receives > 1)
-    consumer.start(*["a1"] * is_handling)
+    consumer.start(*["a1"] * is_handling, close_timeout=dt.timedelta())
     eventually(lambda: source.receives and len(consumer.handled) == is_handling)
 
     consumer.engine.close(within=_LONG)
