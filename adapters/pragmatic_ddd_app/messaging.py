@@ -107,10 +107,8 @@ class Messaging:
         else:
             manager = self._given(self.serializer) if callable(self._given) else self._given
             check_port("event_manager", manager, IEventManager)
-        # Without the setting, a custom event manager keeps its own. A proxy may be read-only.
-        is_set = self.settings.get("consumer.slow-handler-threshold") is not None
-        if is_set and issubclass(type(manager), BrokerEventManager):
-            cast("BrokerEventManager", manager).slow_handler_threshold = threshold
+        if issubclass(type(manager), BrokerEventManager):  # not a proxy, which may be read-only
+            self._complete(cast("BrokerEventManager", manager), threshold)
         return manager
 
     def administrator(self, *, consumes: bool) -> IEventManager:
@@ -125,3 +123,10 @@ class Messaging:
         """Return the topics for pairs of event name and subscriber, or raise ``PragmaticError``."""
         resolver: ITopicResolver | None = getattr(self.inspected, "topics", None)
         return sorted({resolver.resolve(name, subscriber=to) for name, to in routes if resolver})
+
+    def _complete(self, manager: BrokerEventManager, threshold: dt.timedelta) -> None:
+        """Pass on what only the application was given. A custom event manager keeps its own."""
+        if self.settings.get("consumer.slow-handler-threshold") is not None:
+            manager.slow_handler_threshold = threshold
+        if type(manager.metrics) is NoMetrics:
+            manager.metrics = self.metrics

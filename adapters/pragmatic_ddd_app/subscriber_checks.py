@@ -27,7 +27,7 @@ _SAMPLE_INTERVAL_SECONDS = 0.5
 _SAMPLING_SECONDS = 5.0
 _CATCH_UP = (
     "check that a consumer is running (`pragmatic-ddd run`), and look for a failing or slow "
-    "handler in its log; if it is only busy, add consumers"
+    "handler in its log; if it is only busy, raise its concurrency as the broker's guide describes"
 )
 
 

@@ -130,7 +130,7 @@ def run(
         raise CommandError(problem, USAGE_ERROR)
     if once and (roles not in (None, "relay") or health_port is not None):
         raise CommandError(
-            "--once runs only the relay: omit --roles and --health-port", USAGE_ERROR
+            "--once runs only the relay: omit --health-port and any other role", USAGE_ERROR
         )
     application = load_application(name)
     check_sqlite_file(application.store.engine)

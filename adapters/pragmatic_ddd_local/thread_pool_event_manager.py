@@ -16,12 +16,10 @@ from pragmatic_ddd.application.events import (
     Course,
     Dispatcher,
     Lifecycle,
-    Outcome,
     SubscriberOutcome,
     SubscriberRegistry,
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
-from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.outbox.backoff import Backoff
@@ -135,12 +133,7 @@ class _PooledCalls:
 
     def call(self, subscriber: Subscriber, event: DomainEvent) -> SubscriberOutcome:
         """Call a subscriber in a copy of this thread's context. Only a signal raises an error."""
-        try:
-            return contextvars.copy_context().run(self.dispatcher.run, subscriber, event)
-        except BaseException as error:
-            if isinstance(error, Exception) or is_from_signal(error):
-                raise
-            return SubscriberOutcome(subscriber, Outcome.FAILED, as_failure(error))
+        return contextvars.copy_context().run(self.dispatcher.run_in_worker, subscriber, event)
 
     def _job(
         self,

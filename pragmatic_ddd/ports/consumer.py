@@ -193,7 +193,7 @@ class IMessageSource(Protocol[RawT]):
         """Acknowledge messages that were handled or dead-lettered, in the order of each lane."""
 
     def release(self, messages: Sequence[InboundMessage[RawT]]) -> None:
-        """Give up messages that will not be handled here, so that the broker redelivers them."""
+        """Return messages that will not be handled here to the broker, for redelivery."""
 
     def dead_letter(self, message: InboundMessage[RawT], failure: Failure) -> None:
         """Write a dead letter, and return when the broker has confirmed it."""

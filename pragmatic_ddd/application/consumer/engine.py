@@ -182,7 +182,7 @@ class _SourceRunner(Generic[RawT]):
         if isinstance(error, SourceUnavailableError):
             self._report(_RECEIVE, error)
         else:
-            self._logger.error("%s failed; retrying", self.source.name, exc_info=error)
+            self._logger.error("%s failed to receive; retrying", self.source.name, exc_info=error)
         doubled = _MIN_RECONNECT_SECONDS * 2 ** min(self._failures_in_a_row, 10)
         self._failures_in_a_row += 1
         jitter = random.uniform(0.5, 1.0)  # noqa: S311  # not a secret

@@ -4,11 +4,13 @@ import datetime as dt
 import logging
 import threading
 import time
+from contextvars import Context
 from typing import Any
 
 import attrs
 
 from pragmatic_ddd.application.events.consumption import is_outage
+from pragmatic_ddd.application.events.dispatch import current_call
 from pragmatic_ddd.application.events.retries import Redeliveries, error_line
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.metrics import report_stall
@@ -33,7 +35,7 @@ class ConsumerMonitor:
         slow_after: How long a handler may run before it is reported.
         metrics: Receives the stalled time.
         logger: The adapter's logger.
-        running: When each running attempt started. Handler threads add and remove their own.
+        running: The start time and the context of each running attempt. Its thread adds it.
     """
 
     group: str
@@ -41,7 +43,9 @@ class ConsumerMonitor:
     slow_after: dt.timedelta
     metrics: IEventMetrics
     logger: logging.Logger
-    running: dict[InboundMessage[Any], float] = attrs.field(factory=dict, init=False)
+    running: dict[InboundMessage[Any], tuple[float, Context]] = attrs.field(
+        factory=dict, init=False
+    )
     _outage_logged_at: float | None = attrs.field(default=None, init=False)
     _stopped: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
     _threads: list[threading.Thread] = attrs.field(factory=list, init=False, repr=False)
@@ -61,7 +65,7 @@ class ConsumerMonitor:
         if logged_at is None or now - logged_at >= _REMINDER_SECONDS:
             self._outage_logged_at = now
             self.logger.warning(
-                "%s waits for the inbox's database, and uses no attempts: %s",
+                "%s waits for the inbox's database, which uses no attempts; the last error: %s",
                 message.description,
                 error_line(error),
             )
@@ -77,7 +81,7 @@ class ConsumerMonitor:
     def _stalls(self) -> dict[StallReason, list[float]]:
         """Return, for each reason, how long each affected message has been held up."""
         now, running = time.monotonic(), self.running.copy()
-        ages = (now - started_at for started_at in running.values())
+        ages = (now - started_at for started_at, _ in running.values())
         stalls: dict[StallReason, list[float]] = {reason: [] for reason in StallReason}
         stalls[StallReason.SLOW_HANDLER] += (
             age for age in ages if age >= self.slow_after.total_seconds()
@@ -107,18 +111,26 @@ class ConsumerMonitor:
 
     def _log_slow_handlers(self, last: float, now: float) -> None:
         """Log each slow handler at the threshold, and whenever its time has doubled."""
-        for message, started_at in self.running.copy().items():
+        for message, (started_at, context) in self.running.copy().items():
             before, after = (
                 int(max(0.0, moment - started_at) / self.slow_after.total_seconds())
                 for moment in (last, now)
             )
             if after.bit_length() > before.bit_length():
                 self.logger.warning(
-                    "%s: a handler has been running for %.0f s, and later messages wait for it; "
+                    "%s: %s has been running for %.0f s, and later messages wait for it; "
                     "if that is expected, raise consumer.slow-handler-threshold",
                     message.description,
+                    _describe_call(context),
                     now - started_at,
                 )
+
+
+def _describe_call(context: Context) -> str:
+    if (call := context.get(current_call)) is None:
+        return "a handler"
+    subscriber, event = call
+    return f"subscriber {subscriber.code} of event {event.event_type} {event.event_id}"
 
 
 def _describe(reason: StallReason, ages: list[float]) -> str:

@@ -121,9 +121,10 @@ class MessageProcessor:
         """Pass messages to ``handle_batch``; the result is that of ``attempt``."""
         if self.handle_batch is None:
             raise TypeError("attempt_batch requires handle_batch")
-        self._monitor.running[batch[0]] = time.monotonic()
+        context = contextvars.copy_context()
+        self._monitor.running[batch[0]] = time.monotonic(), context
         try:
-            contextvars.copy_context().run(self.handle_batch, batch)
+            context.run(self.handle_batch, batch)
         except BaseException:  # noqa: BLE001  # the single attempts report the cause
             self.logger.info("a batch of %s messages failed; retrying them singly", len(batch))
             return time.monotonic()
@@ -171,8 +172,9 @@ class MessageProcessor:
         """Call the subscribers in a context of their own, and return the failure, if any."""
         if message.rejection is not None:
             return self._record(message, message.rejection, done)
-        run = contextvars.copy_context().run
-        self._monitor.running[message] = time.monotonic()
+        context = contextvars.copy_context()
+        run = context.run
+        self._monitor.running[message] = time.monotonic(), context
         try:
             with message.around_attempt():
                 if self.handle_batch is not None:

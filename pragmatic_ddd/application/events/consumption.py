@@ -194,7 +194,7 @@ class EventConsumption:
                 if self._is_to_be_delayed(each, addressee):
                     self._delay(received, each, done)
                     continue  # not recorded: its dependents wait for the delayed copy
-                outcome = done.get(each.code) or self.dispatcher.run(each, event)
+                outcome = done.get(each.code) or self.dispatcher.run_in_worker(each, event)
                 if outcome.error is None or is_unplaced(outcome.error, event.event_id):
                     done[each.code] = outcome
                 course.record(outcome)

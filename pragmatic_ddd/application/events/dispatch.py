@@ -19,6 +19,7 @@ from concurrent.futures import Future
 import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
+from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.domain.callables import is_true
@@ -26,6 +27,11 @@ from pragmatic_ddd.domain.event_snapshot import snapshot_of
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.subscribers import Subscriber
+
+current_call: contextvars.ContextVar[tuple[Subscriber, DomainEvent]] = contextvars.ContextVar(
+    "call"
+)
+"""The latest call of ``run_in_worker``, so that a slow one can be named."""
 
 
 class Outcome(enum.Enum):
@@ -205,6 +211,16 @@ class Dispatcher:
             return SubscriberOutcome(subscriber, Outcome.FAILED, error)
         self.metrics.consumed(event.event_type, subscriber.code)
         return SubscriberOutcome(subscriber, Outcome.SUCCEEDED)
+
+    def run_in_worker(self, subscriber: Subscriber, event: DomainEvent) -> SubscriberOutcome:
+        """Like ``run``, but even ``SystemExit`` is a failure, unless a signal has caused it."""
+        current_call.set((subscriber, event))
+        try:
+            return self.run(subscriber, event)
+        except BaseException as error:
+            if isinstance(error, Exception) or is_from_signal(error):
+                raise
+            return SubscriberOutcome(subscriber, Outcome.FAILED, as_failure(error))
 
 
 def summary(outcomes: Iterable[SubscriberOutcome]) -> str:

@@ -11,7 +11,7 @@ from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.errors import ConfigurationError, InfrastructureError
 from pragmatic_ddd.ports import ConsumerLag
 from pragmatic_ddd_app import subscriber_checks
-from pragmatic_ddd_local import InMemoryEventManager
+from pragmatic_ddd_local import CountingMetrics, InMemoryEventManager
 from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
 from tests.adapters.app.shop import Paid, Shipped, an_app
 from tests.adapters.app.test_application import engine
@@ -180,3 +180,17 @@ def test_an_invalid_or_misspelt_slow_handler_threshold_is_reported(engine):
     (finding,) = an_app(engine, settings=settings).diagnose()
 
     assert "did you mean consumer.slow-handler-threshold?" in finding.fix
+
+
+def test_a_custom_event_manager_without_metrics_gets_the_applications(engine):
+    shared, own = CountingMetrics(), CountingMetrics()
+
+    def metrics_with(**options):
+        def create(serializer):
+            config = RedisConfig(url="redis://127.0.0.1:63799")
+            return RedisStreamsEventManager(config, serializer, Topics(), **options)
+
+        app = an_app(engine, event_manager=create, metrics=shared)
+        return app.relay_application().relay.publisher.metrics
+
+    assert (metrics_with(), metrics_with(metrics=own)) == (shared, own)

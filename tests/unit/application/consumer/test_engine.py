@@ -186,6 +186,7 @@ def test_a_failed_message_is_retried_then_dead_lettered_and_counted(consumer, er
 
     consumer.expect("dead_letter a1", "acknowledge a1", "acknowledge a2")
     assert consumer.handled == ["a1", "a1", "a2"]
+    assert "failed in subscriber book" in str(consumer.source.failure.error)
     assert consumer.metrics.count("consume_failed", subscriber="book", final=False) == 1
     assert consumer.metrics.count("consume_failed", subscriber="book", final=True) == 1
 
@@ -289,7 +290,7 @@ def test_a_slow_handler_is_logged_and_reported_while_the_source_is_kept_alive(co
 
     consumer.start("a1", slow_after=dt.timedelta(milliseconds=20))
 
-    eventually(lambda: "message a1: a handler has been running for" in caplog.text)
+    eventually(lambda: "message a1: subscriber book of event engine.paid " in caplog.text)
     eventually(lambda: consumer.metrics.count("consumer_stalled", reason="slow_handler"))
     eventually(lambda: consumer.source.receives > 3)
     assert "1 slow handler(s)" in consumer.engine.check_health().detail
