@@ -4,9 +4,11 @@
 """
 
 try:
+    from pragmatic_ddd.application.message_context import MessageContext
     from pragmatic_ddd_app.application import Application
     from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
     from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
+    from pragmatic_ddd_app.router import Router
 except ImportError as error:
     if (error.name or "").startswith("pragmatic_ddd"):
         raise
@@ -14,4 +16,4 @@ except ImportError as error:
         f'pragmatic_ddd_app needs the app extra: pip install "pragmatic-ddd[app]" ({error})'
     ) from error
 
-__all__ = ["Application", "AsyncUnitOfWork", "ConsumerDeadLetters"]
+__all__ = ["Application", "AsyncUnitOfWork", "ConsumerDeadLetters", "MessageContext", "Router"]

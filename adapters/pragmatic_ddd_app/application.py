@@ -4,7 +4,7 @@
 
     Messaging        the events and the serializer; creates event managers
     Wiring           the store, the outbox and the sessions
-    Subscriptions    the subscribers and their inboxes
+    Subscriptions    the subscribers, with their inboxes, services and middleware
     Lifecycle        starts and stops; creates a Runtime for each start
     Administration   tables, topics and dead letters; ApplicationChecks adds doctor
 """
@@ -23,12 +23,13 @@ from collections.abc import (
 )
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
+import punq
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
-from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.application.health import HealthReport
@@ -36,9 +37,7 @@ from pragmatic_ddd.application.outbox.encoding import LARGEST_PAYLOAD_BYTES, Hea
 from pragmatic_ddd.application.signals import ChildSignalReset
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
-from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import (
-    Delivery,
     IConfigurationSource,
     IEventManager,
     IEventMetrics,
@@ -46,7 +45,6 @@ from pragmatic_ddd.ports import (
     ITopicResolver,
     OutboxMode,
 )
-from pragmatic_ddd.ports.inbox import IGapPolicy
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.arguments import ALL_ROLES
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
@@ -56,12 +54,17 @@ from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.health import HealthResponse, health_server, respond
 from pragmatic_ddd_app.lifecycle import Lifecycle, run_until_signal
 from pragmatic_ddd_app.messaging import Messaging
+from pragmatic_ddd_app.middleware import Middleware
+from pragmatic_ddd_app.router import (
+    DeclaresSubscribers,
+    Router,
+    checked_routers,
+    subscriptions_of,
+    watch,
+)
+from pragmatic_ddd_app.sessions import SessionFactory
 from pragmatic_ddd_app.subscribers import (
-    Condition,
-    InboxChoice,
     Subscription,
-    event_types_of,
-    takes_unit_of_work,
 )
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
@@ -75,13 +78,12 @@ if TYPE_CHECKING:
     from pragmatic_ddd_cdc import CdcConnector
 
 EngineT = TypeVar("EngineT", sa.Engine, AsyncEngine)
-HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
 Roles = str | Iterable[str]
 
 _IDLE_TIMEOUT = dt.timedelta(seconds=10)
 
 
-class Application(Generic[EngineT]):
+class Application(DeclaresSubscribers, Generic[EngineT]):
     """Wires the outbox, a broker and the subscribers for one database.
 
     Creating it connects to nothing and starts no thread, so it can be created at import time. From
@@ -101,6 +103,14 @@ class Application(Generic[EngineT]):
         roles: What this process does once started, as a collection or a comma-separated string:
             ``write`` publishes its own events right after their commit, ``relay`` publishes any
             that are due, and ``consume`` runs the subscribers. Events are stored in every role.
+        routers: Their subscribers become the application's.
+        container: Provides the services that handlers name in their parameters' annotations.
+        middleware: Functions that take a ``MessageContext`` and return a context manager, sync or
+            async, to run around each handler and its commit. The first is the outermost.
+        propagate: The headers that an event inherits from the message whose handler raises it,
+            besides the correlation id and the causation id.
+        sessions: The service's ``sessionmaker`` or ``async_sessionmaker``, for ``session``,
+            ``unit_of_work`` and handlers.
         mode: Overrides the setting ``outbox.mode``. With ``cdc`` or ``switching``, a connector on
             Kafka Connect publishes the events, and the ``relay`` role confirms and purges them.
         settings: A mapping that overrides the environment, or a source that replaces it.
@@ -143,6 +153,11 @@ class Application(Generic[EngineT]):
         group: str | None = None,
         source: str = DEFAULT_SOURCE,
         roles: Roles = ALL_ROLES,
+        routers: Iterable[Router] = (),
+        container: punq.Container | None = None,
+        middleware: Iterable[Middleware] = (),
+        propagate: Iterable[str] = (),
+        sessions: SessionFactory | None = None,
         mode: OutboxMode | str | None = None,
         settings: Mapping[str, object] | IConfigurationSource | None = None,
         serializer: IEventSerializer | None = None,
@@ -156,6 +171,7 @@ class Application(Generic[EngineT]):
         strict: bool = False,
         tracing: bool = True,
     ) -> None:
+        routers = checked_routers(routers)
         self._messaging = Messaging(
             events=events,
             settings=settings,
@@ -175,6 +191,7 @@ class Application(Generic[EngineT]):
             roles=roles,
             mode=mode,
             store=store,
+            sessions=sessions,
             archive=archive,
             headers=headers,
             detect_gaps=detect_gaps,
@@ -182,77 +199,29 @@ class Application(Generic[EngineT]):
             strict=strict,
             tracing=tracing,
         )
-        self._subscriptions = Subscriptions(wiring)
+        self._subscriptions = Subscriptions(
+            wiring,
+            [subscriptions_of(router) for router in routers],
+            container=container,
+            middleware=middleware,
+            propagate=propagate,
+        )
         self._lifecycle = Lifecycle(self, wiring, self._subscriptions)
         self._administration = Administration(wiring, self._subscriptions)
         self.engine: EngineT = engine
         self.store, self.outbox = wiring.store, wiring.outbox
         self.operations = OutboxOperations(wiring.store)
+        watch(routers, self)
 
-    def subscriber(
-        self,
-        name: str,
-        *,
-        event_type: object = None,
-        inbox: InboxChoice = False,
-        on_gap: IGapPolicy | None = None,
-        condition: Condition | None = None,
-        depends_on: Sequence[str] = (),
-        delivery: Delivery = Delivery.IMMEDIATE,
-    ) -> Callable[[HandlerT], HandlerT]:
-        """Return a decorator that subscribes a function, and returns it unchanged.
-
-        A plain ``def`` runs in a thread, and an ``async def`` on the application's event loop.
-
-        Args:
-            name: The subscriber's name, unique for each event. An inbox stores it, so keep it
-                stable.
-            event_type: An event class, a base class or a union. Defaults to the annotation of the
-                handler's first parameter.
-            inbox: ``True`` handles each event once, ``"watermark"`` also drops late events, and an
-                ``IInbox`` replaces both. The handler then takes a second parameter, which it must
-                not commit: the inbox's session, or a unit of work if it is annotated as one.
-            on_gap: What a watermark inbox does when earlier events are missing; by default, wait.
-            condition: Returns whether to handle an event. It may be an ``async def``.
-            depends_on: The names of subscribers that must have handled the event first.
-            delivery: Whether the handler is called immediately or after the configured delay.
-
-        Raises:
-            SubscriptionError: The handler does not fit the arguments, its event is not in
-                ``events``, the name is taken, or the application is running.
-        """
-        if not isinstance(name, str):
-            raise SubscriptionError(
-                f'expected a name, as in @app.subscriber("packing"), got {safe_repr(name)}'
-            )
-
-        def subscribe(handler: HandlerT) -> HandlerT:
-            if self.is_running:
-                raise SubscriptionError(
-                    f"subscriber {name!r}: declare subscribers before the application starts"
-                )
-            subscription = Subscription(
-                name=name,
-                handler=handler,
-                event_types=event_types_of(name, handler, event_type, self._messaging.events),
-                takes_unit_of_work=takes_unit_of_work(handler),
-                inbox=inbox,
-                on_gap=on_gap,
-                condition=condition,
-                depends_on=depends_on,
-                delivery=delivery,
-            )
-            self._subscriptions.add(subscription)
-            return handler
-
-        return subscribe
+    def _declare(self, subscription: Subscription) -> None:
+        self._subscriptions.add(subscription)
 
     @overload
     def session(self: "Application[sa.Engine]") -> Session: ...
     @overload
     def session(self: "Application[AsyncEngine]") -> AsyncSession: ...
     def session(self) -> Session | AsyncSession:
-        """Return a new session, whose objects stay readable after its commit."""
+        """Return a new session. By default, its objects stay readable after its commit."""
         return self._wiring.sessions()
 
     @overload
@@ -411,7 +380,8 @@ class Application(Generic[EngineT]):
                 or a relay would overtake events that a connector has not confirmed.
             InfrastructureError: The database or the broker failed. Nothing was started.
             OutboxSchemaError: A table is missing or invalid.
-            SubscriptionError: A subscriber depends on one that does not exist.
+            SubscriptionError: A subscriber depends on one that does not exist, or on a service
+                that the container lacks.
             TypeError: The engine is async; use ``async with app``.
         """
         self._lifecycle.start(roles)

@@ -15,7 +15,7 @@ from pragmatic_ddd.application.configuration import (
 )
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
-from pragmatic_ddd.ports import IConfigurationSource, IEventSerializer
+from pragmatic_ddd.ports import IConfigurationSource, IEventSerializer, message_headers
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
@@ -26,6 +26,16 @@ if TYPE_CHECKING:
 
 ALL_ROLES = ("write", "relay", "consume")
 
+_OWN_HEADERS = frozenset(
+    {
+        message_headers.AGGREGATE_EPOCH,
+        message_headers.DATA_SCHEMA,
+        message_headers.OCCURRED_AT,
+        message_headers.OPERATION_CODE,
+        message_headers.PREVIOUS_PLACE,
+        message_headers.REDRIVEN,
+    }
+)
 _DEFAULTS = MappingConfigurationSource({"outbox.poll-interval": "1s"})
 
 
@@ -94,6 +104,20 @@ def checked_roles(roles: object, *, has_broker: bool) -> frozenset[str]:
         raise ConfigurationError([problem])
     # An eager publisher would call the subscribers here too.
     return frozenset(map(str, names) if has_broker or "consume" in names else ())
+
+
+def checked_propagate(names: object) -> tuple[str, ...]:
+    """Return the names of the headers that new events inherit."""
+    found = tuple(names) if isinstance(names, Iterable) and not isinstance(names, str) else None
+    if found is None or not all(name and message_headers.is_valid_header(name) for name in found):
+        raise TypeError(
+            f'propagate must be a list of header names, such as ["tenant"], got {safe_repr(names)}'
+        )
+    if own := sorted(_OWN_HEADERS.intersection(found)):
+        raise ConfigurationError(
+            [f"propagate: remove {own[0]!r}, which describes one message only"]
+        )
+    return found
 
 
 def settings_source(

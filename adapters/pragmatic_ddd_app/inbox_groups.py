@@ -12,8 +12,9 @@ from pragmatic_ddd.application.inbox import CachedInbox, OnceSubscriber
 from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.threads import JoinableThread, WakeUp
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
+from pragmatic_ddd_app.handlers import HandlerContext
 from pragmatic_ddd_app.retention import COPY
-from pragmatic_ddd_app.subscribers import HandlerContext, Subscription
+from pragmatic_ddd_app.subscribers import Subscription
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyInbox,
     SqlAlchemyOutboxStore,

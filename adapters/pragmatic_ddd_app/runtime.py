@@ -78,6 +78,7 @@ class Runtime:
             if roles and not self._checks_only:
                 self._start_parts(stack)
             self._started = stack.pop_all()
+        subscriptions.log(roles)
         _logger.info("application started with the roles: %s", ", ".join(sorted(roles)) or "none")
 
     def shutdown(self) -> None:

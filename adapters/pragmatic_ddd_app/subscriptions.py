@@ -3,20 +3,29 @@
 import asyncio
 import datetime as dt
 import functools
+import logging
 from collections.abc import Collection, Iterable, Sequence
 
+import punq
 import sqlalchemy as sa
 
-from pragmatic_ddd.application.arguments import offers
-from pragmatic_ddd.application.capabilities import IExpectsSubscribers
-from pragmatic_ddd.ports import IEventManager, ISubscriberRegistry
+from pragmatic_ddd.application.arguments import check_type, offers
+from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
+from pragmatic_ddd.application.inbox import OnceSubscriber
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.ports import IEventManager
+from pragmatic_ddd_app.arguments import checked_propagate
+from pragmatic_ddd_app.handlers import HandlerContext, name_in
 from pragmatic_ddd_app.inbox_groups import InboxUse, inbox_uses
+from pragmatic_ddd_app.middleware import Middleware, checked_middleware
 from pragmatic_ddd_app.retention import InboxConfig
-from pragmatic_ddd_app.subscribers import HandlerContext, Subscription, subscribed_names
+from pragmatic_ddd_app.subscribers import Subscription, subscribed_names
 from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, inbox_table, watermark_table
 from pragmatic_ddd_sqlalchemy.connections.event_loops import LoopThread
+
+_logger = logging.getLogger(__name__)
 
 
 class Subscriptions:
@@ -26,39 +35,77 @@ class Subscriptions:
         loop: The application's event loop. Without one, coroutines run on ``own_loop``.
     """
 
-    def __init__(self, wiring: Wiring) -> None:
-        self.declared: list[Subscription] = []
+    def __init__(
+        self,
+        wiring: Wiring,
+        routers: Sequence[Sequence[Subscription]],
+        *,
+        container: punq.Container | None,
+        middleware: Iterable[Middleware],
+        propagate: Iterable[str],
+    ) -> None:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.own_loop = LoopThread("subscribers-loop")
         self.inbox = InboxConfig.bind(wiring.settings)
+        if container is not None:
+            check_type("container", container, punq.Container)
         self.context = HandlerContext(
-            sessions=wiring.sync_sessions,
-            async_engine=wiring.async_engine,
+            sessions=wiring.session_factories,
             loop=lambda: self.loop or self.own_loop.loop,
             inbox_table=inbox_table(wiring.metadata),
             watermark_table=watermark_table(wiring.metadata),
             namespace=self.inbox.namespace,
             existing_rows=self.inbox.existing_rows,
+            container=container,
+            middleware=checked_middleware(middleware),
+            propagate=checked_propagate(propagate),
         )
-        self._messaging, self._traced = wiring.messaging, wiring.traced
+        self._wiring, self._messaging = wiring, wiring.messaging
         self._registered_with: IEventManager | None = None
+        self._declared: list[Subscription] = []
+        self._routers, self._taken = routers, [0] * len(routers)
+        self._take_from_routers()
 
-    def add(self, new: Subscription) -> None:
+    @property
+    def declared(self) -> Sequence[Subscription]:
+        """All subscribers, including those that a router has gained since the last call."""
+        self._take_from_routers()
+        return self._declared
+
+    def add(self, declared: Subscription) -> None:
         """Add a subscriber, or raise ``SubscriptionError``."""
-        new.check(is_engine_async=self.context.async_engine is not None)
-        trial = InMemoryEventManager(self._messaging.serializer)  # finds duplicates and cycles
-        self._register([*self.declared, new], trial)
-        self.declared.append(new)
-        self.prepare(self._messaging.inspected, roles=())
+        messaging = self._messaging
+        new = declared.resolved(messaging.events, is_engine_async=self.context.sessions.is_async)
+        trial = InMemoryEventManager(messaging.serializer)  # finds duplicates and cycles
+        for one in (*self._declared, new):
+            one.register(trial, lambda _: None)
+        if self.inbox.namespace and (new.inbox or isinstance(new.handler, OnceSubscriber)):
+            name_in(self.inbox.namespace, getattr(new.handler, "subscriber", new.name))
+        self._check_topics(new)
+        self._describe(messaging.inspected, [*self._declared, new])
+        self._declared.append(new)
 
     def prepare(self, manager: IEventManager, roles: Collection[str]) -> None:
         """Name the consumed events to an event manager, and register the roles' subscribers."""
-        if offers(manager, IExpectsSubscribers):
-            manager.expect_subscribers(subscribed_names(self.declared))
+        self._describe(manager, self.declared)
         # An event manager that was passed as an instance keeps those of a failed start.
         if "consume" in roles and manager is not self._registered_with:
-            self._register(self.declared, self._traced(manager))
+            self.context.register(self.declared, self._wiring.traced(manager))
             self._registered_with = manager
+
+    def log(self, roles: Collection[str]) -> None:
+        """Log what a process with these roles consumes."""
+        for one in self.run_by(roles):
+            events = ", ".join(event.event_type for event in one.event_types)
+            origin = ", ".join(self._topics_of(one)) or "this process"
+            _logger.info("subscriber %r handles %s from %s", one.name, events, origin)
+        if "consume" in roles and self._messaging.group and not self.declared:
+            _logger.warning(
+                "group %s has no subscriber, so this process consumes nothing: pass its routers "
+                "as Application(routers=[...]), import the modules that use @app.subscriber, or "
+                'remove "consume" from the roles',
+                self._messaging.group,
+            )
 
     def run_by(self, roles: Collection[str]) -> Sequence[Subscription]:
         """Return the subscribers that a process with these roles runs."""
@@ -77,23 +124,54 @@ class Subscriptions:
 
     def topics(self, roles: Collection[str], *, published: bool) -> list[str]:
         """Return the topics that these roles consume, and optionally those of all events."""
-        routes = [
-            (event.event_type, to)
-            for one in self.run_by(roles)
-            for event in one.event_types
-            for to in (None, one.name)
-        ]
-        routes += [(one.event_type, None) for one in self._messaging.events if published]
-        return self._messaging.topics(routes)
+        consumed = {topic for one in self.run_by(roles) for topic in self._topics_of(one)}
+        routes = [(one.event_type, None) for one in self._messaging.events if published]
+        return sorted({*consumed, *self._messaging.topics(routes)})
 
     def purge_inbox(self, older_than: dt.timedelta) -> int:
         """Delete the old inbox rows of this namespace in batches, and return their number."""
-        inbox = SqlAlchemyInbox(self.context.sessions, self.context.inbox_table)
+        inbox = SqlAlchemyInbox(self._wiring.sync_sessions, self.context.inbox_table)
         batch = functools.partial(
             inbox.purge, older_than=older_than, namespace=self.inbox.namespace
         )
         return sum(iter(batch, 0))
 
-    def _register(self, subscriptions: Iterable[Subscription], to: ISubscriberRegistry) -> None:
-        for subscription in subscriptions:
-            subscription.register(to, self.context)
+    def _take_from_routers(self) -> None:
+        for index, subscriptions in enumerate(self._routers):
+            for one in subscriptions[self._taken[index] :]:
+                self.add(one)
+                self._taken[index] += 1
+
+    def _topics_of(self, one: Subscription) -> Sequence[str]:
+        if one.topics and self._messaging.has_broker:
+            return one.topics
+        routes = [(event.event_type, to) for event in one.event_types for to in (None, one.name)]
+        return self._messaging.topics(routes)
+
+    def _check_topics(self, new: Subscription) -> None:
+        """Reject what looks like a filter: an event reaches its subscribers from any topic."""
+        for one in self._declared:
+            shared = [event for event in new.event_types if event in one.event_types]
+            if shared and new.topics and one.topics and set(new.topics) != set(one.topics):
+                both = sorted({*new.topics, *one.topics})
+                raise SubscriptionError(
+                    f"subscriber {new.name!r}: {one.name!r} takes {shared[0].event_type} from "
+                    f"another topic, and each would receive it from both: pass topic={both} to "
+                    "each, and compare MessageContext.topic if it matters"
+                )
+
+    def _describe(self, manager: IEventManager, subscriptions: Sequence[Subscription]) -> None:
+        """Tell an event manager which events are consumed, and from which topics."""
+        for one in subscriptions:
+            if not one.topics or not self._messaging.has_broker:
+                continue
+            if not offers(manager, IConsumesFromTopics):
+                problem = f"{type(manager).__name__} does not support topic="
+                raise SubscriptionError(f"subscriber {one.name!r}: {problem}")
+            try:
+                for event in one.event_types:
+                    manager.consume_from(event.event_type, one.name, one.topics)
+            except ValueError as error:
+                raise SubscriptionError(f"subscriber {one.name!r}: {error}") from error
+        if offers(manager, IExpectsSubscribers):
+            manager.expect_subscribers(subscribed_names(subscriptions))

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, cast
 
 import punq
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 
 from pragmatic_ddd.application.arguments import check_type
@@ -34,6 +34,7 @@ from pragmatic_ddd_app.encoding import ApplicationEncoding
 from pragmatic_ddd_app.messaging import Messaging
 from pragmatic_ddd_app.notifier import CommitNotifier
 from pragmatic_ddd_app.retention import archive_for
+from pragmatic_ddd_app.sessions import Sessions
 from pragmatic_ddd_punq import register_core_services
 from pragmatic_ddd_sqlalchemy import (
     EventPlaces,
@@ -61,6 +62,7 @@ class Wiring:
         roles: object,
         mode: OutboxMode | str | None,
         store: SqlAlchemyOutboxStore | None,
+        sessions: object,
         archive: bool,
         headers: HeaderSource,
         detect_gaps: Sequence[type[AggregateRoot]],
@@ -92,10 +94,9 @@ class Wiring:
             strict=strict,
         )
         self.sync_sessions = sessionmaker(self.engine, expire_on_commit=False)
-        self.sessions: Callable[[], Session | AsyncSession] = self.sync_sessions
-        if self.async_engine is not None:
-            self.sessions = async_sessionmaker(self.async_engine, expire_on_commit=False)
-        for target in (self.sync_sessions, self.sessions, engine):
+        self.session_factories = Sessions(engine, sessions, self.outbox)
+        self.sessions: Callable[[], Session | AsyncSession] = self.session_factories.default
+        for target in (self.sync_sessions, engine):
             self.outbox.attach(target)
 
     @property

@@ -8,10 +8,11 @@ import asyncio
 import contextlib
 import datetime as dt
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import attrs
+import punq
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import greenlet_spawn
@@ -20,6 +21,7 @@ from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
 from pragmatic_ddd.application.events.dispatch import summary
+from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import is_async
 from pragmatic_ddd.ports import OutboxMode, StoredMessage
@@ -32,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
 from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on, can_await, running_loop
 
 T = TypeVar("T")
+Headers = Mapping[str, str] | None
 
 _MAX_ROUNDS = 100
 
@@ -68,6 +71,7 @@ class OutboxTester:
         )
         self._delivered: list[DomainEvent] = []
         self._is_broker_down = False
+        self._overrides: punq.Container | None = None
         self._cleanup = contextlib.ExitStack()
         self._cleanup.enter_context(_replacing_lifecycle(app, self._lifecycle))
         self._cleanup.enter_context(self._rows.recording())
@@ -80,12 +84,15 @@ class OutboxTester:
         """Return the committed events that have not been delivered, in order."""
         return self._events(self._run("pending", self._rows.pending))
 
-    def deliver(self, *events: DomainEvent, duplicates: bool = False) -> list[DomainEvent]:
+    def deliver(
+        self, *events: DomainEvent, duplicates: bool = False, headers: Headers = None
+    ) -> list[DomainEvent]:
         """Deliver the pending events in order, then those that the handlers raise.
 
         Args:
             *events: Events from other services, which are delivered after the pending ones.
             duplicates: Afterwards, deliver all of the test's events a second time.
+            headers: The headers with which ``events`` arrive.
 
         Returns:
             The delivered events, without the duplicates.
@@ -99,7 +106,9 @@ class OutboxTester:
         functions = [(one.handler, one.condition) for one in self._subscriptions.declared]
         if any(is_async(one) for pair in functions for one in pair if one is not None):
             _check_not_on_loop("deliver")
-        return self._run("deliver", functools.partial(self._deliver, events, duplicates=duplicates))
+        return self._run(
+            "deliver", functools.partial(self._deliver, events, headers, duplicates=duplicates)
+        )
 
     async def committed_async(self) -> list[DomainEvent]:
         """Like ``committed``, for an async test."""
@@ -110,13 +119,23 @@ class OutboxTester:
         return self._events(await self._run_async(self._rows.pending))
 
     async def deliver_async(
-        self, *events: DomainEvent, duplicates: bool = False
+        self, *events: DomainEvent, duplicates: bool = False, headers: Headers = None
     ) -> list[DomainEvent]:
         """Like ``deliver``, for an async test."""
         __tracebackhide__ = True
         return await self._run_async(
-            functools.partial(self._deliver, events, duplicates=duplicates)
+            functools.partial(self._deliver, events, headers, duplicates=duplicates)
         )
+
+    def override(self, service: object, instance: object) -> None:
+        """Give handlers, and the services that they depend on, this instance until the test ends.
+
+        The application's container is not changed. Its singletons are created anew, because they
+        may hold the real service.
+        """
+        base = self._overrides or self._subscriptions.context.container
+        self._overrides = punq.Container(None if base is None else base.registrations)
+        self._overrides.register(service, instance=instance)
 
     @contextlib.contextmanager
     def outage(self) -> Iterator[None]:
@@ -177,9 +196,13 @@ class OutboxTester:
         self.deliver()
         return not self.pending()
 
-    def _deliver(self, events: Sequence[DomainEvent], *, duplicates: bool) -> list[DomainEvent]:
+    def _deliver(
+        self, events: Sequence[DomainEvent], headers: Headers, *, duplicates: bool
+    ) -> list[DomainEvent]:
         __tracebackhide__ = True
-        received = [self._received(one) for one in events]
+        if headers is not None and not events:
+            raise ValueError("headers apply to the events that are passed with them: pass one")
+        received = [self._received(one, headers) for one in events]
         if self._is_broker_down:
             if received:
                 raise RuntimeError("no event can arrive during an outage: deliver it afterwards")
@@ -220,15 +243,19 @@ class OutboxTester:
         if loop is not None and (can_await() or loop is not running_loop()):
             context = attrs.evolve(context, loop=lambda: loop)
         registry = SubscriberRegistry()
-        for subscription in self._subscriptions.declared:
-            subscription.register(registry, context)
+        if self._overrides is not None:
+            context = attrs.evolve(context, container=self._overrides)
+        context.register(self._subscriptions.declared, registry)
         registry.close()
         return Dispatcher(registry, self._messaging.metrics)
 
-    def _received(self, event: DomainEvent) -> DomainEvent:
+    def _received(self, event: DomainEvent, headers: Headers) -> DomainEvent:
         if not isinstance(event, DomainEvent):
             raise TypeError(f"events must be events, one per argument, got {safe_repr(event)}")
         serializer = self._messaging.serializer
+        if headers is not None:
+            encoding = EventEncoding(serializer=serializer, headers=lambda: headers)
+            return encoding.decode(encoding.encode(event, aggregate_type="external"))
         return serializer.deserialize(
             serializer.serialize(event),
             event_type=event.event_type,

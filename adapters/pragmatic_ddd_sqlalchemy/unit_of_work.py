@@ -86,6 +86,11 @@ class SqlAlchemyUnitOfWork:
         self._work = self.session.outbox_work
         self._work.lock_roots(self.session)
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether it was committed or rolled back."""
+        return self._has_ended
+
     def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
         self._check_open()
         check_class("aggregate_type", aggregate_type, AggregateRoot)

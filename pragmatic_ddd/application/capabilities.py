@@ -72,6 +72,18 @@ class ILimitsDelays(Protocol):
         """The reason, or ``None`` if the delay is guaranteed."""
 
 
+class IConsumesFromTopics(Protocol):
+    """Supports ``topic=`` on a subscriber."""
+
+    @abstractmethod
+    def consume_from(self, event_type: str, subscriber: str, topics: Sequence[str]) -> None:
+        """Consume these topics for a subscriber, instead of those of the topic resolver.
+
+        Raises:
+            ValueError: The broker does not allow a name.
+        """
+
+
 class IExpectsSubscribers(Protocol):
     """Must know which events are consumed, even in a process that only publishes."""
 

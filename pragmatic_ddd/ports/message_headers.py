@@ -1,7 +1,8 @@
 """Names of the standard ``OutboxMessage`` headers.
 
-All other headers are application-defined. ``EventEncoding`` sets the operation code. The
-application's ``headers`` function supplies the ids and the trace context, if available.
+All other headers are application-defined. ``EventEncoding`` sets the operation code. An event
+that a subscriber raises inherits the ids; otherwise the application's ``headers`` function supplies
+them.
 """
 
 from typing import Final
@@ -16,3 +17,10 @@ AGGREGATE_EPOCH: Final = "aggregateepoch"  # how often the id was deleted and re
 OCCURRED_AT: Final = "occurred-at"  # RFC 3339 event time, if the body does not contain it
 DATA_SCHEMA: Final = "dataschema"  # URI of the body's schema
 REDRIVEN: Final = "redriven"  # "true" on a received message that was a dead letter
+
+MAX_HEADER_LENGTH: Final = 4096
+
+
+def is_valid_header(text: object) -> bool:
+    """Return whether a header's name or value can be stored: short, printable text."""
+    return isinstance(text, str) and len(text) <= MAX_HEADER_LENGTH and text.isprintable()

@@ -110,7 +110,7 @@ class MessageProcessor:
             return None
         failure = self.redeliveries.failure_of(message.key)
         if failure is None or not failure.is_final:
-            failure = self._call(message, {} if failure is None else failure.outcomes)
+            failure = self._call(message, failure)
         if failure is None:
             return None
         if not failure.is_final or (holds is not None and not holds(message)):
@@ -168,8 +168,9 @@ class MessageProcessor:
         self.logger.info("%s was already processed; acknowledging it", message.description)
         return True
 
-    def _call(self, message: InboundMessage[Any], done: Outcomes) -> Failure | None:
+    def _call(self, message: InboundMessage[Any], last: Failure | None) -> Failure | None:
         """Call the subscribers in a context of their own, and return the failure, if any."""
+        done, attempt = ({}, 1) if last is None else (last.outcomes, last.attempts + 1)
         if message.rejection is not None:
             return self._record(message, message.rejection, done)
         context = contextvars.copy_context()
@@ -181,7 +182,14 @@ class MessageProcessor:
                     run(self.handle_batch, [message])
                 else:
                     deliver, where = self.consumption.deliver, message.description
-                    run(deliver, message.event_type, message.read, done=done, where=where)
+                    run(
+                        deliver,
+                        message.event_type,
+                        message.read,
+                        done=done,
+                        where=where,
+                        attempt=attempt,
+                    )
         except BaseException as error:  # noqa: BLE001  # SystemExit must not stop the consumer
             return self._record(message, error, done)
         finally:

@@ -37,6 +37,7 @@ from pragmatic_ddd.application.events.wire_format import (
     Addressee,
     is_source,
 )
+from pragmatic_ddd.application.message_context import inherited_headers
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.domain.events import DomainEvent
@@ -183,7 +184,7 @@ class BrokerPublisher(ABC):
             event_type=event.event_type,
             event_version=event.event_version,
             payload=self.serializer.serialize(event),
-            headers={} if code is None else {OPERATION_CODE: code},
+            headers=inherited_headers() | ({} if code is None else {OPERATION_CODE: code}),
         )
 
     @contextlib.contextmanager
@@ -229,6 +230,7 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
     )
     _registry: SubscriberRegistry = attrs.field(factory=SubscriberRegistry, init=False)
     _lifecycle: Lifecycle = attrs.field(init=False)
+    _source_topics: dict[tuple[str, str], Sequence[str]] = attrs.field(factory=dict, init=False)
     _was_shut_down: bool = attrs.field(default=False, init=False)
     _has_reported_delays: bool = attrs.field(default=False, init=False)
     # Reentrant: a signal handler may shut it down while the main thread is starting it.
@@ -273,6 +275,10 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
         if delay is None or delay:
             return None
         return DelayLimitation.unset(f"{self.config_prefix}.{self.delay_setting.replace('_', '-')}")
+
+    def consume_from(self, event_type: str, subscriber: str, topics: Sequence[str]) -> None:
+        """Set the topics of one subscriber; see ``IConsumesFromTopics``."""
+        self._source_topics[event_type, subscriber] = [self._checked_topic(one) for one in topics]
 
     def start(self) -> None:
         """Connect, and start consuming if there are subscribers; see ``ILifecycle``.
@@ -375,8 +381,12 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
             raise ConfigurationError([str(error)]) from error
 
     def _topics_of(self, name: str, event_type: str) -> list[str]:
-        codes = (None, *self._registry.of(event_type))
-        return [self.topics.resolve(name, subscriber=code) for code in codes]
+        found: list[str] = []
+        for code in self._registry.of(event_type):
+            found += self._source_topics.get((event_type, code)) or [
+                self.topics.resolve(name, subscriber=to) for to in (None, code)
+            ]
+        return found
 
 
 if TYPE_CHECKING:

@@ -25,6 +25,7 @@ from pragmatic_ddd.application.events.wire_format import (
     Addressee,
     ReceivedEvent,
 )
+from pragmatic_ddd.application.message_context import current_delivery
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
     EventDeserializationError,
@@ -168,7 +169,13 @@ class EventConsumption:
             self._done.pop(key, None)
 
     def deliver(
-        self, event_type: str, read: Callable[[], ReceivedEvent], *, done: Outcomes, where: str
+        self,
+        event_type: str,
+        read: Callable[[], ReceivedEvent],
+        *,
+        done: Outcomes,
+        where: str,
+        attempt: int = 1,
     ) -> None:
         """Like ``handle``, but the caller provides the context and counts a failure.
 
@@ -185,6 +192,7 @@ class EventConsumption:
         received = read()
         if not self._is_addressed(received, name):
             return
+        current_delivery.set((received.topic, attempt))
         event, addressee = self._decode(received), received.addressee
         course = self.dispatcher.begin(
             event, subscriber=addressee.subscriber, only_this=addressee.only_this

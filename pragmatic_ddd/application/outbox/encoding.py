@@ -10,17 +10,22 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.event_origin import with_origin
+from pragmatic_ddd.application.message_context import inherited_headers
 from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.entity import message_key
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.names import checked_name
 from pragmatic_ddd.errors import EventSerializationError
-from pragmatic_ddd.ports.message_headers import OCCURRED_AT, OPERATION_CODE
+from pragmatic_ddd.ports.message_headers import (
+    MAX_HEADER_LENGTH,
+    OCCURRED_AT,
+    OPERATION_CODE,
+    is_valid_header,
+)
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
 
-MAX_HEADER_LENGTH = 4096
 LARGEST_PAYLOAD_BYTES = 4 * 1024 * 1024 - 64 * 1024
 
 HeaderSource = Callable[[], Mapping[str, str]]
@@ -38,7 +43,8 @@ class EventEncoding:
         serializer: The application's event serializer.
         headers: Returns extra headers, such as correlation and causation ids, trace context or
             tenant. Called for each event, in the thread that stores it. The standard header
-            names are defined in ``pragmatic_ddd.ports.message_headers``.
+            names are defined in ``pragmatic_ddd.ports.message_headers``. They take precedence over
+            the headers that an event inherits from the message being handled.
         largest_payload_bytes: Larger payloads are rejected when the event is stored. The default,
             4 MiB minus 64 KiB, fits RocketMQ's limit and MySQL's default packet size.
 
@@ -125,12 +131,12 @@ class EventEncoding:
         return "make the event smaller or increase largest_payload_bytes"
 
     def _headers_of(self, event: DomainEvent) -> dict[str, str]:
-        headers = dict(self.headers())
+        headers = inherited_headers() | dict(self.headers())
         if event.operation_code is not None:
             headers[OPERATION_CODE] = event.operation_code
         for name, value in headers.items():
             for text in (name, value):
-                if not _is_short_text(text):
+                if not is_valid_header(text):
                     raise EventSerializationError(
                         event.event_type,
                         f"headers[{name!r}]",
@@ -145,10 +151,6 @@ class EventEncoding:
 def _with_full_key(message: OutboxMessage, aggregate: AggregateRoot) -> OutboxMessage:
     key = message_key(aggregate, message.aggregate_id)
     return message if key == message.aggregate_id else attrs.evolve(message, aggregate_id=key)
-
-
-def _is_short_text(text: object) -> bool:
-    return isinstance(text, str) and len(text) <= MAX_HEADER_LENGTH and text.isprintable()
 
 
 def _header_problem(text: object) -> str:

@@ -21,6 +21,7 @@ from typing import TypeGuard, cast
 
 import attrs
 
+from pragmatic_ddd.application.message_context import current_delivery
 from pragmatic_ddd.application.outbox.delivery.failure_classification import (
     ResultClassifier,
     is_user_interrupt,
@@ -229,6 +230,7 @@ class LaneDelivery:
         if self.classifier.dead_letter_if_exhausted(claimed, outcome):
             return False
         response: object
+        token = current_delivery.set(("", claimed.attempts + 1))  # for subscribers in this process
         try:
             response = self.publisher.publish_stored(claimed.message)
         except BaseException as error:
@@ -237,6 +239,8 @@ class LaneDelivery:
             if is_user_interrupt(error):
                 raise
             response = error
+        finally:
+            current_delivery.reset(token)
         return self.classifier.classify(claimed, response, outcome)
 
 

@@ -1,0 +1,115 @@
+"""Runs context managers around a handler and its commit.
+
+They run in the handler's thread if they and the handler are synchronous, and otherwise in one task
+on the event loop.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import TypeAlias
+
+from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.message_context import MessageContext
+from pragmatic_ddd.domain.callables import is_async, takes_arguments
+from pragmatic_ddd.errors import InboxUnavailableError
+from pragmatic_ddd_sqlalchemy.connections.event_loops import uninterrupted
+
+Middleware: TypeAlias = Callable[
+    [MessageContext], AbstractContextManager[object] | AbstractAsyncContextManager[object]
+]
+
+_EXPECTED = (
+    "middleware must be a list of functions that take a MessageContext and return a context "
+    "manager, such as one decorated with @contextmanager or @asynccontextmanager"
+)
+
+
+def checked_middleware(middleware: Iterable[Middleware]) -> tuple[Middleware, ...]:
+    """Return the middleware, or raise ``TypeError``."""
+    if not isinstance(middleware, Iterable):
+        raise TypeError(f"{_EXPECTED}, got {safe_repr(middleware)}")
+    found = tuple(middleware)
+    for one in found:
+        is_undecorated = inspect.isgeneratorfunction(one) or is_async(one)
+        if is_undecorated or not takes_arguments(one, 1):
+            raise TypeError(f"{_EXPECTED}, got {safe_repr(one)} among them")
+    return found
+
+
+def needs_loop(middleware: Middleware) -> bool:
+    """Return whether it is known to return an asynchronous context manager."""
+    target = inspect.unwrap(getattr(middleware, "func", middleware))
+    is_async_class = hasattr(target, "__aenter__") and not hasattr(target, "__enter__")
+    return is_async_class or is_async(target) or is_async(inspect.unwrap(type(target).__call__))
+
+
+def call_inside(
+    middleware: Sequence[Middleware], context: MessageContext, handle: Callable[[], object]
+) -> None:
+    """Call ``handle`` inside synchronous middleware. The first is the outermost."""
+    with _failure_kept() as record, contextlib.ExitStack() as stack:
+        for one in middleware:
+            manager = one(context)
+            if not isinstance(manager, AbstractContextManager):
+                raise TypeError(f"{_EXPECTED}, but {safe_repr(one)} returned {safe_repr(manager)}")
+            stack.enter_context(manager)
+        with record():
+            handle()
+
+
+async def await_inside(
+    middleware: Sequence[Middleware],
+    context: MessageContext,
+    handle: Callable[[], Awaitable[object]],
+) -> None:
+    """Await ``handle`` inside middleware of both kinds."""
+    with _failure_kept() as record:
+        async with contextlib.AsyncExitStack() as stack:
+            for one in middleware:
+                manager = one(context)
+                if isinstance(manager, AbstractAsyncContextManager):
+                    await stack.enter_async_context(manager)
+                else:
+                    stack.enter_context(manager)
+            with record():
+                await handle()
+
+
+async def in_thread(handle: Callable[[], object]) -> None:
+    """Run a blocking handler to its end, even if cancelled, so that no retry overlaps with it."""
+    with ThreadPoolExecutor(1) as pool:  # the loop's own pool would limit the concurrency
+        await uninterrupted(
+            asyncio.wrap_future(pool.submit(contextvars.copy_context().run, handle))
+        )
+
+
+@contextlib.contextmanager
+def _failure_kept() -> Iterator[Callable[[], AbstractContextManager[None]]]:
+    """Keep middleware from hiding a failure, which would lose the event, or an outage."""
+    failures: list[BaseException] = []
+    has_succeeded = False
+
+    @contextlib.contextmanager
+    def record() -> Iterator[None]:
+        nonlocal has_succeeded
+        try:
+            yield
+        except BaseException as error:
+            failures.append(error)
+            raise
+        has_succeeded = True
+
+    try:
+        yield record
+    except Exception:
+        if not (failures and isinstance(failures[0], InboxUnavailableError)):
+            raise
+    if failures:
+        raise failures[0]
+    if not has_succeeded:
+        raise RuntimeError("a middleware failed, and another one suppressed its exception")

@@ -1,0 +1,136 @@
+"""The ``subscriber`` decorator, and ``Router``, which has it without an application."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+from weakref import WeakSet
+
+import attrs
+
+from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.ports import Delivery
+from pragmatic_ddd.ports.inbox import IGapPolicy
+from pragmatic_ddd_app.middleware import Middleware, checked_middleware
+from pragmatic_ddd_app.subscribers import Condition, InboxChoice, Subscription
+
+HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
+
+
+class DeclaresSubscribers(ABC):
+    """The decorator that ``Application`` and ``Router`` share."""
+
+    @property
+    @abstractmethod
+    def is_running(self) -> bool:
+        """Whether its subscribers can no longer be changed."""
+
+    @abstractmethod
+    def _declare(self, subscription: Subscription) -> None: ...
+
+    def subscriber(
+        self,
+        name: str,
+        *,
+        event_type: object = None,
+        topic: str | Sequence[str] | None = None,
+        inbox: InboxChoice = False,
+        on_gap: IGapPolicy | None = None,
+        condition: Condition | None = None,
+        depends_on: Sequence[str] = (),
+        delivery: Delivery = Delivery.IMMEDIATE,
+    ) -> Callable[[HandlerT], HandlerT]:
+        """Return a decorator that subscribes a function, and returns it unchanged.
+
+        A plain ``def`` runs in a thread, and an ``async def`` on the application's event loop. The
+        first parameter receives the event. Each further one without a default receives what its
+        annotation names: a session, a unit of work, the ``MessageContext``, or a service from the
+        application's container.
+
+        Args:
+            name: The subscriber's name, unique for each event. An inbox stores it, so keep it
+                stable.
+            event_type: An event class, a base class or a union. Defaults to the annotation of the
+                handler's first parameter.
+            topic: The topic or topics that its events come from. Defaults to the topic to which
+                the application would publish them.
+            inbox: ``True`` handles each event once, ``"watermark"`` also drops late events, and an
+                ``IInbox`` replaces both. The handler then takes a second parameter, which it must
+                not commit: the inbox's session, or a unit of work if it is annotated as one.
+            on_gap: What a watermark inbox does when earlier events are missing; by default, wait.
+            condition: Returns whether to handle an event. It may be an ``async def``.
+            depends_on: The names of subscribers that must have handled the event first.
+            delivery: Whether the handler is called immediately or after the configured delay.
+
+        Raises:
+            SubscriptionError: The handler does not fit the arguments, its event is not in
+                ``events``, the name is taken, or the application is running.
+        """
+        if not isinstance(name, str):
+            raise SubscriptionError(
+                f'expected a name, as in @app.subscriber("packing"), got {safe_repr(name)}'
+            )
+
+        def subscribe(handler: HandlerT) -> HandlerT:
+            if self.is_running:
+                raise SubscriptionError(
+                    f"subscriber {name!r}: declare subscribers before the application starts"
+                )
+            subscription = Subscription(
+                name=name,
+                handler=handler,
+                event_type=event_type,
+                topic=topic,
+                inbox=inbox,
+                on_gap=on_gap,
+                condition=condition,
+                depends_on=depends_on,
+                delivery=delivery,
+            )
+            subscription.check()
+            self._declare(subscription)
+            return handler
+
+        return subscribe
+
+
+class Router(DeclaresSubscribers):
+    """A group of subscribers that needs no engine. Pass it to any number of applications.
+
+    Args:
+        middleware: Runs around each of its subscribers, inside the application's middleware.
+    """
+
+    def __init__(self, *, middleware: Iterable[Middleware] = ()) -> None:
+        self._middleware = checked_middleware(middleware)
+        self._subscriptions: list[Subscription] = []
+        self._applications: WeakSet[DeclaresSubscribers] = WeakSet()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether an application that has this router is running."""
+        return any(application.is_running for application in self._applications)
+
+    def _declare(self, subscription: Subscription) -> None:
+        self._subscriptions.append(attrs.evolve(subscription, middleware=self._middleware))
+
+
+def checked_routers(routers: object) -> list[Router]:
+    """Return the routers, or raise ``TypeError``."""
+    found = list(routers) if isinstance(routers, Iterable) else None
+    if found is None or not all(isinstance(router, Router) for router in found):
+        raise TypeError(
+            f"routers must be a list of routers, such as [billing.router], got {safe_repr(routers)}"
+        )
+    return found
+
+
+def subscriptions_of(router: Router) -> Sequence[Subscription]:
+    """Return a live view of a router's subscribers, which can grow until the start."""
+    return router._subscriptions  # noqa: SLF001
+
+
+def watch(routers: Iterable[Router], application: DeclaresSubscribers) -> None:
+    """Make routers reject new subscribers while an application is running."""
+    for router in routers:
+        router._applications.add(application)  # noqa: SLF001

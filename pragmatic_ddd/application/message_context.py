@@ -1,0 +1,94 @@
+"""What a handler knows about its message, and the headers that the events it raises inherit."""
+
+import logging
+from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
+from types import MappingProxyType
+from typing import Self
+
+import attrs
+
+from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID, is_valid_header
+
+__all__ = ["MessageContext", "inherited_headers"]
+
+_logger = logging.getLogger(__name__)
+
+current_delivery: ContextVar[tuple[str, int]] = ContextVar("delivery", default=("", 1))
+"""The topic and the attempt number. Whoever delivers a message sets it."""
+
+current_cause: ContextVar[tuple[DomainEvent, Sequence[str]] | None] = ContextVar(
+    "cause", default=None
+)
+"""The event that is being handled, and the names of the headers to pass on."""
+
+
+@attrs.frozen(kw_only=True)
+class MessageContext:
+    """The message that a subscriber is handling.
+
+    Attributes:
+        event: The event.
+        subscriber: The subscriber's name.
+        headers: All headers of the message. Another service may have set them to any text.
+        topic: The topic that the message was read from, or ``None`` without a broker.
+        attempt: The number of this attempt, from 1. On a broker, it restarts in a new process.
+    """
+
+    event: DomainEvent
+    subscriber: str
+    headers: Mapping[str, str] = attrs.field(factory=dict, repr=False)
+    topic: str | None = None
+    attempt: int = 1
+
+    @classmethod
+    def of(cls, event: DomainEvent, subscriber: str) -> Self:
+        """Return the context of an event that is being delivered."""
+        topic, attempt = current_delivery.get()
+        return cls(
+            event=event,
+            subscriber=subscriber,
+            headers=MappingProxyType(_headers_of(event)),
+            topic=topic or None,
+            attempt=attempt,
+        )
+
+    @property
+    def message_id(self) -> str:
+        """The id of the message, which is the event's."""
+        return self.event.event_id
+
+    @property
+    def correlation_id(self) -> str:
+        """The id that a whole chain of events shares. A message without one starts a chain."""
+        return self.headers.get(CORRELATION_ID) or self.message_id
+
+    @property
+    def causation_id(self) -> str | None:
+        """The id of the message whose handler raised this event, if any."""
+        return self.headers.get(CAUSATION_ID) or None
+
+
+def inherited_headers() -> dict[str, str]:
+    """Return the headers for an event that is raised now; none outside a subscriber."""
+    if (cause := current_cause.get()) is None:
+        return {}
+    event, propagated = cause
+    headers = _headers_of(event)
+    correlation_id = headers.get(CORRELATION_ID) or event.event_id
+    if not is_valid_header(correlation_id):
+        _logger.warning(
+            "event %s: its correlation id is too long or not printable, so its own id replaces it",
+            event.event_id,
+        )
+        correlation_id = event.event_id
+    # An invalid one fails the commit: an event without its tenant could reach the wrong one.
+    inherited = {name: headers[name] for name in propagated if name in headers}
+    return {**inherited, CORRELATION_ID: correlation_id, CAUSATION_ID: event.event_id}
+
+
+def _headers_of(event: DomainEvent) -> Mapping[str, str]:
+    message = origin_of(event)
+    return {} if message is None else message.headers
