@@ -4,7 +4,7 @@ import sqlalchemy as sa
 
 from examples.shipping_service.events import EVENTS
 from examples.shipping_service.settings import Settings
-from examples.shipping_service.subscribers import subscribe
+from examples.shipping_service.subscribers import router
 from examples.shipping_service.tables import map_shipments, metadata
 from pragmatic_ddd_app import Application
 
@@ -21,7 +21,7 @@ def create_app() -> Application[sa.Engine]:
         topic=settings.topic,
         group=settings.consumer_group,
         roles="consume",
+        routers=[router],
     )
-    subscribe(app)
     metadata.create_all(app.engine)  # use migrations in production
     return app
