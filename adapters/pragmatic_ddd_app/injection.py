@@ -8,6 +8,7 @@ import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import attrs
 import punq
@@ -27,6 +28,9 @@ _SYNC_TYPES = (Session, IUnitOfWork, SqlAlchemyUnitOfWork)
 _ASYNC_TYPES = (AsyncSession, AsyncUnitOfWork)
 _UNITS_OF_WORK = (IUnitOfWork, SqlAlchemyUnitOfWork, AsyncUnitOfWork)
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+
+# Services whose singleton has kept the values of a trial. A later trial could not detect that.
+_captured: "WeakKeyDictionary[Any, set[object]]" = WeakKeyDictionary()
 
 
 class Source(enum.Enum):
@@ -162,7 +166,9 @@ class Injector:
                 if first is None or second is None:
                     found |= values.keys()
                     continue
-                if len(first) > len(second):
+                captured = _captured.setdefault(self.container, set())
+                if len(first) > len(second) or one.annotation in captured:
+                    captured.add(one.annotation)
                     raise self._error(
                         one,
                         "depends on a singleton that takes a handler's session, unit of work or "
@@ -189,8 +195,11 @@ class Injector:
                     "; a session needs a def with an Engine or an async def with an AsyncEngine"
                 )
             raise self._error(parameter, f"cannot get a {name}: {error}; {advice}") from error
+        except TypeError as error:
+            advice = "punq passes only the annotated parameters of a class, and none to a function"
+            raise self._error(parameter, f"cannot get a {name}: {error}; {advice}") from error
         except Exception as error:  # noqa: BLE001  # it may need a real message or its middleware
-            _logger.info(
+            _logger.warning(
                 "subscriber %r: %s could not be checked without a message: %s",
                 *(self.subscriber, name, type(error).__name__),
             )

@@ -64,11 +64,11 @@ class Subscription:
 
     def check(self) -> None:
         """Raise ``SubscriptionError`` if the arguments do not fit each other."""
-        if self.on_gap is not None:
-            check_port("on_gap", self.on_gap, IGapPolicy)
         self._reject(
             self._problem() or _signature_problem(self.handler, has_inbox=bool(self.inbox))
         )
+        if self.on_gap is not None:
+            check_port("on_gap", self.on_gap, IGapPolicy)
 
     def resolved(self, known: EventTypes, *, is_engine_async: bool) -> Self:
         """Return a copy for one application, or raise ``SubscriptionError``."""

@@ -26,6 +26,7 @@ _PYRIGHT_PAGES = [
     _ROOT / "README.md",
     _ROOT / "docs/tutorial/first-order.md",
     _ROOT / "docs/how-to/fork-and-gunicorn.md",
+    _ROOT / "docs/how-to/structure-handlers.md",
     _ROOT / "docs/how-to/use-async-sqlalchemy.md",
     _ROOT / "docs/how-to/use-celery.md",
     _ROOT / "docs/how-to/use-fastapi.md",

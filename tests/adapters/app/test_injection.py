@@ -1,0 +1,314 @@
+"""The arguments that handlers receive."""
+
+import asyncio
+import functools
+
+import attrs
+import punq
+import pytest
+import sqlalchemy as sa
+import sqlmodel
+from fastapi import Depends
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
+from sqlmodel.ext.asyncio.session import AsyncSession as SqlModelAsyncSession
+
+from pragmatic_ddd import IUnitOfWork
+from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
+from pragmatic_ddd_app import AsyncUnitOfWork, MessageContext
+from pragmatic_ddd_local import InMemoryInbox
+from tests.adapters.app.shop import Order, Paid, Parcel, Shipped, an_app, column, database
+
+with_and_without_inbox = pytest.mark.parametrize("inbox", [False, True])
+
+
+class Mailer:
+    pass
+
+
+@attrs.frozen
+class Parcels:
+    session: orm.Session
+
+
+@attrs.frozen
+class Orders:
+    work: IUnitOfWork
+
+
+@attrs.frozen
+class AsyncParcels:
+    session: AsyncSession
+
+
+@attrs.frozen
+class Receipts:
+    mailer: Mailer
+
+
+def container_of(*classes, **options):
+    container = punq.Container()
+    for one in classes:
+        container.register(one, **options)
+    return container
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with database("sqlite", tmp_path) as engine:
+        yield engine
+
+
+@pytest.fixture
+def async_engine(engine):
+    return create_async_engine(engine.url.set(drivername="sqlite+aiosqlite"), poolclass=sa.NullPool)
+
+
+def pay_and_deliver(app):
+    with app:
+        with app.session() as session, session.begin():
+            session.add(Order(id=1).pay(5))
+        assert app.wait_until_idle()
+
+
+def pay_and_deliver_async(app):
+    async def run():
+        async with app:
+            async with app.session() as session, session.begin():
+                session.add(Order(id=1).pay(5))
+            assert await asyncio.to_thread(app.wait_until_idle)
+
+    asyncio.run(run())
+
+
+def test_services_and_the_context_are_injected_and_defaults_are_kept(engine):
+    mailer, seen = Mailer(), []
+    app = an_app(engine, container=container_of(Receipts).register(Mailer, instance=mailer))
+
+    def passes_on(handler):
+        @functools.wraps(handler)
+        def call(*args, **options):
+            return handler(*args, **options)
+
+        return call
+
+    @app.subscriber("receipt")
+    @passes_on
+    def handle(event: Paid, receipts: Receipts, /, spare: Mailer = None, *, it: "MessageContext"):
+        seen.append((receipts.mailer, spare, it.event == event, it.topic))
+
+    pay_and_deliver(app)
+
+    assert seen == [(mailer, None, True, None)]
+
+
+@with_and_without_inbox
+def test_a_handler_and_its_services_share_a_transaction_that_a_failure_rolls_back(engine, inbox):
+    app = an_app(engine, container=container_of(Parcels, Orders))
+
+    @app.subscriber("pack", inbox=inbox)
+    def pack(
+        event: Paid, session: orm.Session, parcels: Parcels, orders: Orders, it: MessageContext
+    ):
+        assert parcels.session is session is orders.work.session
+        parcels.session.add(Parcel(order_id=1, cents=it.attempt))
+        session.flush()
+        orders.work.register(orders.work.get(Order, 1), logic=Order.ship)
+        assert it.attempt == 2
+
+    pay_and_deliver(app)
+
+    assert column(engine, "SELECT cents FROM parcels") == [2]
+    assert column(engine, "SELECT event_type FROM outbox_message") == [
+        Paid.event_type,
+        Shipped.event_type,
+    ]
+
+
+@with_and_without_inbox
+def test_an_async_handler_gets_its_session_class_and_one_transaction(engine, async_engine, inbox):
+    app = an_app(async_engine, container=container_of(AsyncParcels))
+
+    @app.subscriber("pack", inbox=inbox)
+    async def pack(
+        event: Paid,
+        session: SqlModelAsyncSession,
+        parcels: AsyncParcels,
+        work: AsyncUnitOfWork,
+        it: MessageContext,
+    ):
+        assert parcels.session is session is work.session
+        (await session.exec(sqlmodel.select(Order))).one().ship()
+        session.add(Parcel(order_id=1, cents=it.attempt))
+        await session.flush()
+        assert it.attempt == 2
+
+    pay_and_deliver_async(app)
+
+    assert column(engine, "SELECT cents FROM parcels") == [2]
+    assert len(column(engine, "SELECT id FROM outbox_message")) == 2
+
+
+def test_a_service_alone_gives_the_handler_a_transaction(engine):
+    app = an_app(engine, container=container_of(Parcels))
+
+    @app.subscriber("pack")
+    def pack(event: Paid, parcels: Parcels):
+        parcels.session.add(Parcel(order_id=1, cents=5))
+
+    pay_and_deliver(app)
+
+    assert column(engine, "SELECT cents FROM parcels") == [5]
+
+
+def test_without_an_inbox_a_handler_may_commit_its_unit_of_work(engine):
+    app = an_app(engine)
+
+    @app.subscriber("ship")
+    def ship(event: Paid, work: IUnitOfWork):
+        work.get(Order, 1).ship()
+        work.commit()
+
+    pay_and_deliver(app)
+
+    assert column(engine, "SELECT attempts FROM outbox_message") == [0, 0]
+
+
+@with_and_without_inbox
+def test_a_handler_gets_its_session_class_with_the_options_of_the_service(engine, inbox):
+    app, seen = an_app(engine, sessions=orm.sessionmaker(engine, info={"own": True})), []
+
+    @app.subscriber("ship", inbox=inbox)
+    def ship(event: Paid, session: sqlmodel.Session):
+        session.exec(sqlmodel.select(Order)).one().ship()
+        seen.append(session.info["own"])
+
+    pay_and_deliver(app)
+
+    assert seen == [app.session().info["own"]] == [True]
+    assert len(column(engine, "SELECT id FROM outbox_message")) == 2
+
+
+def test_a_session_class_with_its_own_arguments_needs_its_factory(engine, caplog):
+    class TenantSession(orm.Session):
+        def __init__(self, tenant, **options):
+            super().__init__(**options)
+
+    def handle(event: Paid, session: TenantSession):
+        seen.append(isinstance(session, TenantSession))
+
+    seen, plain, released = [], an_app(engine), an_app(engine)
+    plain.subscriber("pack")(handle)
+    released.subscriber("pack", inbox=True)(handle)
+
+    with pytest.raises(SubscriptionError, match=r"pass its factory as Application\(sessions"):
+        plain.start()
+    pay_and_deliver(released)
+
+    assert seen == [False]
+    assert "It gets the default session instead" in caplog.text
+
+
+def test_a_session_factory_must_fit_the_engine(engine, async_engine):
+    with pytest.raises(TypeError, match=r"result of sessionmaker\(engine\)"):
+        an_app(engine, sessions=async_sessionmaker(async_engine))
+    with pytest.raises(TypeError, match=r"result of async_sessionmaker\(engine\)"):
+        an_app(async_engine, sessions=orm.sessionmaker(engine))
+    with pytest.raises(ConfigurationError, match="bound to another engine"):
+        an_app(engine, sessions=orm.sessionmaker(sa.create_engine("sqlite://")))
+    with pytest.raises(ConfigurationError, match="has no engine"):
+        an_app(engine, sessions=orm.sessionmaker())
+
+
+def receipt(event: Paid, receipts: Receipts): ...
+def pack(event: Paid, parcels: Parcels): ...
+async def pack_async(event: Paid, parcels: Parcels): ...
+
+
+@pytest.mark.parametrize(
+    ("handler", "container", "problem"),
+    [
+        (receipt, None, "'receipts' needs a container"),
+        (receipt, container_of(Mailer), "'receipts' cannot get a Receipts"),
+        (receipt, container_of(Receipts), "'receipts' cannot get a Receipts: .*Mailer"),
+        (pack, container_of(Parcels, factory=lambda session: None), "'parcels' .* none to a func"),
+        (pack, container_of(Parcels, scope=punq.Scope.singleton), "'parcels' depends on a single"),
+        (pack_async, container_of(Parcels), "'parcels' cannot get .* an async def with an AsyncE"),
+    ],
+)
+def test_a_wiring_mistake_fails_the_start_and_names_the_parameter(
+    engine, handler, container, problem
+):
+    app = an_app(engine, container=container)
+    app.subscriber("it")(handler)
+
+    for _ in range(2):
+        with pytest.raises(SubscriptionError, match=f"subscriber 'it': parameter {problem}"):
+            app.start()
+
+    app.start(roles=[])  # a process that does not consume needs no services
+    app.shutdown()
+
+
+def test_a_service_that_needs_a_real_message_does_not_fail_the_start(engine):
+    class TenantMailer:
+        def __init__(self, context: MessageContext):
+            self.tenant = context.headers["tenant"]
+
+    container, seen = punq.Container().register(Mailer, TenantMailer), []
+    app = an_app(engine, container=container, headers=lambda: {"tenant": "acme"})
+
+    @app.subscriber("receipt")
+    def handle(event: Paid, mailer: Mailer):
+        seen.append(mailer.tenant)
+
+    pay_and_deliver(app)
+
+    assert seen == ["acme"]
+
+
+def unannotated(event: Paid, mailer): ...
+def undefined(event: Paid, mailer: "Missing"): ...  # noqa: F821
+def wants_async(event: Paid, session: AsyncSession): ...
+async def async_with_session(event: Paid, session: orm.Session): ...
+def second_session(event: Paid, work, session: orm.Session): ...
+
+
+@pytest.mark.parametrize(
+    ("handler", "inbox", "problem"),
+    [
+        (unannotated, False, "'mailer' has no annotation"),
+        (undefined, False, "'Missing', which is undefined at run time"),
+        (wants_async, False, "'session' is asynchronous"),
+        (async_with_session, False, "needs an AsyncEngine"),
+        (second_session, InMemoryInbox(), "remove 'session'"),
+    ],
+)
+def test_a_parameter_that_cannot_be_served_is_rejected_at_once(engine, handler, inbox, problem):
+    with pytest.raises(SubscriptionError, match=problem):
+        an_app(engine).subscriber("it", inbox=inbox)(handler)
+
+
+def test_depends_as_a_default_gets_a_warning(engine, caplog):
+    @an_app(engine).subscriber("receipt")
+    def handle(event: Paid, mailer: Mailer = Depends(Mailer)): ...  # noqa: B008
+
+    assert "FastAPI does not resolve parameter 'mailer'" in caplog.text
+
+
+def test_the_tester_overrides_a_service_inside_a_singleton_for_one_test(engine, outbox_tester):
+    container, fake, seen = container_of(Mailer, Receipts, scope=punq.Scope.singleton), Mailer(), []
+    real = container.resolve(Receipts).mailer
+    app = an_app(engine, container=container)
+
+    @app.subscriber("receipt")
+    def handle(event: Paid, receipts: Receipts, context: MessageContext):
+        seen.append((receipts.mailer, context.headers.get("tenant")))
+
+    outbox = outbox_tester(app)
+    outbox.override(Mailer, fake)
+    outbox.deliver(Paid(aggregate_id="1", cents=5), headers={"tenant": "acme"})
+    outbox.close()
+    outbox_tester(app).deliver(Paid(aggregate_id="1", cents=5))
+
+    assert seen == [(fake, "acme"), (real, None)]
