@@ -1,7 +1,7 @@
 """The application's session factory, and one for each session class that a handler asks for."""
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
@@ -27,7 +27,7 @@ class Sessions:
         self, engine: sa.Engine | AsyncEngine, given: object, outbox: SqlAlchemyOutbox
     ) -> None:
         self.is_async = isinstance(engine, AsyncEngine)
-        self._maker: Any = async_sessionmaker if self.is_async else sessionmaker
+        self._maker = cast("Any", async_sessionmaker if self.is_async else sessionmaker)
         self._engine, self._outbox = engine, outbox
         self._by_class: dict[type, SessionFactory] = {}
         self.default: Any = self._maker(engine, expire_on_commit=False)
@@ -60,7 +60,7 @@ class Sessions:
             )
         bind = factory.kw.get("bind")
         engines = (getattr(one, "sync_engine", one) for one in (bind, self._engine))
-        if bind is not None and len({root_engine(one.engine) for one in engines}) > 1:  # type: ignore[union-attr]
+        if bind is not None and len({root_engine(one.engine) for one in engines}) > 1:
             raise ConfigurationError(["sessions is bound to another engine: pass the same one"])
         # Another class may find its engine itself, as Flask-SQLAlchemy's does.
         is_plain = factory.class_ is AsyncSession or factory.class_.__base__ is Session

@@ -8,7 +8,7 @@ import attrs
 from opentelemetry import context, trace
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from pragmatic_ddd.application.outbox.encoding import MAX_HEADER_LENGTH
+from pragmatic_ddd.ports.message_headers import MAX_HEADER_LENGTH
 
 _logger = logging.getLogger(__name__)
 
