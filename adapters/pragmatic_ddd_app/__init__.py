@@ -6,7 +6,13 @@
 try:
     from pragmatic_ddd.application.message_context import MessageContext
     from pragmatic_ddd_app.application import Application
+    from pragmatic_ddd_app.async_bridges import (
+        AsyncProjectionMaterializer,
+        AsyncRepository,
+        run_sync,
+    )
     from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+    from pragmatic_ddd_app.commands import AsyncCommandExecutor, commands_in
     from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
     from pragmatic_ddd_app.router import Router
 except ImportError as error:
@@ -16,4 +22,15 @@ except ImportError as error:
         f'pragmatic_ddd_app needs the app extra: pip install "pragmatic-ddd[app]" ({error})'
     ) from error
 
-__all__ = ["Application", "AsyncUnitOfWork", "ConsumerDeadLetters", "MessageContext", "Router"]
+__all__ = [
+    "Application",
+    "AsyncCommandExecutor",
+    "AsyncProjectionMaterializer",
+    "AsyncRepository",
+    "AsyncUnitOfWork",
+    "ConsumerDeadLetters",
+    "MessageContext",
+    "Router",
+    "commands_in",
+    "run_sync",
+]

@@ -38,6 +38,7 @@ from pragmatic_ddd.application.signals import ChildSignalReset
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.ports import (
+    IBroadcastMessenger,
     IConfigurationSource,
     IEventManager,
     IEventMetrics,
@@ -48,6 +49,7 @@ from pragmatic_ddd.ports import (
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.arguments import ALL_ROLES
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+from pragmatic_ddd_app.broadcast import ApplicationMessenger
 from pragmatic_ddd_app.cdc import connector_for
 from pragmatic_ddd_app.checks import ApplicationChecks
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
@@ -134,6 +136,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         engine: The engine.
         store: The outbox store, for the backlog and dead letters. Its methods block.
         operations: Status, search, replay, skip and resend for that store. Its methods block.
+        messenger: Broadcasts integration events on the broker while the application runs.
         outbox: The outbox, for ``recorder`` and to ``attach`` the sessions of another engine.
 
     Raises:
@@ -211,6 +214,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         self.engine: EngineT = engine
         self.store, self.outbox = wiring.store, wiring.outbox
         self.operations = OutboxOperations(wiring.store)
+        self.messenger: IBroadcastMessenger = ApplicationMessenger(self._lifecycle)
         watch(routers, self)
 
     def _declare(self, subscription: Subscription) -> None:

@@ -76,9 +76,12 @@ class AsyncUnitOfWork:
         A cancellation lets a ``COMMIT`` that has been sent finish, for up to a second. Otherwise
         its events would stay claimed by this process until their grace period ends.
         """
-        commit = asyncio.ensure_future(self._run(self._work.commit))
+        await self._run_commit(self._work.commit)
+
+    async def _run_commit(self, call: Callable[[], T]) -> T:
+        commit = asyncio.ensure_future(self._run(call))
         try:
-            await asyncio.shield(commit)
+            return await asyncio.shield(commit)
         except asyncio.CancelledError:
             stack = cast("OutboxSession", self.session.sync_session).outbox_work.stack
             if stack is not None and stack.is_sealed:
@@ -96,7 +99,9 @@ class AsyncUnitOfWork:
     if not TYPE_CHECKING:  # type checkers should reject a plain ``with``
 
         def __enter__(self) -> None:
-            raise TypeError("the engine is async: use `async with app.unit_of_work()`")
+            raise TypeError(
+                "the engine is async: use `async with app.unit_of_work()`, or AsyncCommandExecutor"
+            )
 
         def __exit__(self, *_: object) -> None: ...
 

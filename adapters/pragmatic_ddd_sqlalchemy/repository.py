@@ -21,7 +21,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Mapper, Session, attributes
 
-from pragmatic_ddd.application.arguments import check_class, check_type, of_type, safe_repr
+from pragmatic_ddd.application.arguments import check_class, check_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
@@ -54,8 +54,14 @@ class Repository(Generic[AggregateT]):
     """
 
     aggregate_type: type[AggregateT]
-    session: Session = attrs.field(validator=of_type(Session))
+    session: Session = attrs.field()
     _mapper: Mapper[AggregateT] = attrs.field(init=False, repr=False)
+
+    @session.validator
+    def _check_session(self, _: object, value: object) -> None:
+        if hasattr(value, "sync_session"):
+            raise TypeError("session is async: use pragmatic_ddd_app.AsyncRepository")
+        check_type("session", value, Session)
 
     @_mapper.default
     def _mapped(self) -> Mapper[AggregateT]:

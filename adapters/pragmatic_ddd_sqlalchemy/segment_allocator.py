@@ -6,27 +6,37 @@ Create each sequence once, in a migration or at start-up::
     allocator.create("shop.order")
 """
 
+import asyncio
+import contextlib
+import functools
 from collections.abc import Callable
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError, IntegrityError, SQLAlchemyError
+from sqlalchemy.util import concurrency
 
 from pragmatic_ddd.application.arguments import check_count, check_non_blank, of_type
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import (
     IdAllocationError,
     IdSequenceExhaustedError,
+    OutboxStoreError,
     UnknownIdSequenceError,
 )
 from pragmatic_ddd.ports.identifiers import MAX_ID, IdSegment
 from pragmatic_ddd_sqlalchemy.connections.engine import SqliteWriters, refuse_unsafe
+from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await, running_loop, sleep
 from pragmatic_ddd_sqlalchemy.connections.failover import enable_failover
 from pragmatic_ddd_sqlalchemy.connections.isolation import enable_safe_reset, set_isolation_level
+from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import is_conflict, is_read_only
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH, id_segment_table
 from pragmatic_ddd_sqlalchemy.transactions import back_off
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
 
 T = TypeVar("T")
 
@@ -36,26 +46,32 @@ _WOULD_DEADLOCK = (
 )
 
 
+def _sync_engine(engine: "sa.Engine | AsyncEngine") -> sa.Engine:
+    return cast("sa.Engine", getattr(engine, "sync_engine", engine))
+
+
 @attrs.define(eq=False)
 class SqlAlchemySegmentAllocator:
     """Reserves id segments in short, separate transactions at READ COMMITTED.
 
     It is thread-safe and can be used by several processes. Each call takes a connection from the
     pool, so the pool needs one more connection than the application's threads can hold at once.
+    With an ``AsyncEngine``, each call opens its own connection instead. On an event loop, call it
+    and its generators through ``pragmatic_ddd_app.run_sync``.
 
     Attributes:
-        engine: A sync engine. For SQLite, use ``create_sqlite_engine``; in-memory databases are not
+        engine: The engine. For SQLite, use ``create_sqlite_engine``; in-memory databases are not
             supported. A forked child starts with an empty pool, so it never uses its parent's
             connections.
         table: A table from ``id_segment_table``.
 
     Raises:
-        ConfigurationError: The engine is async, in AUTOCOMMIT, in-memory, or a SQLite engine
+        ConfigurationError: The engine is in AUTOCOMMIT, in-memory, or a SQLite engine
             without ``make_sqlite_safe``.
         TypeError: An argument has the wrong type.
     """
 
-    engine: sa.Engine
+    engine: sa.Engine = attrs.field(converter=_sync_engine)
     table: sa.Table = attrs.field(
         factory=lambda: id_segment_table(sa.MetaData()), validator=of_type(sa.Table)
     )
@@ -68,7 +84,8 @@ class SqlAlchemySegmentAllocator:
         enable_safe_reset(self.engine)
         if self.engine.dialect.name == "sqlite":
             self._writers = SqliteWriters.of(self.engine)
-        reset_in_child(self._reset_pool_after_fork)
+        if not self.engine.dialect.is_async:
+            reset_in_child(self._reset_pool_after_fork)
 
     def _reset_pool_after_fork(self) -> None:
         # Keep a reference: garbage collection could close the parent's connections.
@@ -110,6 +127,21 @@ class SqlAlchemySegmentAllocator:
     def would_wait_for_caller(self) -> bool:
         return self._writers is not None and self._writers.has_this_thread()
 
+    def yielding_sleep(self) -> Callable[[float], None] | None:
+        """Return how the caller must wait for an allocation, or ``None`` if it may block.
+
+        Raises:
+            RuntimeError: The engine is async, and the caller would block its event loop.
+        """
+        if not self.engine.dialect.is_async or running_loop() is None:
+            return None
+        if not can_await():
+            raise RuntimeError(
+                "this could block the event loop: call it through pragmatic_ddd_app.run_sync, as "
+                "in await run_sync(ids.next_id)"
+            )
+        return sleep
+
     def _insert(self, connection: sa.Connection, sequence: str, first: int) -> None:
         if self._last_id(connection, sequence) is None:
             row = {"sequence": sequence, "last_id": first - 1}
@@ -145,6 +177,9 @@ class SqlAlchemySegmentAllocator:
     def _in_own_transaction(self, sequence: str, work: Callable[[sa.Connection], T]) -> T:
         if self.would_wait_for_caller():
             raise IdAllocationError(sequence, _WOULD_DEADLOCK)
+        if self.yielding_sleep() is not None:
+            in_thread = asyncio.to_thread(self._in_own_transaction, sequence, work)
+            return concurrency.await_only(in_thread)
         try:
             for attempt in range(1, _MAX_ATTEMPTS):
                 try:
@@ -154,17 +189,24 @@ class SqlAlchemySegmentAllocator:
                         raise
                 back_off(attempt)
             return self._once(work)
-        except SQLAlchemyError as error:
+        except (SQLAlchemyError, OutboxStoreError) as error:
             raise IdAllocationError(sequence, self._describe(error)) from error
 
     def _once(self, work: Callable[[sa.Connection], T]) -> T:
-        with self.engine.connect() as connection:
+        if not self.engine.dialect.is_async:
+            return self._transact(work, self.engine)
+        # The engine's own connections belong to the application's event loop.
+        with contextlib.closing(StorePool(self.engine)) as pool:
+            return pool.run(functools.partial(self._transact, work))
+
+    def _transact(self, work: Callable[[sa.Connection], T], engine: sa.Engine) -> T:
+        with engine.connect() as connection:
             if self._writers is None:
                 set_isolation_level(connection, "READ COMMITTED")
             with connection.begin():
                 return work(connection)
 
-    def _describe(self, error: SQLAlchemyError) -> str:
+    def _describe(self, error: Exception) -> str:
         text = f"{type(error).__name__}: {getattr(error, 'orig', error)}"
         if self.table.name in text:
             text += f"; if table {self.table.fullname} is missing, create it with id_segment_ddl()"

@@ -10,6 +10,7 @@ wait. A session that only reads should declare it::
 Other databases need no set-up.
 """
 
+import asyncio
 import contextlib
 import datetime as dt
 import sqlite3
@@ -28,7 +29,7 @@ from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.column_types.exact_decimal import ExactSqliteCompiler
-from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
+from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await, running_loop
 from pragmatic_ddd_sqlalchemy.connections.forking import fork_gate
 
 _READ_ONLY_OPTION = "sqlite_read_only"
@@ -319,8 +320,8 @@ class SqliteWriters:
     """Tracks which threads have a write transaction open on a prepared SQLite engine.
 
     A file has one write lock. A thread that holds it and waits for another writer is blocked until
-    that writer times out. Use ``of`` to get an engine's tracker. It does not see sessions of an
-    ``AsyncEngine`` or of other engines for the same file.
+    that writer times out. Use ``of`` to get an engine's tracker. On an async engine, it tracks
+    tasks instead of threads. It does not see sessions of other engines for the same file.
 
     Attributes:
         engine: The engine. Transactions on ``read_only(engine)`` take no lock and are ignored.
@@ -355,12 +356,17 @@ class SqliteWriters:
 
     def has_this_thread(self) -> bool:
         """Return whether the calling thread has a write transaction open."""
-        return threading.get_ident() in list(self._threads.values())
+        return self._caller() in list(self._threads.values())
+
+    def _caller(self) -> int:
+        if self.engine.dialect.is_async and running_loop() is not None:
+            return id(asyncio.current_task())
+        return threading.get_ident()
 
     def _note(self, connection: sa.Connection) -> None:
         if not reads_only(connection):
             begun = connection.connection.dbapi_connection
-            self._threads[id(begun)] = threading.get_ident()
+            self._threads[id(begun)] = self._caller()
 
     def _end(self, connection: sa.Connection) -> None:
         if not connection.invalidated:

@@ -6,7 +6,8 @@ A view is written only if it is newer than the stored one::
     summaries.materialize(OrderSummary(order_id="o1", total=5), version=order.version)
 """
 
-from typing import Any, Generic, TypeVar, cast
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 import attrs
 import sqlalchemy as sa
@@ -16,9 +17,13 @@ from sqlalchemy.orm import Session, sessionmaker
 from pragmatic_ddd.application.arguments import check_count, check_type, of_type, safe_repr
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd_sqlalchemy.connections.engine import READ_ONLY
+from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.keys import key_value
 from pragmatic_ddd_sqlalchemy.repository import Repository
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncSession
 
 ViewT = TypeVar("ViewT", bound=attrs.AttrsInstance)
 
@@ -54,6 +59,8 @@ class SqlAlchemyProjectionMaterializer(Generic[ViewT]):
 
     @session.validator
     def _check_session(self, _: object, value: object) -> None:
+        if hasattr(value, "sync_session"):
+            raise TypeError("session is async: use pragmatic_ddd_app.AsyncProjectionMaterializer")
         if not isinstance(value, sa.Connection):
             check_type("session", value, Session)
 
@@ -145,20 +152,30 @@ class SqlAlchemyAggregateVersionResolver:
 
     Attributes:
         aggregate_type: The aggregate class, mapped as ``Repository`` requires.
-        sessions: The sessionmaker to use.
+        sessions: Creates a session, as ``app.session`` or a sessionmaker does. If the sessions are
+            async, reconcile through ``pragmatic_ddd_app.run_sync``.
 
     Raises:
-        TypeError: ``aggregate_type`` is not such a class, or ``sessions`` is not a sessionmaker.
+        TypeError: ``aggregate_type`` is not such a class, or ``sessions`` creates no session.
     """
 
     aggregate_type: type[AggregateRoot]
-    sessions: sessionmaker[Any] = attrs.field(validator=of_type(sessionmaker))
+    sessions: "Callable[[], Session | AsyncSession]"
 
     def __attrs_post_init__(self) -> None:
-        Repository(self.aggregate_type, Session())
+        sessions: Any = self.sessions
+        if not callable(sessions):
+            check_type("sessions", sessions, sessionmaker)
+        session: Any = sessions()  # it does not connect
+        Repository(self.aggregate_type, getattr(session, "sync_session", session))
 
     def current_version(self, aggregate_id: object) -> int | None:
-        with self.sessions() as session:
+        created = self.sessions()
+        if not isinstance(created, Session) and not can_await():
+            raise RuntimeError(
+                "the sessions are async: use await run_sync(reconciler.reconcile, …)"
+            )
+        with created if isinstance(created, Session) else created.sync_session as session:
             with translated():
                 session.connection(execution_options=READ_ONLY)
             return Repository(self.aggregate_type, session).current_version(aggregate_id)

@@ -179,6 +179,8 @@ class FrameStack:
         status: The status that commit checks use if the session is garbage collected.
         has_flushed: Whether the session has flushed any change.
         stored_states: The results of ``stored_state``.
+        first_frame: The index of the frame where the current unit of work began. In a joined one,
+            ``has_inserted``, ``has_flushed`` and ``stored_states`` ignore what happened before.
     """
 
     frames: list[Frame] = attrs.field(factory=list)
@@ -199,6 +201,7 @@ class FrameStack:
     status: EventStatus = attrs.field(factory=EventStatus)
     has_flushed: bool = False
     stored_states: dict[Identity, AggregateRoot] = attrs.field(factory=dict)
+    first_frame: int = 0
 
     @property
     def is_unstored(self) -> bool:
@@ -287,7 +290,7 @@ class FrameStack:
 
     def has_inserted(self, state: State) -> bool:
         """Return whether the aggregate was inserted in this transaction."""
-        return any(frame.has_inserted(state) for frame in self.frames)
+        return any(frame.has_inserted(state) for frame in self.frames[self.first_frame :])
 
     def carried_from(self, given: AggregateRoot) -> int:
         """Return how many events of an instance were already copied by ``merge``."""

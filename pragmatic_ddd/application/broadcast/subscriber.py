@@ -17,6 +17,7 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import implements, is_callable, non_blank, of_type
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.message_context import inherited_headers
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.domain.names import is_name
 from pragmatic_ddd.errors import BroadcastEnvelopeError
@@ -38,8 +39,8 @@ class BroadcastSubscriber(Generic[EventT]):
         aggregate_type: The stable name of the event's aggregate type.
         payload: Returns the content, made of strings, integers, booleans, ``None``, lists and
             mappings. Encode amounts and times as strings in the agreed format.
-        headers: Returns extra headers. The event's operation code is added automatically.
-            ``message_headers`` defines standard names for the schema, correlation and tracing.
+        headers: Returns extra headers. The event's operation code and the headers that a
+            subscriber passes on are added automatically. ``message_headers`` has standard names.
     """
 
     messenger: IBroadcastMessenger = attrs.field(validator=implements(IBroadcastMessenger))
@@ -102,9 +103,10 @@ class BroadcastSubscriber(Generic[EventT]):
         for name, value in headers.items():
             if not all(isinstance(text, str) for text in (name, value)):
                 raise self._error(event, f"header {name!r}: name and value must be strings")
+        headers = {**inherited_headers(), **headers}
         if event.operation_code is not None:
             return {**headers, OPERATION_CODE: event.operation_code}
-        return dict(headers)
+        return headers
 
     def _error(self, event: EventT, reason: str) -> BroadcastEnvelopeError:
         return BroadcastEnvelopeError(self.message_type, event.event_id, reason)

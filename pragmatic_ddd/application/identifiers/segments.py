@@ -26,7 +26,10 @@ from pragmatic_ddd.ports.identifiers import IIdSegmentAllocator
 
 _logger = logging.getLogger(__name__)
 
+_Sleep = Callable[[float], None]
+
 _BACKOFF_SECONDS = 1.0
+_POLL_SECONDS = 0.005
 _WOULD_DEADLOCK = (
     "not enough reserved ids, and this thread's open transaction blocks reserving more: end the "
     "transaction and retry, call reserve() before the transaction, or increase segment_size"
@@ -76,10 +79,13 @@ class SegmentIdGenerator:
     _left: int = attrs.field(init=False, repr=False)
     _fetch: _Fetch | None = attrs.field(init=False, repr=False)
     _backoff_until: float = attrs.field(init=False, repr=False)
+    _yielding_sleep: Callable[[], _Sleep | None] = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         check_non_blank("sequence", self.sequence)
         check_count("segment_size", self.segment_size)
+        # Optional: an allocator on an async engine has it, for callers on an event loop.
+        self._yielding_sleep = getattr(self.allocator, "yielding_sleep", lambda: None)
         self._reset()
         reset_in_child(self._reset)
 
@@ -134,11 +140,13 @@ class SegmentIdGenerator:
         """Wait until ``count`` ids are available. Call with the lock held; waiting releases it."""
         patience = self.patience.total_seconds()
         deadline = self.monotonic() + patience
+        # Asked even if there are ids, so that a call that could block a loop fails every time.
+        sleep = self._yielding_sleep()
         while self._left < count:
             fetch = self._fetch or self._begin_fetch(count - self._left)
             if not fetch.is_done and self.allocator.would_wait_for_caller():
                 raise IdAllocationError(self.sequence, _WOULD_DEADLOCK)
-            if not self._wait_for_fetch(fetch, timeout=max(0.0, deadline - self.monotonic())):
+            if not self._wait_for_fetch(fetch, deadline, sleep):
                 raise IdAllocationError(
                     self.sequence,
                     f"not enough reserved ids, and no segment could be reserved in {patience:g} s",
@@ -146,9 +154,16 @@ class SegmentIdGenerator:
             if fetch.error is not None:
                 _raise_copy(fetch.error)
 
-    def _wait_for_fetch(self, fetch: _Fetch, timeout: float) -> bool:
+    def _wait_for_fetch(self, fetch: _Fetch, deadline: float, sleep: _Sleep | None) -> bool:
         fetch.waiting += 1
         try:
+            while sleep is not None and not fetch.is_done and self.monotonic() < deadline:
+                self._changed.release()  # for the reservation and for this thread's other tasks
+                try:
+                    sleep(_POLL_SECONDS)
+                finally:
+                    self._changed.acquire()
+            timeout = max(0.0, deadline - self.monotonic())
             return self._changed.wait_for(lambda: fetch.is_done, timeout)
         finally:
             fetch.waiting -= 1

@@ -1,0 +1,112 @@
+"""A unit of work inside the caller's transaction, so that a command can join a handler."""
+
+from types import TracebackType
+from typing import Any, Self
+
+import attrs
+from sqlalchemy.orm import SessionTransaction, attributes
+
+from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain.aggregate import forget_operations
+from pragmatic_ddd.errors import DomainError
+from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
+from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
+from pragmatic_ddd_sqlalchemy.session.versioning import version_key
+from pragmatic_ddd_sqlalchemy.unit_of_work import SqlAlchemyUnitOfWork
+
+
+@attrs.define(eq=False)
+class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
+    """Runs its ``with`` block in a savepoint. The session's owner commits and closes the session.
+
+    ``stored_state`` returns the state at the start of the block, including earlier commands.
+
+    Attributes:
+        owner: The unit of work that owns the session, if any.
+    """
+
+    owner: SqlAlchemyUnitOfWork | None = None
+    _was_locking: bool = attrs.field(init=False)
+    _savepoint: SessionTransaction = attrs.field(init=False, repr=False)
+    _stack: FrameStack = attrs.field(init=False, repr=False)
+    _outer: tuple[int, bool] = attrs.field(init=False, repr=False)
+    _loaded: list[tuple[object, dict[str, Any]]] = attrs.field(init=False, repr=False)
+    _operations: dict[int, list[str]] = attrs.field(init=False, repr=False)
+    _is_saved: bool = attrs.field(default=False, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        if self.owner is not None:
+            self.owner._check_open()  # noqa: SLF001  # of the base class
+        work = getattr(self.session, "outbox_work", None)
+        self._was_locking = work is not None and work.held is not None
+        super().__attrs_post_init__()
+
+    def __enter__(self) -> Self:
+        try:
+            if self._work.stack is not None:
+                self._work.stack.check_rules()  # the command would clear the owner's violations
+            with translated(), conflicts_translated():
+                self._savepoint = self.session.begin_nested()  # flushes the owner's changes
+        except BaseException:
+            self._end()
+            raise
+        stack = self._stack = self._work.stack or FrameStack()
+        self._outer = stack.first_frame, stack.has_flushed
+        stack.first_frame, stack.has_flushed = len(stack.frames) - 1, False
+        stack.stored_states.clear()
+        self._loaded = [(one, dict(attributes.instance_dict(one))) for one in self.session]
+        pinned = [pin.aggregate for pin in stack.pins.values()]
+        self._operations = {id(one): list(one.triggered_operations) for one in pinned}
+        return self
+
+    def commit(self) -> None:
+        self._start_commit()
+        with translated(), conflicts_translated():
+            self._save_registered()
+            self._savepoint.commit()
+        self._is_saved = True
+        self._end()
+
+    def rollback(self) -> None:
+        if not self._has_ended:
+            self._end()
+            if self.session.get_nested_transaction() is self._savepoint:
+                with translated(), conflicts_translated():
+                    self._savepoint.rollback()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        stack = self._stack
+        stack.first_frame, had_flushed = self._outer
+        stack.has_flushed |= had_flushed
+        stack.stored_states.clear()
+        self.rollback()
+        if self._is_saved:
+            return
+        for one in self.session:
+            if isinstance(one, AggregateRoot):
+                forget_operations(one)
+                for code in self._operations.get(id(one), ()):
+                    one.triggered_operations.add(code)
+        if error is None or isinstance(error, DomainError):  # otherwise the database may be gone
+            with translated(), conflicts_translated():
+                self._reload()
+
+    def _end(self) -> None:
+        self._has_ended = True
+        if not self._was_locking:
+            self._work.stop_locking_roots()
+
+    def _reload(self) -> None:
+        """Load what the rollback has expired, because async code cannot load it lazily."""
+        for one, before in self._loaded:
+            state = attributes.instance_state(one)
+            if state.persistent and (names := state.unloaded & before.keys()):
+                self.session.refresh(one, names)
+                # Keep the version that the owner read, so that a concurrent update is detected.
+                if (key := version_key(state.mapper)) is not None and key in names:
+                    attributes.set_committed_value(one, key, before[key])

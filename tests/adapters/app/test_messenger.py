@@ -1,0 +1,88 @@
+"""``app.messenger``, which broadcasts on the application's broker."""
+
+import asyncio
+import queue
+import secrets
+
+import pytest
+import redis
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.broadcast import BroadcastSubscriber, IntegrationEvent, envelope_of
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID
+from tests import servers
+from tests.adapters.app.shop import Order, Paid, an_app, database
+
+
+class PublicPaid(IntegrationEvent, name="app.public-paid"):
+    cents: int
+
+
+def broadcaster(messenger, topic="public"):
+    return BroadcastSubscriber(
+        messenger=messenger,
+        topic=topic,
+        message_type="app.public-paid",
+        aggregate_type="app.order",
+        payload=lambda event: {"cents": event.cents},
+    )
+
+
+@pytest.fixture
+def engine(tmp_path):
+    with database("sqlite", tmp_path) as engine:
+        yield engine
+
+
+@pytest.fixture
+def topic():
+    name = f"messenger-{secrets.token_hex(6)}"
+    yield name
+    with redis.Redis.from_url(servers.redis_url()) as client:
+        for key in client.scan_iter(f"*{name}*"):
+            client.delete(key)
+
+
+@pytest.mark.service("redis")
+def test_a_broadcast_reaches_another_service_with_the_inherited_headers(engine, topic):
+    url, received = servers.redis_url(), queue.Queue()
+    other = an_app(
+        sa.create_engine(engine.url, poolclass=sa.NullPool),
+        events=[PublicPaid],
+        broker=url,
+        topic=f"{topic}-public",
+        group="other",
+        roles="consume",
+    )
+    other.subscriber("receive", event_type=PublicPaid)(received.put)
+    headers = {CORRELATION_ID: "c1", "tenant": "t1", "private": "x"}
+    app = an_app(
+        engine, broker=url, topic=topic, group="shop", headers=lambda: headers, propagate=["tenant"]
+    )
+    app.subscriber("broadcast", event_type=Paid)(broadcaster(app.messenger, f"{topic}-public"))
+
+    with other, app:
+        with app.session() as session, session.begin():
+            session.add(Order(id=1).pay(5))
+        event = received.get(timeout=30)
+
+    assert event.cents == 5
+    expected = {CORRELATION_ID: "c1", CAUSATION_ID: event.event_id, "tenant": "t1"}
+    assert envelope_of(event).headers == expected
+
+
+def test_a_broadcast_that_cannot_be_sent_names_the_fix(engine):
+    app, event = an_app(engine), Paid(aggregate_id=1, cents=5)
+    broadcast = broadcaster(app.messenger)
+
+    async def on_the_loop():
+        broadcast(event)
+
+    with pytest.raises(RuntimeError, match="not running"):
+        broadcast(event)
+    with app:
+        with pytest.raises(ConfigurationError, match="pass broker="):
+            broadcast(event)
+        with pytest.raises(RuntimeError, match="to_thread"):
+            asyncio.run(on_the_loop())
