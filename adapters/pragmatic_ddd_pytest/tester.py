@@ -9,7 +9,7 @@ import contextlib
 import datetime as dt
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import attrs
 import punq
@@ -28,10 +28,14 @@ from pragmatic_ddd.ports import OutboxMode, StoredMessage
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.lifecycle import Lifecycle
 from pragmatic_ddd_app.notifier import Senders
+from pragmatic_ddd_local import InMemoryBroadcastMessenger
 from pragmatic_ddd_pytest.joining import sessions_joined_to
 from pragmatic_ddd_pytest.rows import RecordedRows
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
 from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on, can_await, running_loop
+
+if TYPE_CHECKING:
+    from pragmatic_ddd_app.broadcast import ApplicationMessenger
 
 T = TypeVar("T")
 Headers = Mapping[str, str] | None
@@ -44,6 +48,9 @@ class OutboxTester:
 
     It sees the events that are stored after its creation. In an async test, await the methods that
     end in ``_async``.
+
+    Attributes:
+        broadcasts: What ``app.messenger`` has sent, each with its ``topic`` and ``envelope``.
 
     Raises:
         RuntimeError: The application is running, or already has a tester.
@@ -75,6 +82,10 @@ class OutboxTester:
         self._cleanup = contextlib.ExitStack()
         self._cleanup.enter_context(_replacing_lifecycle(app, self._lifecycle))
         self._cleanup.enter_context(self._rows.recording())
+        messenger = cast("ApplicationMessenger", app.messenger)
+        recorder = InMemoryBroadcastMessenger()
+        self.broadcasts, messenger.replacement = recorder.sent, recorder
+        self._cleanup.callback(setattr, messenger, "replacement", None)
 
     def committed(self) -> list[DomainEvent]:
         """Return the committed events in order, whether or not they were delivered."""

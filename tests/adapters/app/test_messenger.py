@@ -4,12 +4,15 @@ import asyncio
 import queue
 import secrets
 
+import punq
 import pytest
 import redis
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd.application.broadcast import BroadcastSubscriber, IntegrationEvent, envelope_of
 from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import IBroadcastMessenger
 from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID
 from tests import servers
 from tests.adapters.app.shop import Order, Paid, an_app, database
@@ -86,3 +89,25 @@ def test_a_broadcast_that_cannot_be_sent_names_the_fix(engine):
             broadcast(event)
         with pytest.raises(RuntimeError, match="to_thread"):
             asyncio.run(on_the_loop())
+
+
+@pytest.mark.parametrize("driver", ["sqlite", "sqlite+aiosqlite"])
+def test_the_tester_records_the_broadcasts_of_an_injected_messenger(engine, outbox_tester, driver):
+    container, url = punq.Container(), engine.url.set(drivername=driver)
+    own = engine if driver == "sqlite" else create_async_engine(url)
+    app = an_app(own, container=container, propagate=["tenant"])
+    container.register(IBroadcastMessenger, instance=app.messenger)
+    envelope = broadcaster(app.messenger).envelope(Paid(aggregate_id=1, cents=5))
+
+    @app.subscriber("broadcast")
+    def broadcast(event: Paid, messenger: IBroadcastMessenger):
+        messenger.send("public", envelope)
+
+    outbox = outbox_tester(app)
+    outbox.deliver(Paid(aggregate_id=1, cents=5), headers={"tenant": "t1"})
+
+    [sent] = outbox.broadcasts
+    assert (sent.topic, sent.envelope.headers["tenant"]) == ("public", "t1")
+    outbox.close()
+    with pytest.raises(RuntimeError, match="not running"):
+        app.messenger.send("public", envelope)
