@@ -47,7 +47,7 @@ from pragmatic_ddd.ports import (
     OutboxMode,
 )
 from pragmatic_ddd_app.administration import Administration
-from pragmatic_ddd_app.arguments import ALL_ROLES
+from pragmatic_ddd_app.arguments import ALL_ROLES, tracing_for
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_app.broadcast import ApplicationMessenger
 from pragmatic_ddd_app.cdc import connector_for
@@ -206,6 +206,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
             wiring,
             [subscriptions_of(router) for router in routers],
             container=container,
+            messenger=lambda: self.messenger,
             middleware=middleware,
             propagate=propagate,
         )
@@ -214,7 +215,10 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         self.engine: EngineT = engine
         self.store, self.outbox = wiring.store, wiring.outbox
         self.operations = OutboxOperations(wiring.store)
-        self.messenger: IBroadcastMessenger = ApplicationMessenger(self._lifecycle)
+        traces = tracing_for(is_enabled=tracing)
+        self.messenger: IBroadcastMessenger = ApplicationMessenger(
+            self._lifecycle, dict if traces is None else traces.headers()
+        )
         watch(routers, self)
 
     def _declare(self, subscription: Subscription) -> None:

@@ -8,7 +8,11 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.arguments import is_callable, safe_repr
-from pragmatic_ddd.application.command_executor import CommandExecutor
+from pragmatic_ddd.application.command_executor import (
+    CommandExecutor,
+    check_may_end,
+    is_not_transaction,
+)
 from pragmatic_ddd.domain import AggregateRoot, IRuleValidator
 from pragmatic_ddd.ports import DryRunResult, IRepository, IUnitOfWork
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
@@ -30,7 +34,9 @@ class AsyncCommandExecutor:
         units_of_work: A factory that returns a new async unit of work.
     """
 
-    units_of_work: Callable[[], AsyncUnitOfWork] = attrs.field(validator=is_callable())
+    units_of_work: Callable[[], AsyncUnitOfWork] = attrs.field(
+        validator=[is_not_transaction, is_callable()]
+    )
 
     async def execute(
         self,
@@ -62,6 +68,7 @@ class AsyncCommandExecutor:
 
     async def _run(self, call: Callable[[CommandExecutor], T]) -> T:
         work: object = self.units_of_work()
+        check_may_end(work._work if isinstance(work, AsyncUnitOfWork) else work)  # noqa: SLF001
         if not isinstance(work, AsyncUnitOfWork):
             raise TypeError(
                 f"units_of_work must return an AsyncUnitOfWork, got {safe_repr(work)}: pass "

@@ -1,14 +1,16 @@
 """A unit of work inside the caller's transaction, so that a command can join a handler."""
 
+import contextlib
 from types import TracebackType
 from typing import Any, Self
 
 import attrs
+from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import SessionTransaction, attributes
 
 from pragmatic_ddd.domain import AggregateRoot
 from pragmatic_ddd.domain.aggregate import forget_operations
-from pragmatic_ddd.errors import DomainError
+from pragmatic_ddd.errors import ConcurrencyError
 from pragmatic_ddd_sqlalchemy.errors import conflicts_translated, translated
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack
 from pragmatic_ddd_sqlalchemy.session.versioning import version_key
@@ -37,9 +39,14 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
     def __attrs_post_init__(self) -> None:
         if self.owner is not None:
             self.owner._check_open()  # noqa: SLF001  # of the base class
-        work = getattr(self.session, "outbox_work", None)
-        self._was_locking = work is not None and work.held is not None
+        # This reference keeps the owner's roots in the session while they are locked anew.
+        held = getattr(getattr(self.session, "outbox_work", None), "held", None)
+        self._was_locking = held is not None
         super().__attrs_post_init__()
+
+    @property
+    def is_owned_by_handler(self) -> bool:
+        return False
 
     def __enter__(self) -> Self:
         try:
@@ -64,6 +71,8 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
         with translated(), conflicts_translated():
             self._save_registered()
             self._savepoint.commit()
+        for aggregate, _ in self._registered.to_save():
+            forget_operations(aggregate)  # or the next command's events would inherit them
         self._is_saved = True
         self._end()
 
@@ -92,8 +101,12 @@ class JoinedUnitOfWork(SqlAlchemyUnitOfWork):
                 forget_operations(one)
                 for code in self._operations.get(id(one), ()):
                     one.triggered_operations.add(code)
-        if error is None or isinstance(error, DomainError):  # otherwise the database may be gone
+        if error is None:
             with translated(), conflicts_translated():
+                self._reload()
+        elif isinstance(error, Exception) and not isinstance(error, ConcurrencyError):
+            # After a conflict, a retry needs the new version. The database may be gone.
+            with contextlib.suppress(SQLAlchemyError, OSError):
                 self._reload()
 
     def _end(self) -> None:

@@ -43,6 +43,9 @@ from pragmatic_ddd_sqlalchemy.session.tracking import NOT_ATTACHED, OutboxSessio
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
 
+# A key in ``Session.info``. An application sets it on the session that it gives to a handler.
+OWNED_BY_HANDLER = "pragmatic_ddd.owned_by_handler"
+
 _OTHER_SESSION = (
     "the repository uses another session, which this unit of work does not commit: create it "
     "with work.session, or omit it"
@@ -90,6 +93,11 @@ class SqlAlchemyUnitOfWork:
     def has_ended(self) -> bool:
         """Whether it was committed or rolled back."""
         return self._has_ended
+
+    @property
+    def is_owned_by_handler(self) -> bool:
+        """Whether its commit would end a handler's transaction, which a command must not do."""
+        return OWNED_BY_HANDLER in self.session.info
 
     def get(self, aggregate_type: type[AggregateT], aggregate_id: object) -> AggregateT:
         self._check_open()

@@ -15,6 +15,7 @@ from typing import TypeVar
 import attrs
 
 from pragmatic_ddd.application.arguments import implements
+from pragmatic_ddd.application.command_executor import is_not_transaction
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.rules import IRuleValidator
 from pragmatic_ddd.ports.commands import ICommandExecutor
@@ -34,7 +35,9 @@ class ApplicationService:
         TypeError: ``commands`` does not implement ``ICommandExecutor``.
     """
 
-    commands: ICommandExecutor = attrs.field(validator=implements(ICommandExecutor))
+    commands: ICommandExecutor = attrs.field(
+        validator=[is_not_transaction, implements(ICommandExecutor)]
+    )
 
     def _create(
         self, make: Callable[[], AggregateT], *, rule: IRuleValidator[AggregateT] | None = None

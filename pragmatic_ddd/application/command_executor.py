@@ -10,19 +10,39 @@ The type of unit of work determines whether events go through an outbox.
 """
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import attrs
 
-from pragmatic_ddd.application.arguments import is_callable
+from pragmatic_ddd.application.arguments import is_callable, safe_repr
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.rules import IRuleValidator
-from pragmatic_ddd.errors import DomainError
+from pragmatic_ddd.errors import DomainError, UnitOfWorkError
 from pragmatic_ddd.ports.repositories import IRepository
 from pragmatic_ddd.ports.unit_of_work import DryRunResult, IUnitOfWork
 
 AggregateT = TypeVar("AggregateT", bound=AggregateRoot)
+
+_HOW_TO_JOIN = "to join its transaction, use the executor from pragmatic_ddd_app.commands_in(…)"
+
+
+def is_not_transaction(_: object, attribute: "attrs.Attribute[Any]", value: object) -> None:
+    """An attrs validator that raises ``TypeError`` for a session or a unit of work."""
+    if hasattr(value, "rollback") and not callable(value) and not hasattr(value, "try_execute"):
+        raise TypeError(
+            f"{attribute.name} = {safe_repr(value)} is a session or a unit of work: {_HOW_TO_JOIN}"
+        )
+
+
+def check_may_end(work: object) -> None:
+    """Reject a factory's result that a command must not commit, roll back or close."""
+    is_session = hasattr(type(work), "begin_nested")
+    if is_session or getattr(work, "is_owned_by_handler", False) is True:
+        got = "a session" if is_session else "one on a handler's session"
+        raise UnitOfWorkError(
+            f"units_of_work must return a new unit of work, got {got}: {_HOW_TO_JOIN}"
+        )
 
 
 @attrs.frozen
@@ -36,7 +56,9 @@ class CommandExecutor:
         TypeError: ``units_of_work`` is not a synchronous function.
     """
 
-    units_of_work: Callable[[], IUnitOfWork] = attrs.field(validator=is_callable())
+    units_of_work: Callable[[], IUnitOfWork] = attrs.field(
+        validator=[is_not_transaction, is_callable()]
+    )
 
     def execute(
         self,
@@ -51,7 +73,7 @@ class CommandExecutor:
         Raises:
             Exception: Any error from loading the aggregate or from the unit of work's ``commit``.
         """
-        with self.units_of_work() as work:
+        with self._new_work() as work:
             found = _resolve(aggregate, work)
             work.register(found, rule=rule, repository=repository, logic=logic)
             work.commit()
@@ -71,13 +93,18 @@ class CommandExecutor:
             Exception: Any error from loading the aggregate or from the unit of work's
                 ``try_commit``. A ``DomainError`` is returned in the result instead.
         """
-        with self.units_of_work() as work:
+        with self._new_work() as work:
             try:
                 found = _resolve(aggregate, work)
             except DomainError as error:
                 return DryRunResult(error)
             work.register(found, rule=rule, repository=repository, logic=logic)
             return work.try_commit()
+
+    def _new_work(self) -> IUnitOfWork:
+        work = self.units_of_work()
+        check_may_end(work)
+        return work
 
 
 def _resolve(

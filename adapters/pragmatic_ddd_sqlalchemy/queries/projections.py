@@ -156,7 +156,7 @@ class SqlAlchemyAggregateVersionResolver:
             async, reconcile through ``pragmatic_ddd_app.run_sync``.
 
     Raises:
-        TypeError: ``aggregate_type`` is not such a class, or ``sessions`` creates no session.
+        TypeError: ``aggregate_type`` is not such a class, or ``sessions`` creates no new session.
     """
 
     aggregate_type: type[AggregateRoot]
@@ -167,6 +167,8 @@ class SqlAlchemyAggregateVersionResolver:
         if not callable(sessions):
             check_type("sessions", sessions, sessionmaker)
         session: Any = sessions()  # it does not connect
+        if session is sessions():  # as from a scoped_session; current_version would close it
+            raise TypeError("sessions must be a function that creates a new session each time")
         Repository(self.aggregate_type, getattr(session, "sync_session", session))
 
     def current_version(self, aggregate_id: object) -> int | None:

@@ -1,6 +1,7 @@
 """``app.messenger``, which broadcasts on the application's broker."""
 
 import asyncio
+import contextlib
 import queue
 import secrets
 
@@ -14,6 +15,7 @@ from pragmatic_ddd.application.broadcast import BroadcastSubscriber, Integration
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import IBroadcastMessenger
 from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID
+from pragmatic_ddd_local import InMemoryBroadcastMessenger
 from tests import servers
 from tests.adapters.app.shop import Order, Paid, an_app, database
 
@@ -111,3 +113,42 @@ def test_the_tester_records_the_broadcasts_of_an_injected_messenger(engine, outb
     outbox.close()
     with pytest.raises(RuntimeError, match="not running"):
         app.messenger.send("public", envelope)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_tester_rejects_only_a_broadcast_that_would_block_the_loop(
+    engine, outbox_tester, is_async
+):
+    app, event = an_app(engine), Paid(aggregate_id=1, cents=5)
+    broadcast = broadcaster(app.messenger)
+
+    async def on_the_loop(event: Paid):
+        broadcast(event)
+
+    app.subscriber("plain", event_type=Paid)(broadcast)
+    if is_async:
+        app.subscriber("async")(on_the_loop)
+    outbox = outbox_tester(app)
+
+    with pytest.raises(RuntimeError, match="to_thread") if is_async else contextlib.nullcontext():
+        asyncio.run(outbox.deliver_async(event))
+    assert len(outbox.broadcasts) == 1
+
+
+def test_a_custom_messenger_gets_the_inherited_headers(engine, outbox_tester):
+    app, messenger = an_app(engine), InMemoryBroadcastMessenger()
+    app.subscriber("broadcast", event_type=Paid)(broadcaster(messenger))
+    outbox_tester(app).deliver(Paid(aggregate_id=1, cents=5), headers={CORRELATION_ID: "c1"})
+    assert messenger.sent[0].envelope.headers[CORRELATION_ID] == "c1"
+
+
+@pytest.mark.parametrize("tracing", [True, False])
+def test_a_broadcast_continues_the_trace(engine, outbox_tester, monkeypatch, tracing):
+    provider = pytest.importorskip("opentelemetry.sdk.trace").TracerProvider(shutdown_on_exit=False)
+    monkeypatch.setattr("opentelemetry.trace.get_tracer_provider", lambda: provider)
+    app = an_app(engine, tracing=tracing)
+    outbox = outbox_tester(app)
+    with provider.get_tracer("test").start_as_current_span("request") as span:
+        broadcaster(app.messenger)(Paid(aggregate_id=1, cents=5))
+    parent = outbox.broadcasts[0].envelope.headers.get("traceparent", "")
+    assert (f"{span.get_span_context().trace_id:032x}" in parent) is tracing

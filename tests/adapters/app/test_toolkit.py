@@ -11,6 +11,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from pragmatic_ddd import AggregateRoot
+from pragmatic_ddd.application.application_service import ApplicationService
 from pragmatic_ddd.application.command_executor import CommandExecutor
 from pragmatic_ddd.application.identifiers import SegmentIdGenerator
 from pragmatic_ddd.application.queries import ReconcileOutcome, Reconciler
@@ -42,7 +43,16 @@ from pragmatic_ddd_sqlalchemy import (
     id_segment_table,
     stored_state,
 )
-from tests.adapters.app.shop import ASYNC_DRIVERS, Order, Paid, Parcel, an_app, column, database
+from tests.adapters.app.shop import (
+    ASYNC_DRIVERS,
+    Order,
+    Paid,
+    Parcel,
+    Shipped,
+    an_app,
+    column,
+    database,
+)
 from tests.databases import EVERY_DATABASE
 
 TOO_LOW = MessageCode("app.too-low", "a payment must raise the amount")
@@ -350,6 +360,8 @@ def test_repositories_projections_and_the_version_resolver_work_async(engine, ob
 def test_the_version_resolver_accepts_the_sessions_of_a_sync_application(observer):
     resolver = SqlAlchemyAggregateVersionResolver(Order, an_app(observer, roles=[]).session)
     assert resolver.current_version(1) == 1
+    with pytest.raises(TypeError, match="creates a new session"):
+        SqlAlchemyAggregateVersionResolver(Order, orm.scoped_session(orm.sessionmaker(observer)))
 
 
 @pytest.mark.parametrize("driver", ASYNC_DRIVERS)
@@ -394,3 +406,98 @@ def test_waiting_for_ids_lets_the_task_that_holds_the_sqlite_lock_finish(engine)
         assert (await commands.execute(lambda _: Order(id=ids.next_id()))).id == 101
 
     run(app, main)
+
+
+def test_a_joined_command_does_not_pass_its_operation_to_the_next_one(observer):
+    def pay_as_operation(order):
+        order.record_operation("pay")
+        order.pay(20)
+
+    with an_app(observer, roles=[]).session() as session:
+        order = commands_in(session).execute(load, pay_as_operation)
+        commands_in(session).execute(order, Order.ship)
+        assert [one.operation_code for one in order.triggered_events.snapshot()] == ["pay", None]
+
+
+@pytest.mark.parametrize("driver", ONE_DRIVER_PER_DATABASE)
+def test_objects_stay_readable_after_any_error_of_a_joined_command(engine, observer):
+    app = an_app(engine, roles=[])
+
+    def fail(order):
+        order.pay(20)
+        raise ValueError("invalid amount")
+
+    async def main():
+        async with app.session() as session, session.begin():
+            order = await session.get(Order, 1)
+            with pytest.raises(ValueError, match="invalid amount"):
+                await commands_in(session).execute(order, fail)
+            assert order.cents == 10
+
+    run(app, main)
+    assert stored(observer) == ([10], 0, 0)
+
+
+@pytest.mark.parametrize("driver", [EVERY_DATABASE[1]])
+def test_a_unit_of_work_keeps_the_versions_it_has_read_during_a_joined_command(observer):
+    app = an_app(observer, roles=[])
+    with app.unit_of_work() as work:
+        [item] = work.get(Cart, 1).items  # only the unit of work refers to the cart
+        with observer.begin() as connection:
+            connection.execute(sa.update(Cart).values(version=2))
+        commands_in(work).execute(load, pay(20))
+        item.count = 2
+        with pytest.raises(ConcurrencyError):
+            work.commit()
+
+
+@pytest.mark.parametrize("driver", ONE_DRIVER_PER_DATABASE[1:])
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_a_command_can_time_out_while_it_waits_for_a_row_lock(engine, observer, is_joined):
+    app = an_app(engine, roles=[])
+
+    async def command():
+        async with app.session() as session, session.begin():
+            own = AsyncCommandExecutor(app.unit_of_work)
+            await (commands_in(session) if is_joined else own).execute(load, pay(20))
+
+    async def main():
+        with observer.connect() as blocker:
+            blocker.execute(sa.update(Order).values(cents=11))
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(command(), 0.3)
+        assert engine.pool.checkedout() == 0
+
+    run(app, main)
+    assert stored(observer) == ([10], 0, 0)
+
+
+@pytest.mark.parametrize("driver", EVERY_DATABASE)
+def test_a_handler_that_fails_after_its_commands_stores_them_once_on_its_retry(observer):
+    app, attempts = an_app(observer), []
+
+    @app.subscriber("joining", inbox=True)
+    def handle(event: Shipped, session: orm.Session):
+        attempts.append(session.get(Order, 1).cents)
+        commands_in(session).execute(load, pay(20), rule=RAISES)
+        commands_in(session).try_execute(load, pay(25), rule=RAISES)
+        commands_in(session).execute(load, pay(30), rule=RAISES)
+        if len(attempts) == 1:
+            raise ValueError("first attempt")
+
+    with app:
+        CommandExecutor(app.unit_of_work).execute(Order(id=2).ship())
+        assert app.wait_until_idle()
+
+    assert attempts == [10, 10]
+    assert stored(observer) == ([30, 0], 3, 1)
+    rows = "FROM outbox_message WHERE aggregate_id = '1' ORDER BY id"
+    assert column(observer, f"SELECT aggregate_version {rows}") == [3, 3]
+    assert column(observer, f"SELECT event_index {rows}") == [0, 1]
+
+
+@pytest.mark.parametrize("kind", [CommandExecutor, AsyncCommandExecutor, ApplicationService])
+@pytest.mark.parametrize("opener", ["session", "unit_of_work"])
+def test_a_transaction_in_place_of_a_factory_or_an_executor_names_the_fix(observer, kind, opener):
+    with pytest.raises(TypeError, match="commands_in"):
+        kind(getattr(an_app(observer, roles=[]), opener)())
