@@ -177,7 +177,7 @@ class SqlAlchemySegmentAllocator:
     def _in_own_transaction(self, sequence: str, work: Callable[[sa.Connection], T]) -> T:
         if self.would_wait_for_caller():
             raise IdAllocationError(sequence, _WOULD_DEADLOCK)
-        if self.yielding_sleep() is not None:
+        if self.yielding_sleep() is not None:  # closing the pool joins a thread
             in_thread = asyncio.to_thread(self._in_own_transaction, sequence, work)
             return concurrency.await_only(in_thread)
         try:

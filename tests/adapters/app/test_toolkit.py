@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime as dt
+import socket
 import threading
 
 import attrs
@@ -293,6 +294,7 @@ def test_a_joined_dry_run_does_not_hide_a_concurrent_update(observer):
         commands_in(work).try_execute(order, pay(20))
         with pytest.raises(ConcurrencyError):
             commands_in(work).execute(order, pay(20))
+        assert commands_in(work).execute(load, pay(60)).version == 3  # a retry reloads it
 
 
 def test_wiring_mistakes_name_the_fix(engine, observer):
@@ -501,3 +503,48 @@ def test_a_handler_that_fails_after_its_commands_stores_them_once_on_its_retry(o
 def test_a_transaction_in_place_of_a_factory_or_an_executor_names_the_fix(observer, kind, opener):
     with pytest.raises(TypeError, match="commands_in"):
         kind(getattr(an_app(observer, roles=[]), opener)())
+
+
+def test_a_joined_command_and_its_owner_each_have_their_own_stored_state(observer):
+    with an_app(observer, roles=[]).session() as session:
+        order, commands = session.get(Order, 1), commands_in(session)
+        assert stored_state(order).cents == 10
+        order.pay(20)
+        session.add(new := Order(id=2))
+        assert not commands.try_execute(order, pay(15), rule=RAISES).is_satisfied
+        assert stored_state(order).cents == 10
+        assert stored_state(new) is None
+
+
+def test_a_plain_session_does_not_lock_roots_after_a_joined_command(observer):
+    with an_app(observer, roles=[]).session() as session, session.begin():
+        commands_in(session).execute(load, pay(20))
+        session.get(Cart, 1).items[0].count = 2
+    assert column(observer, "SELECT version FROM carts") == [1]
+
+
+def test_a_command_that_is_cancelled_during_its_commit_finishes_it(engine, observer):
+    app = an_app(engine, roles=[])
+
+    async def main():
+        command = AsyncCommandExecutor(app.unit_of_work).execute(load, pay(20))
+        task = asyncio.ensure_future(command)
+
+        @sa.event.listens_for(engine.sync_engine, "commit", once=True)
+        def cancel(_):
+            task.cancel()
+            sa.util.await_only(asyncio.sleep(0))
+
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    run(app, main)
+    assert stored(observer) == ([20], 1, 0)
+
+
+def test_an_unreachable_async_database_raises_an_id_allocation_error():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        engine = create_async_engine(f"postgresql+asyncpg://127.0.0.1:{closed.getsockname()[1]}/x")
+        with pytest.raises(IdAllocationError):
+            asyncio.run(run_sync(SqlAlchemySegmentAllocator(engine).allocate, "order", size=1))
