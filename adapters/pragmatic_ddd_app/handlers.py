@@ -30,7 +30,7 @@ from pragmatic_ddd.application.inbox.namespaces import stored_name
 from pragmatic_ddd.application.message_context import MessageContext, current_cause
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd.ports import ISubscriberRegistry
+from pragmatic_ddd.ports import IBroadcastMessenger, ISubscriberRegistry
 from pragmatic_ddd.ports.inbox import Arrival, EventGap, Handling, IInbox
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_app.injection import Injector, Source
@@ -69,6 +69,7 @@ class HandlerContext:
         namespace: The setting ``inbox.namespace``.
         existing_rows: The setting ``inbox.existing-rows``.
         container: Provides the services that handlers ask for.
+        messenger: Returns the application's messenger.
         middleware: The application's middleware.
         propagate: The headers that new events inherit, besides the ids.
     """
@@ -80,6 +81,7 @@ class HandlerContext:
     namespace: str | None
     existing_rows: str | None
     container: punq.Container | None
+    messenger: Callable[[], IBroadcastMessenger]
     middleware: Sequence[Middleware]
     propagate: Sequence[str]
 
@@ -131,6 +133,7 @@ class HandlerContext:
             handler=one.handler,
             parameters=one.parameters,
             container=self.container,
+            messenger=self.messenger,
         )
         new_session = self._session_factory(one)
         sources = self._sources(one, injector, new_session)
@@ -139,6 +142,8 @@ class HandlerContext:
             return self._once(one, one.inbox, call)
         if sources.isdisjoint({Source.SESSION, Source.UNIT_OF_WORK}):
             return _blocking(lambda event: injector.call(event, {}), run)
+        if not (self.middleware or one.middleware):
+            self._check_bind(one, new_session)
         begin = functools.partial(_begin, new_session, as_unit=Source.UNIT_OF_WORK in sources)
 
         def handle(event: DomainEvent, work: Work) -> object:
@@ -166,6 +171,22 @@ class HandlerContext:
                 raise SubscriptionError(problem) from error
             _logger.warning("%s. It gets the default session instead", problem)
             return self.sessions.default  # type: ignore[no-any-return]
+
+    def _check_bind(self, one: Subscription, new_session: SessionFactory) -> None:
+        """Reject a session that needs context variables, which a subscriber's thread lacks."""
+        session = _begin(new_session, as_unit=False)
+        if session.bind is not None:
+            return
+        try:
+            contextvars.Context().run(session.get_bind, clause=sa.update(self.inbox_table))
+        except sa.exc.UnboundExecutionError:
+            pass  # it has a bind for each model
+        except Exception as error:
+            raise SubscriptionError(
+                f"subscriber {one.name!r}: sessions cannot find its engine in a background thread "
+                f"({type(error).__name__}): provide its context with middleware, as in "
+                "middleware=[lambda _: flask_app.app_context()]"
+            ) from error
 
     def _sources(
         self, one: Subscription, injector: Injector, new_session: SessionFactory
@@ -275,5 +296,5 @@ def _transact(
     """Run a handler without an inbox, and commit what it has not committed itself."""
     with begin() as work:
         reject_unfinished(handle(event, work))
-        if isinstance(work, Session) or not work.has_ended:
-            work.commit()
+        # The session stays usable after its unit of work has ended.
+        (work if isinstance(work, Session) or not work.has_ended else work.session).commit()

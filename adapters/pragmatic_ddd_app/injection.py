@@ -4,9 +4,10 @@ import enum
 import functools
 import inspect
 import logging
+import threading
 import types
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -18,7 +19,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.message_context import MessageContext
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd.ports import IUnitOfWork
+from pragmatic_ddd.ports import IBroadcastMessenger, IUnitOfWork
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
@@ -28,6 +29,7 @@ _SYNC_TYPES = (Session, IUnitOfWork, SqlAlchemyUnitOfWork)
 _ASYNC_TYPES = (AsyncSession, AsyncUnitOfWork)
 _UNITS_OF_WORK = (IUnitOfWork, SqlAlchemyUnitOfWork, AsyncUnitOfWork)
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+_NO_SERVICES = punq.Container()
 
 # Services whose singleton has kept the values of a trial. A later trial could not detect that.
 _captured: "WeakKeyDictionary[Any, set[object]]" = WeakKeyDictionary()
@@ -57,10 +59,10 @@ class Parameter:
         """Whether it receives the handler's session or unit of work."""
         return self.source in (Source.SESSION, Source.UNIT_OF_WORK)
 
-    @property
-    def is_sync(self) -> bool:
-        """Whether it is annotated as a synchronous session or unit of work."""
-        return self.annotation in _SYNC_TYPES or _is_subclass(self.annotation, Session)
+    def is_sync(self, *, subclasses: bool) -> bool:
+        """Return whether it is annotated as a synchronous session or unit of work."""
+        is_subclass = subclasses and _is_subclass(self.annotation, Session)
+        return is_subclass or self.annotation in _SYNC_TYPES
 
     @property
     def is_async(self) -> bool:
@@ -110,11 +112,11 @@ def annotation_of(
     if not inspect.isroutine(function):
         function = type(function).__call__
     # The classes resolve names that are local to an application factory.
-    known = (*_SYNC_TYPES, *_ASYNC_TYPES, MessageContext, *classes)
+    known = (*_SYNC_TYPES, *_ASYNC_TYPES, MessageContext, IBroadcastMessenger, *classes)
     names = {one.__name__: one for one in known} | getattr(function, "__globals__", {})
     try:
         return typing.get_type_hints(holder, names)["it"]
-    except (NameError, AttributeError):
+    except (NameError, AttributeError, SyntaxError, TypeError):
         return parameters[position].annotation
 
 
@@ -127,12 +129,16 @@ class Injector:
         handler: The function.
         parameters: Its parameters after the event.
         container: Provides the services.
+        messenger: Returns the ``IBroadcastMessenger``, unless the container has one.
     """
 
     subscriber: str
     handler: Callable[..., Any]
     parameters: Sequence[Parameter]
     container: punq.Container | None
+    messenger: Callable[[], IBroadcastMessenger]
+    _unchecked: set[str] = attrs.field(factory=set, init=False)  # no trial has succeeded yet
+    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def call(self, event: DomainEvent, values: Mapping[Source, object]) -> Any:  # noqa: ANN401
         """Call the handler. ``values`` has what its transaction or its inbox provides."""
@@ -141,6 +147,9 @@ class Injector:
         scope = None
         for one in self.parameters:
             if one.source is Source.CONTAINER:
+                if one.name in self._unchecked:
+                    with self._lock:
+                        self._check(one, event, values)
                 scope = scope or self._scope(event, values, lambda _: None)
                 value = scope.resolve(one.annotation)
             elif one.source is Source.CONTEXT:
@@ -162,27 +171,35 @@ class Injector:
         found = {one.source for one in self.parameters}
         for one in self.parameters:
             if one.source is Source.CONTAINER:
-                first, second = (self._try(one, event, values) for _ in range(2))
-                if first is None or second is None:
-                    found |= values.keys()
-                    continue
-                captured = _captured.setdefault(self.container, set())
-                if len(first) > len(second) or one.annotation in captured:
-                    captured.add(one.annotation)
-                    raise self._error(
-                        one,
-                        "depends on a singleton that takes a handler's session, unit of work or "
-                        "MessageContext, which last for one event: register it without a scope",
-                    )
-                found.update(first)
+                found.update(self._check(one, event, values))
         return found
+
+    def _check(
+        self, parameter: Parameter, event: DomainEvent, values: Mapping[Source, object]
+    ) -> Iterable[Source]:
+        """Return the sources that a service may use. A singleton uses them only the first time."""
+        first = self._try(parameter, event, values)
+        second = None if first is None else self._try(parameter, event, values)
+        if first is None or second is None:
+            self._unchecked.add(parameter.name)
+            return values.keys()
+        captured = _captured.setdefault(self.container or _NO_SERVICES, set())
+        if len(first) > len(second) or parameter.annotation in captured:
+            captured.add(parameter.annotation)
+            raise self._error(
+                parameter,
+                "depends on a singleton that takes a handler's session, unit of work or "
+                "MessageContext, which last for one event: register it without a scope",
+            )
+        self._unchecked.discard(parameter.name)
+        return first
 
     def _try(
         self, parameter: Parameter, event: DomainEvent, values: Mapping[Source, object]
     ) -> list[Source] | None:
         """Return the sources that a service has used, or ``None`` if it could not be created."""
         name = getattr(parameter.annotation, "__qualname__", parameter.annotation)
-        if self.container is None:
+        if self.container is None and parameter.annotation is not IBroadcastMessenger:
             advice = f"register {name} in a punq.Container, and pass Application(container=...)"
             raise self._error(parameter, f"needs a container: {advice}")
         used: list[Source] = []
@@ -194,13 +211,15 @@ class Injector:
                 advice += (
                     "; a session needs a def with an Engine or an async def with an AsyncEngine"
                 )
+            elif "Session" in str(error):  # a registered one would not join the transaction
+                advice += ", but for a session class, pass its factory as Application(sessions=...)"
             raise self._error(parameter, f"cannot get a {name}: {error}; {advice}") from error
         except TypeError as error:
             advice = "punq passes only the annotated parameters of a class, and none to a function"
             raise self._error(parameter, f"cannot get a {name}: {error}; {advice}") from error
         except Exception as error:  # noqa: BLE001  # it may need a real message or its middleware
             _logger.warning(
-                "subscriber %r: %s could not be checked without a message: %s",
+                "subscriber %r: %s could not be created, so the next message checks it: %s",
                 *(self.subscriber, name, type(error).__name__),
             )
             return None
@@ -215,7 +234,8 @@ class Injector:
             on_use(source)
             return values.get(source) or MessageContext.of(event, self.subscriber)
 
-        scope = typing.cast("punq.Container", self.container).child()
+        scope = (self.container or _NO_SERVICES).child()
+        scope.register(IBroadcastMessenger, factory=self._messenger)
         keys: dict[type, Source] = {MessageContext: Source.CONTEXT}
         for base in type(values.get(Source.SESSION)).__mro__:
             if issubclass(base, Session | AsyncSession):
@@ -228,9 +248,20 @@ class Injector:
             scope.register(key, factory=functools.partial(provide, source))
         return scope
 
+    def _messenger(self) -> IBroadcastMessenger:
+        registered = (self.container or _NO_SERVICES).instantiate(_Registered).messenger
+        return self.messenger() if registered is None else registered
+
     def _error(self, parameter: Parameter, problem: str) -> SubscriptionError:
         where = f"subscriber {self.subscriber!r}: parameter {parameter.name!r}"
         return SubscriptionError(f"{where} {problem}")
+
+
+class _Registered:
+    """Receives a container's messenger. Without a registration, punq passes the default."""
+
+    def __init__(self, messenger: IBroadcastMessenger = None) -> None:  # type: ignore[assignment]
+        self.messenger: IBroadcastMessenger | None = messenger
 
 
 def _source_of(annotation: object) -> Source:

@@ -69,7 +69,8 @@ class Runtime:
     def start(self) -> None:
         """Start everything, or nothing if a part fails."""
         wiring, subscriptions, roles = self._wiring, self._subscriptions, self._roles
-        wiring.outbox.attach(wiring.engine)  # another application may have been created since
+        for target in (wiring.engine, wiring.sessions):
+            wiring.outbox.attach(target)  # another application may have been created since
         with contextlib.ExitStack() as stack:
             stack.callback(wiring.store.close)
             self._validate()
@@ -78,7 +79,8 @@ class Runtime:
             if roles and not self._checks_only:
                 self._start_parts(stack)
             self._started = stack.pop_all()
-        subscriptions.log(roles)
+        if not self._checks_only:
+            subscriptions.log(roles)
         _logger.info("application started with the roles: %s", ", ".join(sorted(roles)) or "none")
 
     def shutdown(self) -> None:

@@ -174,7 +174,7 @@ def _transaction_problem(one: Subscription, *, is_engine_async: bool) -> str | N
     for each in wanted:
         is_of_inbox = bool(one.inbox) and each is wanted[0]
         name = "the second parameter" if is_of_inbox else f"parameter {each.name!r}"
-        if is_engine_async and each.is_sync:
+        if is_engine_async and each.is_sync(subclasses=not is_of_inbox):
             return f"annotate {name} as AsyncSession or AsyncUnitOfWork, and await its calls"
         if each.is_async and not is_engine_async and not is_of_inbox:
             return f"{name} is asynchronous, which needs an AsyncEngine and an async def"

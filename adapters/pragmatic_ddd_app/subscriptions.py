@@ -4,16 +4,17 @@ import asyncio
 import datetime as dt
 import functools
 import logging
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 import punq
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, offers
 from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
+from pragmatic_ddd.application.events import BrokerEventManager
 from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd.ports import IEventManager
+from pragmatic_ddd.ports import IBroadcastMessenger, IEventManager
 from pragmatic_ddd_app.arguments import checked_propagate
 from pragmatic_ddd_app.handlers import HandlerContext, name_in
 from pragmatic_ddd_app.inbox_groups import InboxUse, inbox_uses
@@ -41,6 +42,7 @@ class Subscriptions:
         routers: Sequence[Sequence[Subscription]],
         *,
         container: punq.Container | None,
+        messenger: Callable[[], IBroadcastMessenger],
         middleware: Iterable[Middleware],
         propagate: Iterable[str],
     ) -> None:
@@ -57,6 +59,7 @@ class Subscriptions:
             namespace=self.inbox.namespace,
             existing_rows=self.inbox.existing_rows,
             container=container,
+            messenger=messenger,
             middleware=checked_middleware(middleware),
             propagate=checked_propagate(propagate),
         )
@@ -95,9 +98,12 @@ class Subscriptions:
 
     def log(self, roles: Collection[str]) -> None:
         """Log what a process with these roles consumes."""
+        manager = self._messaging.inspected
         for one in self.run_by(roles):
             events = ", ".join(event.event_type for event in one.event_types)
-            origin = ", ".join(self._topics_of(one)) or "this process"
+            origin = type(manager).__name__ if self._messaging.has_broker else "this process"
+            if isinstance(manager, BrokerEventManager):
+                origin = ", ".join(self._topics_of(one))
             _logger.info("subscriber %r handles %s from %s", one.name, events, origin)
         if "consume" in roles and self._messaging.group and not self.declared:
             _logger.warning(

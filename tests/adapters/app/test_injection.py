@@ -1,9 +1,12 @@
 """The arguments that handlers receive."""
 
 import asyncio
+import contextlib
 import functools
 
 import attrs
+import flask
+import flask_sqlalchemy
 import punq
 import pytest
 import sqlalchemy as sa
@@ -14,12 +17,14 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlmodel.ext.asyncio.session import AsyncSession as SqlModelAsyncSession
 
 from pragmatic_ddd import IUnitOfWork
-from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, SubscriptionError
+from pragmatic_ddd.ports import IBroadcastMessenger
 from pragmatic_ddd_app import AsyncUnitOfWork, MessageContext
-from pragmatic_ddd_local import InMemoryInbox
+from pragmatic_ddd_local import InMemoryBroadcastMessenger, InMemoryInbox
 from tests.adapters.app.shop import Order, Paid, Parcel, Shipped, an_app, column, database
 
 with_and_without_inbox = pytest.mark.parametrize("inbox", [False, True])
+PAID = Paid(aggregate_id="1", cents=5)
 
 
 class Mailer:
@@ -312,3 +317,135 @@ def test_the_tester_overrides_a_service_inside_a_singleton_for_one_test(engine, 
     outbox_tester(app).deliver(Paid(aggregate_id="1", cents=5))
 
     assert seen == [(fake, "acme"), (real, None)]
+
+
+def test_writes_after_the_commit_of_the_unit_of_work_are_committed_too(engine, outbox_tester):
+    app = an_app(engine)
+
+    @app.subscriber("pack")
+    def pack(event: Paid, work: IUnitOfWork, session: orm.Session):
+        work.commit()
+        session.add(Parcel(order_id=1, cents=5))
+
+    outbox_tester(app).deliver(PAID)
+
+    assert column(engine, "SELECT cents FROM parcels") == [5]
+
+
+@pytest.mark.service("postgresql")
+def test_a_swallowed_database_error_fails_a_handler_without_an_inbox(tmp_path, outbox_tester):
+    with database("postgresql", tmp_path) as engine:
+        app = an_app(engine)
+
+        @app.subscriber("pack")
+        def pack(event: Paid, session: orm.Session):
+            session.execute(sa.insert(Parcel).values(order_id=1, cents=5))
+            with contextlib.suppress(sa.exc.DBAPIError):
+                session.execute(sa.text("SELECT 1 / 0"))
+
+        with contextlib.closing(outbox_tester(app)) as outbox, pytest.raises(OutboxStoreError):
+            outbox.deliver(PAID)
+
+
+def test_nothing_is_committed_for_a_handler_that_returns_a_coroutine(engine, outbox_tester):
+    app = an_app(engine)
+
+    @app.subscriber("pack")
+    def pack(event: Paid, session: orm.Session):
+        session.add(Parcel(order_id=1, cents=5))
+        return asyncio.sleep(0)
+
+    with pytest.raises(TypeError, match="returned a coroutine"):
+        outbox_tester(app).deliver(PAID)
+    assert column(engine, "SELECT cents FROM parcels") == []
+
+
+def test_a_singleton_that_needs_a_real_message_never_serves_one(engine, outbox_tester):
+    class TenantMailer:
+        def __init__(self, context: MessageContext):
+            self.tenant = context.headers["tenant"]
+
+    container = punq.Container().register(Mailer, TenantMailer, scope=punq.Scope.singleton)
+    app = an_app(engine, container=container)
+
+    @app.subscriber("receipt")
+    def handle(event: Paid, mailer: Mailer): ...
+
+    outbox = outbox_tester(app)
+    for tenant in ("acme", "globex"):
+        with pytest.raises(SubscriptionError, match="depends on a singleton"):
+            outbox.deliver(PAID, headers={"tenant": tenant})
+
+
+def test_a_service_gets_the_session_class_of_the_factory(engine, outbox_tester):
+    @attrs.frozen
+    class Repository:
+        session: sqlmodel.Session
+
+    def handle(event: Paid, repository: Repository):
+        assert repository.session.exec(sqlmodel.select(Parcel)).all() == []
+        repository.session.add(Parcel(order_id=1, cents=5))
+
+    container, sessions = (
+        container_of(Repository),
+        orm.sessionmaker(engine, class_=sqlmodel.Session),
+    )
+    plain, app = (an_app(engine, container=container, sessions=one) for one in (None, sessions))
+    for one in (plain, app):
+        one.subscriber("pack")(handle)
+
+    with pytest.raises(SubscriptionError, match=r"its factory as Application\(sessions"):
+        plain.start()
+    outbox_tester(app).deliver(PAID)
+
+    assert column(engine, "SELECT cents FROM parcels") == [5]
+
+
+@with_and_without_inbox
+def test_flask_sessions_need_middleware_for_the_application_context(engine, inbox):
+    web, db = flask.Flask(__name__), flask_sqlalchemy.SQLAlchemy()
+    web.config["SQLALCHEMY_DATABASE_URI"] = engine.url
+    web.config["SQLALCHEMY_ENGINE_OPTIONS"] = {"poolclass": sa.NullPool}
+    db.init_app(web)
+
+    def ship(event: Paid, session: orm.Session):
+        session.get_one(Order, 1).ship()
+
+    with web.app_context():
+        plain = an_app(db.engine, sessions=db.session)
+        plain.subscriber("ship", inbox=inbox)(ship)
+        with pytest.raises(SubscriptionError, match=r"middleware=.*app_context"), plain:
+            pass
+        app = an_app(db.engine, sessions=db.session, middleware=[lambda _: web.app_context()])
+        app.subscriber("ship", inbox=inbox)(ship)
+        pay_and_deliver(app)
+
+    assert len(column(engine, "SELECT id FROM outbox_message")) == 2
+
+
+def test_a_shared_session_factory_belongs_to_the_application_that_starts(engine):
+    sessions = orm.sessionmaker(engine)
+    app, _later = (
+        an_app(engine, sessions=sessions, headers=lambda name=name: {"app": name})
+        for name in ("first", "later")
+    )
+
+    pay_and_deliver(app)
+
+    assert "first" in column(engine, "SELECT headers FROM outbox_message")[0]
+
+
+@pytest.mark.parametrize("registered", [None, InMemoryBroadcastMessenger()])
+def test_the_messenger_is_the_applications_unless_one_is_registered(
+    engine, outbox_tester, registered
+):
+    container = registered and punq.Container().register(IBroadcastMessenger, instance=registered)
+    app, seen = an_app(engine, container=container), []
+
+    @app.subscriber("announce")
+    def announce(event: Paid, messenger: IBroadcastMessenger):
+        seen.append(messenger)
+
+    outbox_tester(app).deliver(PAID)
+
+    assert seen == [registered or app.messenger]
