@@ -46,6 +46,7 @@ from pragmatic_ddd_app.subscribers import Subscription
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox, SqlAlchemyUnitOfWork, SqlAlchemyWatermarkInbox
 from pragmatic_ddd_sqlalchemy.connections.event_loops import call_on
 from pragmatic_ddd_sqlalchemy.tables import MAX_KEY_LENGTH
+from pragmatic_ddd_sqlalchemy.unit_of_work import OWNED_BY_HANDLER
 
 _logger = logging.getLogger(__name__)
 
@@ -275,6 +276,7 @@ def _blocking(function: Callable[..., Any], run: Run) -> Callable[..., Any]:
 
 def _begin(new_session: SessionFactory, *, as_unit: bool) -> Any:  # noqa: ANN401
     session = new_session()
+    session.info[OWNED_BY_HANDLER] = True
     if isinstance(session, AsyncSession):
         session.info[_ASYNC_SESSION] = session
         session = session.sync_session

@@ -247,6 +247,43 @@ def test_an_async_handler_can_read_its_objects_after_a_rolled_back_command(engin
     assert column(observer, "SELECT count FROM items") == [1]
 
 
+@pytest.mark.parametrize("inbox", [False, True])
+def test_an_executor_that_would_end_a_handlers_transaction_names_the_fix(
+    observer, outbox_tester, inbox
+):
+    app = an_app(observer)
+
+    @app.subscriber("own-executor", inbox=inbox)
+    def handle(event: Shipped, work: SqlAlchemyUnitOfWork):
+        work.session.add(Parcel(order_id=1, cents=1))
+        for factory in (lambda: work, lambda: work.session, lambda: type(work)(work.session)):
+            for run_command in (CommandExecutor.execute, CommandExecutor.try_execute):
+                with pytest.raises(UnitOfWorkError, match="commands_in"):
+                    run_command(CommandExecutor(factory), load, pay(20))
+        commands_in(work).execute(load, pay(30))
+
+    outbox_tester(app).deliver(Shipped(aggregate_id=1))
+    assert column(observer, "SELECT cents FROM orders") == [30]
+    assert column(observer, "SELECT cents FROM parcels") == [1]
+
+
+def test_an_async_executor_that_would_end_a_handlers_transaction_names_the_fix(
+    engine, observer, outbox_tester
+):
+    app = an_app(engine)
+
+    @app.subscriber("own-executor")
+    async def handle(event: Shipped, work: AsyncUnitOfWork):
+        work.session.add(Parcel(order_id=1, cents=1))
+        with pytest.raises(UnitOfWorkError, match="commands_in"):
+            await AsyncCommandExecutor(lambda: work).try_execute(load, pay(20))
+        await commands_in(work).execute(load, pay(30))
+
+    outbox_tester(app).deliver(Shipped(aggregate_id=1))
+    assert column(observer, "SELECT cents FROM orders") == [30]
+    assert column(observer, "SELECT cents FROM parcels") == [1]
+
+
 def test_a_joined_command_is_rolled_back_with_its_transaction(observer):
     app = an_app(observer, roles=[])
     with app.session() as session:
