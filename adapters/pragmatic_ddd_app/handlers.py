@@ -136,6 +136,7 @@ class HandlerContext:
             container=self.container,
             messenger=self.messenger,
         )
+        self._warn_of_service_in_place_of_session(one)
         new_session = self._session_factory(one)
         sources = self._sources(one, injector, new_session)
         if not isinstance(one.inbox, bool | str):
@@ -158,6 +159,18 @@ class HandlerContext:
         if one.inbox == "watermark":
             inbox = SqlAlchemyWatermarkInbox(begin, self.watermark_table, unplaced=inbox)
         return self._once(one, _InboxOnLoop(inbox, run) if one.is_async else inbox, handle)
+
+    def _warn_of_service_in_place_of_session(self, one: Subscription) -> None:
+        second = one.parameters[0]
+        if not one.inbox or self.container is None or second.source is not Source.SESSION:
+            return
+        is_class = isinstance(second.annotation, type) and not (second.is_sync or second.is_async)
+        if is_class and second.annotation not in (inspect.Parameter.empty, Any, object):
+            _logger.warning(
+                "subscriber %r: with an inbox, the second parameter %r receives the session, not a "
+                "%s; add a session parameter before it",
+                *(one.name, second.name, second.annotation.__qualname__),
+            )
 
     def _session_factory(self, one: Subscription) -> SessionFactory:
         wanted = one.session_class(is_engine_async=self.sessions.is_async)

@@ -84,6 +84,11 @@ def parameters_of(
         annotation = annotation_of(handler, 1)
         source = Source.UNIT_OF_WORK if annotation in _UNITS_OF_WORK else Source.SESSION
         is_custom = not isinstance(inbox, bool | str)
+        if annotation is MessageContext:
+            raise SubscriptionError(
+                f"subscriber {subscriber!r}: with an inbox, the second parameter receives the "
+                "session: move MessageContext after it"
+            )
         name = declared[min(1, len(declared) - 1)].name  # it may be *args
         found.append(Parameter(name, annotation, Source.CUSTOM_INBOX if is_custom else source))
     for position, one in enumerate(declared):
@@ -211,12 +216,20 @@ class Injector:
                 advice += (
                     "; a session needs a def with an Engine or an async def with an AsyncEngine"
                 )
+            elif "AggregateT" in str(error):
+                advice = "give the repository an __init__ that takes only the session"
+            elif isinstance(values[Source.SESSION], AsyncSession) and ".Session" in str(error):
+                advice = "with an AsyncEngine, a service must take an AsyncSession"
             elif "Session" in str(error):  # a registered one would not join the transaction
                 advice += ", but for a session class, pass its factory as Application(sessions=...)"
-            raise self._error(parameter, f"cannot get a {name}: {error}; {advice}") from error
+            raise self._error(
+                parameter, f"cannot be resolved as {name}: {error}; {advice}"
+            ) from error
         except TypeError as error:
             advice = "punq passes only the annotated parameters of a class, and none to a function"
-            raise self._error(parameter, f"cannot get a {name}: {error}; {advice}") from error
+            raise self._error(
+                parameter, f"cannot be resolved as {name}: {error}; {advice}"
+            ) from error
         except Exception as error:  # noqa: BLE001  # it may need a real message or its middleware
             _logger.warning(
                 "subscriber %r: %s could not be created, so the next message checks it: %s",

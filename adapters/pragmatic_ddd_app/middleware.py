@@ -37,7 +37,7 @@ def checked_middleware(middleware: Iterable[Middleware]) -> tuple[Middleware, ..
     for one in found:
         is_undecorated = inspect.isgeneratorfunction(one) or is_async(one)
         if is_undecorated or not takes_arguments(one, 1):
-            raise TypeError(f"{_EXPECTED}, got {safe_repr(one)} among them")
+            raise TypeError(f"{_EXPECTED}, got {_name_of(one)} among them")
     return found
 
 
@@ -56,7 +56,7 @@ def call_inside(
         for one in middleware:
             manager = one(context)
             if not isinstance(manager, AbstractContextManager):
-                raise TypeError(f"{_EXPECTED}, but {safe_repr(one)} returned {safe_repr(manager)}")
+                raise TypeError(f"{_EXPECTED}, but {_name_of(one)} returned {safe_repr(manager)}")
             stack.enter_context(manager)
         with record():
             handle()
@@ -86,6 +86,10 @@ async def in_thread(handle: Callable[[], object]) -> None:
         await uninterrupted(
             asyncio.wrap_future(pool.submit(contextvars.copy_context().run, handle))
         )
+
+
+def _name_of(middleware: object) -> str:
+    return getattr(middleware, "__qualname__", None) or safe_repr(middleware)
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import functools
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -78,6 +79,7 @@ class OutboxTester:
         )
         self._delivered: list[DomainEvent] = []
         self._is_broker_down = False
+        self._unused_overrides: set[object] = set()
         self._overrides: punq.Container | None = None
         self._cleanup = contextlib.ExitStack()
         self._cleanup.enter_context(_replacing_lifecycle(app, self._lifecycle))
@@ -146,7 +148,13 @@ class OutboxTester:
         """
         base = self._overrides or self._subscriptions.context.container
         self._overrides = punq.Container(None if base is None else base.registrations)
-        self._overrides.register(service, instance=instance)
+        self._unused_overrides.add(service)
+
+        def provide() -> object:
+            self._unused_overrides.discard(service)
+            return instance
+
+        self._overrides.register(service, factory=provide)
 
     @contextlib.contextmanager
     def outage(self) -> Iterator[None]:
@@ -220,6 +228,10 @@ class OutboxTester:
             return []
         self._rows.check_unlocked()
         dispatcher, start = self._dispatcher(), len(self._delivered)
+        for service in self._unused_overrides:  # building the handlers has resolved their services
+            name = getattr(service, "__qualname__", service)
+            message = f"no handler asks for {name}: override the type in its annotation instead"
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
         self._drain(dispatcher)
         for event in received:
             _dispatch(dispatcher, event)

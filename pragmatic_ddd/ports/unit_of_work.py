@@ -1,5 +1,6 @@
 """Port for the unit of work: one local transaction over aggregates and their events."""
 
+import warnings
 from abc import abstractmethod
 from collections.abc import Callable
 from types import TracebackType
@@ -26,6 +27,14 @@ class DryRunResult:
     """
 
     refusal: DomainError | None = None
+
+    def __bool__(self) -> bool:
+        warnings.warn(
+            "a DryRunResult is always true, even if a rule is broken: test its is_satisfied",
+            RuntimeWarning,
+            stacklevel=2,
+        )
+        return True
 
     @property
     def is_satisfied(self) -> bool:

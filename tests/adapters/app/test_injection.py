@@ -16,11 +16,12 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlmodel.ext.asyncio.session import AsyncSession as SqlModelAsyncSession
 
-from pragmatic_ddd import IUnitOfWork
+from pragmatic_ddd import DomainError, IUnitOfWork
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, SubscriptionError
-from pragmatic_ddd.ports import IBroadcastMessenger
+from pragmatic_ddd.ports import DryRunResult, IBroadcastMessenger
 from pragmatic_ddd_app import AsyncUnitOfWork, MessageContext
 from pragmatic_ddd_local import InMemoryBroadcastMessenger, InMemoryInbox
+from pragmatic_ddd_sqlalchemy import Repository
 from tests.adapters.app.shop import Order, Paid, Parcel, Shipped, an_app, column, database
 
 with_and_without_inbox = pytest.mark.parametrize("inbox", [False, True])
@@ -234,11 +235,15 @@ async def pack_async(event: Paid, parcels: Parcels): ...
     ("handler", "container", "problem"),
     [
         (receipt, None, "'receipts' needs a container"),
-        (receipt, container_of(Mailer), "'receipts' cannot get a Receipts"),
-        (receipt, container_of(Receipts), "'receipts' cannot get a Receipts: .*Mailer"),
+        (receipt, container_of(Mailer), "'receipts' cannot be resolved as Receipts"),
+        (receipt, container_of(Receipts), "'receipts' cannot be resolved as Receipts: .*Mailer"),
         (pack, container_of(Parcels, factory=lambda session: None), "'parcels' .* none to a func"),
         (pack, container_of(Parcels, scope=punq.Scope.singleton), "'parcels' depends on a single"),
-        (pack_async, container_of(Parcels), "'parcels' cannot get .* an async def with an AsyncE"),
+        (
+            pack_async,
+            container_of(Parcels),
+            "'parcels' cannot be resolved .* an async def with an AsyncE",
+        ),
     ],
 )
 def test_a_wiring_mistake_fails_the_start_and_names_the_parameter(
@@ -449,3 +454,42 @@ def test_the_messenger_is_the_applications_unless_one_is_registered(
     outbox_tester(app).deliver(PAID)
 
     assert seen == [registered or app.messenger]
+
+
+def test_the_tester_warns_of_an_override_that_no_handler_asks_for(engine, outbox_tester):
+    app = an_app(engine, container=container_of(Mailer, Receipts))
+    app.subscriber("receipt")(receipt)
+    outbox = outbox_tester(app)
+    outbox.override(Parcels, object())
+
+    with pytest.warns(RuntimeWarning, match="no handler asks for Parcels"):
+        outbox.deliver()
+
+
+def test_a_service_or_the_context_in_place_of_the_inboxs_session_is_reported(engine, caplog):
+    def with_context(event: Paid, context: MessageContext): ...
+
+    app = an_app(engine, container=container_of(Parcels))
+    with pytest.raises(SubscriptionError, match="move MessageContext after it"):
+        app.subscriber("it", inbox=True)(with_context)
+    app.subscriber("pack", inbox=True)(pack)
+
+    with app:
+        assert "'parcels' receives the session, not a Parcels" in caplog.text
+
+
+def test_a_repository_subclass_without_its_own_constructor_gets_advice(engine):
+    class OrderRepository(Repository[Order]): ...
+
+    def handle(event: Paid, orders: OrderRepository): ...
+
+    app = an_app(engine, container=container_of(OrderRepository))
+    app.subscriber("it")(handle)
+
+    with pytest.raises(SubscriptionError, match="an __init__ that takes only the session"):
+        app.start()
+
+
+def test_a_dry_run_result_warns_if_it_is_used_as_a_condition():
+    with pytest.warns(RuntimeWarning, match="is_satisfied"):
+        assert DryRunResult(DomainError("closed"))
