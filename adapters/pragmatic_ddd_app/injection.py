@@ -222,14 +222,10 @@ class Injector:
                 advice = "with an AsyncEngine, a service must take an AsyncSession"
             elif "Session" in str(error):  # a registered one would not join the transaction
                 advice += ", but for a session class, pass its factory as Application(sessions=...)"
-            raise self._error(
-                parameter, f"cannot be resolved as {name}: {error}; {advice}"
-            ) from error
+            raise self._error(parameter, f"cannot be resolved: {error}; {advice}") from error
         except TypeError as error:
             advice = "punq passes only the annotated parameters of a class, and none to a function"
-            raise self._error(
-                parameter, f"cannot be resolved as {name}: {error}; {advice}"
-            ) from error
+            raise self._error(parameter, f"cannot be resolved: {error}; {advice}") from error
         except Exception as error:  # noqa: BLE001  # it may need a real message or its middleware
             _logger.warning(
                 "subscriber %r: %s could not be created, so the next message checks it: %s",

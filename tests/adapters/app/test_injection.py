@@ -235,8 +235,8 @@ async def pack_async(event: Paid, parcels: Parcels): ...
     ("handler", "container", "problem"),
     [
         (receipt, None, "'receipts' needs a container"),
-        (receipt, container_of(Mailer), "'receipts' cannot be resolved as Receipts"),
-        (receipt, container_of(Receipts), "'receipts' cannot be resolved as Receipts: .*Mailer"),
+        (receipt, container_of(Mailer), "'receipts' cannot be resolved: .*Receipts"),
+        (receipt, container_of(Receipts), "'receipts' cannot be resolved: .*Mailer"),
         (pack, container_of(Parcels, factory=lambda session: None), "'parcels' .* none to a func"),
         (pack, container_of(Parcels, scope=punq.Scope.singleton), "'parcels' depends on a single"),
         (
