@@ -141,6 +141,7 @@ def test_workers_forked_from_a_process_that_has_published_publish_on_connections
             shop.store.store([a_message(f"{prefix}-left")])
             push_some(prefix, 10)
             assert not shop.connection_ids() & parents
+            assert eager.wait_until_idle(seconds(20))  # a shutdown leaves unclaimed rows behind
             begun = time.monotonic()
             assert eager.shutdown()
             assert time.monotonic() - begun < 20
