@@ -164,7 +164,9 @@ class HandlerContext:
         second = one.parameters[0]
         if not one.inbox or self.container is None or second.source is not Source.SESSION:
             return
-        is_class = isinstance(second.annotation, type) and not (second.is_sync or second.is_async)
+        is_class = isinstance(second.annotation, type) and not (
+            second.is_sync(subclasses=True) or second.is_async
+        )
         if is_class and second.annotation not in (inspect.Parameter.empty, Any, object):
             _logger.warning(
                 "subscriber %r: with an inbox, the second parameter %r receives the session, not a "

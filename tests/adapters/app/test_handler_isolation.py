@@ -49,7 +49,9 @@ async def deliver(app, *orders):
         else:
             with session:
                 store(session)
-        assert await asyncio.to_thread(app.wait_until_idle, dt.timedelta(seconds=30))
+        async with asyncio.timeout(30):  # in short waits, because a cancellation waits for one
+            while not await asyncio.to_thread(app.wait_until_idle, dt.timedelta(seconds=0.2)):
+                pass
 
 
 @pytest.mark.parametrize("place", ["handler", "condition", "inbox"])

@@ -242,7 +242,7 @@ async def pack_async(event: Paid, parcels: Parcels): ...
         (
             pack_async,
             container_of(Parcels),
-            "'parcels' cannot be resolved .* an async def with an AsyncE",
+            "'parcels' cannot be resolved: .* an async def with an AsyncE",
         ),
     ],
 )
