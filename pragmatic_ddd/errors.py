@@ -31,6 +31,7 @@ Errors marked ``*`` are retryable::
         ├── OutboxStoreError *
         │   ├── CommitOutcomeUnknownError
         │   └── InboxUnavailableError *
+        ├── ClaimLostError *
         ├── SourceUnavailableError *
         ├── SourceFailedError
         ├── OutboxSchemaError
@@ -71,6 +72,7 @@ __all__ = [
     "BrokenRuleAggregateError",
     "BrokenRuleError",
     "BrokerUnavailableError",
+    "ClaimLostError",
     "CommitOutcomeUnknownError",
     "ConcurrencyError",
     "ConfigurationError",
@@ -517,6 +519,12 @@ class CommitOutcomeUnknownError(OutboxStoreError):
 
 class InboxUnavailableError(OutboxStoreError):
     """An inbox cannot use its database, whatever the event. The event waits and uses no attempt."""
+
+
+class ClaimLostError(InfrastructureError):
+    """Another process has taken over a durable delivery. The handler's writes are rolled back."""
+
+    retryable: ClassVar[bool] = True
 
 
 class SourceUnavailableError(InfrastructureError):

@@ -4,6 +4,7 @@
 """
 
 try:
+    from pragmatic_ddd.application.durable.config import Retry, RetryLater
     from pragmatic_ddd.application.message_context import MessageContext
     from pragmatic_ddd_app.application import Application
     from pragmatic_ddd_app.async_bridges import (
@@ -30,6 +31,8 @@ __all__ = [
     "AsyncUnitOfWork",
     "ConsumerDeadLetters",
     "MessageContext",
+    "Retry",
+    "RetryLater",
     "Router",
     "commands_in",
     "run_sync",

@@ -105,6 +105,9 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         roles: What this process does once started, as a collection or a comma-separated string:
             ``write`` publishes its own events right after their commit, ``relay`` publishes any
             that are due, and ``consume`` runs the subscribers. Events are stored in every role.
+        durable: Whether to store each received event for each subscriber, and handle it from the
+            database, so that a failure delays only that subscriber and that aggregate. This adds
+            three tables to ``metadata``.
         routers: Their subscribers become the application's.
         container: Provides the services that handlers name in their parameters' annotations.
         middleware: Functions that take a ``MessageContext`` and return a context manager, sync or
@@ -156,6 +159,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         group: str | None = None,
         source: str = DEFAULT_SOURCE,
         roles: Roles = ALL_ROLES,
+        durable: bool = False,
         routers: Iterable[Router] = (),
         container: punq.Container | None = None,
         middleware: Iterable[Middleware] = (),
@@ -205,6 +209,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         self._subscriptions = Subscriptions(
             wiring,
             [subscriptions_of(router) for router in routers],
+            durable=durable,
             container=container,
             messenger=lambda: self.messenger,
             middleware=middleware,
@@ -447,8 +452,9 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
     def wait_until_idle(self, timeout: dt.timedelta = _IDLE_TIMEOUT) -> bool:
         """Block until the outbox has nothing left to send; return ``False`` on timeout.
 
-        Without a broker, the subscribers have then run too. With change data capture, it waits
-        for the confirmations. On an event loop, use
+        Without a broker, the subscribers have then run too. With ``durable=True``, it waits for the
+        deliveries that are due or running, but not for retries and delays. With change data
+        capture, it waits for the confirmations. On an event loop, use
         ``await asyncio.to_thread(app.wait_until_idle)``.
 
         Raises:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 ALL_ROLES = ("write", "relay", "consume")
 
-_OWN_HEADERS = frozenset(
+OWN_HEADERS = frozenset(
     {
         message_headers.AGGREGATE_EPOCH,
         message_headers.DATA_SCHEMA,
@@ -113,7 +113,7 @@ def checked_propagate(names: object) -> tuple[str, ...]:
         raise TypeError(
             f'propagate must be a list of header names, such as ["tenant"], got {safe_repr(names)}'
         )
-    if own := sorted(_OWN_HEADERS.intersection(found)):
+    if own := sorted(OWN_HEADERS.intersection(found)):
         raise ConfigurationError(
             [f"propagate: remove {own[0]!r}, which describes one message only"]
         )

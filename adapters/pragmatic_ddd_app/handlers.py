@@ -14,7 +14,7 @@ import functools
 import inspect
 import logging
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
 
 import attrs
 import punq
@@ -58,6 +58,13 @@ Work: TypeAlias = Session | SqlAlchemyUnitOfWork
 _ASYNC_SESSION = "pragmatic_ddd.async_session"  # a key in the info of its sync session
 
 
+class Transactional(NamedTuple):
+    """A handler that needs a session: ``handle`` takes the event and the result of ``begin``."""
+
+    begin: Callable[[], Work]
+    handle: Callable[[Any, Work], object]
+
+
 @attrs.frozen(kw_only=True)
 class HandlerContext:
     """What subscribers run with.
@@ -89,42 +96,43 @@ class HandlerContext:
     def register(self, subscriptions: Sequence[Subscription], to: ISubscriberRegistry) -> None:
         """Register the handlers for their events. If one cannot be built, register none."""
         for one, handler in [(one, self._handler(one)) for one in subscriptions]:
-            one.register(to, handler, one.condition and _blocking(one.condition, self._run))
+            one.register(to, handler, self.condition(one))
 
-    def _handler(self, one: Subscription) -> Handler:
+    def condition(self, one: Subscription) -> Handler | None:
+        """Return a subscriber's condition as a blocking function."""
+        return one.condition and _blocking(one.condition, self._run)
+
+    def runner(self, one: Subscription) -> Run:
+        """Return the function that runs a subscriber's coroutines, inside ``around``."""
+        has_middleware = self.middleware or one.middleware
+        return await_only if has_middleware and one.runs_in_task else self._run
+
+    def around(self, one: Subscription) -> Callable[[DomainEvent, Handler], None]:
+        """Return a function that calls a handler inside the middleware, with its event as cause."""
         middleware = (*self.middleware, *one.middleware)
-        handle = self._in_middleware(one, middleware) if middleware else self._core(one, self._run)
+        on_loop = one.is_async or any(map(needs_loop, middleware))
+        spawn = greenlet_spawn if one.runs_in_task else in_thread
 
-        def call(event: DomainEvent) -> object:
+        def call(event: DomainEvent, core: Handler) -> None:
+            def handle() -> None:
+                reject_unfinished(core(event))
+
             token = current_cause.set((event, self.propagate))
             try:
-                return handle(event)
+                if not middleware:
+                    handle()
+                elif on_loop:
+                    context = MessageContext.of(event, one.name)
+                    self._run(await_inside(middleware, context, lambda: spawn(handle)))
+                else:
+                    call_inside(middleware, MessageContext.of(event, one.name), handle)
             finally:
                 current_cause.reset(token)
 
         return call
 
-    def _in_middleware(self, one: Subscription, middleware: Sequence[Middleware]) -> Handler:
-        # A custom inbox or gap policy may block, so it cannot share the middleware's task.
-        in_task = one.is_async and not one.has_custom_inbox and one.on_gap is None
-        on_loop = one.is_async or any(map(needs_loop, middleware))
-        core = self._core(one, await_only if in_task else self._run)
-
-        def call(event: DomainEvent) -> None:
-            def handle() -> None:
-                reject_unfinished(core(event))
-
-            context = MessageContext.of(event, one.name)
-            if on_loop:
-                start = functools.partial(greenlet_spawn if in_task else in_thread, handle)
-                self._run(await_inside(middleware, context, start))
-            else:
-                call_inside(middleware, context, handle)
-
-        return call
-
-    def _core(self, one: Subscription, run: Run) -> Handler:
-        """Return the handler with its arguments, in its inbox or transaction if it has one."""
+    def prepare(self, one: Subscription, run: Run) -> Handler | Transactional:
+        """Return the handler with its arguments, and with its inbox if that is a custom one."""
         if isinstance(one.handler, OnceSubscriber):
             return self._in_namespace(one.handler)
         if not one.parameters:
@@ -152,6 +160,11 @@ class HandlerContext:
             result = injector.call(event, _values_of(work))
             return await_only(result) if self.sessions.is_async else result
 
+        return Transactional(begin, handle)
+
+    def in_transaction(self, one: Subscription, prepared: Transactional, run: Run) -> Handler:
+        """Return the handler in its inbox, or else in a plain transaction."""
+        begin, handle = prepared
         if not one.inbox:
             transact = functools.partial(_transact, begin, handle)
             return (lambda e: run(greenlet_spawn(transact, e))) if one.is_async else transact
@@ -159,6 +172,12 @@ class HandlerContext:
         if one.inbox == "watermark":
             inbox = SqlAlchemyWatermarkInbox(begin, self.watermark_table, unplaced=inbox)
         return self._once(one, _InboxOnLoop(inbox, run) if one.is_async else inbox, handle)
+
+    def _handler(self, one: Subscription) -> Handler:
+        run, around = self.runner(one), self.around(one)
+        found = self.prepare(one, run)
+        core = self.in_transaction(one, found, run) if isinstance(found, Transactional) else found
+        return lambda event: around(event, core)
 
     def _warn_of_service_in_place_of_session(self, one: Subscription) -> None:
         second = one.parameters[0]

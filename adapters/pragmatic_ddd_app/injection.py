@@ -145,8 +145,9 @@ class Injector:
     _unchecked: set[str] = attrs.field(factory=set, init=False)  # no trial has succeeded yet
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
-    def call(self, event: DomainEvent, values: Mapping[Source, object]) -> Any:  # noqa: ANN401
+    def call(self, first: DomainEvent | list[DomainEvent], values: Mapping[Source, object]) -> Any:  # noqa: ANN401
         """Call the handler. ``values`` has what its transaction or its inbox provides."""
+        event = first[0] if isinstance(first, list) else first  # a batch has one context
         arguments: list[object] = []
         keywords: dict[str, object] = {}
         scope = None
@@ -165,7 +166,7 @@ class Injector:
                 keywords[one.name] = value
             else:
                 arguments.append(value)
-        return self.handler(event, *arguments, **keywords)
+        return self.handler(first, *arguments, **keywords)
 
     def sources(self, event: DomainEvent, values: Mapping[Source, object]) -> set[Source]:
         """Create each service as a trial, and return the sources that the handler depends on.

@@ -134,7 +134,7 @@ class Lifecycle:
     def relay_application(self) -> RelayApplication:
         roles = frozenset(["relay"] if self.wiring.messaging.has_broker else ["relay", "consume"])
         runtime = Runtime(self.wiring, self.subscriptions, roles, checks_only=True)
-        parts = (runtime, runtime.manager, runtime.confirmation, runtime.purge)
+        parts = (runtime, runtime.manager, runtime.confirmation, runtime.purge, runtime.durable)
         lifecycles = [one for one in parts if one is not None]
         return RelayApplication(relay=runtime.container.resolve(OutboxRelay), lifecycles=lifecycles)
 

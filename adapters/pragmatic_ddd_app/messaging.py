@@ -75,6 +75,7 @@ class Messaging:
         self.metrics = NoMetrics() if metrics is None else metrics
         check_port("metrics", self.metrics, IEventMetrics)
         self._source, self._given = source, event_manager
+        self.is_custom = event_manager is not None
         self.broker: Broker | None = None
         if broker is not None:
             if event_manager is not None:

@@ -1,5 +1,6 @@
 """The ``subscriber`` decorator, and ``Router``, which has it without an application."""
 
+import datetime as dt
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
@@ -8,9 +9,11 @@ from weakref import WeakSet
 import attrs
 
 from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.inbox import IGapPolicy
+from pragmatic_ddd_app.durable.options import DurableOptions
 from pragmatic_ddd_app.middleware import Middleware, checked_middleware
 from pragmatic_ddd_app.subscribers import Condition, InboxChoice, Subscription
 
@@ -39,6 +42,11 @@ class DeclaresSubscribers(ABC):
         condition: Condition | None = None,
         depends_on: Sequence[str] = (),
         delivery: Delivery = Delivery.IMMEDIATE,
+        concurrency: int = 1,
+        batch_size: int | None = None,
+        retry: Retry | None = None,
+        delay: dt.timedelta | None = None,
+        ordered: bool = True,
     ) -> Callable[[HandlerT], HandlerT]:
         """Return a decorator that subscribes a function, and returns it unchanged.
 
@@ -48,8 +56,8 @@ class DeclaresSubscribers(ABC):
         application's container.
 
         Args:
-            name: The subscriber's name, unique for each event. An inbox stores it, so keep it
-                stable.
+            name: The subscriber's name, unique for each event. It is stored with an inbox or
+                ``durable=True``, so keep it stable.
             event_type: An event class, a base class or a union. Defaults to the annotation of the
                 handler's first parameter.
             topic: The topic or topics that its events come from. Defaults to the topic to which
@@ -61,6 +69,12 @@ class DeclaresSubscribers(ABC):
             condition: Returns whether to handle an event. It may be an ``async def``.
             depends_on: The names of subscribers that must have handled the event first.
             delivery: Whether the handler is called immediately or after the configured delay.
+            concurrency: How many aggregates each process handles at once. This and the following
+                arguments need ``Application(durable=True)``.
+            batch_size: Passes a list of up to this many events, in one transaction.
+            retry: The number of attempts, the backoff, and the exceptions that are special.
+            delay: The time between an event's arrival and the first attempt.
+            ordered: If false, the events of an aggregate do not wait for each other.
 
         Raises:
             SubscriptionError: The handler does not fit the arguments, its event is not in
@@ -86,6 +100,13 @@ class DeclaresSubscribers(ABC):
                 condition=condition,
                 depends_on=depends_on,
                 delivery=delivery,
+                options=DurableOptions(
+                    concurrency=concurrency,
+                    batch_size=batch_size,
+                    retry=retry,
+                    delay=delay,
+                    ordered=ordered,
+                ),
             )
             subscription.check()
             self._declare(subscription)

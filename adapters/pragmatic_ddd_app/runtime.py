@@ -15,6 +15,7 @@ from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublisher, OutboxRelay
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.cdc import confirmation_for, database_problem
+from pragmatic_ddd_app.durable.runtime import DurableRuntime
 from pragmatic_ddd_app.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.notifier import Senders
 from pragmatic_ddd_app.retention import InboxPurge
@@ -42,7 +43,12 @@ class Runtime:
     ) -> None:
         self._wiring, self._subscriptions, self._roles = wiring, subscriptions, roles
         self._checks_only = checks_only
-        self.manager = wiring.messaging.new_event_manager()
+        self.durable: DurableRuntime | None = None
+        if (setup := subscriptions.durable) is not None and setup.group is not None:
+            self.durable = DurableRuntime(wiring, subscriptions, setup, setup.group, roles)
+        self.manager = (
+            self.durable.manager if self.durable else wiring.messaging.new_event_manager()
+        )
         subscriptions.prepare(self.manager, roles)
         self.confirmation: ConfirmationLoop | None = None
         if roles and not wiring.sends:
@@ -50,7 +56,7 @@ class Runtime:
             if "relay" in roles:
                 self.confirmation = confirmation_for(checked, wiring.messaging.metrics)
         self.purge: InboxPurge | None = None
-        if (retention := subscriptions.inbox.retention) and subscriptions.tables(roles):
+        if (retention := subscriptions.inbox.retention) and subscriptions.inbox_tables(roles):
             table, namespace = subscriptions.context.inbox_table, subscriptions.inbox.namespace
             self.purge = InboxPurge(wiring.limited_store(), table, retention, namespace)
         self.senders = wiring.notifier.senders = Senders()
@@ -76,6 +82,9 @@ class Runtime:
             self._validate()
             uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
             stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
+            if self.durable is not None:
+                stack.callback(self.durable.close)
+                self.durable.register()
             if roles and not self._checks_only:
                 self._start_parts(stack)
             self._started = stack.pop_all()
@@ -93,23 +102,35 @@ class Runtime:
         """Return the state of each part that runs."""
         parts = {"relay": self.senders.relay, "confirmation": self.confirmation}
         found = {name: part.check_health() for name, part in parts.items() if part is not None}
-        if self._subscriptions.run_by(self._roles):
+        is_local = self.durable is not None and not self._wiring.messaging.has_broker
+        if self._subscriptions.run_by(self._roles) and not is_local:
             health = self.manager.check_health() if offers(self.manager, IReportsHealth) else None
             if not isinstance(health, ComponentHealth):
                 health = ComponentHealth.ready("started; not monitored")
             found["consumers"] = health
+        if self.durable is not None and self.durable.consumes:
+            found["subscribers"] = self.durable.monitor.check_health()
         return found
 
     def wait_until_idle(self, timeout: dt.timedelta) -> bool:
-        """Wait until the outbox has no pending, claimed or unconfirmed message."""
+        """Wait until the outbox has nothing to send, and no durable delivery is due."""
         end = time.monotonic() + timeout.total_seconds()
-        while (rows := self._wiring.store.backlog()).pending or rows.processing or rows.unconfirmed:
+        while not self._is_idle():
             if time.monotonic() > end:
                 return False
             time.sleep(_POLL_SECONDS)
         # In process, dependent and delayed subscribers run after their message is marked as sent.
         left = dt.timedelta(seconds=max(0, end - time.monotonic()))
         return not offers(self.manager, IWaitsUntilIdle) or bool(self.manager.wait_until_idle(left))
+
+    def _is_idle(self) -> bool:
+        scheduler = self.durable.scheduler if self.durable and self.durable.consumes else None
+        activity = scheduler and scheduler.activity
+        rows = self._wiring.store.backlog()
+        if rows.pending or rows.processing or rows.unconfirmed:
+            return False
+        # A handler that ended between the two queries may have raised another event.
+        return scheduler is None or (scheduler.is_idle() and scheduler.activity is activity)
 
     def _start_parts(self, stack: contextlib.ExitStack) -> None:
         relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
@@ -127,6 +148,9 @@ class Runtime:
         if self.purge is not None:
             self.purge.start()
             stack.callback(self.purge.shutdown)
+        if self.durable is not None:  # it stops first, so that its handlers' events are still sent
+            stack.callback(self.durable.shutdown)
+            self.durable.start()
 
     def _validate(self) -> None:
         wiring, roles = self._wiring, self._roles

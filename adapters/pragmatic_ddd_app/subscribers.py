@@ -11,11 +11,13 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.arguments import check_port
+from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import is_async, takes_arguments
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery, ISubscriberRegistry
 from pragmatic_ddd.ports.inbox import IGapPolicy, IInbox
+from pragmatic_ddd_app.durable.options import DurableOptions
 from pragmatic_ddd_app.injection import Parameter, Source, annotation_of, parameters_of
 from pragmatic_ddd_app.middleware import Middleware
 
@@ -43,6 +45,7 @@ class Subscription:
     condition: Condition | None
     depends_on: Sequence[str]
     delivery: Delivery
+    options: DurableOptions = attrs.Factory(DurableOptions)
     middleware: Sequence[Middleware] = ()
     event_types: EventTypes = ()
     parameters: Sequence[Parameter] = ()
@@ -58,6 +61,11 @@ class Subscription:
         return not isinstance(self.inbox, bool | str)
 
     @property
+    def runs_in_task(self) -> bool:
+        """Whether it needs no thread. A custom inbox or gap policy may block."""
+        return self.is_async and not self.has_custom_inbox and self.on_gap is None
+
+    @property
     def topics(self) -> tuple[str, ...]:
         """The topics that the decorator names, if any."""
         return (self.topic,) if isinstance(self.topic, str) else tuple(self.topic or ())
@@ -67,6 +75,7 @@ class Subscription:
         self._reject(
             self._problem() or _signature_problem(self.handler, has_inbox=bool(self.inbox))
         )
+        self._reject(self.options.problem() or self._options_problem())
         if self.on_gap is not None:
             check_port("on_gap", self.on_gap, IGapPolicy)
 
@@ -74,7 +83,7 @@ class Subscription:
         """Return a copy for one application, or raise ``SubscriptionError``."""
         found = attrs.evolve(
             self,
-            event_types=_event_types_of(self.name, self.handler, self.event_type, known),
+            event_types=_event_types_of(self.name, self._wanted(known), known),
             parameters=parameters_of(self.name, self.handler, self.inbox),
         )
         self._reject(_transaction_problem(found, is_engine_async=is_engine_async))
@@ -108,6 +117,27 @@ class Subscription:
         if problem:
             raise SubscriptionError(f"subscriber {self.name!r}: {problem}")
 
+    def _wanted(self, known: EventTypes) -> object:
+        """Return the class or union of its events, by default from the first annotation."""
+        if self.event_type is not None:
+            return self.event_type
+        annotation = annotation_of(self.handler, 0, known)
+        items = typing.get_args(annotation)
+        is_list = typing.get_origin(annotation) in (list, Sequence, Iterable) and len(items) == 1
+        if is_list and self.options.batch_size is None:
+            self._reject("a handler that takes a list needs batch_size=, and durable=True")
+        if not is_list and self.options.batch_size is not None:
+            self._reject("with batch_size, annotate the first parameter as in list[OrderPaid]")
+        return items[0] if is_list else annotation
+
+    def _options_problem(self) -> str | None:
+        has_own_inbox = not isinstance(self.inbox, bool) or isinstance(self.handler, OnceSubscriber)
+        if self.options.batch_size is not None and has_own_inbox:
+            return "a watermark or a custom inbox takes one event at a time: remove batch_size"
+        if self.inbox == "watermark" and not self.options.ordered:
+            return 'inbox="watermark" must receive every event in order: remove ordered=False'
+        return None
+
     def _problem(self) -> str | None:
         is_watermark = self.inbox == "watermark"
         if not (isinstance(self.inbox, bool) or is_watermark or hasattr(self.inbox, "handle")):
@@ -131,11 +161,8 @@ def subscribed_names(subscriptions: Iterable[Subscription]) -> set[str]:
     return {name for event in events for name in (event.event_type, *event.event_aliases)}
 
 
-def _event_types_of(
-    name: str, handler: Callable[..., object], declared: object, known: EventTypes
-) -> EventTypes:
-    """Return the known events that match a class or a union, by default the first annotation."""
-    wanted = annotation_of(handler, 0, known) if declared is None else declared
+def _event_types_of(name: str, wanted: object, known: EventTypes) -> EventTypes:
+    """Return the known events that match a class or a union."""
     is_union = typing.get_origin(wanted) in (typing.Union, types.UnionType)
     found: list[type[DomainEvent]] = []
     for one in typing.get_args(wanted) if is_union else [wanted]:

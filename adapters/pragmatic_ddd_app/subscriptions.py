@@ -6,16 +6,18 @@ import functools
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 
+import attrs
 import punq
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import check_type, offers
 from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
-from pragmatic_ddd.application.events import BrokerEventManager
+from pragmatic_ddd.application.events import BrokerEventManager, SubscriberRegistry
 from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.errors import SubscriptionError
-from pragmatic_ddd.ports import IBroadcastMessenger, IEventManager
+from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, ISubscriberRegistry
 from pragmatic_ddd_app.arguments import checked_propagate
+from pragmatic_ddd_app.durable.setup import DurableSetup
 from pragmatic_ddd_app.handlers import HandlerContext, name_in
 from pragmatic_ddd_app.inbox_groups import InboxUse, inbox_uses
 from pragmatic_ddd_app.middleware import Middleware, checked_middleware
@@ -34,6 +36,7 @@ class Subscriptions:
 
     Attributes:
         loop: The application's event loop. Without one, coroutines run on ``own_loop``.
+        durable: The set-up of ``durable=True``, or ``None``.
     """
 
     def __init__(
@@ -41,6 +44,7 @@ class Subscriptions:
         wiring: Wiring,
         routers: Sequence[Sequence[Subscription]],
         *,
+        durable: bool,
         container: punq.Container | None,
         messenger: Callable[[], IBroadcastMessenger],
         middleware: Iterable[Middleware],
@@ -49,6 +53,8 @@ class Subscriptions:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.own_loop = LoopThread("subscribers-loop")
         self.inbox = InboxConfig.bind(wiring.settings)
+        check_type("durable", durable, bool)
+        self.durable = DurableSetup(wiring) if durable else None
         if container is not None:
             check_type("container", container, punq.Container)
         self.context = HandlerContext(
@@ -78,6 +84,13 @@ class Subscriptions:
     def add(self, declared: Subscription) -> None:
         """Add a subscriber, or raise ``SubscriptionError``."""
         messaging = self._messaging
+        if self.durable is not None:
+            self.durable.check(declared, self._declared)
+        elif options := declared.options.given():
+            raise SubscriptionError(
+                f"subscriber {declared.name!r}: {options[0]} needs durable subscribers: pass "
+                "Application(durable=True), and create its tables"
+            )
         new = declared.resolved(messaging.events, is_engine_async=self.context.sessions.is_async)
         trial = InMemoryEventManager(messaging.serializer)  # finds duplicates and cycles
         for one in (*self._declared, new):
@@ -91,9 +104,15 @@ class Subscriptions:
     def prepare(self, manager: IEventManager, roles: Collection[str]) -> None:
         """Name the consumed events to an event manager, and register the roles' subscribers."""
         self._describe(manager, self.declared)
+        if self.durable is not None:  # a start that will fail must not register its subscribers
+            self._register_topics(trial := SubscriberRegistry())
+            trial.close()
         # An event manager that was passed as an instance keeps those of a failed start.
         if "consume" in roles and manager is not self._registered_with:
-            self.context.register(self.declared, self._wiring.traced(manager))
+            if self.durable is None:
+                self.context.register(self.declared, self._wiring.traced(manager))
+            else:
+                self._register_topics(manager)
             self._registered_with = manager
 
     def log(self, roles: Collection[str]) -> None:
@@ -118,6 +137,15 @@ class Subscriptions:
         return self.declared if "consume" in roles else ()
 
     def tables(self, roles: Collection[str]) -> list[sa.Table]:
+        """Return the tables of inboxes and durable subscribers that these roles need."""
+        tables, durable = self.inbox_tables(roles), self.durable
+        if durable is None or durable.group is None:
+            return tables
+        if self.run_by(roles) or (roles and not self._messaging.has_broker):
+            return [*tables, *durable.tables]
+        return [durable.tables.subscriptions] if self.declared else []
+
+    def inbox_tables(self, roles: Collection[str]) -> list[sa.Table]:
         """Return the inbox tables that these roles need."""
         inboxes = [one.inbox for one in self.run_by(roles)]
         if "watermark" in inboxes:
@@ -141,6 +169,16 @@ class Subscriptions:
             inbox.purge, older_than=older_than, namespace=self.inbox.namespace
         )
         return sum(iter(batch, 0))
+
+    def _register_topics(self, registry: ISubscriberRegistry) -> None:
+        """Register placeholders, from which an event manager derives its topics and bindings."""
+        if registry.subscribers():
+            raise SubscriptionError(
+                "with durable=True, the event manager's own subscribers would never be called: "
+                "declare them with @app.subscriber"
+            )
+        for one in self.declared:
+            attrs.evolve(one, delivery=Delivery.IMMEDIATE).register(registry, _reject_call)
 
     def _take_from_routers(self) -> None:
         for index, subscriptions in enumerate(self._routers):
@@ -181,3 +219,9 @@ class Subscriptions:
                 raise SubscriptionError(f"subscriber {one.name!r}: {error}") from error
         if offers(manager, IExpectsSubscribers):
             manager.expect_subscribers(subscribed_names(subscriptions))
+
+
+def _reject_call(_: object) -> None:
+    raise SubscriptionError(
+        "the event manager has called a durable subscriber instead of its intake"
+    )

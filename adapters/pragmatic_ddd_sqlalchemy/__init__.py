@@ -17,6 +17,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
     read_only,
     refuse_unsafe,
 )
+from pragmatic_ddd_sqlalchemy.durable.tables import durable_ddl, durable_tables
 from pragmatic_ddd_sqlalchemy.errors import is_commit_outcome_unknown
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.inbox.inboxes import SqlAlchemyInbox, SqlAlchemyWatermarkInbox
@@ -74,6 +75,8 @@ __all__ = [
     "create_memory_engine",
     "create_sqlite_engine",
     "ddl",
+    "durable_ddl",
+    "durable_tables",
     "event_places_ddl",
     "event_places_table",
     "id_segment_ddl",

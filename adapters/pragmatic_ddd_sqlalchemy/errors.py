@@ -146,6 +146,16 @@ def is_conflict(error: BaseException) -> bool:
     return server_code(error) in _CONFLICT
 
 
+def is_aborted_by_peer(error: BaseException | None) -> bool:
+    """Return whether this is a serialization failure or a deadlock, rather than a lock timeout."""
+    return server_code(error) in {*_SERIALIZATION_FAILURE, "40P01"}
+
+
+def is_unique_violation(error: BaseException | None) -> bool:
+    """Return whether a database server has rejected a duplicate key."""
+    return server_code(error) in {"23505", 1062}
+
+
 def is_read_only(error: BaseException | None) -> bool:
     """Return whether a write failed because the transaction or the server is read-only."""
     return _sqlite_code(error) == _SQLITE_READ_ONLY or server_code(error) in _READ_ONLY

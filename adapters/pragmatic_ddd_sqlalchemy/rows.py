@@ -172,9 +172,9 @@ def entry_of(row: Row) -> OutboxEntry:
         attempts=attempts,
         failures=failures,
         last_error=last_error,
-        created_at=_utc(created_at),
-        due_at=_utc(due_at),
-        sent_at=None if sent_at is None or _utc(sent_at) == UNCONFIRMED_AT else _utc(sent_at),
+        created_at=utc(created_at),
+        due_at=utc(due_at),
+        sent_at=None if sent_at is None or utc(sent_at) == UNCONFIRMED_AT else utc(sent_at),
         receipt=receipt,
     )
 
@@ -367,7 +367,8 @@ def _headers_of(text: str) -> dict[str, str]:
     return headers
 
 
-def _utc(value: dt.datetime | str) -> dt.datetime:
+def utc(value: dt.datetime | str) -> dt.datetime:
+    """Return a time that a driver has read, in UTC."""
     # SQLite returns text, MySQL and MariaDB naive values, PostgreSQL the session's time zone.
     instant = dt.datetime.fromisoformat(value) if isinstance(value, str) else value
     if instant.tzinfo is None:

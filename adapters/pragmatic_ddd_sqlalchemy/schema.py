@@ -30,7 +30,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
     UNSENT,
     index_name,
 )
-from pragmatic_ddd_sqlalchemy.tables import dialect_named, outbox_message
+from pragmatic_ddd_sqlalchemy.tables import DURABLE_DDL, dialect_named, outbox_message
 
 _NORMALIZATIONS = (
     (re.compile(r"::(character varying|\w+)(\[\])?"), ""),
@@ -86,7 +86,7 @@ def validate_schema(engine: sa.Engine, table: sa.Table = outbox_message) -> None
     Args:
         engine: An engine for the database that holds the table.
         table: A table from ``outbox_table``, ``outbox_archive_table``, ``inbox_table``,
-            ``watermark_table``, ``event_places_table`` or ``id_segment_table``.
+            ``watermark_table``, ``event_places_table``, ``id_segment_table`` or ``durable_tables``.
 
     Raises:
         OutboxSchemaError: The table is missing or invalid. The error lists all problems.
@@ -111,7 +111,7 @@ def _version_problems(connection: sa.Connection) -> Iterator[str]:
 
 def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
     statements = table.info.get(DDL, OUTBOX_DDL)
-    key = table.primary_key.columns.keys()
+    key, defined_indexes = table.primary_key.columns.keys(), table.indexes
     schema = schema_of(table, connection)
     if schema != table.schema:  # reflection does not apply schema_translate_map
         columns_only = (sa.Column(one.name, one.type, nullable=one.nullable) for one in table.c)
@@ -128,6 +128,8 @@ def _problems(connection: sa.Connection, table: sa.Table) -> Iterator[str]:
         )
         return
     live = {column["name"]: dict(column) for column in columns}
+    if statements == DURABLE_DDL:
+        yield from _named_index_problems(inspector, table, defined_indexes)
     if statements != OUTBOX_DDL:
         yield from (
             f"table {table.fullname}: {problem}"
@@ -154,6 +156,19 @@ def _plain_table_problems(
         yield f"the primary key must be ({', '.join(key)})"
     if connection.dialect.name in ("mysql", "mariadb"):
         yield from _mysql_storage_problems(connection, table)
+
+
+def _named_index_problems(
+    inspector: sa.Inspector, table: sa.Table, defined: set[sa.Index]
+) -> Iterator[str]:
+    live = {
+        index["name"]: (index["column_names"], bool(index["unique"]))
+        for index in inspector.get_indexes(table.name, schema=table.schema)
+    }
+    for index in sorted(defined, key=lambda one: str(one.name)):
+        columns, kind = index.columns.keys(), "unique index" if index.unique else "index"
+        if live.get(index.name) != (columns, index.unique):
+            yield f"table {table.fullname}: missing {kind} {index.name} on ({', '.join(columns)})"
 
 
 def _column_problems(

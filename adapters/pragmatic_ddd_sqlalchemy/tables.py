@@ -34,6 +34,7 @@ from pragmatic_ddd_sqlalchemy.outbox_indexes import (
 )
 
 ARCHIVE_DDL = "outbox_archive_ddl"
+DURABLE_DDL = "durable_ddl"
 
 MAX_KEY_LENGTH = 200
 MAX_TOKEN_LENGTH = 64
@@ -61,7 +62,7 @@ def outbox_table(
 ) -> sa.Table:
     """Define the outbox table in your metadata; its indexes are named after the table."""
     _extend_alembic()
-    if (existing := _existing(metadata, name, schema, OUTBOX_DDL)) is not None:
+    if (existing := existing_table(metadata, name, schema, OUTBOX_DDL)) is not None:
         return existing
     table: sa.Table = sa.Table(
         name,
@@ -98,7 +99,7 @@ def outbox_table(
         schema=schema,
         info={DDL: OUTBOX_DDL},
         sqlite_autoincrement=True,
-        **_innodb(),
+        **innodb_options(),
     )
     _index_partially(table)
     _index_by_generated_columns(table)
@@ -130,7 +131,7 @@ def outbox_archive_table(
     It has the outbox's columns, except ``due_at``, ``claim_token`` and ``claimed_at``, and must be
     in the same database. The library never deletes from it.
     """
-    if (existing := _existing(metadata, name, schema, ARCHIVE_DDL)) is not None:
+    if (existing := existing_table(metadata, name, schema, ARCHIVE_DDL)) is not None:
         return existing
     columns = [
         sa.Column(one.name, one.type, nullable=one.nullable)
@@ -147,7 +148,7 @@ def outbox_archive_table(
         sa.Index(f"{name}_ended", "sent_at"),
         schema=schema,
         info={DDL: ARCHIVE_DDL},
-        **_innodb(),
+        **innodb_options(),
     )
 
 
@@ -162,7 +163,7 @@ def outbox_archive_ddl(dialect_name: str, table: sa.Table | None = None) -> list
         TypeError: ``table`` is not a table.
         ValueError: The database is not supported.
     """
-    return _create_statements(
+    return create_statements(
         outbox_archive_table(sa.MetaData()) if table is None else table, dialect_name
     )
 
@@ -176,7 +177,7 @@ def event_places_table(
     outbox. A row outlives its aggregate: a new aggregate with the same id continues from it in a
     new epoch.
     """
-    if (existing := _existing(metadata, name, schema, "event_places_ddl")) is not None:
+    if (existing := existing_table(metadata, name, schema, "event_places_ddl")) is not None:
         return existing
     return sa.Table(
         name,
@@ -190,7 +191,7 @@ def event_places_table(
         sa.Column("previous_index", sa.Integer()),
         schema=schema,
         info={DDL: "event_places_ddl"},
-        **_innodb(),
+        **innodb_options(),
     )
 
 
@@ -205,7 +206,7 @@ def event_places_ddl(dialect_name: str, table: sa.Table | None = None) -> list[s
         TypeError: ``table`` is not a table.
         ValueError: The database is not supported.
     """
-    return _create_statements(
+    return create_statements(
         event_places_table(sa.MetaData()) if table is None else table, dialect_name
     )
 
@@ -214,7 +215,7 @@ def id_segment_table(
     metadata: sa.MetaData, name: str = "id_segment", schema: str | None = None
 ) -> sa.Table:
     """Define the table of id sequences in your metadata. Each row holds the last reserved id."""
-    if (existing := _existing(metadata, name, schema, "id_segment_ddl")) is not None:
+    if (existing := existing_table(metadata, name, schema, "id_segment_ddl")) is not None:
         return existing
     return sa.Table(
         name,
@@ -223,7 +224,7 @@ def id_segment_table(
         sa.Column("last_id", sa.BigInteger(), nullable=False),
         schema=schema,
         info={DDL: "id_segment_ddl"},
-        **_innodb(),
+        **innodb_options(),
     )
 
 
@@ -251,7 +252,7 @@ def inbox_table(
 
     It must be in the database that the handlers write to.
     """
-    if (existing := _existing(metadata, name, schema, "inbox_ddl")) is not None:
+    if (existing := existing_table(metadata, name, schema, "inbox_ddl")) is not None:
         return existing
     return sa.Table(
         name,
@@ -262,7 +263,7 @@ def inbox_table(
         sa.Index(f"{name}_handled", "handled_at"),
         schema=schema,
         info={DDL: "inbox_ddl"},
-        **_innodb(),
+        **innodb_options(),
     )
 
 
@@ -277,7 +278,7 @@ def inbox_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
         TypeError: ``table`` is not a table.
         ValueError: The database is not supported.
     """
-    return _create_statements(inbox_table(sa.MetaData()) if table is None else table, dialect_name)
+    return create_statements(inbox_table(sa.MetaData()) if table is None else table, dialect_name)
 
 
 def watermark_table(
@@ -287,7 +288,7 @@ def watermark_table(
 
     It must be in the database that the handlers write to.
     """
-    if (existing := _existing(metadata, name, schema, "watermark_ddl")) is not None:
+    if (existing := existing_table(metadata, name, schema, "watermark_ddl")) is not None:
         return existing
     return sa.Table(
         name,
@@ -301,7 +302,7 @@ def watermark_table(
         sa.Column("handled_at", instant(), nullable=False),
         schema=schema,
         info={DDL: "watermark_ddl"},
-        **_innodb(),
+        **innodb_options(),
     )
 
 
@@ -316,7 +317,7 @@ def watermark_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]
         TypeError: ``table`` is not a table.
         ValueError: The database is not supported.
     """
-    return _create_statements(
+    return create_statements(
         watermark_table(sa.MetaData()) if table is None else table, dialect_name
     )
 
@@ -357,12 +358,19 @@ def _extend_alembic() -> None:
         importlib.import_module("pragmatic_ddd_sqlalchemy.autogenerate")
 
 
-def _existing(metadata: sa.MetaData, name: str, schema: str | None, kind: str) -> sa.Table | None:
+def existing_table(
+    metadata: sa.MetaData, name: str, schema: str | None, kind: str
+) -> sa.Table | None:
     """Return the table from an earlier call. Raise ``ValueError`` if another table has its name."""
     check_type("metadata", metadata, sa.MetaData)
     chosen = metadata.schema if schema is None else schema
     table = metadata.tables.get(f"{chosen}.{name}" if isinstance(chosen, str) else name)
     if table is not None and table.info.get(DDL) != kind:
+        if kind == DURABLE_DDL:
+            raise ValueError(
+                f"metadata already has a table {table.fullname!r}, whose name durable subscribers "
+                "need: rename it, or call durable_tables(metadata) before metadata.reflect()"
+            )
         function = "outbox_table" if kind == OUTBOX_DDL else kind.replace("_ddl", "_table")
         raise ValueError(
             f"metadata already has a table {table.fullname!r} that {function}() did not define: "
@@ -376,7 +384,7 @@ def _key_text() -> sa.types.TypeEngine[str]:
     return exact_text(MAX_KEY_LENGTH)
 
 
-def _innodb() -> dict[str, Any]:
+def innodb_options() -> dict[str, Any]:
     """Return the options that make a table transactional on MySQL and MariaDB."""
     options = {"engine": "InnoDB", "charset": "utf8mb4", "collate": "utf8mb4_bin"}
     return {f"{dialect}_{key}": value for dialect in MYSQL for key, value in options.items()}
@@ -449,7 +457,8 @@ def _compiled(element: sa.schema.ExecutableDDLElement, dialect: sa.Dialect) -> s
     return str(element.compile(dialect=dialect)).strip()
 
 
-def _create_statements(table: sa.Table, dialect_name: str) -> list[str]:
+def create_statements(table: sa.Table, dialect_name: str) -> list[str]:
+    """Return the statements that create a table and its indexes."""
     dialect = dialect_named(dialect_name)
     check_type("table", table, sa.Table)
     indexes = sorted(table.indexes, key=lambda index: str(index.name))

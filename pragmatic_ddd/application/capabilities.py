@@ -9,7 +9,7 @@ from pragmatic_ddd.application.diagnosis import Finding
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
-from pragmatic_ddd.ports.consumer import ConsumerLag
+from pragmatic_ddd.ports.consumer import ConsumerLag, IIntake
 from pragmatic_ddd.ports.dead_letters import IDeadLetterQueue
 
 
@@ -90,3 +90,16 @@ class IExpectsSubscribers(Protocol):
     @abstractmethod
     def expect_subscribers(self, event_types: Iterable[str]) -> None:
         """Take the names of all events that the service subscribes to."""
+
+
+class IStoresMessages(Protocol):
+    """Supports ``durable=True``."""
+
+    @property
+    @abstractmethod
+    def intake_group(self) -> str | None:
+        """The consumer group, if there is one."""
+
+    @abstractmethod
+    def store_with(self, intake: IIntake) -> None:
+        """Pass received events to ``intake``. The subscribers then only determine the topics."""

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import attrs
 
+from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath, StallReason
 from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
 
@@ -60,6 +61,13 @@ def report_skipped(metrics: IEventMetrics, count: int) -> None:
 def report_stall(metrics: IEventMetrics, group: str, reason: StallReason, seconds: float) -> None:
     """Call ``consumer_stalled`` if the class of ``metrics`` defines it."""
     _call_optional(metrics, "consumer_stalled", group, reason, seconds)
+
+
+def report_subscriber_backlogs(
+    metrics: IEventMetrics, group: str, backlogs: Sequence[SubscriberBacklog]
+) -> None:
+    """Call ``subscriber_backlogs`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "subscriber_backlogs", group, backlogs)
 
 
 def _call_optional(metrics: IEventMetrics, name: str, *arguments: object) -> None:

@@ -114,6 +114,23 @@ class InboundMessage(Generic[RawT]):
     around_attempt: Callable[[], AbstractContextManager[object]] = nullcontext
 
 
+class IIntake(Protocol):
+    """Takes received events in place of the subscribers, which are durable. Thread-safe.
+
+    Both methods raise ``InboxUnavailableError`` if the database fails.
+    """
+
+    def store(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
+        """Store events for all subscribers of the group, and return the names that have any.
+
+        Raises:
+            EventDeserializationError: An event can never be stored. None was stored.
+        """
+
+    def is_subscribed(self, event_type: str) -> bool:
+        """Return whether the group has a subscriber for an event name, in any process."""
+
+
 class ILanes(Protocol[RawT]):
     """The messages that one source has passed to the engine. Thread-safe."""
 

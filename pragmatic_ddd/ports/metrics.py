@@ -42,6 +42,8 @@ class IEventMetrics(Protocol):
       passed without sending, and that were stored again.
     - ``consumer_stalled(group: str, reason: StallReason, seconds: float)`` adds time during which
       at least one message of a broker consumer was held up.
+    - ``subscriber_backlogs(group: str, backlogs: Sequence[SubscriberBacklog])`` records a periodic
+      measurement of all durable subscribers of a group.
     """
 
     @abstractmethod

@@ -17,6 +17,15 @@ def with_new_pool(engine: sa.Engine) -> sa.Engine:
     return own if engine is root else own.execution_options(**engine.get_execution_options())
 
 
+def capacity_of(engine: sa.Engine) -> int | None:
+    """Return how many connections an engine's pool can open, or ``None`` if it has no limit."""
+    pool = engine.pool
+    if not isinstance(pool, sa.QueuePool):
+        return None
+    overflow: int = getattr(pool, "_max_overflow", 0)  # SQLAlchemy has no public name for it
+    return None if overflow < 0 else pool.size() + overflow
+
+
 @contextlib.contextmanager
 def second_connection(engine: sa.Engine) -> Iterator[sa.Connection]:
     """Connect for a caller that already holds a connection, outside the pool if that is full.

@@ -1,5 +1,6 @@
 """A statement on one table, with a variant for each supported database."""
 
+import datetime as dt
 from collections.abc import Mapping
 
 import attrs
@@ -10,6 +11,7 @@ from pragmatic_ddd.errors import OutboxSchemaError
 from pragmatic_ddd_sqlalchemy.dialects.dialect import render
 from pragmatic_ddd_sqlalchemy.dialects.sql import Sql
 from pragmatic_ddd_sqlalchemy.errors import server_code
+from pragmatic_ddd_sqlalchemy.rows import utc
 
 _KINDS = {"postgresql": "postgresql", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
 # The current time, not the start of the transaction, which may have waited for a lock.
@@ -70,6 +72,12 @@ class TableSql:
             )
         everywhere = {"now": _NOW[kind], "for_update": _FOR_UPDATE[kind]}
         return render(self.texts[kind], {**self.fragments, **everywhere, "table": self.table})
+
+
+def database_time(connection: sa.Connection, table: sa.Table) -> dt.datetime:
+    """Return the time on the database's clock, in UTC."""
+    statement = TableSql.portable(table, "SELECT {now}").on(connection)
+    return utc(statement.execute(connection).scalar_one())
 
 
 def is_duplicate(error: IntegrityError) -> bool:

@@ -38,6 +38,7 @@ from pragmatic_ddd_sqlalchemy.errors import (
     translate_error,
     translated,
 )
+from pragmatic_ddd_sqlalchemy.inbox.first_use import on_first_use
 from pragmatic_ddd_sqlalchemy.inbox.outages import OutageClassifier, unavailable
 from pragmatic_ddd_sqlalchemy.inbox.transaction_watch import Step, TransactionWatch
 from pragmatic_ddd_sqlalchemy.transactions import back_off
@@ -58,6 +59,8 @@ _WRITES = re.compile(
 
 # A key in ``Session.info``. The pytest plugin sets it on sessions whose commit is a savepoint.
 IN_TEST_TRANSACTION = "pragmatic_ddd.in_test_transaction"
+# Another key: a context manager that is held while the session has its connection.
+CONNECTION_SLOT = "pragmatic_ddd.connection_slot"
 _GUARD = "pragmatic_ddd.inbox_guard"
 
 _MAX_ATTEMPTS = 8
@@ -74,6 +77,8 @@ class HandlerTransactions(Generic[WorkT]):
     Attributes:
         begin: A sessionmaker or a ``SqlAlchemyUnitsOfWork``.
         table: The inbox table. It selects the bind if the session has several.
+        is_lazy: Connect and mark when the handler first uses its session, or has returned. The
+            mark must then raise instead of returning a reason.
 
     Raises:
         TypeError: At the first event, if ``begin`` returns neither a session nor a unit of work.
@@ -81,6 +86,7 @@ class HandlerTransactions(Generic[WorkT]):
 
     begin: Callable[[], WorkT] = attrs.field(validator=is_callable())
     table: sa.Table
+    is_lazy: bool = False
     _write: sa.Update = attrs.field(init=False, repr=False)
     _outages: OutageClassifier = attrs.field(factory=OutageClassifier, init=False, repr=False)
     _connections: dict[sa.Dialect, InterruptibleConnections] = attrs.field(
@@ -115,7 +121,7 @@ class HandlerTransactions(Generic[WorkT]):
         Args:
             mark: Marks the event, or returns a reason to skip the handler. After a conflict it is
                 retried in a new transaction.
-            handler: Called at most once.
+            handler: Called at most once, unless ``is_lazy`` is set.
             key: Identifies the event across its deliveries.
 
         Returns:
@@ -155,21 +161,31 @@ class HandlerTransactions(Generic[WorkT]):
         session = _session_of(work)
         if session.in_transaction():  # do not close a transaction that the caller owns
             raise UnitOfWorkError(f"the session is already in a transaction: {_CANNOT_JOIN}")
-        with work, _Guard(session, watch) as guard:
+        with contextlib.ExitStack() as slots, work, _Guard(session, watch) as guard:
+
+            def connect() -> ReasonT | None:
+                if (slot := session.info.pop(CONNECTION_SLOT, None)) is not None:
+                    watch.start(Step.HANDLER)  # waiting for other handlers has no time limit
+                    slots.enter_context(slot)
+                return self._mark(bind, mark, guard)
+
             try:
-                connection = self._connection(session, watch)
-                try:
-                    watch.connected(connection)
-                    skip_reason = mark(connection)
-                except SQLAlchemyError as error:
-                    raise translate_error(error, connection, self.table) from error
-                if skip_reason is None:
-                    self._handle(work, connection, handler, guard)
-                return skip_reason
+                bind = self._bind(session)
+                watch.connect(bind.engine)
+                if self.is_lazy:
+                    watch.start(Step.HANDLER)
+                    with on_first_use(session, connect, is_async=bind.dialect.is_async):
+                        synchronous_result("handler", handler(work))
+                elif (skip_reason := connect()) is not None:
+                    return skip_reason
+                else:
+                    synchronous_result("handler", handler(work))
+                self._commit(work, guard)
+                return None
             finally:
                 watch.start_rollback()
 
-    def _connection(self, session: Session, watch: TransactionWatch) -> sa.Connection:
+    def _bind(self, session: Session) -> sa.Engine | sa.Connection:
         if session.twophase:
             raise UnitOfWorkError(
                 "the inbox does not support two-phase commits, because a prepared event is "
@@ -188,7 +204,16 @@ class HandlerTransactions(Generic[WorkT]):
             raise UnitOfWorkError(
                 f"the session's connection is already in a transaction: {_CANNOT_JOIN}"
             )
-        watch.connect(bind.engine)
+        return bind
+
+    def _mark(
+        self,
+        bind: sa.Engine | sa.Connection,
+        mark: Callable[[sa.Connection], ReasonT | None],
+        guard: "_Guard",
+    ) -> ReasonT | None:
+        session, watch = guard.session, guard.watch
+        watch.start(Step.CONNECT)
         with translated():
             connection = session.connection(bind_arguments={"bind": bind})
         watch_errors(connection.dialect)
@@ -200,27 +225,18 @@ class HandlerTransactions(Generic[WorkT]):
         if not is_safe(connection.engine):
             problem = f"{connection.engine.url!r} would begin transactions too late"
             raise ConfigurationError([f"{problem}: call make_sqlite_safe(engine) first"])
-        return connection
+        try:
+            watch.connected(connection)
+            skip_reason = mark(connection)
+        except SQLAlchemyError as error:
+            raise translate_error(error, connection, self.table) from error
+        if skip_reason is None:
+            watch.start(Step.HANDLER)
+            guard.protect(connection)
+        return skip_reason
 
-    def _handle(
-        self,
-        work: WorkT,
-        connection: sa.Connection,
-        handler: Callable[[WorkT], object],
-        guard: "_Guard",
-    ) -> None:
-        session, watch = guard.session, guard.watch
-        watch.start(Step.HANDLER)
-        begun = session.get_transaction(), connection.get_transaction()
-        guard.protect(connection)
-        synchronous_result("handler", handler(work))
-        root = connection.get_transaction()
-        is_active = root is not None and root.is_active
-        if not is_active or (session.get_transaction(), root) != begun:
-            raise UnitOfWorkError(
-                "the handler has ended the transaction in which the event is marked: only the "
-                "inbox may commit, roll back or close it"
-            )
+    def _commit(self, work: WorkT, guard: "_Guard") -> None:
+        session, watch, connection = guard.session, guard.watch, guard.intact_connection()
         watch.start(Step.COMMIT)  # with some drivers, these checks query the server
         with translated(connection):
             check_not_rolled_back(connection)
@@ -256,6 +272,7 @@ class _Guard:
     watch: TransactionWatch
     is_open: bool = False
     _connection: sa.Connection | None = None
+    _begun: tuple[object, ...] = ()
     _others: list[sa.Connection] = attrs.field(factory=list)
 
     def __enter__(self) -> Self:
@@ -274,6 +291,18 @@ class _Guard:
         """Guard the connection on which the event is marked."""
         _add_listener(connection, "commit", self.check)
         self._connection = connection
+        self._begun = self.session.get_transaction(), connection.get_transaction()
+
+    def intact_connection(self) -> sa.Connection:
+        """Return that connection, or raise ``UnitOfWorkError`` if its transaction has ended."""
+        if (connection := self._connection) is not None:
+            root = connection.get_transaction()
+            if root and root.is_active and (self.session.get_transaction(), root) == self._begun:
+                return connection
+        raise UnitOfWorkError(
+            "the handler has ended the transaction in which the event is marked: only the "
+            "inbox may commit, roll back or close it"
+        )
 
     def after_begin(self, begun: sa.Connection) -> None:
         """Note that the session has begun a transaction on a connection."""

@@ -7,9 +7,10 @@ import sqlalchemy as sa
 
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.dialects.dialect import names_of, render
-from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time as database_time  # noqa: PLC0414  # released here
 from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
 from pragmatic_ddd_sqlalchemy.outbox_indexes import BLOCKING, UNSENT
+from pragmatic_ddd_sqlalchemy.rows import utc as utc  # noqa: PLC0414
 
 _RATE_WINDOW = dt.timedelta(minutes=1)
 _MAX_RATE_ROWS = 10_000
@@ -95,12 +96,6 @@ class StatusReport:
     oldest_unconfirmed_age: dt.timedelta = dt.timedelta()
 
 
-def database_time(connection: sa.Connection, table: sa.Table) -> dt.datetime:
-    """Return the time on the database's clock, in UTC."""
-    statement = TableSql.portable(table, "SELECT {now}").on(connection)
-    return utc(statement.execute(connection).scalar_one())
-
-
 def drain_rate(connection: sa.Connection, table: sa.Table) -> float:
     """Return the number of messages that were recently sent per second."""
     now = database_time(connection, table)
@@ -140,9 +135,3 @@ def blocked_aggregates(
         for head in heads
         if (row := rows.get(head.id)) is not None
     )
-
-
-def utc(value: dt.datetime | str) -> dt.datetime:
-    """Return a time that a driver has read, in UTC."""
-    instant = dt.datetime.fromisoformat(value) if isinstance(value, str) else value
-    return instant.replace(tzinfo=instant.tzinfo or dt.UTC).astimezone(dt.UTC)

@@ -33,6 +33,7 @@ _MIN_RECONNECT_SECONDS = 0.2
 _MAX_RECONNECT_SECONDS = 2.0
 _REMINDER_SECONDS = 60.0
 _NOT_HELD_SECONDS = 0.1
+_INTAKE_BATCH_SIZE = 250
 _RECEIVE = "receive"
 
 
@@ -57,6 +58,8 @@ class ConsumerEngine(Generic[RawT]):
     _is_closed: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
+        if self.processor.consumption.intake is not None and self.batch_size == 1:
+            self.batch_size = _INTAKE_BATCH_SIZE
         if self.batch_size > 1 and self.processor.handle_batch is None:
             raise ValueError("batch_size above 1 requires a processor with handle_batch")
 

@@ -69,6 +69,8 @@ class MessageProcessor:
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
+        if self.handle_batch is None and self.consumption.intake is not None:
+            self.handle_batch = self._store
         self._monitor = ConsumerMonitor(
             group=self.consumption.group,
             redeliveries=self.redeliveries,
@@ -157,6 +159,9 @@ class MessageProcessor:
                 with self._lock:
                     self._settled.get(message.lane, {}).pop(message.key, None)
             self.redeliveries.settled(message.key)
+
+    def _store(self, batch: Sequence[InboundMessage[Any]]) -> None:
+        self.consumption.store((one.event_type, one.read, one.description) for one in batch)
 
     def _is_settled(self, message: InboundMessage[Any]) -> bool:
         """Return whether this is an expected redelivery, which comes first in its lane."""

@@ -48,6 +48,7 @@ from pragmatic_ddd.errors import (
     EventSerializationError,
     InfrastructureError,
 )
+from pragmatic_ddd.ports.consumer import IIntake
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
 from pragmatic_ddd.ports.message_headers import OPERATION_CODE
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
@@ -64,6 +65,26 @@ _NO_DELAYED_DELIVERY = DelayLimitation(
 FORKED = (
     "it was started before this process was forked: start it in the worker, never before the fork"
 )
+
+
+def direct_message(event: DomainEvent, serializer: IEventSerializer) -> OutboxMessage:
+    """Return the message of an event that is published without the outbox."""
+    if not event.aggregate_id:  # an integration event that was constructed directly
+        raise EventSerializationError(
+            event.event_type, "aggregate_id", "must not be empty; set it to the aggregate's id"
+        )
+    code = event.operation_code
+    return OutboxMessage(
+        message_id=event.event_id,
+        aggregate_type="",  # known only when the event is stored with its aggregate
+        aggregate_id=event.aggregate_id,
+        aggregate_version=event.aggregate_version or None,
+        event_index=event.event_index,
+        event_type=event.event_type,
+        event_version=event.event_version,
+        payload=serializer.serialize(event),
+        headers=inherited_headers() | ({} if code is None else {OPERATION_CODE: code}),
+    )
 
 
 @attrs.define(eq=False)
@@ -170,22 +191,7 @@ class BrokerPublisher(ABC):
         return self._process_id not in (0, os.getpid())
 
     def _encoded(self, event: DomainEvent) -> OutboxMessage:
-        if not event.aggregate_id:  # an integration event that was constructed directly
-            raise EventSerializationError(
-                event.event_type, "aggregate_id", "must not be empty; set it to the aggregate's id"
-            )
-        code = event.operation_code
-        return OutboxMessage(
-            message_id=event.event_id,
-            aggregate_type="",  # known only when the event is stored with its aggregate
-            aggregate_id=event.aggregate_id,
-            aggregate_version=event.aggregate_version or None,
-            event_index=event.event_index,
-            event_type=event.event_type,
-            event_version=event.event_version,
-            payload=self.serializer.serialize(event),
-            headers=inherited_headers() | ({} if code is None else {OPERATION_CODE: code}),
-        )
+        return direct_message(event, self.serializer)
 
     @contextlib.contextmanager
     def _counting(self, message: OutboxMessage) -> Iterator[None]:
@@ -231,6 +237,7 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
     _registry: SubscriberRegistry = attrs.field(factory=SubscriberRegistry, init=False)
     _lifecycle: Lifecycle = attrs.field(init=False)
     _source_topics: dict[tuple[str, str], Sequence[str]] = attrs.field(factory=dict, init=False)
+    _intake: IIntake | None = attrs.field(default=None, init=False, repr=False)
     _was_shut_down: bool = attrs.field(default=False, init=False)
     _has_reported_delays: bool = attrs.field(default=False, init=False)
     # Reentrant: a signal handler may shut it down while the main thread is starting it.
@@ -279,6 +286,15 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
     def consume_from(self, event_type: str, subscriber: str, topics: Sequence[str]) -> None:
         """Set the topics of one subscriber; see ``IConsumesFromTopics``."""
         self._source_topics[event_type, subscriber] = [self._checked_topic(one) for one in topics]
+
+    @property
+    def intake_group(self) -> str | None:
+        """The consumer group; see ``IStoresMessages``."""
+        return self._consumer_group
+
+    def store_with(self, intake: IIntake) -> None:
+        """Store received events for durable subscribers; see ``IStoresMessages``."""
+        self._intake = intake
 
     def start(self) -> None:
         """Connect, and start consuming if there are subscribers; see ``ILifecycle``.
@@ -333,6 +349,7 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
             serializer=self.serializer,
             metrics=self.metrics,
             delay=delay,
+            intake=self._intake,
             slow_after=self.slow_handler_threshold,
         )
 

@@ -11,7 +11,7 @@ import functools
 import logging
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import ClassVar, Final, TypeAlias
 
 import attrs
@@ -33,6 +33,7 @@ from pragmatic_ddd.errors import (
     PragmaticError,
     UnplacedEventError,
 )
+from pragmatic_ddd.ports.consumer import IIntake
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
@@ -113,6 +114,7 @@ class EventConsumption:
             this group. After it returns, that subscriber no longer needs the original. If
             ``None``, subscribers with ``DELAYED`` delivery are called immediately.
         slow_after: How long a handler may run before the consumer engine reports it.
+        intake: If set, it stores the events for durable subscribers, and no handler is called.
     """
 
     group: str
@@ -123,6 +125,7 @@ class EventConsumption:
     metrics: IEventMetrics
     delay: Delay | None = None
     slow_after: dt.timedelta = SLOW_HANDLER_THRESHOLD
+    intake: IIntake | None = None
     _done: OrderedDict[str, Outcomes] = attrs.field(factory=OrderedDict, init=False)  # by key
     _ignored_types: set[str] = attrs.field(factory=set, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
@@ -182,6 +185,9 @@ class EventConsumption:
         ``done`` holds the outcomes of the subscribers that need not be called again for this
         message, by code. It is updated.
         """
+        if self.intake is not None:
+            self.store([(event_type, read, where)])
+            return
         if not event_type:
             read = functools.cache(read)
             event_type = _type_in_envelope(read)
@@ -209,6 +215,27 @@ class EventConsumption:
         if failures := course.failures():
             error = SubscribersFailedError(event.event_type, event.event_id, failures)
             raise error from failures[0].error
+
+    def store(self, messages: Iterable[tuple[str, Callable[[], ReceivedEvent], str]]) -> None:
+        """Pass messages to ``intake``, each as the ``event_type``, ``read`` and ``where`` above."""
+        if (intake := self.intake) is None:
+            raise TypeError("store requires an intake")
+        events: list[ReceivedEvent] = []
+        seen: dict[str, str] = {}
+        for given_type, read, where in messages:
+            event_type = given_type or _type_in_envelope(read)
+            try:
+                if event_type and self._is_for_group(received := read()):
+                    events.append(received)
+                    seen[event_type] = where
+            except EventDeserializationError:
+                if intake.is_subscribed(event_type):
+                    raise
+                self._log_ignored(event_type, where)
+            if not event_type:
+                self._log_ignored(event_type, where)
+        for event_type in seen.keys() - (intake.store(events) if events else ()):
+            self._log_ignored(event_type, seen[event_type])
 
     def count_failure(
         self, event_type: str, error: BaseException, *, done: Outcomes, final: bool
@@ -261,13 +288,14 @@ class EventConsumption:
         return True
 
     def _is_addressed(self, received: ReceivedEvent, name: str) -> bool:
-        addressee = received.addressee
-        if received.topic == f"{addressee.consumer_group}{DEAD_LETTER_SUFFIX}":
-            # A group that reads another group's dead letters acts on its behalf.
-            addressee = attrs.evolve(addressee, consumer_group=None)
-        if addressee.consumer_group not in (None, self.group):
-            return False
-        return addressee.subscriber is None or addressee.subscriber in self.registry.of(name)
+        subscriber = received.addressee.subscriber
+        is_known = subscriber is None or subscriber in self.registry.of(name)
+        return is_known and self._is_for_group(received)
+
+    def _is_for_group(self, received: ReceivedEvent) -> bool:
+        group = received.addressee.consumer_group
+        # A group that reads another group's dead letters acts on its behalf.
+        return group in (None, self.group) or received.topic == f"{group}{DEAD_LETTER_SUFFIX}"
 
     def _decode(self, received: ReceivedEvent) -> DomainEvent:
         message = received.message

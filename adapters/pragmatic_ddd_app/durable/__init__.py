@@ -1,0 +1,1 @@
+"""Wires durable subscribers into an application."""

@@ -1,0 +1,49 @@
+"""The arguments of ``subscriber`` that need ``durable=True``."""
+
+import datetime as dt
+
+import attrs
+
+from pragmatic_ddd.application.arguments import safe_repr
+from pragmatic_ddd.application.durable.config import (
+    MAX_BATCH_SIZE,
+    MAX_CONCURRENCY,
+    MAX_DELAY,
+    Retry,
+)
+
+
+@attrs.frozen(kw_only=True)
+class DurableOptions:
+    """See ``Application.subscriber``."""
+
+    concurrency: int = 1
+    batch_size: int | None = None
+    retry: Retry | None = None
+    delay: dt.timedelta | None = None
+    ordered: bool = True
+
+    def given(self) -> list[str]:
+        """Return the names of those that differ from their defaults."""
+        fields = attrs.fields(DurableOptions)
+        return [one.name for one in fields if repr(getattr(self, one.name)) != repr(one.default)]
+
+    def problem(self) -> str | None:
+        """Return why a value is invalid, if one is."""
+        for name in self.given():
+            value = getattr(self, name)
+            is_delay = isinstance(value, dt.timedelta) and dt.timedelta() <= value <= MAX_DELAY
+            is_valid, expected = {
+                "concurrency": _count(value, MAX_CONCURRENCY),
+                "batch_size": _count(value, MAX_BATCH_SIZE),
+                "retry": (isinstance(value, Retry), "a Retry, such as Retry(attempts=5)"),
+                "delay": (is_delay, f"a timedelta from 0 to {MAX_DELAY.days} days"),
+                "ordered": (value is False, "True or False"),
+            }[name]
+            if not is_valid:
+                return f"{name} must be {expected}, got {safe_repr(value)}"
+        return None
+
+
+def _count(value: object, maximum: int) -> tuple[bool, str]:
+    return type(value) is int and 1 <= value <= maximum, f"an integer from 1 to {maximum}"

@@ -1,0 +1,107 @@
+"""The durable subscribers of one process, from one start until its shutdown."""
+
+import logging
+from collections.abc import Collection
+
+from pragmatic_ddd.application.arguments import offers
+from pragmatic_ddd.application.capabilities import IStoresMessages
+from pragmatic_ddd.application.durable.intake import Intake
+from pragmatic_ddd.application.durable.monitor import DeliveryMonitor
+from pragmatic_ddd.application.durable.processing import DeliveryProcessor
+from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
+from pragmatic_ddd.ports import IEventManager
+from pragmatic_ddd_app.durable.handlers import DurableHandlers
+from pragmatic_ddd_app.durable.setup import DurableSetup
+from pragmatic_ddd_app.messaging import ConsumerConfig
+from pragmatic_ddd_app.subscriptions import Subscriptions
+from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_local.durable_event_manager import DurableEventManager
+from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+
+_logger = logging.getLogger(__name__)
+
+
+class DurableRuntime:
+    """Registers the subscribers in every role, and runs them in the ``consume`` role.
+
+    Attributes:
+        manager: The event manager of this start, which stores what it receives.
+        consumes: Whether this process runs any subscriber.
+    """
+
+    def __init__(
+        self,
+        wiring: Wiring,
+        subscriptions: Subscriptions,
+        setup: DurableSetup,
+        group: str,
+        roles: Collection[str],
+    ) -> None:
+        messaging, config = wiring.messaging, setup.config
+        self._transactions = DeliveryTransactions(wiring.store.engine, setup.tables, config.lease)
+        self.store = SqlAlchemyDeliveryStore(self._transactions, setup.tables, group, config.lease)
+        self._registrations = setup.registrations(subscriptions.declared)
+        self.manager = _storing_manager(wiring, Intake(self.store, self._wake))
+        self._handlers = DurableHandlers(
+            context=subscriptions.context,
+            engine=wiring.engine,
+            table=setup.tables.deliveries,
+            complete=self.store.complete_in,
+        )
+        subscribers = self._handlers.build(subscriptions.run_by(roles))
+        self.consumes = bool(subscribers)
+        processor = DeliveryProcessor(
+            store=self.store, serializer=messaging.serializer, metrics=messaging.metrics
+        )
+        self.scheduler = DeliveryScheduler(processor, subscribers, config)
+        self.monitor = DeliveryMonitor(
+            group=group,
+            scheduler=self.scheduler,
+            store=self.store,
+            registrations=self._registrations,
+            retention=config.retention,
+            slow_after=ConsumerConfig.bind(wiring.settings).slow_handler_threshold,
+            metrics=messaging.metrics,
+        )
+
+    def register(self) -> None:
+        """Make all processes of the group store events for these subscribers."""
+        if self._registrations:
+            self.store.register(self._registrations)
+
+    def start(self) -> None:
+        """Start handling. The event manager must be running, because handlers may broadcast."""
+        if not self.consumes:
+            return
+        if problem := self._handlers.slots.problem():
+            _logger.warning("%s: %s", *problem)
+        self.monitor.start()
+        self.scheduler.start()
+
+    def shutdown(self) -> None:
+        """Wait for the running handlers. Idempotent."""
+        self.scheduler.shutdown()
+        self.monitor.shutdown()
+
+    def close(self) -> None:
+        """Close the connections, once the event manager has stopped."""
+        self._transactions.close()
+
+    def _wake(self, subscribers: Collection[str]) -> None:
+        self.scheduler.wake(subscribers)
+
+
+def _storing_manager(wiring: Wiring, intake: Intake) -> IEventManager:
+    messaging = wiring.messaging
+    manager = messaging.new_event_manager()
+    if offers(manager, IStoresMessages):
+        manager.store_with(intake)
+    if messaging.has_broker:
+        return manager
+    return DurableEventManager(
+        intake=intake,
+        serializer=messaging.serializer,
+        metrics=messaging.metrics,
+        longest_call=manager.longest_call,
+    )

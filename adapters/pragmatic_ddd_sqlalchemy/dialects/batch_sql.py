@@ -1,0 +1,171 @@
+"""Builds statements that read or change many rows by key, for every supported database.
+
+The rows are passed as one JSON parameter, so a statement's text does not depend on their number.
+"""
+
+import datetime as dt
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.rows import batches
+from pragmatic_ddd_sqlalchemy.tables import dialect_named
+
+Values = Mapping[str, Any]
+
+_KINDS = ("postgresql", "mysql", "sqlite")
+# MySQL cannot lock a JSON_TABLE and needs OF. MariaDB lacks OF and ignores this comment.
+_LOCK = {"postgresql": "FOR UPDATE OF t", "mysql": "FOR UPDATE /*!80001 OF t */"}
+
+
+def time_text(connection: sa.Connection, moment: dt.datetime) -> str:
+    """Format a UTC time as a value of a batch."""
+    text = moment.isoformat(" ", "microseconds")
+    return text if connection.dialect.name == "postgresql" else text.removesuffix("+00:00")
+
+
+@attrs.frozen
+class BatchStatement:
+    """A statement that takes a list of rows."""
+
+    sql: TableSql
+
+    def fetch(self, connection: sa.Connection, rows: Sequence[Values]) -> list[dict[str, Any]]:
+        """Return the matching rows, in any order."""
+        found: list[dict[str, Any]] = []
+        for batch in batches(rows):
+            found += as_dicts(self.sql.on(connection).execute(connection, {"batch": batch}))
+        return found
+
+    def execute(self, connection: sa.Connection, rows: Sequence[Values]) -> None:
+        """Apply the statement to each row."""
+        statement = self.sql.on(connection)
+        if ":batch" in statement.text:
+            for batch in batches(rows):
+                statement.execute(connection, {"batch": batch})
+        elif rows:
+            statement.execute_many(connection, rows)
+
+
+def as_dicts(result: "sa.CursorResult[*tuple[Any, ...]]") -> list[dict[str, Any]]:
+    """Return the rows of a result by column name."""
+    names = tuple(result.keys())
+    return [dict(zip(names, row, strict=True)) for row in result.all()]
+
+
+@attrs.frozen
+class BatchSql:
+    """Builds the statements for one table, whose alias is ``t``. Names are separated by spaces."""
+
+    table: sa.Table
+
+    def select(
+        self, columns: str, *, by: str, index: str = "", skip_locked: bool = False
+    ) -> BatchStatement:
+        """Select rows by the primary key or an index. With ``skip_locked``, lock them."""
+        listed = ", ".join(f"t.{name}" for name in columns.split())
+        return self._statement(
+            {
+                kind: f"SELECT {listed} FROM {self._join(kind, by, by, index)} "
+                + _skip_locked(kind) * skip_locked
+                for kind in _KINDS
+            }
+        )
+
+    def query(self, text: str, index: str) -> TableSql:
+        """Return a plain statement, with ``{indexed}`` for the table and ``{skip_locked}``."""
+        texts = {
+            kind: text.replace("{indexed}", _indexed(kind, index)).replace(
+                "{skip_locked}", _skip_locked(kind)
+            )
+            for kind in _KINDS
+        }
+        return TableSql(self.table, texts)
+
+    def insert(self, columns: str, *, or_add_to: str = "") -> BatchStatement:
+        """Insert rows in order. If a key exists, lock its row and increase ``or_add_to``."""
+        names, column = columns.split(), or_add_to
+        listed, values = ", ".join(names), ", ".join(f":{name}" for name in names)
+        conflict = duplicate = ""
+        if column:
+            key = ", ".join(self.table.primary_key.columns.keys())
+            conflict = (
+                f"ON CONFLICT ({key}) DO UPDATE SET {column} = t.{column} + excluded.{column}"
+            )
+            # Not VALUES(), for which MySQL sends a deprecation warning.
+            duplicate = f"ON DUPLICATE KEY UPDATE {column} = {{table}}.{column} + b.{column}"
+        # MySQL's drivers combine plain rows, and would escape a payload in JSON twice.
+        mysql = f"SELECT * FROM {self._rows('mysql', columns)}" if column else f"VALUES ({values})"
+        return self._statement(
+            {
+                "postgresql": f"INSERT INTO {{table}} AS t ({listed}) "
+                f"SELECT * FROM {self._rows('postgresql', columns)} {conflict}",
+                "mysql": f"INSERT INTO {{table}} ({listed}) {mysql} {duplicate}",
+                "sqlite": f"INSERT INTO {{table}} AS t ({listed}) VALUES ({values}) {conflict}",
+            }
+        )
+
+    def update(self, columns: str) -> BatchStatement:
+        """Set columns by the primary key."""
+        (key,) = self.table.primary_key.columns.keys()
+        given = f"{key} {columns}"
+
+        def assignments(form: str) -> str:
+            return ", ".join(map(form.format, columns.split()))
+
+        return self._statement(
+            {
+                "postgresql": f"UPDATE {{table}} AS t SET {assignments('{0} = b.{0}')} "
+                f"FROM {self._rows('postgresql', given)} WHERE t.{key} = b.{key}",
+                "mysql": f"UPDATE {self._join('mysql', given, key)} "
+                f"SET {assignments('t.{0} = b.{0}')}",
+                "sqlite": f"UPDATE {{table}} SET {assignments('{0} = :{0}')} WHERE {key} = :{key}",
+            }
+        )
+
+    def delete(self) -> BatchStatement:
+        """Delete rows by the primary key."""
+        (key,) = self.table.primary_key.columns.keys()
+        return self._statement(
+            {
+                "postgresql": f"DELETE FROM {{table}} AS t USING {self._rows('postgresql', key)} "
+                f"WHERE t.{key} = b.{key}",
+                "mysql": f"DELETE t FROM {self._join('mysql', key, key)}",
+                "sqlite": f"DELETE FROM {{table}} WHERE {key} = :{key}",
+            }
+        )
+
+    def _statement(self, texts: Mapping[str, str]) -> BatchStatement:
+        return BatchStatement(TableSql(self.table, texts))
+
+    def _join(self, kind: str, columns: str, by: str, index: str = "") -> str:
+        """Read the batch first. Any other plan would scan or lock unrelated rows."""
+        join = {"postgresql": "JOIN", "mysql": "STRAIGHT_JOIN", "sqlite": "CROSS JOIN"}[kind]
+        condition = " AND ".join(f"t.{name} = b.{name}" for name in by.split())
+        return f"{self._rows(kind, columns)} {join} {_indexed(kind, index)} ON {condition}"
+
+    def _rows(self, kind: str, columns: str) -> str:
+        source, column = {
+            "postgresql": ("json_to_recordset(CAST(:batch AS json)) AS b ({})", "{0} {1}"),
+            "mysql": ("JSON_TABLE(:batch, '$[*]' COLUMNS ({})) AS b", "{0} {1} PATH '$.{0}'"),
+            "sqlite": (
+                "(SELECT {} FROM json_each(:batch)) AS b",
+                "json_extract(value, '$.{0}') {0}",
+            ),
+        }[kind]
+        dialect = dialect_named(kind)
+        types = {name: self.table.c[name].type.compile(dialect) for name in columns.split()}
+        return source.format(", ".join(column.format(*each) for each in types.items()))
+
+
+def _indexed(kind: str, index: str) -> str:
+    if kind == "mysql":
+        return f"{{table}} AS t FORCE INDEX ({index or 'PRIMARY'})"
+    return f"{{table}} AS t INDEXED BY {index}" if kind == "sqlite" and index else "{table} AS t"
+
+
+def _skip_locked(kind: str) -> str:
+    return f"{_LOCK[kind]} SKIP LOCKED" if kind in _LOCK else ""

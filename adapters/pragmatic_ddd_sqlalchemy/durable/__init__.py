@@ -1,0 +1,1 @@
+"""The tables and the store of durable subscribers."""

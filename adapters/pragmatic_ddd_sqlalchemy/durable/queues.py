@@ -1,0 +1,258 @@
+"""Locks, reschedules, renews and releases queues.
+
+The queue's row is the lock for its deliveries: every change takes it first, except the update that
+marks a delivery as DONE. That one is in the handler's transaction, at any isolation level, so it
+must not touch a row that others update. ``head`` therefore lags until the queue is released.
+
+Nothing here waits for a lock, so that one stalled transaction does not hold up other queues.
+"""
+
+import datetime as dt
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import ClaimLostError
+from pragmatic_ddd.ports.deliveries import (
+    ClaimedDelivery,
+    ClaimedQueue,
+    DeliveryResult,
+    DeliveryStatus,
+)
+from pragmatic_ddd_sqlalchemy.dialects import mysql, postgresql
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group
+from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.rows import as_json, truncated, utc
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+
+Row = dict[str, Any]
+
+QUEUE_COLUMNS = "queue_key subscriber head tail claimed claim_token"
+MAX_TRACEBACK_LENGTH = 20_000
+
+_FIRST = """
+SELECT seq, event_type, status, due_at FROM {indexed}
+WHERE queue_key = :queue_key AND seq >= :head ORDER BY seq LIMIT 1
+"""
+# NOT IN, so that the planner cannot choose the index on the status.
+_FENCE = "takeovers = :takeovers AND status NOT IN ('DONE', 'SKIPPED', 'FAILED')"
+_DONE = """SET status = 'DONE', status_at = {now}, seq = NULL, payload = NULL, headers = NULL,
+    traceback = NULL"""
+_COMPLETE = {
+    "postgresql": f"UPDATE {{table}} {_DONE} "
+    f"WHERE id = ANY (ARRAY({postgresql.FRAGMENTS['ids']})) AND {_FENCE}",
+    "mysql": f"UPDATE {mysql.FRAGMENTS['ids']} STRAIGHT_JOIN {{table}} AS t FORCE INDEX (PRIMARY) "
+    f"ON t.id = b.id {_DONE} WHERE {_FENCE}",
+    "sqlite": f"UPDATE {{table}} {_DONE} "
+    f"WHERE id IN (SELECT value FROM json_each(:batch)) AND {_FENCE}",
+}
+
+
+class QueueRows:
+    """Changes queues and their deliveries in the caller's transaction."""
+
+    def __init__(self, tables: DurableTables) -> None:
+        queues, deliveries = BatchSql(tables.queues), BatchSql(tables.deliveries)
+        self._lock = queues.select(QUEUE_COLUMNS, by="queue_key", skip_locked=True)
+        self._find = queues.select("queue_key", by="queue_key")
+        self._reschedule = queues.update("head event_type due_at claimed claim_token")
+        self._postpone = queues.update("due_at")
+        self._delete = queues.delete()
+        self._heads = deliveries.select(
+            "queue_key seq event_type status due_at", by="queue_key seq", index=QUEUE_INDEX
+        )
+        self._first = deliveries.query(_FIRST, QUEUE_INDEX)
+        self._of_messages = deliveries.select(
+            "message_id consumer_group subscriber queue_key seq",
+            by="message_id",
+            index=MESSAGE_INDEX,
+        )
+        self._lock_deliveries = deliveries.select(
+            "id seq attempts failures status_at", by="id", skip_locked=True
+        )
+        self._find_deliveries = deliveries.select("id", by="id")
+        self._fail = deliveries.update(
+            "status status_at attempts failures is_started due_at last_error traceback"
+        )
+        by_id = f"WHERE id = :id AND {_FENCE}"
+        self._complete = TableSql(tables.deliveries, _COMPLETE)
+        self._complete_one = TableSql.portable(
+            tables.deliveries, f"UPDATE {{table}} {_DONE} {by_id}"
+        )
+        self._start = TableSql.portable(
+            tables.deliveries, f"UPDATE {{table}} SET is_started = 1 {by_id}"
+        )
+
+    def lock(
+        self, connection: sa.Connection, keys: Collection[str]
+    ) -> tuple[dict[str, Row], set[str]]:
+        """Return the queues that could be locked, and the keys that another transaction holds."""
+        locked = {one["queue_key"]: one for one in self._lock.fetch(connection, _keyed(keys))}
+        busy = self._find.fetch(connection, _keyed(key for key in keys if key not in locked))
+        return locked, {one["queue_key"] for one in busy}
+
+    def reschedule(self, connection: sa.Connection, queues: Collection[Row]) -> None:
+        """Make locked queues unclaimed and due with their first delivery. Delete empty ones."""
+        open_queues = [one for one in queues if one["head"] < one["tail"]]
+        wanted = [{"queue_key": one["queue_key"], "seq": one["head"]} for one in open_queues]
+        heads = {one["queue_key"]: one for one in self._heads.fetch(connection, wanted)}
+        for one in open_queues:
+            if one["queue_key"] not in heads:  # finished by an operator, or just before a crash
+                for first in as_dicts(self._first.on(connection).execute(connection, one)):
+                    heads[one["queue_key"]] = first
+        changes = [
+            {
+                "queue_key": key,
+                "head": head["seq"],
+                "event_type": head["event_type"],
+                "due_at": None
+                if head["status"] == DeliveryStatus.FAILED
+                else time_text(connection, utc(head["due_at"])),
+                "claimed": 0,
+                "claim_token": None,
+            }
+            for key, head in heads.items()
+        ]
+        self._reschedule.execute(connection, changes)
+        keys = (one["queue_key"] for one in queues)
+        self._delete.execute(connection, _keyed(key for key in keys if key not in heads))
+
+    def postpone(self, connection: sa.Connection, due: dict[str, dt.datetime]) -> None:
+        """Set the due time of locked queues, by key."""
+        rows = [{"queue_key": key, "due_at": time_text(connection, at)} for key, at in due.items()]
+        self._postpone.execute(connection, rows)
+
+    def unfinished(
+        self, connection: sa.Connection, group: str, message_ids: Iterable[str]
+    ) -> dict[tuple[str, str], str]:
+        """Return the queue key of each unfinished delivery, by message id and subscriber."""
+        ids = [{"message_id": one} for one in set(message_ids)]
+        return {
+            (one["message_id"], one["subscriber"]): one["queue_key"]
+            for one in self._of_messages.fetch(connection, ids)
+            if one["consumer_group"] == group and one["seq"] is not None
+        }
+
+    def complete(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
+        """Mark deliveries with equal ``takeovers`` as DONE, or raise ``ClaimLostError``."""
+        first = deliveries[0]
+        parameters: Row = {"id": first.id, "takeovers": first.takeovers}
+        statement = self._complete_one
+        if len(deliveries) > 1:
+            statement, parameters["batch"] = self._complete, as_json([one.id for one in deliveries])
+        if statement.on(connection).execute(connection, parameters).rowcount != len(deliveries):
+            raise ClaimLostError(
+                f"the delivery of event {first.message.message_id} was taken over or removed, or "
+                "the handler's session uses another durable_delivery table"
+            )
+
+    def mark_started(self, connection: sa.Connection, delivery: ClaimedDelivery) -> bool:
+        """See ``IDeliveryStore.mark_started``."""
+        parameters = {"id": delivery.id, "takeovers": delivery.takeovers}
+        return self._start.on(connection).execute(connection, parameters).rowcount == 1
+
+    def renew(
+        self, connection: sa.Connection, claims: Sequence[ClaimedQueue], until: dt.datetime
+    ) -> dict[ClaimedQueue, bool]:
+        """Extend leases. Return whether each claim still holds, unless its queue is locked."""
+        locked, busy = self.lock(connection, {one.key for one in claims})
+        holds = {one: _holds(one, locked) for one in claims if one.key not in busy}
+        self.postpone(connection, {one.key: until for one in holds if holds[one]})
+        return holds
+
+    def release(
+        self, connection: sa.Connection, group: Group, claims: Sequence[ClaimedQueue]
+    ) -> list[ClaimedQueue]:
+        """See ``IDeliveryStore.release``."""
+        waiting = self._dependent_queues(connection, group, claims)
+        to_wake = {key for keys in waiting.values() for key in keys}
+        locked, busy = self.lock(connection, {one.key for one in claims} | to_wake)
+        own = [one for one in claims if _holds(one, locked)]
+        unrecorded = self._record(connection, group.now, own)
+        changed = {key for key in to_wake if key in locked and not locked[key]["claim_token"]}
+        for one in own:
+            if one in unrecorded:
+                busy.add(one.key)
+            else:
+                locked[one.key]["head"] += one.finished
+                changed.add(one.key)
+        self.reschedule(connection, [locked[key] for key in changed])
+        return [one for one in claims if not busy.isdisjoint([one.key, *waiting.get(one, ())])]
+
+    def fail(self, connection: sa.Connection, now: dt.datetime, row: Row, error: str) -> None:
+        """Dead-letter the first delivery of a locked queue, without an attempt."""
+        result = DeliveryResult(status=DeliveryStatus.FAILED, error=error)
+        self._fail.execute(connection, [_failure(connection, now, row, result)])
+
+    def _record(
+        self, connection: sa.Connection, now: dt.datetime, claims: Sequence[ClaimedQueue]
+    ) -> set[ClaimedQueue]:
+        """Record results. Return the claims of which another transaction has locked a delivery."""
+        owners = {
+            delivery.id: (one, delivery)
+            for one in claims
+            if (count := one.unmarked or int(one.result is not None))
+            for delivery in one.deliveries[one.finished : one.finished + count]
+        }
+        ids = [{"id": one} for one in owners]
+        rows = {one["id"]: one for one in self._lock_deliveries.fetch(connection, ids)}
+        others = self._find_deliveries.fetch(connection, [o for o in ids if o["id"] not in rows])
+        busy = {owners[one["id"]][0] for one in others}
+        failures = []
+        for row in rows.values():
+            claim, delivery = owners[row["id"]]
+            if claim in busy or row["seq"] is None:  # a commit that raised may have succeeded
+                continue
+            if claim.result is None:
+                parameters = {"id": delivery.id, "takeovers": delivery.takeovers}
+                self._complete_one.on(connection).execute(connection, parameters)
+            else:
+                failures.append(_failure(connection, now, row, claim.result))
+        self._fail.execute(connection, failures)
+        return busy
+
+    def _dependent_queues(
+        self, connection: sa.Connection, group: Group, claims: Sequence[ClaimedQueue]
+    ) -> dict[ClaimedQueue, set[str]]:
+        """Return the keys of the queues that may be waiting for each claim."""
+        dependents = group.dependents()
+        wanted = {
+            one: [
+                (delivery.message.message_id, name)
+                for delivery in one.deliveries[: one.finished + one.unmarked]
+                for name in dependents[one.subscriber]
+            ]
+            for one in claims
+            if one.subscriber in dependents
+        }
+        ids = (message_id for pairs in wanted.values() for message_id, _ in pairs)
+        keys = self.unfinished(connection, group.name, ids)
+        return {
+            one: {keys[each] for each in pairs if each in keys} for one, pairs in wanted.items()
+        }
+
+
+def _holds(claim: ClaimedQueue, locked: dict[str, Row]) -> bool:
+    return claim.key in locked and locked[claim.key]["claim_token"] == claim.claim_token
+
+
+def _keyed(keys: Iterable[str]) -> list[Row]:
+    return [{"queue_key": key} for key in keys]
+
+
+def _failure(connection: sa.Connection, now: dt.datetime, row: Row, result: DeliveryResult) -> Row:
+    is_dead = result.status is DeliveryStatus.FAILED
+    return {
+        "id": row["id"],
+        "status": result.status.value,
+        "status_at": time_text(connection, now if is_dead else utc(row["status_at"])),
+        "attempts": row["attempts"] + result.counted,
+        "failures": row["failures"] + 1,
+        "is_started": 0,
+        "due_at": time_text(connection, now + result.retry_in),
+        "last_error": truncated(result.error, MAX_ERROR_LENGTH),
+        "traceback": truncated(result.traceback[-MAX_TRACEBACK_LENGTH:], MAX_TRACEBACK_LENGTH),
+    }

@@ -1,0 +1,193 @@
+"""The SQLAlchemy implementation of ``IDeliveryStore``."""
+
+import datetime as dt
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TypeVar
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import OutboxStoreError
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.deliveries import (
+    Claim,
+    ClaimedDelivery,
+    ClaimedQueue,
+    ClaimRequest,
+    DeliveryResult,
+    DeliveryStatus,
+    Registration,
+    SubscriberBacklog,
+)
+from pragmatic_ddd_sqlalchemy.connections.outages import Outages
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts
+from pragmatic_ddd_sqlalchemy.durable.appending import Appender
+from pragmatic_ddd_sqlalchemy.durable.claims import Claimer
+from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows
+from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
+from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.errors import is_unique_violation
+from pragmatic_ddd_sqlalchemy.rows import truncated, utc
+from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
+
+T = TypeVar("T")
+
+_MAX_DUPLICATE_RETRIES = 10
+_PENDING = (DeliveryStatus.PENDING.value, DeliveryStatus.RETRYING.value)
+
+
+class SqlAlchemyDeliveryStore:
+    """The deliveries of one consumer group. Thread-safe."""
+
+    def __init__(
+        self, transactions: ITransactions, tables: DurableTables, group: str, lease: dt.timedelta
+    ) -> None:
+        self._transactions, self._tables, self._lease = transactions, tables, lease
+        self._outages = Outages()
+        self._subscriptions = SubscriptionRows(tables.subscriptions, group)
+        self._queues = QueueRows(tables)
+        self._appender = Appender(tables)
+        self._claimer = Claimer(tables, self._subscriptions, self._queues, lease, self._outages)
+        self._delete = BatchSql(tables.deliveries).delete()
+
+    def register(self, registrations: Sequence[Registration]) -> None:
+        self._write(lambda it, group: self._subscriptions.register(it, group, registrations))
+
+    def heartbeat(
+        self, registrations: Sequence[Registration]
+    ) -> Mapping[tuple[str, str], dt.timedelta]:
+        return self._write(
+            lambda it, group: self._subscriptions.heartbeat(it, group, registrations)
+        )
+
+    def event_types(self) -> Collection[str]:
+        return self._read(lambda _, group: {row["event_type"] for row in group.rows})
+
+    def store(self, events: Sequence[ReceivedEvent]) -> Mapping[str, Collection[str]]:
+        return self._write(lambda it, group: self._appender.append(it, group, events))
+
+    def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:
+        def claim(connection: sa.Connection) -> list[Claim]:
+            deadline, group = self._deadline(), self._subscriptions.read(connection)
+            claims = [self._claimer.claim(connection, group, one) for one in requests]
+            for one in claims:
+                for queue in one.queues:
+                    queue.deadline = deadline
+            return claims
+
+        with self._outages.watching():
+            return self._transactions.write(claim)
+
+    def renew(self, queues: Sequence[ClaimedQueue]) -> None:
+        def renew(connection: sa.Connection) -> dict[ClaimedQueue, float]:
+            deadline, group = self._deadline(), self._subscriptions.read(connection)
+            holds = self._queues.renew(connection, queues, group.now + self._lease)
+            return {one: deadline if is_held else 0.0 for one, is_held in holds.items()}
+
+        with self._outages.watching():
+            for queue, deadline in self._transactions.write(renew).items():
+                queue.deadline = deadline
+
+    def release(self, queues: Sequence[ClaimedQueue]) -> Sequence[ClaimedQueue]:
+        with self._outages.watching():
+            return self._write(lambda it, group: self._queues.release(it, group, queues))
+
+    def mark_started(self, delivery: ClaimedDelivery) -> bool:
+        return self._transactions.write(lambda it: self._queues.mark_started(it, delivery))
+
+    def complete(self, deliveries: Sequence[ClaimedDelivery]) -> None:
+        self._transactions.write(lambda it: self.complete_in(it, deliveries))
+
+    def complete_in(self, connection: sa.Connection, deliveries: Sequence[ClaimedDelivery]) -> None:
+        """Like ``complete``, but in a handler's transaction."""
+        self._queues.complete(connection, deliveries)
+
+    def set_probe(self, subscriber: str, pause: DeliveryResult | None) -> None:
+        self._write(
+            lambda connection, group: self._subscriptions.update(
+                connection,
+                subscriber,
+                probe_at=pause and group.now + pause.retry_in,
+                pause_error=pause and truncated(pause.error, MAX_ERROR_LENGTH),
+            )
+        )
+
+    def has_work(self, requests: Sequence[ClaimRequest]) -> bool:
+        return self._read(
+            lambda it, group: any(self._claimer.has_work(it, group, one) for one in requests)
+        )
+
+    def backlogs(self) -> Sequence[SubscriberBacklog]:
+        return self._read(lambda it, group: backlogs_of(it, self._tables, group))
+
+    def purge(self, *, older_than: dt.timedelta, batch_size: int) -> int:
+        table = self._tables.deliveries
+
+        def purge(connection: sa.Connection, group: Group) -> int:
+            old = sa.select(table.c.id).where(
+                table.c.status.in_([DeliveryStatus.DONE.value, DeliveryStatus.SKIPPED.value]),
+                table.c.consumer_group == group.name,
+                table.c.subscriber.in_(group.subscribers),
+                table.c.status_at <= group.now - older_than,
+            )
+            for name in ("mysql", "mariadb"):
+                old = old.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", name)
+            # Without a lock, which on MySQL would also cover the first row after each range.
+            rows = as_dicts(connection.execute(old.limit(batch_size)))
+            self._delete.execute(connection, sorted(rows, key=lambda row: row["id"]))
+            return len(rows)
+
+        return self._write(purge)
+
+    def _deadline(self) -> float:
+        return time.monotonic() + self._lease.total_seconds()
+
+    def _read(self, work: Callable[[sa.Connection, Group], T]) -> T:
+        return self._transactions.read(lambda it: work(it, self._subscriptions.read(it)))
+
+    def _write(self, work: Callable[[sa.Connection, Group], T]) -> T:
+        """Run ``work``, and again if another process has just inserted one of its rows."""
+        retries = 0
+        while True:
+            try:
+                return self._transactions.write(lambda it: work(it, self._subscriptions.read(it)))
+            except OutboxStoreError as error:
+                retries += 1
+                if retries > _MAX_DUPLICATE_RETRIES or not is_unique_violation(error.__cause__):
+                    raise
+
+
+def backlogs_of(
+    connection: sa.Connection, tables: DurableTables, group: Group
+) -> list[SubscriberBacklog]:
+    """Return the backlog of each subscriber of a group. It reads no finished rows."""
+    columns = tables.deliveries.c
+    query = (
+        sa.select(
+            columns.status, columns.subscriber, sa.func.count(), sa.func.min(columns.status_at)
+        )
+        .where(columns.status.in_([*_PENDING, DeliveryStatus.FAILED.value]))
+        .where(columns.consumer_group == group.name)
+        .group_by(columns.status, columns.subscriber)
+    )
+    counts: dict[tuple[str, str], int] = {}
+    oldest: dict[str, dt.datetime] = {}
+    for status, name, count, since in connection.execute(query):
+        counts[name, status] = count
+        if status in _PENDING:
+            oldest[name] = min(oldest.get(name, group.now), utc(since))
+    return [
+        SubscriberBacklog(
+            group=group.name,
+            name=name,
+            pending=sum(counts.get((name, status), 0) for status in _PENDING),
+            retrying=counts.get((name, DeliveryStatus.RETRYING), 0),
+            failed=counts.get((name, DeliveryStatus.FAILED), 0),
+            oldest_pending_age=max(
+                group.now - oldest.get(name, group.now) - group.longest_delay(name), dt.timedelta()
+            ),
+            paused=group.is_paused(name) or group.probe_at(name) is not None,
+        )
+        for name in sorted({*group.subscribers, *(name for name, _ in counts)})
+    ]

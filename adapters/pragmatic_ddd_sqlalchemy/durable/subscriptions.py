@@ -1,0 +1,154 @@
+"""The subscriptions table: which subscribers a group has, and whether they are paused."""
+
+import datetime as dt
+import json
+from collections.abc import Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.ports.deliveries import Registration
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_dicts
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql, database_time
+from pragmatic_ddd_sqlalchemy.rows import utc
+
+_MILLISECOND = dt.timedelta(milliseconds=1)
+_READ = """
+SELECT subscriber, event_type, delay_ms, is_ordered, depends_on, is_paused, probe_at, served_at,
+    {now} AS clock
+FROM {table} WHERE consumer_group = :group
+"""
+
+
+@attrs.frozen
+class Group:
+    """The subscriptions of one group, as a transaction has read them.
+
+    Attributes:
+        name: The consumer group.
+        now: The database time.
+        rows: The rows of the table.
+    """
+
+    name: str
+    now: dt.datetime
+    rows: Sequence[dict[str, Any]]
+
+    def registrations(self, event_type: str) -> list[Registration]:
+        """Return the subscriptions to an event name."""
+        return [
+            Registration(
+                subscriber=row["subscriber"],
+                event_type=event_type,
+                delay=row["delay_ms"] * _MILLISECOND,
+                is_ordered=bool(row["is_ordered"]),
+                depends_on=json.loads(row["depends_on"]),
+            )
+            for row in self.rows
+            if row["event_type"] == event_type
+        ]
+
+    @property
+    def subscribers(self) -> list[str]:
+        """The subscribers' names, in alphabetical order."""
+        return sorted({row["subscriber"] for row in self.rows})
+
+    def dependents(self) -> dict[str, set[str]]:
+        """Return the subscribers that wait for each subscriber, for any event."""
+        found: dict[str, set[str]] = {}
+        for row in self.rows:
+            for name in json.loads(row["depends_on"]):
+                found.setdefault(name, set()).add(row["subscriber"])
+        return found
+
+    def is_paused(self, subscriber: str) -> bool:
+        """Return whether an operator has paused a subscriber."""
+        return any(self._values(subscriber, "is_paused"))
+
+    def probe_at(self, subscriber: str) -> dt.datetime | None:
+        """Return the time of the next probe, if an error has paused a subscriber."""
+        return max(map(utc, filter(None, self._values(subscriber, "probe_at"))), default=None)
+
+    def longest_delay(self, subscriber: str) -> dt.timedelta:
+        """Return the longest delay among a subscriber's events."""
+        return int(max(self._values(subscriber, "delay_ms"), default=0)) * _MILLISECOND
+
+    def _values(self, subscriber: str, column: str) -> list[Any]:
+        return [row[column] for row in self.rows if row["subscriber"] == subscriber]
+
+
+class SubscriptionRows:
+    """Reads and changes the subscriptions of one group, in the caller's transaction."""
+
+    def __init__(self, table: sa.Table, group: str) -> None:
+        self._table, self._group = table, group
+        self._read = TableSql.portable(table, _READ)
+
+    def read(self, connection: sa.Connection) -> Group:
+        """Return the group's subscriptions, without locking them."""
+        rows = as_dicts(self._read.on(connection).execute(connection, {"group": self._group}))
+        now = utc(rows[0]["clock"]) if rows else database_time(connection, self._table)
+        return Group(self._group, now, rows)
+
+    def register(
+        self, connection: sa.Connection, group: Group, registrations: Sequence[Registration]
+    ) -> None:
+        """Insert or update subscriptions. A concurrent insert raises ``IntegrityError``."""
+        known = {(row["subscriber"], row["event_type"]): row for row in group.rows}
+        for one in sorted(registrations, key=key_of):
+            options = {
+                "delay_ms": -(-one.delay // _MILLISECOND),
+                "is_ordered": int(one.is_ordered),
+                "depends_on": json.dumps(sorted(one.depends_on)),
+            }
+            if (row := known.get(key_of(one))) is None:
+                insert = sa.insert(self._table).values(
+                    consumer_group=self._group,
+                    subscriber=one.subscriber,
+                    event_type=one.event_type,
+                    is_paused=int(group.is_paused(one.subscriber)),
+                    served_at=group.now,
+                    **options,
+                )
+                connection.execute(insert)
+            elif any(row[name] != value for name, value in options.items()):
+                self._update(connection, self._has_key([key_of(one)]), options)
+
+    def heartbeat(
+        self, connection: sa.Connection, group: Group, registrations: Sequence[Registration]
+    ) -> dict[tuple[str, str], dt.timedelta]:
+        """See ``IDeliveryStore.heartbeat``."""
+        ages = {
+            (row["subscriber"], row["event_type"]): group.now - utc(row["served_at"])
+            for row in group.rows
+        }
+        self.register(connection, group, [one for one in registrations if key_of(one) not in ages])
+        own = set(map(key_of, registrations))
+        self._update(connection, self._has_key(sorted(own)), {"served_at": group.now})
+        return {key: age for key, age in ages.items() if key not in own}
+
+    def update(self, connection: sa.Connection, subscriber: str, **values: object) -> int:
+        """Set columns in all rows of a subscriber, and return the number of rows."""
+        return self._update(connection, self._table.c.subscriber == subscriber, values)
+
+    def take_probe(
+        self, connection: sa.Connection, subscriber: str, now: dt.datetime, until: dt.datetime
+    ) -> bool:
+        """Postpone a probe that is due. Return ``False`` if another process has done so."""
+        is_due = (self._table.c.subscriber == subscriber) & (self._table.c.probe_at <= now)
+        return self._update(connection, is_due, {"probe_at": until}) > 0
+
+    def _has_key(self, keys: Sequence[tuple[str, str]]) -> sa.ColumnElement[bool]:
+        return sa.tuple_(self._table.c.subscriber, self._table.c.event_type).in_(keys)
+
+    def _update(
+        self, connection: sa.Connection, where: sa.ColumnElement[bool], values: dict[str, Any]
+    ) -> int:
+        update = sa.update(self._table).where(self._table.c.consumer_group == self._group, where)
+        return connection.execute(update.values(values)).rowcount
+
+
+def key_of(registration: Registration) -> tuple[str, str]:
+    """Return what identifies a subscription within its group."""
+    return registration.subscriber, registration.event_type

@@ -1,0 +1,132 @@
+"""Table definitions and DDL for durable subscribers."""
+
+from typing import Any, NamedTuple
+
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.errors import DDL
+from pragmatic_ddd_sqlalchemy.tables import (
+    DURABLE_DDL,
+    MAX_ERROR_LENGTH,
+    MAX_KEY_LENGTH,
+    MAX_TOKEN_LENGTH,
+    create_statements,
+    exact_text,
+    existing_table,
+    innodb_options,
+    instant,
+    long_text,
+)
+
+QUEUE_KEY_LENGTH = 32
+
+DUE_INDEX = "durable_queue_due"
+MESSAGE_INDEX = "durable_delivery_message"
+QUEUE_INDEX = "durable_delivery_queue"
+STATUS_INDEX = "durable_delivery_status"
+
+
+class DurableTables(NamedTuple):
+    """The tables of durable subscribers. Any number of consumer groups can share them."""
+
+    subscriptions: sa.Table
+    queues: sa.Table
+    deliveries: sa.Table
+
+
+def durable_tables(metadata: sa.MetaData, schema: str | None = None) -> DurableTables:
+    """Define the tables of durable subscribers, as ``Application(durable=True)`` does."""
+
+    def table(name: str, items: list[sa.schema.SchemaItem]) -> sa.Table:
+        if (existing := existing_table(metadata, name, schema, DURABLE_DDL)) is not None:
+            return existing
+        # A reused id would let a stale owner complete another delivery.
+        options = {"sqlite_autoincrement": True} if name == "durable_delivery" else {}
+        info = {DDL: DURABLE_DDL}
+        return sa.Table(
+            name, metadata, *items, schema=schema, info=info, **innodb_options() | options
+        )
+
+    return DurableTables(
+        table("durable_subscription", _subscription_items()),
+        table("durable_queue", _queue_items()),
+        table("durable_delivery", _delivery_items()),
+    )
+
+
+def durable_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
+    """Return the SQL statements that create the tables of durable subscribers.
+
+    Args:
+        dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
+        table: One table from ``durable_tables``. If omitted, all three are created.
+
+    Raises:
+        TypeError: ``table`` is not a table.
+        ValueError: The database is not supported.
+    """
+    tables = durable_tables(sa.MetaData()) if table is None else [table]
+    return [statement for one in tables for statement in create_statements(one, dialect_name)]
+
+
+def _subscription_items() -> list[sa.schema.SchemaItem]:
+    return [
+        *_keys("consumer_group", "subscriber", "event_type"),
+        *_required(sa.BigInteger(), "delay_ms"),
+        *_required(sa.Integer(), "is_ordered", "is_paused"),  # paused by an operator
+        *_required(long_text(), "depends_on"),  # a JSON array
+        sa.Column("probe_at", instant()),  # set while an error has paused the subscriber
+        sa.Column("pause_error", exact_text(MAX_ERROR_LENGTH)),
+        *_required(instant(), "served_at"),
+        sa.PrimaryKeyConstraint("consumer_group", "subscriber", "event_type"),
+    ]
+
+
+def _queue_items() -> list[sa.schema.SchemaItem]:
+    return [
+        sa.Column("queue_key", exact_text(QUEUE_KEY_LENGTH), primary_key=True),
+        *_keys("consumer_group", "subscriber", "event_type"),  # that of the first delivery
+        # The queue is head <= seq < tail, and a claim covers its first `claimed` deliveries.
+        *_required(sa.BigInteger(), "head", "tail"),
+        *_required(sa.Integer(), "claimed"),
+        sa.Column("claim_token", exact_text(MAX_TOKEN_LENGTH)),
+        sa.Column("due_at", instant()),  # the end of the lease if claimed; NULL for a dead letter
+        _index(DUE_INDEX, "consumer_group", "subscriber", "due_at"),
+    ]
+
+
+def _delivery_items() -> list[sa.schema.SchemaItem]:
+    return [
+        sa.Column("id", sa.BigInteger().with_variant(sa.Integer(), "sqlite"), primary_key=True),
+        *_keys("consumer_group", "subscriber", "message_id", "aggregate_type", "aggregate_id"),
+        sa.Column("aggregate_version", sa.BigInteger()),
+        *_keys("event_type"),
+        *_required(sa.Integer(), "event_index", "event_version"),
+        sa.Column("payload", long_text()),
+        sa.Column("headers", long_text()),
+        *_required(long_text(), "topic"),
+        *_required(exact_text(QUEUE_KEY_LENGTH), "queue_key"),
+        sa.Column("seq", sa.BigInteger()),  # NULL once it is DONE or SKIPPED
+        *_required(exact_text(16), "status"),
+        *_required(sa.Integer(), "attempts", "failures", "takeovers", "is_started"),
+        sa.Column("last_error", exact_text(MAX_ERROR_LENGTH)),
+        sa.Column("traceback", long_text()),
+        # status_at is when it was stored or replayed, or became FAILED, DONE or SKIPPED.
+        *_required(instant(), "created_at", "due_at", "status_at"),
+        _index(MESSAGE_INDEX, "message_id", "consumer_group", "subscriber", unique=True),
+        _index(QUEUE_INDEX, "queue_key", "seq"),
+        _index(STATUS_INDEX, "status", "consumer_group", "subscriber", "status_at"),
+    ]
+
+
+def _keys(*names: str) -> list[sa.Column[Any]]:
+    return _required(exact_text(MAX_KEY_LENGTH), *names)
+
+
+def _required(kind: sa.types.TypeEngine[Any], *names: str) -> list[sa.Column[Any]]:
+    return [sa.Column(name, kind, nullable=False) for name in names]
+
+
+def _index(name: str, *columns: str, unique: bool = False) -> sa.Index:
+    # Statements name their index, so it is exempt from naming conventions.
+    return sa.Index(sa.schema.conv(name), *columns, unique=unique)

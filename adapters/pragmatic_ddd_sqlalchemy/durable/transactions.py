@@ -1,0 +1,102 @@
+"""The short transactions of a delivery store, on a pool of their own."""
+
+import contextlib
+import datetime as dt
+import math
+import threading
+from collections.abc import Callable
+from typing import Protocol, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy.exc import SQLAlchemyError
+
+from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
+from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
+from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
+from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
+from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.tables import outbox_message
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
+
+T = TypeVar("T")
+
+_MAX_CONNECTIONS = 5
+_MIN_TIMEOUT = dt.timedelta(seconds=5)
+# The tables grow and shrink faster than their statistics, and every statement has an index.
+_DISABLED = ("enable_seqscan", "enable_bitmapscan", "enable_hashjoin", "enable_mergejoin", "jit")
+
+
+class ITransactions(Protocol):
+    """Runs functions in transactions; see ``StoreTransactions``."""
+
+    def write(self, work: Callable[[sa.Connection], T]) -> T: ...
+
+    def read(self, work: Callable[[sa.Connection], T]) -> T: ...
+
+
+class DeliveryTransactions:
+    """Limits how long a transaction waits for the server, and how long the server waits for it.
+
+    Without the second limit, a suspended or vanished process would keep its queues locked.
+    """
+
+    def __init__(self, engine: sa.Engine, tables: DurableTables, lease: dt.timedelta) -> None:
+        dialect = outbox_dialect(outbox_message, engine.dialect)
+        pool = StorePool(engine, is_separate=True)
+        self._inner = StoreTransactions(engine, dialect, tables.deliveries, pool)
+        self._timeout = max(lease / 2, _MIN_TIMEOUT)
+        self._idle_seconds = math.ceil(self._timeout.total_seconds() / 2)
+        settings = dict.fromkeys(_DISABLED, "off")
+        settings["idle_in_transaction_session_timeout"] = f"{self._idle_seconds}s"
+        calls = (f"set_config('{name}', '{value}', true)" for name, value in settings.items())
+        self._postgresql_opening = f"SELECT {', '.join(calls)}"
+        writers = _MAX_CONNECTIONS if dialect.has_concurrent_writers else 1
+        self._slots = threading.Semaphore(min(writers, capacity_of(engine) or writers))
+
+    def write(self, work: Callable[[sa.Connection], T]) -> T:
+        """Run ``work`` at READ COMMITTED and commit, again after a conflict."""
+        with self._slots:
+            return self._limited(lambda: self._inner.write(lambda it: self._run(it, work)))
+
+    def read(self, work: Callable[[sa.Connection], T]) -> T:
+        """Run read-only ``work``."""
+        with (
+            self._slots if self._inner.dialect.has_concurrent_writers else contextlib.nullcontext()
+        ):
+            return self._limited(lambda: self._inner.read(work))
+
+    def close(self) -> None:
+        """Close the pool. The next call opens a new one."""
+        self._inner.pool.close()
+
+    def _limited(self, run: Callable[[], T]) -> T:
+        call = StoreCall(timeout=self._timeout, batch_bytes=0)
+        seconds = self._timeout.total_seconds()
+
+        def interrupt() -> float:
+            if call.interrupt is not None:
+                call.interrupt()
+            return seconds
+
+        token = current_store_call.set(call)
+        try:
+            with watchdog().watching(seconds, interrupt):
+                return run()
+        finally:
+            current_store_call.reset(token)
+
+    def _run(self, connection: sa.Connection, work: Callable[[sa.Connection], T]) -> T:
+        if connection.dialect.name == "postgresql":
+            connection.exec_driver_sql(self._postgresql_opening)
+        if connection.dialect.name in ("postgresql", "sqlite"):
+            return work(connection)
+        # MySQL has only a limit for the session, which must last until the locks are released.
+        connection.exec_driver_sql(f"SET SESSION wait_timeout = {self._idle_seconds}")
+        try:
+            result = work(connection)
+            connection.exec_driver_sql("COMMIT")
+        finally:
+            with contextlib.suppress(SQLAlchemyError):  # the connection is lost
+                connection.exec_driver_sql("SET SESSION wait_timeout = DEFAULT")
+        return result

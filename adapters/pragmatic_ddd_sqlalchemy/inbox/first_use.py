@@ -1,0 +1,76 @@
+"""Defers work until a session first needs a connection."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+
+import attrs
+from sqlalchemy.orm import Session
+
+from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
+
+# No event precedes a checkout, but each goes through one of the first two. The third creates
+# savepoints, whose rollback must not undo the deferred work.
+_METHODS = ("get_bind", "connection", "begin")
+
+_preparing: ContextVar[object] = ContextVar("preparing", default=None)
+
+
+@contextlib.contextmanager
+def on_first_use(
+    session: Session, prepare: Callable[[], object], *, is_async: bool
+) -> Iterator[None]:
+    """Call ``prepare`` before the block first uses the session, or else after the block.
+
+    If it fails, so does every later use, and the block as a whole, even if it catches the error.
+    """
+    first_use, attributes = _FirstUse(prepare, is_async), vars(session)
+    own = {name: attributes[name] for name in _METHODS if name in attributes}
+    for name in _METHODS:
+        attributes[name] = functools.partial(first_use.call, getattr(session, name))
+    try:
+        yield
+        first_use.ensure()
+    except Exception:
+        if not isinstance(first_use.failure, Exception):
+            raise
+    finally:
+        for name in _METHODS:
+            del attributes[name]
+        attributes.update(own)
+    if first_use.failure is not None:
+        raise first_use.failure
+
+
+@attrs.define(eq=False)
+class _FirstUse:
+    prepare: Callable[[], object]
+    is_async: bool
+    failure: BaseException | None = None
+    _has_begun: bool = False
+    _is_prepared: bool = False
+
+    def call(self, method: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        is_needed = not self._is_prepared and _preparing.get() is not self
+        if is_needed and (can_await() or not self.is_async):  # AsyncSession.get_bind cannot connect
+            self.ensure()
+        return method(*args, **kwargs)
+
+    def ensure(self) -> None:
+        if self.failure is not None:
+            raise self.failure
+        if self._is_prepared:
+            return
+        if self._has_begun:
+            raise UnitOfWorkError("a handler's session cannot be used concurrently")
+        self._has_begun, token = True, _preparing.set(self)
+        try:
+            self.prepare()
+        except BaseException as error:
+            self.failure = error
+            raise
+        finally:
+            _preparing.reset(token)
+        self._is_prepared = True

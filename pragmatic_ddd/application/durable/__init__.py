@@ -1,0 +1,6 @@
+"""Durable subscribers: events are stored for each subscriber, and handled from the database.
+
+::
+
+    broker or outbox ──▶ intake ──▶ IDeliveryStore ◀──▶ scheduler ──▶ buffer ──▶ processing
+"""

@@ -1,0 +1,176 @@
+"""The queues that a process has claimed for one subscriber.
+
+::
+
+    add ──▶ ready ── take ──▶ running ── put_back ──▶ ended ──▶ the scheduler releases them
+              ▲──────────────────────────────┘
+
+A fast subscriber claims ahead, which saves transactions. No claim is continued for more than a
+second, so that a slow handler does not keep work from other processes, and a pause takes effect.
+"""
+
+import heapq
+import itertools
+import threading
+import time
+from collections.abc import Iterable, Iterator, Sequence
+
+from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE
+from pragmatic_ddd.application.durable.processing import Item
+from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue
+
+_PREFETCH_SECONDS = 0.25
+_MAX_HOLD_SECONDS = 1.0
+_SMOOTHING = 0.2
+
+
+class ClaimBuffer:
+    """Hands out batches in arrival order, and never one queue to two workers. Thread-safe."""
+
+    def __init__(self, subscriber: DurableSubscriber) -> None:
+        self.subscriber = subscriber
+        self._batch_size = max(one.batch_size for one in subscriber.handlers.values())
+        self._held_until: dict[ClaimedQueue, float] = {}  # the ready and running queues
+        self._ready: list[tuple[int, int, ClaimedQueue]] = []
+        self._ready_deliveries = 0
+        self._running: dict[Item, float] = {}  # the start time of each batch, by its first item
+        self._ended: list[ClaimedQueue] = []
+        self._workers = 0
+        self._seconds_per_delivery = 0.0
+        self._is_closed = False
+        self._lock = threading.RLock()  # a signal handler may shut down
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has no queue in any state."""
+        with self._lock:
+            return not (self._held_until or self._ended)
+
+    def held(self) -> list[ClaimedQueue]:
+        """Return the queues whose leases must be renewed."""
+        with self._lock:
+            return list(self._held_until)
+
+    def running(self) -> dict[Item, float]:
+        """Return the first item and the start time of each running batch."""
+        with self._lock:
+            return dict(self._running)
+
+    def demand(self) -> int:
+        """Return how many deliveries to claim now."""
+        with self._lock:
+            concurrency, pace = self.subscriber.concurrency, self._seconds_per_delivery
+            idle = 0 if self._ready else concurrency - len(self._running)
+            stalled = time.monotonic() - _MAX_HOLD_SECONDS
+            ahead = 0
+            if pace and (idle or next(reversed(self._running.values()), 0.0) > stalled):
+                ahead = min(int(concurrency * _PREFETCH_SECONDS / pace), MAX_BATCH_SIZE)
+            if not idle and self._ready_deliveries >= ahead // 2:
+                return 0
+            batches = idle - (-ahead // self._batch_size)
+            return min(batches, MAX_BATCH_SIZE // self._batch_size) * self._batch_size
+
+    def add(self, queues: Iterable[ClaimedQueue]) -> None:
+        """Add claimed queues."""
+        with self._lock:
+            until = time.monotonic() + _MAX_HOLD_SECONDS
+            for queue in queues:
+                self._held_until[queue] = until
+                self._schedule(queue)
+
+    def add_worker(self) -> bool:
+        """Return whether the caller must start a worker, which calls ``take`` until it is empty."""
+        with self._lock:
+            wanted = min(self.subscriber.concurrency, len(self._running) + len(self._ready))
+            is_needed = self._workers < wanted
+            self._workers += is_needed
+            return is_needed
+
+    def remove_worker(self) -> None:
+        """Note that a worker could not be started."""
+        with self._lock:
+            self._workers -= 1
+
+    def take(self) -> list[Item]:
+        """Return the next batch. If there is none, the worker must end."""
+        with self._lock:
+            batch = self._next_batch()
+            if batch:
+                self._running[batch[0]] = time.monotonic()
+            else:
+                self._workers -= 1
+            return batch
+
+    def put_back(self, batch: Sequence[Item]) -> None:
+        """Take back the queues of a batch after its attempt."""
+        with self._lock:
+            pace = (time.monotonic() - self._running.pop(batch[0])) / len(batch)
+            before = self._seconds_per_delivery or pace
+            self._seconds_per_delivery = before + _SMOOTHING * (pace - before)
+            for queue in {item.queue for item in batch}:
+                self._schedule(queue)
+
+    def expire(self, *, close: bool = False) -> None:
+        """Start no more batches from the current claims; with ``close``, from later ones either."""
+        with self._lock:
+            self._is_closed |= close
+            self._held_until = dict.fromkeys(self._held_until, 0.0)
+
+    def collect(self) -> list[ClaimedQueue]:
+        """Remove and return the queues to release."""
+        with self._lock:
+            ready, self._ready, self._ready_deliveries = self._ready, [], 0
+            for *_, queue in ready:
+                self._schedule(queue)
+            ended, self._ended = self._ended, []
+            return ended
+
+    def _is_current(self, queue: ClaimedQueue) -> bool:
+        is_held = not self._is_closed and time.monotonic() < self._held_until[queue]
+        return is_held and queue.may_continue
+
+    def _schedule(self, queue: ClaimedQueue) -> None:
+        if self._is_current(queue):
+            heapq.heappush(self._ready, (queue.deliveries[queue.finished].id, id(queue), queue))
+            self._ready_deliveries += len(queue.deliveries) - queue.finished
+        else:
+            del self._held_until[queue]
+            self._ended.append(queue)
+
+    def _pop_ready(self) -> Iterator[ClaimedQueue]:
+        while self._ready:
+            *_, queue = heapq.heappop(self._ready)
+            self._ready_deliveries -= len(queue.deliveries) - queue.finished
+            if self._is_current(queue):
+                yield queue
+            else:
+                self._schedule(queue)
+
+    def _next_batch(self) -> list[Item]:
+        queues, handlers = self._pop_ready(), self.subscriber.handlers
+        if (first_queue := next(queues, None)) is None:
+            return []
+        first = first_queue.deliveries[first_queue.finished]
+        handler = handlers[first.message.event_type]
+        if handler.batch_size == 1 or first.takeovers or first.attempts:
+            return [Item(first_queue, first)]
+        key, left = handler.batch_key(first.message), handler.batch_size
+
+        def fits(one: ClaimedDelivery) -> bool:
+            is_same = handlers[one.message.event_type] is handler and one.topic == first.topic
+            is_suspect = one.takeovers or one.attempts
+            return is_same and not is_suspect and handler.batch_key(one.message) == key
+
+        runs, passed = [], []
+        for queue in itertools.chain([first_queue], queues):
+            waiting = queue.deliveries[queue.finished : queue.finished + left]
+            if run := [Item(queue, one) for one in itertools.takewhile(fits, waiting)]:
+                runs.append(run)
+            else:
+                passed.append(queue)
+            if not (left := left - len(run)):
+                break
+        for queue in passed:
+            self._schedule(queue)
+        return list(heapq.merge(*runs, key=lambda item: item.delivery.id))

@@ -1,0 +1,126 @@
+"""The settings of durable subscribers, and the retry policy of each."""
+
+import datetime as dt
+from collections.abc import Iterable
+from typing import Final, Self
+
+import attrs
+
+from pragmatic_ddd.application.arguments import between, check_type, safe_repr
+from pragmatic_ddd.application.configuration import bind
+from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.ports.configuration import IConfigurationSource
+
+MAX_DELAY: Final = dt.timedelta(days=3650)
+MAX_BATCH_SIZE: Final = 1000
+MAX_CONCURRENCY: Final = 1000
+
+_MILLISECOND = dt.timedelta(milliseconds=1)
+_HOUR = dt.timedelta(hours=1)
+
+
+@attrs.frozen(kw_only=True)
+class DurableConfig:
+    """The ``durable.*`` settings.
+
+    Attributes:
+        lease: How long after a crash another process takes over. It is renewed while a handler
+            runs, so it does not limit the handler.
+        poll_interval: How often to look for deliveries that another process has stored.
+        retention: How long finished deliveries are kept, which is the deduplication window.
+        shutdown_timeout: How long a shutdown waits for running handlers.
+    """
+
+    lease: dt.timedelta = attrs.field(
+        default=dt.timedelta(seconds=30), validator=between(dt.timedelta(seconds=1), _HOUR)
+    )
+    poll_interval: dt.timedelta = attrs.field(
+        default=dt.timedelta(seconds=1), validator=between(_MILLISECOND, _HOUR)
+    )
+    retention: dt.timedelta = attrs.field(
+        default=dt.timedelta(days=7), validator=between(_HOUR, MAX_DELAY)
+    )
+    shutdown_timeout: dt.timedelta = attrs.field(
+        default=dt.timedelta(seconds=20), validator=between(dt.timedelta(), 24 * _HOUR)
+    )
+
+    @classmethod
+    def bind(cls, source: IConfigurationSource) -> Self:
+        """Read the settings, or raise ``ConfigurationError``."""
+        return bind(cls, source, prefix="durable")
+
+
+def _exception_classes(given: Iterable[type[Exception]]) -> tuple[type[Exception], ...]:
+    found: tuple[object, ...] = tuple(given) if isinstance(given, Iterable) else (None,)  # type: ignore[redundant-expr]  # unchecked input
+    classes = tuple(one for one in found if isinstance(one, type) and issubclass(one, Exception))
+    if len(classes) < len(found):
+        raise TypeError(
+            "give_up_on and pause_on must be lists of exception classes, such as [TimeoutError], "
+            f"got {safe_repr(given)}"
+        )
+    return classes
+
+
+@attrs.frozen(kw_only=True)
+class Retry:
+    """What happens when a durable subscriber raises an exception.
+
+    If an exception matches both lists, the more specific class decides.
+
+    Attributes:
+        attempts: The number of calls, including the first, before an event is dead-lettered.
+        first_delay: The backoff after the first failure. It doubles each time, and jitter
+            shortens it by up to half.
+        max_delay: The longest backoff: by default ten minutes, or ``first_delay`` if that is more.
+        give_up_on: Exceptions that dead-letter the event at once.
+        pause_on: Exceptions that pause the whole subscriber, without using attempts. It probes
+            with one event until that raises none of them.
+    """
+
+    attempts: int = attrs.field(default=15, validator=between(1, 1_000_000))
+    first_delay: dt.timedelta = attrs.field(
+        default=dt.timedelta(seconds=1), validator=between(_MILLISECOND, MAX_DELAY)
+    )
+    max_delay: dt.timedelta | None = attrs.field(
+        default=None, validator=attrs.validators.optional(between(_MILLISECOND, MAX_DELAY))
+    )
+    give_up_on: tuple[type[Exception], ...] = attrs.field(default=(), converter=_exception_classes)
+    pause_on: tuple[type[Exception], ...] = attrs.field(default=(), converter=_exception_classes)
+
+    def __attrs_post_init__(self) -> None:
+        if self.max_delay is not None and self.max_delay < self.first_delay:
+            raise ValueError(
+                f"max_delay must be at least first_delay ({self.first_delay}), got {self.max_delay}"
+            )
+        if both := [one for one in self.give_up_on if one in self.pause_on]:
+            raise ValueError(f"list {both[0].__name__} in either give_up_on or pause_on, not both")
+
+    def delay(self, failures: int) -> dt.timedelta:
+        """Return the backoff after this many failures."""
+        cap = self.max_delay or max(self.first_delay, dt.timedelta(minutes=10))
+        return Backoff(base=self.first_delay, cap=cap).delay(failures)
+
+    def pauses(self, error: Exception) -> bool:
+        """Return whether an exception pauses the subscriber."""
+        listed = (one for one in type(error).__mro__ if one in self.pause_on + self.give_up_on)
+        return next(listed, None) in self.pause_on
+
+
+class RetryLater(Exception):  # noqa: N818  # a request, not an error
+    """Raised by a durable subscriber to be called again later, without using an attempt.
+
+    Its writes are rolled back, and the later events of the aggregate wait.
+
+    Attributes:
+        after: The delay. A negative one counts as zero.
+    """
+
+    def __init__(self, after: dt.timedelta) -> None:
+        check_type("after", after, dt.timedelta)
+        if after > MAX_DELAY:
+            raise ValueError(f"after must be at most {MAX_DELAY.days} days, got {after}")
+        super().__init__(after)
+        self.after = max(after, dt.timedelta())
+
+    def __str__(self) -> str:
+        return f"the handler asked to be called again in {self.after}"

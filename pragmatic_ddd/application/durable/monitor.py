@@ -1,0 +1,158 @@
+"""The background work of durable subscribers: health, heartbeats, metrics and the purge."""
+
+import datetime as dt
+import logging
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import attrs
+
+from pragmatic_ddd.application.durable.processing import Item
+from pragmatic_ddd.application.durable.scheduler import DeliveryScheduler
+from pragmatic_ddd.application.health import ComponentHealth
+from pragmatic_ddd.application.metrics import report_stall, report_subscriber_backlogs
+from pragmatic_ddd.application.threads import JoinableThread, WakeUp
+from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd.ports.deliveries import IDeliveryStore, Registration, SubscriberBacklog
+from pragmatic_ddd.ports.metrics import IEventMetrics, StallReason
+
+_logger = logging.getLogger(__name__)
+
+HEARTBEAT_INTERVAL: Final = dt.timedelta(seconds=10)
+UNSERVED_AFTER: Final = dt.timedelta(minutes=5)
+
+_TICK_SECONDS = 1.0
+_PURGE_SECONDS = 60.0
+_PURGE_BATCH_SIZE = 1000
+_BACKLOG_SECONDS = 10.0
+_BACKLOG_REST = 20  # times the duration of the query, which grows with the backlog
+_SHUTDOWN_SECONDS = 5.0
+
+
+@attrs.define(eq=False, kw_only=True)
+class DeliveryMonitor:
+    """Runs beside a scheduler, so that a slow query never delays a claim or a renewal.
+
+    Attributes:
+        group: The consumer group.
+        scheduler: The scheduler to watch.
+        store: The group's deliveries.
+        registrations: What this process serves.
+        retention: How long finished deliveries are kept.
+        slow_after: How long a handler may run before it is reported.
+        metrics: Receives the backlogs and the stalled time.
+    """
+
+    group: str
+    scheduler: DeliveryScheduler
+    store: IDeliveryStore
+    registrations: Sequence[Registration]
+    retention: dt.timedelta
+    slow_after: dt.timedelta
+    metrics: IEventMetrics
+    _backlogs: Sequence[SubscriberBacklog] = attrs.field(default=(), init=False)
+    _unserved: set[tuple[str, str]] = attrs.field(factory=set, init=False)
+    _slow: set[Item] = attrs.field(factory=set, init=False)
+    _checked_at: float = attrs.field(factory=time.monotonic, init=False)
+    _stop: WakeUp = attrs.field(factory=WakeUp, init=False)
+    _thread: JoinableThread | None = attrs.field(default=None, init=False)
+
+    def start(self) -> None:
+        """Report subscriptions that have left the code, and start the thread."""
+        self._heartbeat()
+        self._thread = JoinableThread("durable-monitor", self._run)
+        self._thread.start()
+
+    def shutdown(self) -> None:
+        """Stop the thread. Idempotent."""
+        self._stop.notify()
+        if self._thread is not None:
+            self._thread.join(_SHUTDOWN_SECONDS)
+
+    def check_health(self) -> ComponentHealth:
+        """Return the state. One bad event must not stop traffic, so only an outage is not ready."""
+        if not self.scheduler.is_alive:
+            return ComponentHealth.not_live("the scheduler has stopped; see the log")
+        if (since := self.scheduler.failing_since) is not None:
+            seconds = time.monotonic() - since
+            return ComponentHealth.not_ready(f"waiting for the database for {seconds:.0f} s")
+        counts = {
+            "paused subscriber(s)": sum(self.scheduler.paused.values()),
+            "event(s) being retried": sum(one.retrying for one in self._backlogs),
+            "dead letter(s)": sum(one.failed for one in self._backlogs),
+            "slow handler(s)": len(self._slow_handlers()),
+        }
+        details = [f"{count} {what}" for what, count in counts.items() if count]
+        return ComponentHealth.ready("; ".join(["running", *details]))
+
+    def _run(self) -> None:
+        due = dict.fromkeys([self._report_stalls, self._measure, self._purge], 0.0)
+        due[self._heartbeat] = time.monotonic() + HEARTBEAT_INTERVAL.total_seconds()
+        while not self._stop.sleep(min(due.values()) - time.monotonic()):
+            step = min(due, key=due.__getitem__)
+            due[step] = self._try(step) + time.monotonic()
+
+    def _try(self, step: Callable[[], float]) -> float:
+        """Run a step, and return the seconds until it is due again."""
+        try:
+            return step()
+        except Exception as error:  # the thread's outermost frame
+            _logger.log(
+                logging.DEBUG if self.scheduler.failing_since else logging.WARNING,
+                "the maintenance of durable subscribers failed and will be retried: %s",
+                error,
+                exc_info=not isinstance(error, PragmaticError),
+            )
+            return HEARTBEAT_INTERVAL.total_seconds()
+
+    def _heartbeat(self) -> float:
+        others = self.store.heartbeat(self.registrations)
+        # At the start, a subscriber that has lost an event type is reported at once, because those
+        # events will block its other ones.
+        own = {one.subscriber for one in self.registrations} if self._thread is None else ()
+        unserved = {key for key, age in others.items() if age >= UNSERVED_AFTER or key[0] in own}
+        for name, event_type in sorted(unserved - self._unserved):
+            _logger.warning(
+                "group %s stores %s for subscriber %r, which this process does not handle. Unless "
+                "another one does, these events pile up, and block that subscriber's later events "
+                "of the same aggregate. If it has left the code, run: "
+                "pragmatic-ddd subscribers remove %r --event-type %s",
+                *(self.group, event_type, name, name, event_type),
+            )
+        self._unserved = unserved
+        return HEARTBEAT_INTERVAL.total_seconds()
+
+    def _measure(self) -> float:
+        started = time.monotonic()
+        self._backlogs = self.store.backlogs()
+        report_subscriber_backlogs(self.metrics, self.group, self._backlogs)
+        return max(_BACKLOG_SECONDS, (time.monotonic() - started) * _BACKLOG_REST)
+
+    def _purge(self) -> float:
+        started = time.monotonic()
+        deleted = self.store.purge(older_than=self.retention, batch_size=_PURGE_BATCH_SIZE)
+        return time.monotonic() - started if deleted >= _PURGE_BATCH_SIZE else _PURGE_SECONDS
+
+    def _report_stalls(self) -> float:
+        now, slow = time.monotonic(), self._slow_handlers()
+        for item in slow - self._slow:
+            _logger.warning(
+                "subscriber %r has been handling event %s for more than %g s; if that is "
+                "expected, raise consumer.slow-handler-threshold",
+                item.queue.subscriber,
+                item.delivery.message.message_id,
+                self.slow_after.total_seconds(),
+            )
+        stalls = {
+            StallReason.DATABASE: self.scheduler.failing_since,
+            StallReason.SLOW_HANDLER: slow,
+        }
+        for reason, stall in stalls.items():
+            report_stall(self.metrics, self.group, reason, now - self._checked_at if stall else 0.0)
+        self._checked_at, self._slow = now, slow
+        return _TICK_SECONDS
+
+    def _slow_handlers(self) -> set[Item]:
+        threshold = time.monotonic() - self.slow_after.total_seconds()
+        return {item for item, since in self.scheduler.running().items() if since <= threshold}

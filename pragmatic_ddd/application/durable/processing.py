@@ -1,0 +1,304 @@
+"""One attempt at claimed deliveries: decode, call the handler, and classify a failure.
+
+::
+
+    failure                                     result         uses an attempt
+    RetryLater, pause_on, an outage             retry          no
+    an event version that is not known here     retry          no
+    give_up_on, an undecodable event            dead letter    yes
+    any other exception, a repeated crash       retry policy   yes
+
+The first line applies to a whole batch. After any other failure, a batch is split in halves until
+the failing event is alone.
+"""
+
+import contextlib
+import contextvars
+import datetime as dt
+import functools
+import logging
+import threading
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+import attrs
+
+from pragmatic_ddd.application.durable.config import Retry, RetryLater
+from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
+from pragmatic_ddd.application.event_origin import with_origin
+from pragmatic_ddd.application.events.consumption import is_unplaced
+from pragmatic_ddd.application.events.handler_errors import as_failure, is_from_signal
+from pragmatic_ddd.application.events.retries import error_line
+from pragmatic_ddd.application.message_context import current_delivery
+from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.domain.callables import is_true
+from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.errors import (
+    BroadcastSendError,
+    BrokerUnavailableError,
+    ClaimLostError,
+    InboxUnavailableError,
+    OutboxStoreError,
+    UnknownEventTypeError,
+)
+from pragmatic_ddd.ports.deliveries import (
+    ClaimedDelivery,
+    ClaimedQueue,
+    DeliveryResult,
+    DeliveryStatus,
+    IDeliveryStore,
+)
+from pragmatic_ddd.ports.metrics import IEventMetrics
+from pragmatic_ddd.ports.serialization import IEventSerializer
+
+_logger = logging.getLogger(__name__)
+
+WAIT_BACKOFF = Backoff(base=dt.timedelta(milliseconds=500), cap=dt.timedelta(seconds=30))
+_MIN_RETRY_LATER = dt.timedelta(milliseconds=10)
+_MAX_PROBE_INTERVAL = dt.timedelta(minutes=1)
+_ISOLATION_WAIT_SECONDS = 10.0
+
+_running: "contextvars.ContextVar[DeliveryProcessor | None]" = contextvars.ContextVar(
+    "durable_processor", default=None
+)
+
+
+class Item(NamedTuple):
+    """A delivery in a batch, which has each queue's next deliveries in order."""
+
+    queue: ClaimedQueue
+    delivery: ClaimedDelivery
+
+
+@attrs.frozen(eq=False, kw_only=True)
+class DeliveryProcessor:
+    """Handles batches, and notes the progress in their queues. Thread-safe.
+
+    Attributes:
+        store: The group's deliveries.
+        serializer: Deserializes events.
+        metrics: Counts calls and failures.
+        on_failure: Called with each failed delivery, once its queue has the result.
+    """
+
+    store: IDeliveryStore
+    serializer: IEventSerializer
+    metrics: IEventMetrics
+    on_failure: Callable[[Item, Exception], None] = lambda *_: None
+    _isolation: threading.Lock = attrs.field(factory=threading.Lock, init=False)
+
+    @property
+    def is_in_handler(self) -> bool:
+        """Whether the caller is one of this processor's handlers."""
+        return _running.get() is self
+
+    def process(self, subscriber: DurableSubscriber, batch: Sequence[Item]) -> bool:
+        """Handle a batch for one handler. Return whether an error has paused the subscriber."""
+        first = batch[0]
+        handler = subscriber.handlers[first.delivery.message.event_type]
+        attempt = _Attempt(self, subscriber, handler)
+        if first.delivery.has_crashed:
+            crash = RuntimeError("the process crashed or lost its lease while handling this event")
+            attempt.fail(first, crash, _counted(first.delivery, handler.retry))
+        elif first.delivery.takeovers:
+            with self._isolated(subscriber, first.delivery):
+                attempt.run_after_takeover(first)
+        else:
+            attempt.run(batch)
+        if attempt.pause is not None or first.queue.is_probe:
+            self._set_probe(subscriber, attempt.pause, was_paused=first.queue.is_probe)
+        return attempt.pause is not None
+
+    @contextlib.contextmanager
+    def _isolated(self, subscriber: DurableSubscriber, delivery: ClaimedDelivery) -> Iterator[None]:
+        """Keep suspects apart, so that the one that crashes does not use the others' attempts."""
+        acquire = functools.partial(self._isolation.acquire, timeout=_ISOLATION_WAIT_SECONDS)
+        is_held = delivery.takeovers > 1 and subscriber.workers.blocking(acquire)
+        try:
+            yield
+        finally:
+            if is_held:
+                self._isolation.release()
+
+    def _set_probe(
+        self, subscriber: DurableSubscriber, pause: DeliveryResult | None, *, was_paused: bool
+    ) -> None:
+        name = subscriber.name
+        try:
+            subscriber.workers.blocking(lambda: self.store.set_probe(name, pause))
+        except OutboxStoreError as error:  # the next event or probe repeats it
+            _logger.warning("subscriber %r could not be paused or resumed: %s", name, error)
+            return
+        if pause is None:
+            _logger.info("subscriber %r has resumed", name)
+        elif not was_paused:
+            _logger.warning("subscriber %r is paused until a probe succeeds: %s", name, pause.error)
+
+
+@attrs.define(eq=False)
+class _Attempt:
+    """The handling of one batch."""
+
+    processor: DeliveryProcessor
+    subscriber: DurableSubscriber
+    handler: DurableHandler
+    pause: DeliveryResult | None = None
+
+    def run_after_takeover(self, item: Item) -> None:
+        mark = functools.partial(self.processor.store.mark_started, item.delivery)
+        try:
+            is_held = self.subscriber.workers.blocking(mark)
+        except OutboxStoreError as error:
+            self.fail(item, error, _waiting(item.delivery))
+            return
+        if is_held:
+            self.run([item])
+        else:
+            item.queue.deadline = 0.0
+
+    def run(self, batch: Sequence[Item]) -> None:
+        # Decoded for each call, because a failed one may have changed its events.
+        events = self._decode(batch)
+        if not events or self.pause is not None:
+            return
+        batch = list(events)
+        try:
+            is_marked = contextvars.Context().run(self._call, events)
+        except BaseException as raised:
+            if is_from_signal(raised):
+                raise
+            error = as_failure(raised)
+        else:
+            self._finish(batch, is_marked=is_marked)
+            return
+        self._handle_failure(batch, error)  # outside `except`, or later errors would chain to it
+
+    def fail(self, item: Item, error: Exception, result: DeliveryResult) -> None:
+        text = "".join(traceback.format_exception(error))
+        item.queue.result = attrs.evolve(result, error=error_line(error), traceback=text)
+        if not isinstance(error, RetryLater):
+            self._report(item.delivery, error, item.queue.result)
+        self.processor.on_failure(item, error)
+
+    def _decode(self, batch: Sequence[Item]) -> dict[Item, DomainEvent]:
+        """Return the events of each queue up to its first failure."""
+        events: dict[Item, DomainEvent] = {}
+        next_index: dict[ClaimedQueue, int] = {}
+        for item in batch:
+            queue, message = item.queue, item.delivery.message
+            index = next_index.get(queue, queue.finished)
+            if not queue.may_continue or queue.deliveries[index] is not item.delivery:
+                continue
+            try:
+                event = self.processor.serializer.deserialize(
+                    message.payload,
+                    event_type=message.event_type,
+                    event_version=message.event_version,
+                )
+                events[item], next_index[queue] = with_origin(event, message), index + 1
+            except Exception as error:  # noqa: BLE001  # recorded once it is first in its queue
+                if index == queue.finished:
+                    is_newer = isinstance(error, UnknownEventTypeError)
+                    self.fail(item, error, _waiting(item.delivery) if is_newer else _DEAD_LETTER)
+        return events
+
+    def _call(self, events: dict[Item, DomainEvent]) -> bool:
+        deliveries, wanted = [item.delivery for item in events], list(events.values())
+        _running.set(self.processor)
+        current_delivery.set((deliveries[0].topic, deliveries[0].attempts + 1))
+        if (condition := self.handler.condition) is not None:
+            wanted = self.subscriber.workers.blocking(
+                lambda: [one for one in events.values() if is_true("condition", condition(one))]
+            )
+        is_marked = bool(wanted) and self.handler.call(wanted, deliveries)
+        for event in wanted:
+            self.processor.metrics.consumed(event.event_type, self.subscriber.name)
+        return is_marked
+
+    def _finish(self, batch: Sequence[Item], *, is_marked: bool) -> None:
+        """Mark deliveries before their successors start, so that a crash cannot reorder them."""
+        deliveries = [item.delivery for item in batch]
+        try:
+            if not is_marked:
+                self.subscriber.workers.blocking(lambda: self.processor.store.complete(deliveries))
+        except ClaimLostError as error:
+            self._handle_failure(batch, error)
+        except OutboxStoreError as error:
+            _logger.warning(
+                "subscriber %r will record its result later: %s", self.subscriber.name, error
+            )
+            for item in batch:
+                item.queue.unmarked += 1
+        else:
+            for item in batch:
+                item.queue.finished += 1
+
+    def _handle_failure(self, batch: Sequence[Item], error: Exception) -> None:
+        retry, first = self.handler.retry, batch[0]
+        if self._uncounted(first.delivery, error) is not None:
+            for item in batch:
+                if item.queue.result is None and (result := self._uncounted(item.delivery, error)):
+                    self.fail(item, error, result)
+        elif len(batch) > 1:
+            _logger.warning(
+                "subscriber %r: a batch of %d events failed, and is split: %s",
+                *(self.subscriber.name, len(batch), error_line(error)),
+            )
+            self.run(batch[: len(batch) // 2])
+            self.run(batch[len(batch) // 2 :])
+        elif isinstance(error, retry.give_up_on) or is_unplaced(
+            error, first.delivery.message.message_id
+        ):
+            self.fail(first, error, _DEAD_LETTER)
+        else:
+            self.fail(first, error, _counted(first.delivery, retry))
+
+    def _uncounted(self, delivery: ClaimedDelivery, error: Exception) -> DeliveryResult | None:
+        """Return the result of an error that is not the event's fault, and note a pause."""
+        retry = self.handler.retry
+        if isinstance(error, RetryLater):
+            return _retrying(max(error.after, _MIN_RETRY_LATER))
+        cause = error.__cause__ if isinstance(error, BroadcastSendError) else error
+        if isinstance(cause, InboxUnavailableError | BrokerUnavailableError | ClaimLostError):
+            return _waiting(delivery)
+        if not retry.pauses(error):
+            return None
+        pause = _retrying(min(retry.first_delay, _MAX_PROBE_INTERVAL))
+        self.pause = attrs.evolve(pause, error=error_line(error))
+        return _retrying(min(retry.delay(delivery.failures + 1), _MAX_PROBE_INTERVAL))
+
+    def _report(self, delivery: ClaimedDelivery, error: Exception, result: DeliveryResult) -> None:
+        message, name = delivery.message, self.subscriber.name
+        is_dead = result.status is DeliveryStatus.FAILED
+        self.processor.metrics.consume_failed(message.event_type, name, final=is_dead)
+        if is_dead:
+            outcome = "dead-lettered it; later events of its aggregate wait for a replay or skip"
+        else:
+            used = f"attempt {delivery.attempts + 1} of {self.handler.retry.attempts}"
+            used = used if result.counted else "no attempt used"
+            outcome = f"will retry in {result.retry_in.total_seconds():.1f} s ({used})"
+        _logger.log(
+            logging.ERROR if is_dead else logging.WARNING,
+            "event %s (%s of %r): subscriber %r failed and %s: %s",
+            *(message.message_id, message.event_type, message.aggregate_id),
+            *(name, outcome, result.error),
+            exc_info=error if is_dead or (result.counted and not delivery.attempts) else None,
+        )
+
+
+_DEAD_LETTER = DeliveryResult(status=DeliveryStatus.FAILED, counted=True)
+
+
+def _counted(delivery: ClaimedDelivery, retry: Retry) -> DeliveryResult:
+    if delivery.attempts + 1 >= retry.attempts:
+        return _DEAD_LETTER
+    return attrs.evolve(_retrying(retry.delay(delivery.attempts + 1)), counted=True)
+
+
+def _waiting(delivery: ClaimedDelivery) -> DeliveryResult:
+    return _retrying(WAIT_BACKOFF.delay(delivery.failures - delivery.attempts + 1))
+
+
+def _retrying(delay: dt.timedelta) -> DeliveryResult:
+    return DeliveryResult(status=DeliveryStatus.RETRYING, retry_in=delay)

@@ -1,0 +1,242 @@
+"""The thread that claims, renews and releases queues for all durable subscribers of a process."""
+
+import datetime as dt
+import functools
+import logging
+import math
+import time
+from collections.abc import Collection, Sequence
+
+import attrs
+
+from pragmatic_ddd.application.durable.buffer import ClaimBuffer
+from pragmatic_ddd.application.durable.config import DurableConfig
+from pragmatic_ddd.application.durable.processing import WAIT_BACKOFF, DeliveryProcessor, Item
+from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
+from pragmatic_ddd.application.events.retries import error_line
+from pragmatic_ddd.application.outbox.backoff import Backoff
+from pragmatic_ddd.application.threads import JoinableThread, WakeUp
+from pragmatic_ddd.errors import PragmaticError
+from pragmatic_ddd.ports.deliveries import ClaimedQueue, DeliveryResult, DeliveryStatus
+
+_logger = logging.getLogger(__name__)
+
+_BUSY_TICK_SECONDS = 0.1
+_REMINDER_SECONDS = 60.0
+_RELEASE_SECONDS = 3.0
+_RENEW_AT = 2 / 3  # of the lease remaining
+_ERROR_BACKOFF = Backoff(base=dt.timedelta(milliseconds=100), cap=dt.timedelta(seconds=2))
+_LOCK_BACKOFF = Backoff(base=dt.timedelta(milliseconds=5), cap=dt.timedelta(milliseconds=500))
+
+
+class DeliveryScheduler:
+    """Keeps the workers of each subscriber supplied. It is started once.
+
+    Attributes:
+        failing_since: The monotonic time since which the database has been failing, if it is.
+        paused: Whether each subscriber was paused at its last claim.
+        activity: Changes whenever deliveries are stored or released in this process.
+    """
+
+    def __init__(
+        self,
+        processor: DeliveryProcessor,
+        subscribers: Sequence[DurableSubscriber],
+        config: DurableConfig,
+    ) -> None:
+        self.failing_since: float | None = None
+        self.paused = {one.name: False for one in subscribers}
+        self.activity = object()
+        self._processor, self._store, self._config = processor, processor.store, config
+        self._buffers = {one.name: ClaimBuffer(one) for one in subscribers}
+        self._claim_at = dict.fromkeys(self._buffers, 0.0)
+        self._woken: set[str] = set()
+        self._to_release: list[ClaimedQueue] = []
+        self._is_releasing = False
+        self._failures = self._locked_rounds = 0
+        self._log_at, self._stop_at = 0.0, math.inf
+        self._wake_up = WakeUp()
+        self._thread = JoinableThread("durable-scheduler", self._run)
+
+    @property
+    def is_alive(self) -> bool:
+        """Whether the thread is running."""
+        return self._thread.is_alive()
+
+    def start(self) -> None:
+        """Start the thread."""
+        self._thread.start()
+
+    def wake(self, subscribers: Collection[str]) -> None:
+        """Claim for these subscribers without waiting for the next poll. Never blocks."""
+        self.activity = object()
+        self._woken.update(self._buffers.keys() & subscribers)
+        self._wake_up.notify()
+
+    def running(self) -> dict[Item, float]:
+        """Return the first item and the monotonic start time of each running batch."""
+        return {item: at for one in self._buffers.values() for item, at in one.running().items()}
+
+    def is_idle(self) -> bool:
+        """Return whether no delivery for these subscribers is due, or running in any process."""
+        if self._has_claims():
+            return False
+        if not self._store.has_work([one.subscriber.request(1) for one in self._buffers.values()]):
+            return not self._has_claims()
+        self.wake(self._buffers)
+        return False
+
+    def shutdown(self) -> None:
+        """Let running handlers finish, and release the other deliveries. Idempotent."""
+        seconds = self._config.shutdown_timeout.total_seconds()
+        self._stop_at = min(self._stop_at, time.monotonic() + seconds)
+        for buffer in self._buffers.values():
+            buffer.expire(close=True)
+        self._wake_up.notify()
+        if not self._processor.is_in_handler:  # the thread waits for that handler
+            self._thread.join(seconds + 2 * _RELEASE_SECONDS)
+
+    def _has_claims(self) -> bool:
+        is_empty = all(one.is_empty for one in self._buffers.values())
+        return not is_empty or self._is_releasing
+
+    def _run(self) -> None:
+        while self._stop_at == math.inf or (self.running() and time.monotonic() < self._stop_at):
+            wait = self._round()
+            if self._failures and self._stop_at == math.inf:
+                time.sleep(_BUSY_TICK_SECONDS)  # wake-ups must not turn the backoff into a spin
+            self._wake_up.sleep(wait)
+        end = time.monotonic() + _RELEASE_SECONDS
+        while (wait := self._round()) < end - time.monotonic() and self._to_release:
+            time.sleep(wait)
+        for item in self.running():
+            _logger.error(
+                "subscriber %r is still handling event %s after durable.shutdown-timeout; unless "
+                "it commits, the event is handled again when its lease has expired",
+                *(item.queue.subscriber, item.delivery.message.message_id),
+            )
+        for buffer in self._buffers.values():
+            buffer.subscriber.workers.close()
+
+    def _round(self) -> float:
+        """Return the seconds until the next round. Never raises."""
+        try:
+            self._renew()
+            self._release()
+            if self._stop_at == math.inf:
+                self._claim()
+        except BaseException as error:  # noqa: BLE001  # logged; the thread must survive
+            self._report(error)
+            return _ERROR_BACKOFF.delay(self._failures).total_seconds()
+        if self._failures:
+            self.failing_since, self._failures, self._log_at = None, 0, 0.0
+            _logger.info("durable subscribers have resumed")
+        waits = [self._config.poll_interval.total_seconds()]
+        if self._to_release:
+            waits.append(_LOCK_BACKOFF.delay(self._locked_rounds).total_seconds())
+        for name, buffer in self._buffers.items():
+            if not buffer.is_empty:
+                waits.append(_BUSY_TICK_SECONDS)
+            if self._stop_at == math.inf and buffer.demand():
+                waits.append(self._claim_at[name] - time.monotonic())
+        return max(min(waits), 0.0)
+
+    def _renew(self) -> None:
+        soon = time.monotonic() + self._config.lease.total_seconds() * _RENEW_AT
+        held = [queue for one in self._buffers.values() for queue in one.held()]
+        held = [queue for queue in (*held, *self._to_release) if queue.deadline]
+        if any(queue.deadline < soon for queue in held):
+            self._store.renew(held)
+
+    def _release(self) -> None:
+        self._is_releasing = self._has_claims()
+        for buffer in self._buffers.values():
+            self._to_release += buffer.collect()
+        if queues := self._to_release:
+            if self._failures:
+                _refund_attempts(queues)
+            self.activity = object()
+            self._to_release = list(self._store.release(queues))
+            is_stuck = len(self._to_release) == len(queues)
+            self._locked_rounds = self._locked_rounds + 1 if is_stuck else 0
+            names = {queue.subscriber for queue in queues}
+            for name, buffer in self._buffers.items():
+                handlers = buffer.subscriber.handlers.values()
+                if name in names or any(names.intersection(one.depends_on) for one in handlers):
+                    self._claim_at[name] = 0.0
+        self._is_releasing = bool(self._to_release)
+
+    def _claim(self) -> None:
+        while self._woken:
+            self._claim_at[self._woken.pop()] = 0.0
+        now, poll = time.monotonic(), self._config.poll_interval
+        requests = [
+            buffer.subscriber.request(limit)
+            for name, buffer in self._buffers.items()
+            if self._claim_at[name] <= now and (limit := buffer.demand())
+        ]
+        claims = self._store.claim(requests) if requests else ()
+        now = time.monotonic()
+        for request, claim in zip(requests, claims, strict=True):
+            name, wait = request.subscriber, poll if claim.next_in is None else claim.next_in
+            self._claim_at[name] = now + min(wait, poll).total_seconds()
+            self.paused[name] = claim.is_paused
+            if claim.is_paused:
+                self._buffers[name].expire()
+            self._buffers[name].add(claim.queues)
+        for buffer in self._buffers.values():
+            self._start_workers(buffer)
+
+    def _start_workers(self, buffer: ClaimBuffer) -> None:
+        subscriber, work = buffer.subscriber, functools.partial(self._work, buffer)
+        for _ in range(subscriber.concurrency):
+            if not buffer.add_worker():
+                return
+            try:
+                subscriber.workers.start(f"subscriber {subscriber.name}", work)
+            except RuntimeError:
+                buffer.remove_worker()
+                raise
+
+    def _work(self, buffer: ClaimBuffer) -> None:
+        name = buffer.subscriber.name
+        while batch := buffer.take():
+            try:
+                if self._processor.process(buffer.subscriber, batch):
+                    buffer.expire()
+            except BaseException as error:  # the worker's outermost frame
+                _logger.exception("subscriber %r: unexpected error; retrying", name)
+                result = DeliveryResult(
+                    status=DeliveryStatus.RETRYING,
+                    error=error_line(error),
+                    retry_in=WAIT_BACKOFF.cap,
+                )
+                for queue in (item.queue for item in batch if item.queue.may_continue):
+                    queue.result = result
+            buffer.put_back(batch)
+            is_due = name in self._woken or self._claim_at[name] <= time.monotonic()
+            if is_due and buffer.demand():
+                self._wake_up.notify()
+        self._wake_up.notify()
+
+    def _report(self, error: BaseException) -> None:
+        now = time.monotonic()
+        self._failures += 1
+        self.failing_since = self.failing_since or now
+        if now >= self._log_at:
+            self._log_at = now + _REMINDER_SECONDS
+            is_known = isinstance(error, PragmaticError)
+            _logger.log(
+                logging.WARNING if getattr(error, "retryable", False) else logging.ERROR,
+                "durable subscribers cannot claim or release events, and wait without using "
+                "attempts: %s",
+                error_line(error),
+                exc_info=None if is_known else error,
+            )
+
+
+def _refund_attempts(queues: Sequence[ClaimedQueue]) -> None:
+    """Do not count failures during an outage: the handler may have used a session of its own."""
+    for queue in queues:
+        if queue.result is not None and queue.result.counted:
+            queue.result = attrs.evolve(queue.result, status=DeliveryStatus.RETRYING, counted=False)

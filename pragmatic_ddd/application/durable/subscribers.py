@@ -1,0 +1,94 @@
+"""What the scheduler needs to know about a durable subscriber."""
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import Protocol, TypeVar
+
+import attrs
+
+from pragmatic_ddd.application.durable.config import Retry
+from pragmatic_ddd.application.threads import ReusedThreads, Task
+from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimRequest
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+
+T = TypeVar("T")
+
+
+class IWorkers(Protocol):
+    """Runs a subscriber's workers, as threads or as tasks of an event loop."""
+
+    def start(self, name: str, work: Callable[[], None]) -> None:
+        """Start a worker, or raise ``RuntimeError``. Only one thread calls this."""
+
+    def blocking(self, function: Callable[[], T]) -> T:
+        """Call a blocking function from a worker."""
+
+    def close(self) -> None:
+        """Stop idle threads."""
+
+
+@attrs.frozen
+class ThreadWorkers:
+    """Runs each worker in a thread; see ``IWorkers``."""
+
+    _threads: ReusedThreads = attrs.field(factory=ReusedThreads, init=False)
+
+    def start(self, name: str, work: Callable[[], None]) -> None:
+        """Start a worker in an idle thread, or in a new one."""
+        self._threads.start(Task(name, work))
+
+    def blocking(self, function: Callable[[], T]) -> T:
+        """Call the function in the worker's own thread."""
+        return function()
+
+    def close(self) -> None:
+        """Stop idle threads."""
+        self._threads.end()
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class DurableHandler:
+    """One function of a subscriber.
+
+    Attributes:
+        call: Handles events. It returns whether it has marked the deliveries as DONE in its own
+            transaction. They include those whose condition was false.
+        condition: Returns whether to handle an event. It may block.
+        retry: The retry policy.
+        depends_on: The subscribers that come first.
+        batch_size: The maximum number of deliveries per call.
+        batch_key: Only messages with equal keys share a call.
+    """
+
+    call: Callable[[Sequence[DomainEvent], Sequence[ClaimedDelivery]], bool]
+    condition: Callable[[DomainEvent], object] | None = None
+    retry: Retry = attrs.Factory(Retry)
+    depends_on: Sequence[str] = ()
+    batch_size: int = 1
+    batch_key: Callable[[OutboxMessage], Hashable] = lambda _: None
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class DurableSubscriber:
+    """All handlers with one name. They share one queue for each aggregate.
+
+    Attributes:
+        name: The subscriber's name.
+        handlers: The handler for each event name and alias.
+        concurrency: The maximum number of workers.
+        workers: Runs them.
+    """
+
+    name: str
+    handlers: Mapping[str, DurableHandler]
+    concurrency: int = 1
+    workers: IWorkers = attrs.Factory(ThreadWorkers)
+
+    def request(self, limit: int) -> ClaimRequest:
+        """Return a request for up to ``limit`` deliveries."""
+        return ClaimRequest(
+            subscriber=self.name,
+            dependencies={name: one.depends_on for name, one in self.handlers.items()},
+            limit=limit,
+            concurrency=self.concurrency,
+        )

@@ -1,0 +1,262 @@
+"""Port: where events wait for durable subscribers.
+
+A *delivery* is one message for one subscriber. A *queue* holds the unfinished deliveries of one
+subscriber and aggregate, in arrival order. A process claims whole queues::
+
+    PENDING ──▶ DONE
+       │          ▲
+       └──▶ RETRYING ──▶ FAILED ──skip──▶ SKIPPED
+                            └────replay──▶ PENDING
+"""
+
+import datetime as dt
+import enum
+import time
+from abc import abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from typing import Protocol
+
+import attrs
+
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+
+
+class DeliveryStatus(enum.StrEnum):
+    """The state of a delivery.
+
+    Attributes:
+        PENDING: Waiting or running, and it has not failed.
+        RETRYING: It has failed and will be retried. It blocks its queue.
+        FAILED: A dead letter. It blocks its queue until an operator replays or skips it.
+        DONE: Handled. The row has no payload, and deduplicates until it is purged.
+        SKIPPED: An operator decided not to handle it.
+    """
+
+    PENDING = "PENDING"
+    RETRYING = "RETRYING"
+    FAILED = "FAILED"
+    DONE = "DONE"
+    SKIPPED = "SKIPPED"
+
+
+@attrs.frozen(kw_only=True)
+class Registration:
+    """What any process of a group needs to store one event name for one subscriber.
+
+    Attributes:
+        subscriber: The subscriber's name.
+        event_type: An event's name, or one of its aliases.
+        delay: The time between storing a delivery and its first attempt.
+        is_ordered: If false, each delivery gets a queue of its own.
+        depends_on: The subscribers that must finish the same message first.
+    """
+
+    subscriber: str
+    event_type: str
+    delay: dt.timedelta = dt.timedelta()
+    is_ordered: bool = True
+    depends_on: Sequence[str] = ()
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class ClaimedDelivery:
+    """A delivery in a claimed queue.
+
+    Attributes:
+        id: The row id.
+        message: The message as it was received.
+        topic: The topic that it came from, or an empty string.
+        attempts: The failures that count toward the limit.
+        failures: All failures.
+        takeovers: How often a claim on it has expired. It also fences the previous owners.
+        has_crashed: Whether a claim expired after ``mark_started``.
+    """
+
+    id: int
+    message: OutboxMessage
+    topic: str = ""
+    attempts: int = 0
+    failures: int = 0
+    takeovers: int = 0
+    has_crashed: bool = False
+
+
+@attrs.frozen(kw_only=True)
+class DeliveryResult:
+    """A failed attempt that is not recorded yet.
+
+    Attributes:
+        status: RETRYING or FAILED.
+        error: The error in one line.
+        traceback: Its traceback.
+        counted: Whether it uses an attempt.
+        retry_in: The delay until the next attempt.
+    """
+
+    status: DeliveryStatus
+    error: str = ""
+    traceback: str = ""
+    counted: bool = False
+    retry_in: dt.timedelta = dt.timedelta()
+
+
+@attrs.define(kw_only=True, eq=False)
+class ClaimedQueue:
+    """The first deliveries of a queue, and their owner's progress.
+
+    Attributes:
+        key: Identifies the queue.
+        subscriber: The subscriber's name.
+        claim_token: Proves ownership.
+        deadline: The ``time.monotonic()`` value after which no handler may start.
+        deliveries: Consecutive deliveries that are due and whose dependencies have finished.
+        is_probe: Whether it tests if a subscriber that an error has paused can resume.
+        finished: How many of them are recorded as DONE.
+        unmarked: How many more were handled, but could not be recorded.
+        result: The failure of the next one.
+    """
+
+    key: str
+    subscriber: str
+    claim_token: str
+    deadline: float = 0.0
+    deliveries: Sequence[ClaimedDelivery]
+    is_probe: bool = False
+    finished: int = 0
+    unmarked: int = 0
+    result: DeliveryResult | None = None
+
+    @property
+    def may_continue(self) -> bool:
+        """Whether the next delivery may start."""
+        is_open = self.result is None and not self.unmarked and self.finished < len(self.deliveries)
+        return is_open and time.monotonic() < self.deadline
+
+
+@attrs.frozen(kw_only=True)
+class ClaimRequest:
+    """What a process can handle for one subscriber.
+
+    Attributes:
+        subscriber: The subscriber's name.
+        dependencies: For each event name that it handles, the subscribers that come first.
+        limit: The maximum number of deliveries.
+        concurrency: The number of queues that it handles at once.
+    """
+
+    subscriber: str
+    dependencies: Mapping[str, Sequence[str]]
+    limit: int
+    concurrency: int = 1
+
+
+@attrs.frozen(kw_only=True)
+class Claim:
+    """The response to a ``ClaimRequest``.
+
+    Attributes:
+        queues: The claimed queues.
+        next_in: When another claim may find more, or ``None`` if nothing is scheduled.
+        is_paused: Whether an operator or an error has paused the subscriber.
+    """
+
+    queues: Sequence[ClaimedQueue] = ()
+    next_in: dt.timedelta | None = None
+    is_paused: bool = False
+
+
+@attrs.frozen(kw_only=True)
+class SubscriberBacklog:
+    """The unfinished deliveries of one durable subscriber.
+
+    Attributes:
+        group: The consumer group.
+        name: The subscriber's name.
+        pending: The PENDING and RETRYING deliveries.
+        retrying: The RETRYING ones among them.
+        failed: The dead letters.
+        oldest_pending_age: The age of the oldest pending delivery, less the subscriber's delay.
+        paused: Whether an operator or an error has paused it.
+    """
+
+    group: str
+    name: str
+    pending: int
+    retrying: int
+    failed: int
+    oldest_pending_age: dt.timedelta
+    paused: bool
+
+
+class IDeliveryStore(Protocol):
+    """The deliveries of one consumer group. Thread-safe.
+
+    Each method is one transaction. It raises ``OutboxStoreError`` if the database fails, and can
+    then be repeated.
+    """
+
+    @abstractmethod
+    def register(self, registrations: Sequence[Registration]) -> None:
+        """Add or update subscriptions. It never removes one."""
+
+    @abstractmethod
+    def heartbeat(
+        self, registrations: Sequence[Registration]
+    ) -> Mapping[tuple[str, str], dt.timedelta]:
+        """Record that this process serves these subscriptions, and restore any that are missing.
+
+        Returns:
+            For each other subscriber and event name of the group, the time since it was served.
+        """
+
+    @abstractmethod
+    def event_types(self) -> Collection[str]:
+        """Return the event names that have a subscription."""
+
+    @abstractmethod
+    def store(self, events: Sequence[ReceivedEvent]) -> Mapping[str, Collection[str]]:
+        """Append events to the queues of all registered subscribers, ignoring duplicates.
+
+        Returns:
+            The subscribers of each event name that has any.
+
+        Raises:
+            EventDeserializationError: An event can never be stored. None was stored.
+        """
+
+    @abstractmethod
+    def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:
+        """Claim due queues for each request, and recover those whose lease has expired."""
+
+    @abstractmethod
+    def renew(self, queues: Sequence[ClaimedQueue]) -> None:
+        """Extend leases and set each ``deadline``: to zero if lost, unchanged if it is locked."""
+
+    @abstractmethod
+    def release(self, queues: Sequence[ClaimedQueue]) -> Sequence[ClaimedQueue]:
+        """Record progress, end the claims and wake dependents. Return the queues to pass again."""
+
+    @abstractmethod
+    def mark_started(self, delivery: ClaimedDelivery) -> bool:
+        """Record that a handler is about to run. Return ``False`` if the claim was lost."""
+
+    @abstractmethod
+    def complete(self, deliveries: Sequence[ClaimedDelivery]) -> None:
+        """Mark deliveries as DONE, or raise ``ClaimLostError`` and mark none."""
+
+    @abstractmethod
+    def set_probe(self, subscriber: str, pause: DeliveryResult | None) -> None:
+        """Pause a subscriber until a probe after ``retry_in``; with ``None``, end that pause."""
+
+    @abstractmethod
+    def has_work(self, requests: Sequence[ClaimRequest]) -> bool:
+        """Return whether one of these subscribers has a claimed queue, or could claim one."""
+
+    @abstractmethod
+    def backlogs(self) -> Sequence[SubscriberBacklog]:
+        """Return the backlog of each subscriber."""
+
+    @abstractmethod
+    def purge(self, *, older_than: dt.timedelta, batch_size: int) -> int:
+        """Delete up to ``batch_size`` DONE and SKIPPED deliveries, and return their number."""
