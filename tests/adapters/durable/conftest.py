@@ -1,0 +1,50 @@
+import contextlib
+
+import pytest
+import sqlalchemy as sa
+
+from tests.adapters.durable.service import Base, an_app
+from tests.databases import own_database
+
+
+@pytest.fixture(scope="module")
+def database_named(tmp_path_factory):
+    engines = {}
+
+    def get(name):
+        if name not in engines:
+            url = stack.enter_context(own_database(name, tmp_path_factory.mktemp("durable")))
+            engines[name] = sa.create_engine(url)
+            stack.callback(engines[name].dispose)
+            an_app(sa.create_engine("sqlite://"))  # adds the tables
+            Base.metadata.create_all(engines[name])
+        return engines[name]
+
+    with contextlib.ExitStack() as stack:
+        yield get
+
+
+@pytest.fixture
+def database(request, database_named):
+    """An engine for inspecting empty tables; SQLite unless the test is parametrized."""
+    engine = database_named(getattr(request, "param", "sqlite"))
+    with engine.begin() as connection:
+        for table in Base.metadata.sorted_tables:
+            connection.execute(sa.delete(table))
+    return engine
+
+
+@pytest.fixture
+def new_engine(database):
+    def create(url=database.url, **options):
+        engine = sa.create_engine(url, **options)
+        stack.callback(engine.dispose)
+        return engine
+
+    with contextlib.ExitStack() as stack:
+        yield create
+
+
+@pytest.fixture
+def app(new_engine):
+    return an_app(new_engine())

@@ -1,0 +1,343 @@
+"""The delivery store's protocol, step by step on each database."""
+
+import datetime as dt
+import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import attrs
+import pytest
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+
+from pragmatic_ddd.errors import (
+    ClaimLostError,
+    EventDeserializationError,
+    OutboxSchemaError,
+    OutboxStoreError,
+)
+from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
+from pragmatic_ddd.ports.deliveries import (
+    ClaimRequest,
+    DeliveryResult,
+    DeliveryStatus,
+    Registration,
+)
+from pragmatic_ddd_sqlalchemy import durable_ddl, durable_tables, make_sqlite_safe, validate_schema
+from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from tests.adapters.durable.service import (
+    HOUR,
+    TABLES,
+    change,
+    on_every_database,
+    on_servers,
+    pass_time,
+    rows,
+    states,
+)
+from tests.databases import EVERY_DATABASE, own_database
+
+SHIP = Registration(subscriber="ship", event_type="step")
+MAIL = Registration(subscriber="mail", event_type="step")
+DEAD = DeliveryResult(status=DeliveryStatus.FAILED, error="né\0 🙂", traceback="'\\%", counted=True)
+
+
+@pytest.fixture
+def transactions(new_engine):
+    transactions = DeliveryTransactions(make_sqlite_safe(new_engine()), TABLES, HOUR)
+    yield transactions
+    transactions.close()
+
+
+@pytest.fixture
+def store(transactions):
+    store = SqlAlchemyDeliveryStore(transactions, TABLES, "shop", HOUR)
+    store.register([SHIP])
+    return store
+
+
+def events(labels, **fields):
+    defaults = {"aggregate_type": "order", "event_type": "step", "payload": b"{}"}
+    return [
+        ReceivedEvent(
+            message=OutboxMessage(
+                **{"message_id": one, "aggregate_id": one[0], "aggregate_version": int(one[1:])}
+                | defaults
+                | fields
+            )
+        )
+        for one in labels.split()
+    ]
+
+
+def claim(store, subscriber="ship", *, limit=1000, depends_on=(), event_type="step"):
+    request = ClaimRequest(
+        subscriber=subscriber, dependencies={event_type: depends_on}, limit=limit
+    )
+    return store.claim([request])[0].queues
+
+
+def labels(queues):
+    return " ".join(one.message.message_id for queue in queues for one in queue.deliveries)
+
+
+def finish(store, queues):
+    for queue in queues:
+        store.complete(queue.deliveries)
+        queue.finished = len(queue.deliveries)
+    assert not store.release(queues)
+
+
+@on_every_database
+def test_a_message_is_returned_unchanged(store):
+    payload = '{"a": "🙂 \\" \\\\ %s :x\n"}'.encode()
+    (event,) = events(
+        "a1", payload=payload, headers={"t": "é'"}, aggregate_type="", aggregate_version=None
+    )
+    store.store([attrs.evolve(event, topic="orders")])
+    ((delivery,),) = [one.deliveries for one in claim(store)]
+    assert (delivery.message, delivery.topic) == (event.message, "orders")
+
+
+@on_every_database
+def test_a_claimed_queue_holds_back_later_events_until_it_is_released(store, database):
+    store.store(events("a1 a2"))
+    first = claim(store)
+    store.store(events("a3 b1"))
+    second = claim(store)
+    finish(store, [*first, *second])
+    third = claim(store)
+    finish(store, third)
+    assert list(map(labels, [first, second, third])) == ["a1 a2", "b1", "a3"]
+    assert rows(database, "SELECT * FROM durable_queue") == []
+
+
+@on_every_database
+def test_duplicates_are_ignored_until_the_purge(store, database):
+    store.store(events("a1 a1"))
+    finish(store, claim(store))
+    store.store(events("a1 a2"))
+    assert rows(database, "SELECT payload FROM durable_delivery ORDER BY id") == [(None,), ("{}",)]
+    assert store.purge(older_than=HOUR, batch_size=10) == 0
+    assert store.purge(older_than=-HOUR, batch_size=10) == 1
+    store.store(events("a1 a2"))
+    assert labels(claim(store)) == "a2 a1"
+
+
+@on_every_database
+def test_overlapping_batches_are_stored_once_and_in_order(store):
+    stream = events(" ".join(f"{name}{number}" for number in range(20) for name in "abc"))
+
+    def receive(seed):
+        sizes, start = random.Random(seed), 0
+        while start < len(stream):
+            store.store(stream[start : (start := start + sizes.randint(1, 12))])
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(receive, range(4)))
+    versions = [[one.message.aggregate_version for one in each.deliveries] for each in claim(store)]
+    assert versions == [list(range(20))] * 3
+
+
+@on_every_database
+def test_a_dead_letter_blocks_only_its_own_queue(store, database):
+    store.register([MAIL])
+    store.store(events("a1"))
+    (queue,) = claim(store)
+    queue.result = DEAD
+    store.release([queue])
+    store.release([queue])  # as after a commit whose outcome is unknown
+    store.store(events("a2 b1"))
+    assert (labels(claim(store)), labels(claim(store, "mail"))) == ("b1", "a1 a2 b1")
+    assert [(one.name, one.pending, one.failed) for one in store.backlogs()] == [
+        ("mail", 3, 0),
+        ("ship", 2, 1),
+    ]
+    assert states(database, "failures > 0") == [("FAILED", 1)]
+    assert rows(database, "SELECT count(*) FROM durable_queue WHERE due_at IS NULL") == [(1,)]
+
+
+@on_every_database
+def test_a_takeover_fences_the_previous_owner_and_uses_no_attempt(store, database):
+    store.store(events("a1 a2 a3"))
+    (stale,) = claim(store)
+    store.complete(stale.deliveries[:1])
+    pass_time(database)
+    (current,) = claim(store) or claim(store)
+    with pytest.raises(ClaimLostError):
+        store.complete(stale.deliveries[1:])
+    stale.finished, stale.result = 1, DEAD
+    store.renew([stale, current])
+    store.release([stale])
+    assert (labels([current]), stale.deadline, current.may_continue) == ("a2 a3", 0, True)
+    assert states(database) == [("DONE", 0), ("PENDING", 0), ("PENDING", 0)]
+    assert not claim(store)
+
+
+@on_every_database
+def test_a_crash_is_attributed_only_to_the_started_delivery(store, database):
+    store.store(events("a1 a2 b1"))
+    assert store.mark_started(claim(store)[0].deliveries[0])
+    pass_time(database)
+    found = [one for queue in claim(store) or claim(store) for one in queue.deliveries]
+    assert {one.message.message_id: one.has_crashed for one in found} == {
+        "a1": True,
+        "a2": False,
+        "b1": False,
+    }
+
+
+@on_servers
+def test_an_open_handler_transaction_blocks_only_its_queue(store, database, caplog):
+    store.store(events("a1 b1"))
+    with database.begin() as handler:
+        store.complete_in(handler, claim(store)[0].deliveries)
+        change(database, TABLES.queues, due_at=dt.datetime.now(dt.UTC) - HOUR)
+        assert labels(claim(store) or claim(store)) == "b1"
+    assert "open transaction of an unresponsive process" in caplog.text
+
+
+@on_servers
+def test_a_release_does_not_wait_for_a_locked_queue(store, database):
+    store.store(events("a1 b1"))
+    first, second = claim(store)
+    with database.begin() as other:
+        other.execute(sa.select(TABLES.queues).filter_by(queue_key=first.key).with_for_update())
+        assert store.release([first, second]) == [first]
+    assert labels(claim(store)) == "b1"
+
+
+@on_servers
+@pytest.mark.slow
+def test_the_server_ends_the_transaction_of_a_suspended_process(store, new_engine):
+    store.store(events("a1"))
+    suspended = DeliveryTransactions(new_engine(), TABLES, dt.timedelta(seconds=1))
+    suspended._timeout = HOUR  # a suspended process cannot interrupt itself
+
+    def hold(connection):
+        connection.execute(sa.select(TABLES.queues).with_for_update())
+        store.store(events("a2"))
+
+    with pytest.raises(OutboxStoreError):
+        suspended.write(hold)
+    suspended.close()
+    assert labels(claim(store)) == "a1 a2"
+
+
+@on_every_database
+def test_a_release_records_deliveries_that_could_not_be_marked(store):
+    store.store(events("a1 a2 a3"))
+    (queue,) = claim(store)
+    queue.unmarked = 2
+    store.release([queue])
+    assert labels(claim(store)) == "a3"
+
+
+@on_every_database
+def test_two_dependencies_that_finish_together_release_their_dependent_once(store, database):
+    needs = ["ship", "mail"]
+    store.register([MAIL, attrs.evolve(SHIP, subscriber="last", depends_on=needs)])
+    store.store(events("a1"))
+    pass_time(database)  # it then waits for minutes, unless it is woken
+    assert not claim(store, "last", depends_on=needs)
+    barrier = threading.Barrier(2)
+
+    def handle(queues):
+        store.complete(queues[0].deliveries)
+        queues[0].finished = 1
+        barrier.wait(30)
+        while store.release(queues):
+            pass
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(handle, [claim(store, name) for name in needs]))
+    assert [labels(claim(store, "last", depends_on=needs)) for _ in range(2)] == ["a1", ""]
+
+
+@on_every_database
+def test_a_process_claims_only_the_event_names_that_it_handles(store):
+    store.register([attrs.evolve(SHIP, event_type="new")])
+    store.store(events("a1") + events("a2", event_type="new") + events("a3"))
+    finish(store, claim(store))
+    assert not claim(store)
+    assert labels(claim(store, event_type="new")) == "a2"
+
+
+@on_every_database
+def test_a_redelivery_does_not_reach_a_new_subscriber_out_of_order(store):
+    store.store(events("a1 b1"))
+    store.register([MAIL])
+    store.store(events("a2"))
+    store.store(events("a1 b1"))
+    assert sorted(labels(claim(store, "mail")).split()) == ["a2", "b1"]
+
+
+@on_every_database
+def test_groups_that_share_the_tables_are_independent(store, transactions):
+    other = SqlAlchemyDeliveryStore(transactions, TABLES, "Shop", HOUR)
+    other.register([SHIP])
+    for one in (store, other):
+        one.store(events("a1"))
+    assert [labels(claim(one)) for one in (store, other)] == ["a1", "a1"]
+
+
+@on_every_database
+def test_a_paused_subscriber_grants_one_probe(store):
+    store.store(events("a1 a2 b1"))
+    store.set_probe("ship", attrs.evolve(DEAD, retry_in=HOUR))
+    assert not claim(store)
+    store.set_probe("ship", DEAD)
+    assert [labels(claim(store)), labels(claim(store))] == ["a1", ""]
+    store.set_probe("ship", None)
+    assert labels(claim(store)) == "b1"
+
+
+@on_every_database
+def test_a_heartbeat_restores_subscriptions_and_reports_the_others(store):
+    assert store.heartbeat([MAIL]).keys() == {("ship", "step")}
+    assert sorted(store.store(events("a1"))["step"]) == ["mail", "ship"]
+
+
+@pytest.mark.parametrize(("only_this", "expected"), [(True, ""), (False, "a1")])
+def test_an_addressed_message_reaches_its_subscriber_and_dependents(store, only_this, expected):
+    store.register([MAIL, attrs.evolve(SHIP, subscriber="last", depends_on=["ship"])])
+    addressee = Addressee(subscriber="ship", only_this=only_this)
+    store.store([attrs.evolve(events("a1")[0], addressee=addressee)])
+    assert [labels(claim(store, one)) for one in ("ship", "mail", "last")] == ["a1", "", expected]
+
+
+@pytest.mark.parametrize("fields", [{"aggregate_id": "x" * 201}, {"event_index": 2**40}])
+def test_a_message_that_does_not_fit_is_rejected(store, database, fields):
+    with pytest.raises(EventDeserializationError):
+        store.store(events("a1") + events("b1", **fields))
+    assert states(database) == []
+
+
+def test_an_unreadable_row_becomes_a_dead_letter(store, database):
+    store.store(events("a1 b1"))
+    change(database, TABLES.deliveries, TABLES.deliveries.c.message_id == "a1", headers="[")
+    assert labels(claim(store)) == "b1"
+    assert states(database) == [("FAILED", 0), ("PENDING", 0)]
+
+
+@pytest.mark.parametrize("name", EVERY_DATABASE)
+def test_the_ddl_matches_the_metadata_and_a_missing_index_is_reported(name, tmp_path):
+    metadata = sa.MetaData(naming_convention={"ix": "ix_%(constraint_name)s"})
+    tables = durable_tables(metadata)
+    with own_database(name, tmp_path) as url:
+        engine = sa.create_engine(url, poolclass=sa.NullPool)
+        with engine.begin() as connection:
+            for statement in durable_ddl(name):
+                connection.exec_driver_sql(statement)
+            context = MigrationContext.configure(connection, opts={"compare_server_default": True})
+            assert compare_metadata(context, metadata) == []
+        for table in tables:
+            validate_schema(engine, table)
+        next(one for one in tables.deliveries.indexes if one.unique).drop(engine)
+        with pytest.raises(
+            OutboxSchemaError, match="missing unique index durable_delivery_message"
+        ):
+            validate_schema(engine, tables.deliveries)
