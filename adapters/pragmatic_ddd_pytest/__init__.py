@@ -1,7 +1,7 @@
 """The pytest plugin for testing a service: ``assert_events`` and the ``outbox_tester`` fixture.
 
 pytest imports this module in every run, before coverage starts and possibly without SQLAlchemy. So
-``assert_events`` and ``OutboxTester`` are imported on first use, and are not in ``__all__``.
+``assert_events`` and the classes are imported on first use, and are not in ``__all__``.
 """
 
 import typing
@@ -11,6 +11,7 @@ from pragmatic_ddd_pytest.plugin import outbox_tester
 
 if typing.TYPE_CHECKING:
     from pragmatic_ddd_pytest.assertions import assert_events as assert_events
+    from pragmatic_ddd_pytest.durable import FailedAttempt as FailedAttempt
     from pragmatic_ddd_pytest.tester import OutboxTester as OutboxTester
 else:
     __getattr__ = plugin.load

@@ -10,8 +10,9 @@ from weakref import WeakSet
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
+from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
-from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import IN_TEST_TRANSACTION
+from pragmatic_ddd_sqlalchemy.inbox.handler_transaction import _GUARD, IN_TEST_TRANSACTION
 
 
 @contextlib.contextmanager
@@ -63,3 +64,26 @@ def sessions_joined_to(connection: sa.Connection) -> Iterator[None]:
             sa.event.listen(Session, name, listener)
             stack.callback(sa.event.remove, Session, name, listener)
         yield
+
+
+@contextlib.contextmanager
+def handler_commits_rejected() -> Iterator[None]:
+    """Reject a handler's commit also where it would only release a savepoint."""
+    rejected: list[object] = []  # a handler that catches the error still fails
+
+    def check(session: Session) -> None:
+        guard = session.info.get(_GUARD) if session.info.get(IN_TEST_TRANSACTION) else None
+        if guard is None or session.in_nested_transaction():
+            return
+        if not guard.is_open or guard in rejected:
+            rejected.append(guard)
+            raise UnitOfWorkError(
+                "the handler must not commit: its changes are committed when the event is marked "
+                "as handled"
+            )
+
+    sa.event.listen(Session, "before_commit", check)
+    try:
+        yield
+    finally:
+        sa.event.remove(Session, "before_commit", check)

@@ -4,14 +4,17 @@ Inserts are recorded in memory, and the table shows which of them were committed
 tests and processes are never read, so the tables need not exist when a test begins.
 """
 
+import asyncio
 import contextlib
 import datetime as dt
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
 from weakref import WeakSet
 
 import attrs
 import sqlalchemy as sa
+from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports import (
@@ -23,10 +26,14 @@ from pragmatic_ddd.ports import (
 )
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, read_only
 from pragmatic_ddd_sqlalchemy.connections.engine import reads_only
+from pragmatic_ddd_sqlalchemy.connections.event_loops import running_loop
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
+from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.store.inserts import Inserter
 
 _logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 
 @attrs.define(eq=False)
@@ -44,6 +51,7 @@ class RecordedRows:
     _inserted: dict[int, StoredMessage] = attrs.field(factory=dict, init=False)
     _sent: set[str] = attrs.field(factory=set, init=False)
     _begun: "WeakSet[sa.Connection]" = attrs.field(factory=WeakSet, init=False)
+    _used_pool: sa.Pool | None = attrs.field(default=None, init=False)
 
     @property
     def holds_connection(self) -> bool:
@@ -86,7 +94,7 @@ class RecordedRows:
             self.check_unlocked()
         ids = self.outbox_store.table.c.id
         query = sa.select(ids).where(ids >= min(self._inserted)).order_by(ids)
-        with self._transaction(read_only(self.outbox_store.engine)) as connection:
+        with self.transaction(read_only(self.outbox_store.engine)) as connection:
             found = connection.scalars(query).all()
         return [self._inserted[one] for one in found if one in self._inserted]
 
@@ -99,7 +107,7 @@ class RecordedRows:
         self._sent.add(row.message.message_id)
         table = self.outbox_store.table
         sent = {"status": OutboxStatus.SENT.value, "sent_at": dt.datetime.now(dt.UTC)}
-        with self._transaction(self.outbox_store.engine) as connection:
+        with self.transaction(self.outbox_store.engine) as connection:
             connection.execute(sa.update(table).where(table.c.id == row.id).values(sent))
 
     def check_unlocked(self) -> None:
@@ -111,6 +119,31 @@ class RecordedRows:
                 "outbox_tester(app, connection=...)"
             )
 
+    @contextlib.contextmanager
+    def transaction(self, engine: sa.Engine) -> Iterator[sa.Connection]:
+        """Use the test's transaction if it has one, and otherwise a new one."""
+        self._used_pool = engine.pool
+        if self.connection is None:
+            with engine.begin() as connection:
+                yield connection
+        else:
+            yield self.connection
+
+    def clean_up(self, statements: Sequence[sa.Delete]) -> None:
+        """Delete rows after the test, unless its rollback does."""
+        if self.connection or self._is_locked():
+            return
+
+        def delete(engine: sa.Engine) -> None:
+            with engine.begin() as connection:
+                for statement in statements:
+                    connection.execute(statement)
+
+        try:
+            self._run_after_test(delete)
+        except (sa.exc.DBAPIError, OutboxStoreError) as error:
+            _logger.debug("no rows to delete, if the table was dropped: %s", error)
+
     def _note_begin(self, connection: sa.Connection) -> None:
         if self.outbox_store.has_single_connection or not reads_only(connection):
             self._begun.add(connection)
@@ -120,31 +153,41 @@ class RecordedRows:
             return False
         return any(one.in_transaction() for one in self._begun)
 
-    @contextlib.contextmanager
-    def _transaction(self, engine: sa.Engine) -> Iterator[sa.Connection]:
-        if self.connection is None:
-            with engine.begin() as connection:
-                yield connection
-        else:
-            yield self.connection
-
     def _delete_pending(self) -> None:
         """Keep undelivered rows from a later test that runs a real relay."""
         store = self.outbox_store
         ids = [one.message.message_id for one in self._inserted.values()]
         ids = [one for one in ids if one not in self._sent]
-        if not ids or self.connection or store.has_single_connection or self._is_locked():
-            return
+        if ids and not store.has_single_connection:
+            self.clean_up([sa.delete(store.table).where(store.table.c.message_id.in_(ids))])
 
-        def delete(engine: sa.Engine) -> None:
-            with engine.begin() as connection:
-                connection.execute(sa.delete(store.table).where(store.table.c.message_id.in_(ids)))
+    def _run_after_test(self, work: Callable[[sa.Engine], None]) -> None:
+        engine = self.outbox_store.engine
+        if not self.outbox_store.has_single_connection:
+            # The application's pool may be disposed of, or belong to a closed event loop.
+            pool = StorePool(engine)
+            pool.is_separate = True
+            with contextlib.closing(pool):
+                pool.run(work)
+        elif engine.pool is not self._used_pool:
+            return  # disposing of the engine has dropped the in-memory database
+        elif not engine.dialect.is_async:
+            work(engine)
+        elif engine.dialect.name == "sqlite" and running_loop() is None:  # it works on any loop
+            with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+                runner.run(greenlet_spawn(work, engine))
 
-        # The application's pool may be disposed of, or belong to a closed event loop.
-        pool = StorePool(store.engine)
-        pool.is_separate = True
-        with contextlib.closing(pool):
-            try:
-                pool.run(delete)
-            except (sa.exc.DBAPIError, OutboxStoreError) as error:
-                _logger.debug("no events to delete, if the table was dropped: %s", error)
+
+@attrs.frozen
+class Transactions:
+    """Implements ``ITransactions`` on the test's connection. An error names a missing ``table``."""
+
+    rows: RecordedRows
+    table: sa.Table
+
+    def write(self, work: Callable[[sa.Connection], T]) -> T:
+        engine = self.rows.outbox_store.engine
+        with translated(table=self.table), self.rows.transaction(engine) as connection:
+            return work(connection)
+
+    read = write

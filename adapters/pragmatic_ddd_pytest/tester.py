@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.durable.config import MAX_DELAY
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
 from pragmatic_ddd.application.events.dispatch import summary
@@ -30,6 +31,7 @@ from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.lifecycle import Lifecycle
 from pragmatic_ddd_app.notifier import Senders
 from pragmatic_ddd_local import InMemoryBroadcastMessenger
+from pragmatic_ddd_pytest.durable import DurableDeliveries, FailedAttempt
 from pragmatic_ddd_pytest.joining import sessions_joined_to
 from pragmatic_ddd_pytest.rows import RecordedRows
 from pragmatic_ddd_sqlalchemy.connections.engine import root_engine
@@ -84,10 +86,24 @@ class OutboxTester:
         self._cleanup = contextlib.ExitStack()
         self._cleanup.enter_context(_replacing_lifecycle(app, self._lifecycle))
         self._cleanup.enter_context(self._rows.recording())
+        self._durable: DurableDeliveries | None = None
+        if own.subscriptions.durable is not None:
+            self._durable = DurableDeliveries(own.wiring, own.subscriptions.durable, self._rows)
+            self._cleanup.callback(self._durable.close)
         messenger = cast("ApplicationMessenger", app.messenger)
         recorder = InMemoryBroadcastMessenger()
         self.broadcasts, messenger.replacement = recorder.sent, recorder
         self._cleanup.callback(setattr, messenger, "replacement", None)
+
+    @property
+    def retries(self) -> list[FailedAttempt]:
+        """All attempts of durable subscribers that have led to a retry, in order."""
+        return [one for one in self._durable_for("retries").failures if one.retry_in is not None]
+
+    @property
+    def dead_letters(self) -> list[FailedAttempt]:
+        """The last attempt at each event that a durable subscriber has dead-lettered, in order."""
+        return [one for one in self._durable_for("dead_letters").failures if one.retry_in is None]
 
     def committed(self) -> list[DomainEvent]:
         """Return the committed events in order, whether or not they were delivered."""
@@ -98,14 +114,23 @@ class OutboxTester:
         return self._events(self._run("pending", self._rows.pending))
 
     def deliver(
-        self, *events: DomainEvent, duplicates: bool = False, headers: Headers = None
+        self,
+        *events: DomainEvent,
+        duplicates: bool = False,
+        headers: Headers = None,
+        raise_errors: bool = True,
     ) -> list[DomainEvent]:
         """Deliver the pending events in order, then those that the handlers raise.
+
+        With ``durable=True``, an event counts as delivered once it is stored for its subscribers.
+        Those that are due then run; delays and retries wait for ``advance``.
 
         Args:
             *events: Events from other services, which are delivered after the pending ones.
             duplicates: Afterwards, deliver all of the test's events a second time.
             headers: The headers with which ``events`` arrive.
+            raise_errors: If false, the errors of durable subscribers are only recorded, in
+                ``retries`` and ``dead_letters``.
 
         Returns:
             The delivered events, without the duplicates.
@@ -113,14 +138,35 @@ class OutboxTester:
         Raises:
             RuntimeError: The handlers raise events endlessly, the test holds SQLite's write lock,
                 or ``events`` were passed during an outage.
-            Exception: The first error of a handler or a condition. Its event stays pending.
+            Exception: The first error of a handler or a condition. Its event stays pending. With
+                ``durable=True``, the retry policy applies, and ``RetryLater`` is not raised.
         """
         __tracebackhide__ = True
-        functions = [(one.handler, one.condition) for one in self._subscriptions.declared]
-        if any(is_async(one) for pair in functions for one in pair if one is not None):
-            _check_not_on_loop("deliver")
+        self._check_can_block("deliver")
         return self._run(
-            "deliver", functools.partial(self._deliver, events, headers, duplicates=duplicates)
+            "deliver",
+            functools.partial(
+                self._deliver, events, headers, duplicates=duplicates, raise_errors=raise_errors
+            ),
+        )
+
+    def advance(self, duration: dt.timedelta, *, raise_errors: bool = True) -> list[DomainEvent]:
+        """Call ``deliver``, then move the clock of durable subscribers and run what becomes due.
+
+        Only this method moves that clock, and backoff has no jitter. If it raises a handler's
+        error, the clock stays at the time of that attempt.
+
+        Args:
+            duration: How much time passes. It can cover several retries.
+            raise_errors: See ``deliver``.
+
+        Returns:
+            The events that were delivered for the first time.
+        """
+        __tracebackhide__ = True
+        self._check_can_block("advance")
+        return self._run(
+            "advance", functools.partial(self._advance, duration, raise_errors=raise_errors)
         )
 
     async def committed_async(self) -> list[DomainEvent]:
@@ -132,12 +178,27 @@ class OutboxTester:
         return self._events(await self._run_async(self._rows.pending))
 
     async def deliver_async(
-        self, *events: DomainEvent, duplicates: bool = False, headers: Headers = None
+        self,
+        *events: DomainEvent,
+        duplicates: bool = False,
+        headers: Headers = None,
+        raise_errors: bool = True,
     ) -> list[DomainEvent]:
         """Like ``deliver``, for an async test."""
         __tracebackhide__ = True
         return await self._run_async(
-            functools.partial(self._deliver, events, headers, duplicates=duplicates)
+            functools.partial(
+                self._deliver, events, headers, duplicates=duplicates, raise_errors=raise_errors
+            )
+        )
+
+    async def advance_async(
+        self, duration: dt.timedelta, *, raise_errors: bool = True
+    ) -> list[DomainEvent]:
+        """Like ``advance``, for an async test."""
+        __tracebackhide__ = True
+        return await self._run_async(
+            functools.partial(self._advance, duration, raise_errors=raise_errors)
         )
 
     def override(self, service: object, instance: object) -> None:
@@ -188,6 +249,19 @@ class OutboxTester:
         """Restore the application and delete the undelivered events. The fixture calls it."""
         self._cleanup.close()
 
+    def _durable_for(self, feature: str) -> DurableDeliveries:
+        if self._durable is None:
+            raise RuntimeError(
+                f"{feature} needs Application(durable=True): without it, check a handler's error "
+                "with pytest.raises around deliver()"
+            )
+        return self._durable
+
+    def _check_can_block(self, method: str) -> None:
+        functions = [(one.handler, one.condition) for one in self._subscriptions.declared]
+        if any(is_async(one) for pair in functions for one in pair if one is not None):
+            _check_not_on_loop(method)
+
     def _run(self, method: str, work: Callable[[], T]) -> T:
         __tracebackhide__ = True
         if not isinstance(self._app.engine, AsyncEngine):
@@ -215,17 +289,39 @@ class OutboxTester:
         self.deliver()
         return not self.pending()
 
+    def _advance(self, duration: dt.timedelta, *, raise_errors: bool) -> list[DomainEvent]:
+        __tracebackhide__ = True
+        check_type("duration", duration, dt.timedelta)
+        if not dt.timedelta() <= duration <= MAX_DELAY:
+            raise ValueError(f"duration must be from 0 to {MAX_DELAY.days} days, got {duration!r}")
+        start = len(self._delivered)
+        self._deliver((), None, duplicates=False, raise_errors=raise_errors)
+        if self._durable is not None:
+            for _ in self._durable.steps(duration):
+                self._durable.run()
+                self._drain(self._durable)
+                self._report_error(raise_errors=raise_errors)
+        return self._delivered[start:]
+
     def _deliver(
-        self, events: Sequence[DomainEvent], headers: Headers, *, duplicates: bool
+        self,
+        events: Sequence[DomainEvent],
+        headers: Headers,
+        *,
+        duplicates: bool,
+        raise_errors: bool,
     ) -> list[DomainEvent]:
         __tracebackhide__ = True
         if headers is not None and not events:
             raise ValueError("headers apply to the events that are passed with them: pass one")
+        if not raise_errors:
+            self._durable_for("raise_errors=False")
         received = [self._received(one, headers) for one in events]
         if self._is_broker_down:
             if received:
                 raise RuntimeError("no event can arrive during an outage: deliver it afterwards")
-            return []
+            if self._durable is None:  # stored deliveries do not need the broker
+                return []
         self._rows.check_unlocked()
         dispatcher, start = self._dispatcher(), len(self._delivered)
         for service in self._unused_overrides:  # building the handlers has resolved their services
@@ -233,41 +329,55 @@ class OutboxTester:
             message = f"no handler asks for {name}: override the type in its annotation instead"
             warnings.warn(message, RuntimeWarning, stacklevel=2)
         self._drain(dispatcher)
-        for event in received:
-            _dispatch(dispatcher, event)
-            self._delivered.append(event)
+        for together in self._groups(received):
+            _dispatch(dispatcher, together)
+            self._delivered += together
         self._drain(dispatcher)
-        if duplicates:
-            for event in self._delivered:
-                _dispatch(dispatcher, event)
+        if duplicates and not self._is_broker_down:
+            for together in self._groups(self._delivered):
+                _dispatch(dispatcher, together)
             self._drain(dispatcher)
+        self._report_error(raise_errors=raise_errors)
         return self._delivered[start:]
 
-    def _drain(self, dispatcher: Dispatcher) -> None:
+    def _report_error(self, *, raise_errors: bool) -> None:
+        __tracebackhide__ = True
+        error = None if self._durable is None else self._durable.take_error()
+        if error is not None and raise_errors:
+            raise error
+
+    def _groups(self, items: Sequence[T]) -> list[Sequence[T]]:
+        """Return what arrives together. Durable subscribers get everything, to form batches."""
+        return [items] if items and self._durable else [[one] for one in items]
+
+    def _drain(self, dispatcher: Dispatcher | DurableDeliveries) -> None:
         __tracebackhide__ = True
         for _ in range(_MAX_ROUNDS):
-            rows = self._rows.pending()
-            if not rows:
+            if self._is_broker_down or not (rows := self._rows.pending()):
                 return
-            for row in rows:
-                event = self._event(row)
-                _dispatch(dispatcher, event)
-                self._delivered.append(event)
-                self._rows.mark_sent(row)
+            for together in self._groups(rows):
+                events = self._events(together)
+                _dispatch(dispatcher, events)
+                self._delivered += events
+                for row in together:
+                    self._rows.mark_sent(row)
         raise RuntimeError(
             f"the subscribers are still raising events after {_MAX_ROUNDS} rounds, most recently "
             f"for {type(self._delivered[-1]).__name__}: check for a cycle"
         )
 
-    def _dispatcher(self) -> Dispatcher:
+    def _dispatcher(self) -> Dispatcher | DurableDeliveries:
         """Register the subscribers anew, because a test may declare more of them."""
         context = self._subscriptions.context
         loop = asyncio.get_running_loop() if can_await() else self._lifecycle.loop
         if loop is not None and (can_await() or loop is not running_loop()):
             context = attrs.evolve(context, loop=lambda: loop)
-        registry = SubscriberRegistry()
         if self._overrides is not None:
             context = attrs.evolve(context, container=self._overrides)
+        if self._durable is not None:
+            self._durable.subscribe(context, self._subscriptions.declared)
+            return self._durable
+        registry = SubscriberRegistry()
         context.register(self._subscriptions.declared, registry)
         registry.close()
         return Dispatcher(registry, self._messaging.metrics)
@@ -276,8 +386,8 @@ class OutboxTester:
         if not isinstance(event, DomainEvent):
             raise TypeError(f"events must be events, one per argument, got {safe_repr(event)}")
         serializer = self._messaging.serializer
-        if headers is not None:
-            encoding = EventEncoding(serializer=serializer, headers=lambda: headers)
+        if headers is not None or self._durable is not None:
+            encoding = EventEncoding(serializer=serializer, headers=lambda: headers or {})
             return encoding.decode(encoding.encode(event, aggregate_type="external"))
         return serializer.deserialize(
             serializer.serialize(event),
@@ -345,8 +455,13 @@ def _replacing_lifecycle(app: Application[Any], lifecycle: Lifecycle) -> Iterato
         app._lifecycle, notifier.senders, app.store.mode = own, Senders(process_id=0), mode  # noqa: SLF001
 
 
-def _dispatch(dispatcher: Dispatcher, event: DomainEvent) -> None:
+def _dispatch(dispatcher: Dispatcher | DurableDeliveries, events: Sequence[DomainEvent]) -> None:
     __tracebackhide__ = True
+    if isinstance(dispatcher, DurableDeliveries):
+        dispatcher.store(events)
+        dispatcher.run()
+        return
+    (event,) = events
     outcomes = dispatcher.dispatch(event, final=False)
     for outcome in outcomes:
         if outcome.error is not None:

@@ -1,0 +1,221 @@
+"""Runs durable subscribers in the test's thread, with the production store and processor.
+
+Only the scheduler and the clock are replaced. The rows belong to a consumer group of the test's
+own, so that other tests and processes never claim them.
+"""
+
+import datetime as dt
+import functools
+import secrets
+from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
+from unittest import mock
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.durable.buffer import ClaimBuffer
+from pragmatic_ddd.application.durable.config import MAX_BATCH_SIZE, MAX_DELAY, RetryLater
+from pragmatic_ddd.application.durable.processing import DeliveryProcessor, Item
+from pragmatic_ddd.application.durable.subscribers import (
+    DurableHandler,
+    DurableSubscriber,
+    ThreadWorkers,
+)
+from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.events import SubscriberRegistry
+from pragmatic_ddd.application.events.handler_errors import as_failure
+from pragmatic_ddd.application.outbox import backoff
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration
+from pragmatic_ddd_app.durable.handlers import Deliveries, DurableHandlers, Events
+from pragmatic_ddd_app.durable.setup import DurableSetup
+from pragmatic_ddd_app.handlers import HandlerContext
+from pragmatic_ddd_app.subscribers import Subscription
+from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_pytest.joining import handler_commits_rejected
+from pragmatic_ddd_pytest.rows import RecordedRows, Transactions
+from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
+from pragmatic_ddd_sqlalchemy.rows import utc
+
+_MAX_STEPS = 2000
+
+
+@attrs.frozen(kw_only=True)
+class FailedAttempt:
+    """An entry of ``OutboxTester.retries`` or ``OutboxTester.dead_letters``.
+
+    Attributes:
+        subscriber: The subscriber's name.
+        event: The event.
+        error: What the handler or its condition raised.
+        attempt: The number of the attempt, from 1. ``RetryLater`` and ``pause_on`` use none.
+        retry_in: The backoff, or ``None`` for a dead letter.
+    """
+
+    subscriber: str
+    event: DomainEvent
+    error: Exception
+    attempt: int
+    retry_in: dt.timedelta | None
+
+
+class DurableDeliveries:
+    """The deliveries of one test. On an async engine, call it through ``greenlet_spawn``.
+
+    Attributes:
+        failures: All failed attempts, in order.
+    """
+
+    def __init__(self, wiring: Wiring, setup: DurableSetup, rows: RecordedRows) -> None:
+        self.failures: list[FailedAttempt] = []
+        self._engine, self._setup, self._rows = wiring.engine, setup, rows
+        self._group, tables = f"pytest-{secrets.token_hex(8)}", setup.tables
+        self._transactions = Transactions(rows, tables.subscriptions)
+        self._store = SqlAlchemyDeliveryStore(self._transactions, tables, self._group, MAX_DELAY)
+        self._clock = _ManualClock(tables.subscriptions, self._group)
+        self._store._subscriptions = self._clock  # noqa: SLF001
+        self._processor = DeliveryProcessor(
+            store=self._store,
+            serializer=wiring.messaging.serializer,
+            metrics=wiring.messaging.metrics,
+            on_failure=self._record,
+        )
+        self._subscribers: Sequence[DurableSubscriber] = ()
+        self._registrations: Sequence[Registration] = ()
+        self._events: dict[str, DomainEvent] = {}
+        self._errors: list[Exception] = []
+        self._batch_errors: list[Exception] = []
+
+    def subscribe(self, context: HandlerContext, declared: Sequence[Subscription]) -> None:
+        """Build the subscribers without using the database, or raise ``SubscriptionError``."""
+        registry = SubscriberRegistry()
+        for one in declared:
+            one.register(registry, lambda _: None)
+        registry.close()  # checks the dependencies
+        handlers = DurableHandlers(
+            context=context,
+            engine=self._engine,
+            table=self._setup.tables.deliveries,
+            complete=self._store.complete_in,
+        )
+        self._subscribers = [self._for_test(one) for one in handlers.build(declared)]
+        self._registrations = self._setup.registrations(declared)
+
+    def store(self, events: Events) -> None:
+        """Store events that were decoded from messages, ignoring duplicates."""
+        if events and self._subscribers:
+            self._store.register(self._registrations)
+            self._events |= {one.event_id: one for one in events}
+            messages = filter(None, map(origin_of, events))
+            self._store.store([ReceivedEvent(message=one) for one in messages])
+
+    def run(self) -> None:
+        """Handle all deliveries that are due."""
+        # Always the longest backoff, so that the number of attempts in a period is fixed.
+        without_jitter = mock.patch.object(backoff, "random", SimpleNamespace(uniform=max))
+        with without_jitter, handler_commits_rejected():
+            while self._events and sum(map(self._run_claim, self._subscribers)):
+                pass
+
+    def take_error(self) -> Exception | None:
+        """Return the first error since the last call. That of a single event takes precedence."""
+        errors, self._errors, self._batch_errors = self._errors + self._batch_errors, [], []
+        return next((one for one in errors if not isinstance(one, RetryLater)), None)
+
+    def steps(self, duration: dt.timedelta) -> Iterator[None]:
+        """Move the clock forward, and yield whenever something becomes due."""
+        end = self._clock.now + duration
+        for _ in range(_MAX_STEPS):
+            due = self._transactions.read(self._next_due) if self._events else None
+            if due is None or due > end:
+                self._clock.now = end
+                return
+            self._clock.now = due
+            yield
+        raise RuntimeError(
+            f"deliveries became due {_MAX_STEPS} times within {duration}: advance by less, or "
+            "check outbox.retries for a handler that never succeeds"
+        )
+
+    def close(self) -> None:
+        """Delete the test's rows."""
+        if self._events:
+            tables = self._setup.tables
+            self._rows.clean_up(
+                [sa.delete(one).where(one.c.consumer_group == self._group) for one in tables]
+            )
+
+    def _for_test(self, subscriber: DurableSubscriber) -> DurableSubscriber:
+        # Event names that share a handler must still do so, because they share batches.
+        adapted = {
+            one: attrs.evolve(one, call=functools.partial(self._call, one))
+            for one in subscriber.handlers.values()
+        }
+        return attrs.evolve(
+            subscriber,
+            handlers={name: adapted[one] for name, one in subscriber.handlers.items()},
+            concurrency=MAX_BATCH_SIZE,  # so that a claim covers all due queues
+            workers=ThreadWorkers(),  # none is started, and blocking calls stay in this thread
+        )
+
+    def _call(self, handler: DurableHandler, events: Events, deliveries: Deliveries) -> bool:
+        """Note the error of a batch, which the processor drops if both halves succeed."""
+        try:
+            return handler.call(events, deliveries)
+        except BaseException as error:
+            if len(deliveries) > 1:
+                self._batch_errors.append(as_failure(error))
+            raise
+
+    def _run_claim(self, subscriber: DurableSubscriber) -> bool:
+        """Handle one claim, and return whether another may find more."""
+        (claim,) = self._store.claim([subscriber.request(MAX_BATCH_SIZE)])
+        if not claim.queues:
+            return claim.next_in == dt.timedelta()
+        while ready := [one for one in claim.queues if one.may_continue]:
+            buffer = ClaimBuffer(subscriber)  # a new one, because its contents expire in real time
+            buffer.add(ready)
+            if (batch := buffer.take()) and self._processor.process(subscriber, batch):
+                break  # paused
+        self._store.release(claim.queues)
+        return True
+
+    def _record(self, item: Item, error: Exception) -> None:
+        result, event = item.queue.result, self._events[item.delivery.message.message_id]
+        retry_in = result.retry_in if result and result.status is DeliveryStatus.RETRYING else None
+        name, attempt = item.queue.subscriber, item.delivery.attempts + 1
+        self.failures.append(
+            FailedAttempt(
+                subscriber=name, event=event, error=error, attempt=attempt, retry_in=retry_in
+            )
+        )
+        outcome = "dead-lettered it" if retry_in is None else f"retries after advance({retry_in!r})"
+        error.add_note(
+            f"{type(event).__name__} of {event.aggregate_id!r}: subscriber {name!r} failed in "
+            f"attempt {attempt} and {outcome}. If the test expects this, pass raise_errors=False"
+        )
+        self._errors.append(error)
+
+    def _next_due(self, connection: sa.Connection) -> dt.datetime | None:
+        """Not ``Claim.next_in``, which includes the polling of a subscriber with dependencies."""
+        group, columns = self._clock.read(connection), self._setup.tables.deliveries.c
+        query = sa.select(columns.due_at).where(
+            columns.status.in_([DeliveryStatus.PENDING.value, DeliveryStatus.RETRYING.value]),
+            columns.consumer_group == self._group,
+        )
+        times = [*map(utc, connection.scalars(query)), *map(group.probe_at, group.subscribers)]
+        return min((one for one in times if one and one > group.now), default=None)
+
+
+class _ManualClock(SubscriptionRows):
+    """Replaces the database time, which the store reads together with the subscriptions."""
+
+    def __init__(self, table: sa.Table, group: str) -> None:
+        super().__init__(table, group)
+        self.now = dt.datetime.now(dt.UTC)
+
+    def read(self, connection: sa.Connection) -> Group:
+        return attrs.evolve(super().read(connection), now=self.now)
