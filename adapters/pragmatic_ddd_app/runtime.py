@@ -102,8 +102,7 @@ class Runtime:
         """Return the state of each part that runs."""
         parts = {"relay": self.senders.relay, "confirmation": self.confirmation}
         found = {name: part.check_health() for name, part in parts.items() if part is not None}
-        is_local = self.durable is not None and not self._wiring.messaging.has_broker
-        if self._subscriptions.run_by(self._roles) and not is_local:
+        if self._subscriptions.run_by(self._roles) and self._subscriptions.receives:
             health = self.manager.check_health() if offers(self.manager, IReportsHealth) else None
             if not isinstance(health, ComponentHealth):
                 health = ComponentHealth.ready("started; not monitored")

@@ -81,6 +81,11 @@ class Subscriptions:
         self._take_from_routers()
         return self._declared
 
+    @property
+    def receives(self) -> bool:
+        """Whether the event manager consumes events, in a process that runs subscribers."""
+        return self.durable is None or (self.durable.config.receive and self._messaging.has_broker)
+
     def add(self, declared: Subscription) -> None:
         """Add a subscriber, or raise ``SubscriptionError``."""
         messaging = self._messaging
@@ -111,8 +116,10 @@ class Subscriptions:
         if "consume" in roles and manager is not self._registered_with:
             if self.durable is None:
                 self.context.register(self.declared, self._wiring.traced(manager))
-            else:
+            elif self.receives or not self._messaging.has_broker:
                 self._register_topics(manager)
+            else:
+                _logger.warning("durable.receive is false, so new events stay on the broker")
             self._registered_with = manager
 
     def log(self, roles: Collection[str]) -> None:

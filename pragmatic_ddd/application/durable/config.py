@@ -6,7 +6,7 @@ from typing import Final, Self
 
 import attrs
 
-from pragmatic_ddd.application.arguments import between, check_type, safe_repr
+from pragmatic_ddd.application.arguments import between, check_type, of_type, safe_repr
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.outbox.backoff import Backoff
 from pragmatic_ddd.ports.configuration import IConfigurationSource
@@ -29,6 +29,8 @@ class DurableConfig:
         poll_interval: How often to look for deliveries that another process has stored.
         retention: How long finished deliveries are kept, which is the deduplication window.
         shutdown_timeout: How long a shutdown waits for running handlers.
+        receive: If false, the subscribers handle what is stored, and leave new events on the
+            broker. This drains the tables before a switch back.
     """
 
     lease: dt.timedelta = attrs.field(
@@ -43,6 +45,7 @@ class DurableConfig:
     shutdown_timeout: dt.timedelta = attrs.field(
         default=dt.timedelta(seconds=20), validator=between(dt.timedelta(), 24 * _HOUR)
     )
+    receive: bool = attrs.field(default=True, validator=of_type(bool))
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:

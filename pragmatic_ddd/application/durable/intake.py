@@ -1,6 +1,7 @@
 """Stores received events for a group's subscribers, and wakes those of this process."""
 
 import contextlib
+import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 
 import attrs
@@ -9,10 +10,25 @@ from pragmatic_ddd.errors import EventDeserializationError, InboxUnavailableErro
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import IDeliveryStore
 
+_MAX_SHARED_EVENTS = 50
+_MAX_WAIT_SECONDS = 0.05
 
-@attrs.frozen
+
+@attrs.define(eq=False)
+class _SharedBatch:
+    """The events of the callers that wait for the same transaction."""
+
+    events: list[ReceivedEvent] = attrs.Factory(list)
+    names: Collection[str] | None = None  # set by the commit
+    has_ended: threading.Event = attrs.Factory(threading.Event)
+
+
+@attrs.define(eq=False)
 class Intake:
     """Implements ``IIntake`` with a delivery store. Thread-safe.
+
+    Calls that arrive during a transaction share the next one, because some clients pass one message
+    at a time from many threads. If that fails, each caller stores its own events.
 
     Attributes:
         deliveries: The group's deliveries.
@@ -21,18 +37,48 @@ class Intake:
 
     deliveries: IDeliveryStore
     wake: Callable[[Collection[str]], None]
+    _next: _SharedBatch = attrs.field(factory=_SharedBatch, init=False)
+    _joining: threading.Lock = attrs.field(factory=threading.Lock, init=False)
+    _storing: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def store(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
         """See ``IIntake.store``."""
-        with _as_outage():
-            subscribers = self.deliveries.store(events)
-        self.wake({name for names in subscribers.values() for name in names})
-        return subscribers.keys()
+        if not 0 < len(events) <= _MAX_SHARED_EVENTS:
+            return self._store(events)
+        with self._joining:
+            batch, is_first = self._next, not self._next.events
+            batch.events += events
+        if is_first:
+            try:
+                self._store_shared(batch)
+            except EventDeserializationError:
+                pass  # raised below for the caller whose event it is
+            finally:
+                batch.has_ended.set()
+        batch.has_ended.wait()
+        return self._store(events) if batch.names is None else batch.names
 
     def is_subscribed(self, event_type: str) -> bool:
         """See ``IIntake.is_subscribed``."""
         with _as_outage():
             return event_type in self.deliveries.event_types()
+
+    def _store_shared(self, batch: _SharedBatch) -> None:
+        with contextlib.ExitStack() as stack:
+            try:
+                # Briefly, because that transaction may be waiting for an unrelated queue's lock.
+                if self._storing.acquire(timeout=_MAX_WAIT_SECONDS):
+                    stack.callback(self._storing.release)
+            finally:
+                with self._joining:
+                    self._next = _SharedBatch()
+            batch.names = self._store(batch.events)
+
+    def _store(self, events: Sequence[ReceivedEvent]) -> Collection[str]:
+        with _as_outage():
+            subscribers = self.deliveries.store(events)
+        self.wake({name for names in subscribers.values() for name in names})
+        return subscribers.keys()
 
 
 @contextlib.contextmanager

@@ -11,6 +11,7 @@ import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
+from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.errors import (
     ClaimLostError,
     EventDeserializationError,
@@ -28,6 +29,7 @@ from pragmatic_ddd.ports.deliveries import (
 from pragmatic_ddd_sqlalchemy import durable_ddl, durable_tables, make_sqlite_safe, validate_schema
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
     HOUR,
     TABLES,
@@ -314,6 +316,21 @@ def test_a_message_that_does_not_fit_is_rejected(store, database, fields):
     with pytest.raises(EventDeserializationError):
         store.store(events("a1") + events("b1", **fields))
     assert states(database) == []
+
+
+@pytest.mark.parametrize(("index", "stored", "commits"), [(0, 3, 1), (2**40, 2, 2)])
+def test_concurrent_callers_share_a_transaction_but_not_an_invalid_event(
+    store, monkeypatch, index, stored, commits
+):
+    monkeypatch.setattr("pragmatic_ddd.application.durable.intake._MAX_WAIT_SECONDS", 60)
+    woken = []
+    intake = Intake(store, woken.append)
+    with ThreadPoolExecutor(3) as pool, intake._storing:
+        batches = events("a1"), events("b1", event_index=index), events("c1")
+        results = [pool.submit(intake.store, one) for one in batches]
+        eventually(lambda: len(intake._next.events) == 3)
+    assert [one.exception() is None for one in results] == [True, not index, True]
+    assert (len(claim(store)), len(woken)) == (stored, commits)
 
 
 def test_an_unreadable_row_becomes_a_dead_letter(store, database):
