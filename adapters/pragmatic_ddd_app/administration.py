@@ -4,13 +4,18 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import offers
-from pragmatic_ddd.application.capabilities import ICreatesTopics, IHasDeadLetterQueue
+from pragmatic_ddd.application.capabilities import (
+    ICreatesTopics,
+    IHasDeadLetterQueue,
+    IStoresMessages,
+)
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_sqlalchemy.errors import DDL
+from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 
 
 @attrs.frozen
@@ -29,6 +34,14 @@ class Administration:
         if self.wiring.messaging.group is not None and offers(manager, IHasDeadLetterQueue):
             return ConsumerDeadLetters(manager.dead_letter_queue())
         return None
+
+    def subscribers(self) -> SubscriberOperations:
+        store, manager = self.wiring.store, self.wiring.messaging.inspected
+        # An application that only publishes has no group, and no group has an empty name.
+        if (durable := self.subscriptions.durable) is not None:
+            return SubscriberOperations(store, group=durable.group or "", tables=durable.tables)
+        group = manager.intake_group if offers(manager, IStoresMessages) else store.table.name
+        return SubscriberOperations(store, group=group or "")
 
     def create_topics(self, options: TopicOptions) -> list[SetupResult]:
         messaging, store = self.wiring.messaging, self.wiring.store

@@ -73,7 +73,7 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_relay import RelayApplication
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.connections.event_loops import run_main, running_loop, uninterrupted
-from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
 from pragmatic_ddd_sqlalchemy.operations.checks import LONG_TRANSACTION, CheckResult
 
 if TYPE_CHECKING:
@@ -139,6 +139,8 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         engine: The engine.
         store: The outbox store, for the backlog and dead letters. Its methods block.
         operations: Status, search, replay, skip and resend for that store. Its methods block.
+        subscribers: The same for the durable subscribers of its group, plus pause and removal.
+        service_name: What the console calls it: its group, else a given ``source``, else ``None``.
         messenger: Broadcasts integration events on the broker while the application runs.
         outbox: The outbox, for ``recorder`` and to ``attach`` the sessions of another engine.
 
@@ -220,6 +222,8 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         self.engine: EngineT = engine
         self.store, self.outbox = wiring.store, wiring.outbox
         self.operations = OutboxOperations(wiring.store)
+        self.subscribers: SubscriberOperations = self._administration.subscribers()
+        self.service_name = self._messaging.group or (None if source == DEFAULT_SOURCE else source)
         traces = tracing_for(is_enabled=tracing)
         self.messenger: IBroadcastMessenger = ApplicationMessenger(
             self._lifecycle, dict if traces is None else traces.headers()

@@ -16,6 +16,7 @@ from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import ICreatesTopics, IDiagnoses, IReportsLag
 from pragmatic_ddd.application.configuration.sources import keys_of
 from pragmatic_ddd.application.diagnosis import Finding, Severity
+from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.domain import AggregateRoot
@@ -26,6 +27,7 @@ from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.arguments import checked_roles
 from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.display import without_passwords
+from pragmatic_ddd_app.durable.handlers import DurableHandlers
 from pragmatic_ddd_app.messaging import ConsumerConfig
 from pragmatic_ddd_app.retention import InboxConfig
 from pragmatic_ddd_app.subscriber_checks import (
@@ -39,7 +41,7 @@ from pragmatic_ddd_local import LocalEventManagerConfig
 from pragmatic_ddd_relay.application import describe_error
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
 from pragmatic_ddd_sqlalchemy.errors import DDL
-from pragmatic_ddd_sqlalchemy.operations import row_checks
+from pragmatic_ddd_sqlalchemy.operations import delivery_checks, row_checks
 from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, Check, CheckResult, DatabaseChecks
 from pragmatic_ddd_sqlalchemy.operations.server_checks import CheckSkippedError, Problem, warning
 from pragmatic_ddd_sqlalchemy.rows import message_of
@@ -90,6 +92,7 @@ class ApplicationChecks:
             "decoding": self._decoding,
             "cdc": self._cdc,
             "subscribers": self._subscribers,
+            "deliveries": self._deliveries,
             "consumer-lag": self._consumer_lag,
         }
         if not self._asks_broker:
@@ -151,7 +154,7 @@ class ApplicationChecks:
         recorder = KeyRecorder(settings)
         for config in (OutboxRelayConfig, EagerPoolConfig, InboxConfig, ConsumerConfig):
             config.bind(recorder)
-        for other in (LocalEventManagerConfig, self.messaging.config):
+        for other in (LocalEventManagerConfig, DurableConfig, self.messaging.config):
             if other is not None and hasattr(other, "bind"):
                 with contextlib.suppress(ConfigurationError):  # its address may be an argument
                     other.bind(recorder)
@@ -174,8 +177,39 @@ class ApplicationChecks:
         yield from unknown_settings(settings, valid)
 
     def _subscribers(self) -> Iterator[Problem]:
-        yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
+        if (durable := self.subscriptions.durable) is None:
+            yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
+        else:
+            yield from self._pool_problems(durable.tables.deliveries)
         yield from inbox_problems(self.subscriptions.inbox_uses(self.roles), self.database)
+
+    def _pool_problems(self, deliveries: sa.Table) -> Iterator[Problem]:
+        handlers = DurableHandlers(
+            context=self.subscriptions.context,
+            engine=self.wiring.engine,
+            table=deliveries,
+            complete=lambda *_: None,
+        )
+        try:
+            handlers.build(self.consumers)  # finds the handlers that use a session, and runs none
+        except PragmaticError as error:
+            fix = "fix that error, unless the service is registered only when the process starts"
+            yield warning(f"cannot compare the pool with the concurrency: {error}", fix)
+        else:
+            if problem := handlers.slots.problem():
+                yield warning(*problem)
+
+    def _deliveries(self) -> list[Problem]:
+        subscribers = self.administration.subscribers()
+        is_durable = self.subscriptions.durable is not None
+        if not subscribers.group or not (is_durable or "consume" in self.roles):
+            return []
+        find = (
+            delivery_checks.delivery_problems
+            if is_durable
+            else delivery_checks.abandoned_deliveries
+        )
+        return self.database.read_if_permitted(find, subscribers.tables, subscribers.group)
 
     def _consumer_lag(self) -> list[Problem]:
         manager, group = self.manager, self.messaging.group

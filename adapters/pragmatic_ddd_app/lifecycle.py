@@ -136,7 +136,19 @@ class Lifecycle:
         runtime = Runtime(self.wiring, self.subscriptions, roles, checks_only=True)
         parts = (runtime, runtime.manager, runtime.confirmation, runtime.purge, runtime.durable)
         lifecycles = [one for one in parts if one is not None]
-        return RelayApplication(relay=runtime.container.resolve(OutboxRelay), lifecycles=lifecycles)
+        idle_at: object = None
+
+        def is_idle() -> bool:
+            """Return whether no handler has run since the last call, so none raised an event."""
+            nonlocal idle_at
+            if runtime.durable is None or not runtime.durable.consumes:
+                return True
+            scheduler, before = runtime.durable.scheduler, idle_at
+            idle_at = scheduler.activity if scheduler.is_idle() else None
+            return idle_at is not None and idle_at is before
+
+        relay = runtime.container.resolve(OutboxRelay)
+        return RelayApplication(relay=relay, lifecycles=lifecycles, is_idle=is_idle)
 
     def _launch(self, roles: frozenset[str], loop: asyncio.AbstractEventLoop | None) -> None:
         self.subscriptions.loop = loop

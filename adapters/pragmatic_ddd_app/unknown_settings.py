@@ -18,7 +18,16 @@ from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
 _TOPIC = "EVENT_TOPIC_"
 _RESERVED = ("OUTBOX_", "EVENT_LOCAL_")
 # Other software uses these in the environment too, so only near misses count there.
-_SHARED = ("CDC_", "INBOX_", "KAFKA_", "RABBITMQ_", "REDIS_", "ROCKETMQ_GRPC_", "ROCKETMQ_")
+_SHARED = (
+    "CDC_",
+    "DURABLE_",
+    "INBOX_",
+    "KAFKA_",
+    "RABBITMQ_",
+    "REDIS_",
+    "ROCKETMQ_GRPC_",
+    "ROCKETMQ_",
+)
 # A service passes these as the arguments broker and group, from variables that it names itself.
 _ARGUMENTS = ("_URL", "_BOOTSTRAP_SERVERS", "_NAME_SERVER", "_ENDPOINTS", "_CONSUMER_GROUP")
 _COMMAND = "PRAGMATIC_DDD_"

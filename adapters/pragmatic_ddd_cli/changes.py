@@ -18,9 +18,12 @@ from pragmatic_ddd_cli.terminal import (
     print_remark,
     progress_bar,
 )
-from pragmatic_ddd_sqlalchemy.operations import MessageFilter, OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, MessageFilter, OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING
 
 Advance = Callable[[int], None]
+
+_RELEASES = " Later events and dependent subscribers will run without them. This cannot be undone."
 
 
 @attrs.frozen
@@ -49,12 +52,15 @@ class BulkChange:
         *,
         details: Mapping[str, object] | None = None,
         to_continue: str = "run the command again",
-    ) -> None:
-        """Change the ``matched`` rows that ``noun`` describes, and print the result."""
+        releases_dependents: bool = False,
+        even_if_empty: bool = False,
+    ) -> int:
+        """Change the ``matched`` rows that ``noun`` describes; print and return their number."""
         changed = 0
-        if matched and not self.dry_run:
+        if (matched or even_if_empty) and not self.dry_run:
             if not self.is_confirmed:
-                confirm(f"{self.verb.capitalize()} {matched} {noun}?")
+                effect = _RELEASES if releases_dependents and matched else ""
+                confirm(f"{self.verb.capitalize()} {matched} {noun}?{effect}")
             advice = f"finished batches are committed; to continue, {to_continue}"
             try:
                 with progress_bar(self.verb, matched) as advance:
@@ -70,6 +76,7 @@ class BulkChange:
             print_line(f"would {self.verb} {matched} {noun}")
         else:
             print_line(f"{self.participle} {changed} {noun}")
+        return changed
 
     def on_dead_letters(
         self,
@@ -99,6 +106,44 @@ class BulkChange:
             details={"message_ids": ids, "ignored": ignored},
         )
         return report_ignored("message", ignored)
+
+    def on_deliveries(
+        self,
+        subscriber: DeliveryOperations,
+        change: Callable[[Sequence[str], Advance], int],
+        *,
+        message_ids: Sequence[str] | None,
+        where: MessageFilter,
+        select_all: bool,
+        include_retrying: bool = False,
+    ) -> int:
+        """Like ``on_dead_letters``, for a durable subscriber. Ids may also name retries."""
+        check_selection(self.verb, message_ids, where, select_all=select_all)
+        ids, ignored = [], {}
+        for message_id in dict.fromkeys(message_ids or ()):
+            if (entry := subscriber.find(message_id)) is None:
+                ignored[message_id] = f"was not found for subscriber {subscriber.name}"
+            elif entry.status not in BLOCKING:
+                ignored[message_id] = f"is {entry.status}, not FAILED or RETRYING"
+            else:
+                ids.append(message_id)
+        if not message_ids:
+            ids = subscriber.dead_letter_ids(where, include_retrying=include_retrying)
+        noun = "event" if message_ids or include_retrying else "dead letter"
+        changed = attrs.evolve(self, is_confirmed=self.is_confirmed or bool(message_ids)).run(
+            len(ids),
+            f"{noun}{'' if len(ids) == 1 else 's'} of subscriber {subscriber.name}",
+            lambda advance: change(ids, advance),
+            details={"message_ids": ids, "ignored": ignored},
+            releases_dependents=self.verb == "skip",
+        )
+        code = report_ignored("message", ignored)
+        if message_ids and changed < len(ids) and not self.dry_run:
+            raise CommandError(
+                f"{len(ids) - changed} of these events are being handled or have just finished: "
+                "try again, if necessary after `pragmatic-ddd subscribers pause`"
+            )
+        return code
 
 
 def check_selection(
@@ -135,6 +180,7 @@ def _ignored(
         elif entry.status is OutboxStatus.SENT:
             reasons[message_id] = (
                 "is SENT, not FAILED; if it failed in a consumer, see `pragmatic-ddd dead-letters`"
+                " or pass --subscriber"
             )
         elif entry.status is not OutboxStatus.FAILED:
             reasons[message_id] = f"is {entry.status}, not FAILED"

@@ -17,10 +17,11 @@ import pragmatic_ddd_sqlalchemy
 from pragmatic_ddd.application.arguments import check_non_blank
 from pragmatic_ddd.application.configuration.setting_types import duration
 from pragmatic_ddd.application.configuration.urls import without_credentials
-from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError
+from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError, OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_cli import cdc, dead_letters, options, topics, views
+from pragmatic_ddd_cli import cdc, dead_letters, options, subscribers, topics, views
 from pragmatic_ddd_cli.changes import Advance, BulkChange
 from pragmatic_ddd_cli.console import console
 from pragmatic_ddd_cli.doctor import doctor
@@ -51,15 +52,22 @@ from pragmatic_ddd_relay.application import describe_error
 from pragmatic_ddd_sqlalchemy.dialects.inbox_sql import InboxSql
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.errors import DDL
-from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+from pragmatic_ddd_sqlalchemy.operations import (
+    DeliveryOperations,
+    DeliveryPage,
+    MessageFilter,
+    MessagePage,
+)
+from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
 
 _cli = typer.Typer(
-    help="Run the relay and the consumers, and inspect and repair the outbox.",
+    help="Run the relay and the consumers, and inspect and repair the outbox and subscribers.",
     add_completion=False,
     rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 _cli.add_typer(dead_letters.cli, name="dead-letters")
+_cli.add_typer(subscribers.cli, name="subscribers")
 _cli.add_typer(topics.cli, name="topics")
 _cli.add_typer(cdc.cli, name="cdc")
 _cli.command()(doctor)
@@ -69,6 +77,7 @@ _ADVICE = {
     "create it with the statements from ddl()": (
         "check the URL, or run `pragmatic-ddd schema --create`"
     ),
+    ": pass group=": ": pass --group",
     "change health_host or health_port": "change --health-host or --health-port",
     "; to run subscribers in this process, pass None": "",
 }
@@ -81,6 +90,18 @@ class LogLevel(enum.StrEnum):
     INFO = "info"
     WARNING = "warning"
     ERROR = "error"
+
+
+class Status(enum.StrEnum):
+    """The choices of ``--status``: those of the outbox, and those of a durable subscriber."""
+
+    PENDING = "PENDING"
+    PROCESSING = "PROCESSING"
+    SENT = "SENT"
+    FAILED = "FAILED"
+    SKIPPED = "SKIPPED"
+    RETRYING = "RETRYING"
+    DONE = "DONE"
 
 
 def execute(arguments: Sequence[str]) -> int:
@@ -146,28 +167,49 @@ def run(
 def status(
     *,
     limit: options.Limit = 20,
+    check: Annotated[
+        bool, typer.Option("--check", help="Exit with 1 on a dead letter or inactive subscriber.")
+    ] = False,
+    group: options.Group = None,
     app: options.App = None,
     database: options.Database = None,
     table: options.Table = None,
     as_json: options.Json = False,
-) -> None:
+) -> int:
     """Show the backlog, and what is blocked and why."""
     with opened(app, database, table) as target:
         report = target.operations.status(limit=limit)
+        try:
+            durable = target.subscribers(group).status(limit=limit)
+        except OutboxStoreError as error:
+            if check or not is_permission_error(error):  # they may be another service's tables
+                raise
+            durable = None
+            print_remark("warning: this user may not read the tables of durable subscribers")
+    if group is not None and not durable:
+        raise CommandError(f"found no durable subscriber in group {group!r}")
     if as_json:
-        print_json(views.status_json(report))
+        items = None if durable is None else list(map(views.subscriber_json, durable))
+        print_json(views.status_json(report) | {"subscribers": items})
     else:
         views.print_status(report)
         if report.unconfirmed:
             print_remark("for the unconfirmed events, see `pragmatic-ddd cdc status`")
-        print_remark("consumers are not included: see `pragmatic-ddd dead-letters list`")
+        if durable:
+            views.print_subscribers(durable)
+        else:
+            print_remark("consumers are not included: see `pragmatic-ddd dead-letters list`")
+    is_stuck = any(one.failed or one.unserved or one.state != "active" for one in durable or ())
+    return FAILURE if check and (report.failed or is_stuck) else SUCCESS
 
 
 @_cli.command("list")
 def list_messages(
     *,
+    subscriber: options.Subscriber = None,
+    group: options.Group = None,
     statuses: Annotated[
-        list[OutboxStatus] | None,
+        list[Status] | None,
         typer.Option("--status", case_sensitive=False, help="Filter by status. Repeatable."),
     ] = None,
     unconfirmed: Annotated[
@@ -192,15 +234,28 @@ def list_messages(
     as_json: options.Json = False,
 ) -> None:
     """List messages, oldest first."""
+    valid = [one.value for one in (OutboxStatus if subscriber is None else DeliveryStatus)]
+    if invalid := [one for one in statuses or () if one not in valid]:
+        scope = "without" if subscriber is None else "with"
+        problem = f"{scope} --subscriber, expected one of {', '.join(valid)}, got {invalid[0]}"
+        raise CommandError(f"--status: {problem}", USAGE_ERROR)
+    if unconfirmed and subscriber is not None:
+        raise CommandError("--unconfirmed applies only to the outbox", USAGE_ERROR)
+    page: MessagePage | DeliveryPage
     with opened(app, database, table) as target:
         keys = event_type, aggregate_type, aggregate_id, error
-        where = options.filter_of(
-            target.operations.database_time, keys, since, until, statuses or ()
-        )
-        where = attrs.evolve(where, only_unconfirmed=unconfirmed)
-        page = target.operations.search(
-            where, limit=limit, after_id=after_id, newest_first=newest_first
-        )
+        where = options.filter_of(target.operations.database_time, keys, since, until)
+        source = target.messages(subscriber, group)
+        if isinstance(source, DeliveryOperations):
+            chosen = list(map(DeliveryStatus, statuses or ()))
+            page = source.search(
+                where, statuses=chosen, limit=limit, after_id=after_id, newest_first=newest_first
+            )
+        else:
+            where = attrs.evolve(
+                where, statuses=map(OutboxStatus, statuses or ()), only_unconfirmed=unconfirmed
+            )
+            page = source.search(where, limit=limit, after_id=after_id, newest_first=newest_first)
     if as_json:
         messages = [views.entry_json(one) for one in page.entries]
         print_json({"messages": messages, "next_after_id": page.next_after_id})
@@ -216,6 +271,8 @@ def list_messages(
 def show(
     message_id: Annotated[str, typer.Argument(metavar="MESSAGE_ID")],
     *,
+    subscriber: options.Subscriber = None,
+    group: options.Group = None,
     context: Annotated[
         int, typer.Option(min=1, max=10_000, help="Messages on each side in the timeline.")
     ] = 10,
@@ -226,9 +283,12 @@ def show(
 ) -> None:
     """Show a message and its aggregate's timeline."""
     with opened(app, database, table) as target:
-        detail = target.operations.message(message_id, context=context)
+        detail = target.messages(subscriber, group).message(message_id, context=context)
+    if detail is None and subscriber is not None:
+        raise CommandError(f"message {message_id} was not found for subscriber {subscriber}")
     if detail is None:
         advice = "for a consumer's dead letter, run `pragmatic-ddd dead-letters show`"
+        advice += " or pass --subscriber"
         raise CommandError(f"message {message_id} was not found in the outbox; {advice}")
     if as_json:
         print_json(views.detail_json(detail))
@@ -240,6 +300,8 @@ def show(
 def replay(
     message_ids: options.MessageIds = None,
     *,
+    subscriber: options.Subscriber = None,
+    group: options.Group = None,
     select_all: options.All = False,
     event_type: options.EventType = None,
     aggregate_type: options.AggregateType = None,
@@ -247,6 +309,9 @@ def replay(
     error: options.Error = None,
     since: options.Since = None,
     until: options.Until = None,
+    retrying: Annotated[
+        bool, typer.Option("--retrying", help="With --subscriber, also make retries due now.")
+    ] = False,
     out_of_order: Annotated[
         bool,
         typer.Option(
@@ -261,14 +326,30 @@ def replay(
     as_json: options.Json = False,
 ) -> int:
     """Requeue FAILED messages, by id or by filter."""
+    if out_of_order and subscriber is not None:
+        problem = "--out-of-order applies only to the outbox: a subscriber's skip is permanent"
+        raise CommandError(problem, USAGE_ERROR)
+    if retrying and subscriber is None:
+        raise CommandError("--retrying needs --subscriber NAME", USAGE_ERROR)
     change = BulkChange("replay", "replayed", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:
         operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
+        where = options.filter_of(operations.database_time, keys, since, until)
+        source = target.messages(subscriber, group)
+        if isinstance(source, DeliveryOperations):
+            return change.on_deliveries(
+                source,
+                lambda ids, done: source.replay(ids, on_progress=done),
+                message_ids=message_ids,
+                where=where,
+                select_all=select_all,
+                include_retrying=retrying,
+            )
         return change.on_dead_letters(
             operations,
             lambda ids, done: operations.replay(ids, out_of_order=out_of_order, on_progress=done),
             message_ids=message_ids,
-            where=options.filter_of(operations.database_time, keys, since, until),
+            where=where,
             select_all=select_all,
             include_skipped=out_of_order,
         )
@@ -278,6 +359,8 @@ def replay(
 def skip(
     message_ids: options.MessageIds = None,
     *,
+    subscriber: options.Subscriber = None,
+    group: options.Group = None,
     reason: Annotated[str, typer.Option(help="The reason, which is stored in each row.")],
     by: Annotated[str | None, typer.Option(help="The operator. Default: the login name.")] = None,
     select_all: options.All = False,
@@ -304,11 +387,21 @@ def skip(
     change = BulkChange("skip", "skipped", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:
         operations, keys = target.operations, (event_type, aggregate_type, aggregate_id, error)
+        where = options.filter_of(operations.database_time, keys, since, until)
+        source = target.messages(subscriber, group)
+        if isinstance(source, DeliveryOperations):
+            return change.on_deliveries(
+                source,
+                lambda ids, done: source.skip(ids, by=actor, reason=reason, on_progress=done),
+                message_ids=message_ids,
+                where=where,
+                select_all=select_all,
+            )
         return change.on_dead_letters(
             operations,
             lambda ids, done: operations.skip(ids, by=actor, reason=reason, on_progress=done),
             message_ids=message_ids,
-            where=options.filter_of(operations.database_time, keys, since, until),
+            where=where,
             select_all=select_all,
         )
 
@@ -383,6 +476,9 @@ def schema(
     create: Annotated[
         bool, typer.Option("--create", help="Create missing tables, and validate all.")
     ] = False,
+    durable: Annotated[
+        bool, typer.Option("--durable", help="Include the tables of durable subscribers.")
+    ] = False,
     dialect: Annotated[
         str | None, typer.Option(help="postgresql, mysql, mariadb or sqlite; needs no database.")
     ] = None,
@@ -395,11 +491,18 @@ def schema(
     if dialect is not None and create:
         raise CommandError("--create uses the database's dialect: omit --dialect", USAGE_ERROR)
     if dialect is not None and app is None and database is None:
-        _print_schema(dialect, default_tables(table), as_json=as_json)
+        tables = default_tables(table)
+        if durable:
+            tables += pragmatic_ddd_sqlalchemy.durable_tables(tables[0].metadata)
+        _print_schema(dialect, tables, as_json=as_json)
         return
     if not (create or app or database or os.getenv(APP_VARIABLE) or os.getenv(DATABASE_VARIABLE)):
         raise CommandError("schema needs --dialect, --database or --app", USAGE_ERROR)
-    with opened(app, database, table, must_exist=False) as target:
+    with opened(app, database, table, must_exist=False) as found:
+        added = found.subscribers().tables if durable else ()
+        target = attrs.evolve(
+            found, tables=list({it.fullname: it for it in (*added, *found.tables)}.values())
+        )
         if create:
             _create_schema(target, as_json=as_json)
         else:

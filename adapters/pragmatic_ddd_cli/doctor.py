@@ -101,7 +101,9 @@ def _results(
     taken = checked_roles(ALL_ROLES if roles is None else roles, has_broker=True)
     checks = DatabaseChecks(
         target.operations.store,
-        optional_tables=target.tables[1:] if "consume" in taken else (),
+        optional_tables=[*target.tables[1:], *target.subscribers().tables]
+        if "consume" in taken
+        else (),
         roles=taken,
         long_transaction=threshold,
     )

@@ -7,7 +7,6 @@ from typing import Annotated
 import typer
 
 from pragmatic_ddd.application.configuration.setting_types import duration
-from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_cli.targets import APP_VARIABLE, DATABASE_VARIABLE
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
@@ -33,6 +32,14 @@ Database = Annotated[
 Table = Annotated[
     str | None,
     typer.Option("--table", metavar="[SCHEMA.]NAME", help="The outbox table, with --database."),
+]
+Subscriber = Annotated[
+    str | None,
+    typer.Option("--subscriber", metavar="NAME", help="A durable subscriber, not the outbox."),
+]
+Group = Annotated[
+    str | None,
+    typer.Option("--group", metavar="NAME", help="The durable subscribers' consumer group."),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Report what would change, and stop.")]
@@ -80,13 +87,11 @@ def filter_of(
     keys: Sequence[str | None],
     since: str | None,
     until: str | None,
-    statuses: Sequence[OutboxStatus] = (),
 ) -> MessageFilter:
     """Build a filter. ``keys`` are the event type, aggregate type, aggregate id and error."""
     event_type, aggregate_type, aggregate_id, error = keys
     try:
         return MessageFilter(
-            statuses=statuses,
             event_type=event_type,
             aggregate_type=aggregate_type,
             aggregate_id=aggregate_id,

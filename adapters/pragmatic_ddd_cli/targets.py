@@ -36,7 +36,11 @@ from pragmatic_ddd_sqlalchemy import (
 from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.errors import translated
-from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations import (
+    DeliveryOperations,
+    OutboxOperations,
+    SubscriberOperations,
+)
 
 T = TypeVar("T")
 
@@ -75,6 +79,21 @@ class Target:
     operations: OutboxOperations
     tables: Sequence[sa.Table]
     app: Application[Any] | None = None
+
+    def subscribers(self, group: str | None = None) -> SubscriberOperations:
+        """Return the durable subscribers of a group; by default the application's, or all."""
+        found = self.app.subscribers if self.app else SubscriberOperations(self.operations.store)
+        return found if group is None else attrs.evolve(found, group=group)
+
+    def messages(
+        self, subscriber: str | None, group: str | None
+    ) -> OutboxOperations | DeliveryOperations:
+        """Return the operations on a durable subscriber if one is named, else on the outbox."""
+        if subscriber is not None:
+            return self.subscribers(group).named(subscriber)
+        if group is not None:
+            raise CommandError("--group needs --subscriber NAME", USAGE_ERROR)
+        return self.operations
 
     def transaction(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work`` in a transaction, on a sync or an async driver."""

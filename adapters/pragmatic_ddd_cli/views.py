@@ -8,9 +8,17 @@ import attrs
 from pragmatic_ddd.ports import ConsumerDeadLetter, OutboxEntry
 from pragmatic_ddd_app.display import without_preamble
 from pragmatic_ddd_cli.terminal import print_fields, print_line, print_table
-from pragmatic_ddd_sqlalchemy.operations import MessageDetail, StatusReport
+from pragmatic_ddd_sqlalchemy.operations import (
+    BlockedAggregate,
+    DeliveryDetail,
+    DeliveryEntry,
+    MessageDetail,
+    StatusReport,
+    SubscriberStatus,
+)
 
 _MAX_ERROR_LENGTH = 200
+_BLOCKED_HEADERS = ("AGGREGATE", "WAITING", "BLOCKED BY", "STATUS", "ATTEMPTS", "ERROR")
 
 
 def status_json(report: StatusReport) -> dict[str, object]:
@@ -46,30 +54,63 @@ def print_status(report: StatusReport) -> None:
     )
     if report.blocked:
         print_line()
-        print_table(
-            ["AGGREGATE", "WAITING", "BLOCKED BY", "STATUS", "ATTEMPTS", "ERROR"],
-            [
-                [
-                    f"{one.aggregate_type} {one.aggregate_id}",
-                    one.waiting,
-                    one.message_id,
-                    one.status,
-                    one.attempts,
-                    _shortened(one.error),
-                ]
-                for one in report.blocked
-            ],
-        )
+        print_table(_BLOCKED_HEADERS, map(_blocked_cells, report.blocked))
 
 
-def entry_json(entry: OutboxEntry) -> dict[str, object]:
+def subscriber_json(status: SubscriberStatus) -> dict[str, object]:
+    """Return one item of ``subscribers`` in the result of ``status``."""
+    return {
+        "group": status.group,
+        "name": status.name,
+        "pending": status.pending,
+        "retrying": status.retrying,
+        "failed": status.failed,
+        "oldest_pending_seconds": round(status.oldest_pending_age.total_seconds(), 3),
+        "handled_per_second": round(status.handled_per_second, 3),
+        "paused": status.paused,
+        "pause_error": status.pause_error,
+        "unserved": status.unserved,
+        "blocked_aggregates": status.blocked_aggregates,
+        "blocked": [attrs.asdict(one) for one in status.blocked],
+    }
+
+
+def print_subscribers(statuses: Sequence[SubscriberStatus]) -> None:
+    """Print the durable subscribers and what blocks them, with their groups if they differ."""
+    has_groups = len({one.group for one in statuses}) > 1
+    first = ["GROUP", "SUBSCRIBER"] if has_groups else ["SUBSCRIBER"]
+    rows, blocked = [], []
+    for one in statuses:
+        key = [one.group, one.name] if has_groups else [one.name]
+        age = dt.timedelta(seconds=round(one.oldest_pending_age.total_seconds()))
+        state = f"paused by {_shortened(one.pause_error)}" if one.pause_error else one.state
+        if one.unserved and one.state == "active":
+            state += f"; unserved for {', '.join(one.unserved)}"
+        counts = one.pending, one.retrying, one.failed, age if one.pending else None
+        rows.append([*key, *counts, f"{one.handled_per_second:.2f}", state])
+        blocked += [[*key, *_blocked_cells(each)] for each in one.blocked]
+    print_line()
+    print_table([*first, "PENDING", "RETRYING", "FAILED", "OLDEST", "PER SECOND", "STATE"], rows)
+    if blocked:
+        print_line()
+        print_table([*first, *_BLOCKED_HEADERS], blocked)
+
+
+def entry_json(entry: OutboxEntry | DeliveryEntry) -> dict[str, object]:
     """Return a message without its payload and headers."""
     message = entry.message
+    state: dict[str, object]
+    result: dict[str, object]
+    if isinstance(entry, OutboxEntry):
+        state = {"unconfirmed": entry.is_unconfirmed}
+        result = {"sent_at": entry.sent_at, "receipt": entry.receipt}
+    else:
+        state, result = {"topic": entry.topic}, {"status_at": entry.status_at}
     return {
         "id": entry.id,
         "message_id": message.message_id,
         "status": entry.status,
-        "unconfirmed": entry.is_unconfirmed,
+        **state,
         "event_type": message.event_type,
         "event_version": message.event_version,
         "aggregate_type": message.aggregate_type,
@@ -80,20 +121,21 @@ def entry_json(entry: OutboxEntry) -> dict[str, object]:
         "failures": entry.failures,
         "created_at": entry.created_at,
         "due_at": entry.due_at,
-        "sent_at": entry.sent_at,
-        "receipt": entry.receipt,
+        **result,
         "error": entry.last_error,
     }
 
 
-def print_entries(entries: Sequence[OutboxEntry]) -> None:
+def print_entries(entries: Sequence[OutboxEntry | DeliveryEntry]) -> None:
     """Print one line per message."""
     print_table(
         ["MESSAGE", "STATUS", "TYPE", "AGGREGATE", "STORED", "ATTEMPTS", "ERROR"],
         [
             [
                 one.message.message_id,
-                "UNCONFIRMED" if one.is_unconfirmed else one.status,
+                "UNCONFIRMED"
+                if isinstance(one, OutboxEntry) and one.is_unconfirmed
+                else one.status,
                 one.message.event_type,
                 f"{one.message.aggregate_type} {one.message.aggregate_id}",
                 one.created_at,
@@ -105,22 +147,27 @@ def print_entries(entries: Sequence[OutboxEntry]) -> None:
     )
 
 
-def detail_json(detail: MessageDetail) -> dict[str, object]:
+def detail_json(detail: MessageDetail | DeliveryDetail) -> dict[str, object]:
     """Return the result of ``show``. The payload stays text, so that numbers keep their digits."""
     message = detail.entry.message
     return entry_json(detail.entry) | {
         "headers": dict(message.headers),
         "payload": message.payload.decode(),
+        **({"traceback": detail.entry.traceback} if isinstance(detail, DeliveryDetail) else {}),
         "timeline": [entry_json(one) for one in detail.timeline],
     }
 
 
-def print_detail(detail: MessageDetail) -> None:
+def print_detail(detail: MessageDetail | DeliveryDetail) -> None:
     """Print a message and its aggregate's timeline."""
     message = detail.entry.message
     headers = {f"header {name}": value for name, value in message.headers.items()}
     headers = headers or {"headers": "-"}
     print_fields(entry_json(detail.entry) | headers | {"payload": message.payload.decode()})
+    if isinstance(detail, DeliveryDetail) and detail.entry.traceback:
+        print_line()
+        for line in detail.entry.traceback.rstrip().split("\n"):
+            print_line(f"  {line}")
     print_line()
     print_line(f"Timeline of {message.aggregate_type} {message.aggregate_id}:")
     print_entries(detail.timeline)
@@ -159,6 +206,11 @@ def print_letter(letter: ConsumerDeadLetter) -> None:
     """Print a dead letter with its headers and payload."""
     headers = {f"header {name}": value for name, value in letter.headers.items()}
     print_fields(letter_json(letter) | headers | {"payload": letter_detail_json(letter)["payload"]})
+
+
+def _blocked_cells(one: BlockedAggregate) -> list[object]:
+    aggregate = f"{one.aggregate_type} {one.aggregate_id}"
+    return [aggregate, one.waiting, one.message_id, one.status, one.attempts, _shortened(one.error)]
 
 
 def _shortened(error: str | None) -> str | None:

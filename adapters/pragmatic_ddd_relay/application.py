@@ -46,10 +46,15 @@ class RelayApplication:
         relay: The relay. Do not start it; ``RelayService`` runs it.
         lifecycles: Objects with ``start()`` and ``shutdown()``, such as the event manager. They
             are started in order before the relay runs, and shut down in reverse after it stops.
+        is_idle: With ``--once``, it is called whenever no message is due. Relaying continues until
+            it returns true, so that background subscribers can finish and raise more events.
     """
 
     relay: OutboxRelay = attrs.field(validator=of_type(OutboxRelay))
     lifecycles: Sequence[ILifecycle] = attrs.field(default=(), converter=_as_tuple)
+    is_idle: Callable[[], bool] = attrs.field(
+        default=lambda: True, validator=attrs.validators.is_callable()
+    )
 
     @lifecycles.validator
     def _check_lifecycles(self, _: object, value: Sequence[object]) -> None:

@@ -34,6 +34,7 @@ _logger = logging.getLogger(__name__)
 
 _DEFAULT_SHUTDOWN_TIMEOUT = dt.timedelta(seconds=30)
 _FOREVER = dt.timedelta(days=36_500)
+_IDLE_POLL_SECONDS = 0.05
 _MAX_WAIT_SECONDS = 3600.0  # a select() timeout that every platform accepts
 
 SUCCESS = 0
@@ -146,6 +147,9 @@ class RelayService:
         if (mode := mode_of(self.application.relay.store)) is not OutboxMode.RELAY:
             _logger.warning("outbox.mode is %s: --once only purges, and confirms nothing", mode)
         exit_code = self._drain()
+        while exit_code == SUCCESS and self._signal is None and not self.application.is_idle():
+            time.sleep(_IDLE_POLL_SECONDS)
+            exit_code = self._drain()
         if self._signal is None:
             self.application.relay.run_maintenance()
         return exit_code

@@ -1,4 +1,4 @@
-"""Operating an outbox: status, activity, search, replay, skip and resend."""
+"""Operating an outbox and durable subscribers: status, search, replay, skip and resend."""
 
 from pragmatic_ddd_sqlalchemy.operations.activity import ActivityInterval
 from pragmatic_ddd_sqlalchemy.operations.checks import CheckResult, DatabaseChecks
@@ -14,6 +14,14 @@ from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
     OutboxOperations,
 )
 from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, StatusReport
+from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import (
+    DeliveryDetail,
+    DeliveryEntry,
+    DeliveryOperations,
+    DeliveryPage,
+    SubscriberOperations,
+)
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberStatus
 
 __all__ = [
     "ActivityInterval",
@@ -21,11 +29,17 @@ __all__ = [
     "CheckResult",
     "DatabaseChecks",
     "DeadLetterSummary",
+    "DeliveryDetail",
+    "DeliveryEntry",
+    "DeliveryOperations",
+    "DeliveryPage",
     "ErrorGroup",
     "MessageDetail",
     "MessageFilter",
     "MessagePage",
     "OutboxOperations",
     "StatusReport",
+    "SubscriberOperations",
+    "SubscriberStatus",
     "group_by_error",
 ]

@@ -23,14 +23,15 @@ from pragmatic_ddd_sqlalchemy.connections.engine import is_in_memory, read_only
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
 from pragmatic_ddd_sqlalchemy.errors import DDL, translated
-from pragmatic_ddd_sqlalchemy.operations import row_checks, server_checks
+from pragmatic_ddd_sqlalchemy.operations import delivery_checks, row_checks, server_checks
 from pragmatic_ddd_sqlalchemy.operations.server_checks import CheckSkippedError, Problem, warning
 from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
 from pragmatic_ddd_sqlalchemy.store.cdc import RELEASE_ADVICE
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
-from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL
+from pragmatic_ddd_sqlalchemy.tables import ARCHIVE_DDL, DURABLE_DDL
 
 T = TypeVar("T")
 Check = Callable[[], Iterable[Problem]]
@@ -40,7 +41,7 @@ LONG_TRANSACTION = dt.timedelta(minutes=5)
 CHECKS = (
     *("schema", "grants", "isolation", "long-transactions", "relay", "retries", "dead-letters"),
     *("aggregates", "settings", "broker", "topics", "size-limits", "decoding", "cdc"),
-    *("subscribers", "consumer-lag"),
+    *("subscribers", "deliveries", "consumer-lag"),
 )
 # A deploy must not pass its gate because these could not be completed.
 _ESSENTIAL = ("schema", "decoding")
@@ -145,6 +146,9 @@ class DatabaseChecks:
             "relay": self._relay,
             "retries": lambda: self.read(row_checks.retry_problems, table, self._overdue_after),
             "dead-letters": lambda: self.read(row_checks.dead_letter_problems, table),
+            "deliveries": lambda: self.read_if_permitted(
+                delivery_checks.delivery_problems, durable_tables(sa.MetaData(), table.schema), None
+            ),
             **others,
         }
         if isinstance(skip, str) or not set(skip) <= set(CHECKS):
@@ -168,6 +172,18 @@ class DatabaseChecks:
         :meta private:
         """
         return self._run_on(self._pool, _connected(functools.partial(work, *arguments)))
+
+    def read_if_permitted(self, work: Callable[..., Iterable[T]], *arguments: object) -> list[T]:
+        """Like ``read``, but skip the check if the user may not read the durable tables.
+
+        :meta private:
+        """
+        try:
+            return self.read(work, *arguments)
+        except OutboxStoreError as error:
+            if server_checks.is_permission_error(error):
+                raise CheckSkippedError("this user may not read the durable tables") from error
+            raise
 
     @property
     def _config(self) -> OutboxRelayConfig:
@@ -262,6 +278,9 @@ class DatabaseChecks:
             inserts = is_writer or (is_relay and self.store.mode is not OutboxMode.RELAY)
             is_needed = (True, inserts, is_relay or "write" in self.roles, is_relay)
             return [one for one, needed in zip(_PRIVILEGES, is_needed, strict=True) if needed]
+        if kind == DURABLE_DDL:  # only an operator deletes subscriptions
+            deletes = "consume" in self.roles and table.name != "durable_subscription"
+            return _PRIVILEGES if deletes else _PRIVILEGES[:-1]
         if kind == ARCHIVE_DDL:
             return ["INSERT"]
         if kind in ("inbox_ddl", "watermark_ddl"):

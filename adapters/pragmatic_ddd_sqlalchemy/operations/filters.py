@@ -124,14 +124,14 @@ class FilterSql:
 
     def _time_conditions(self, where: MessageFilter) -> Iterator[sa.ColumnElement[bool]]:
         columns = self.table.c
-        for column, since, until in (
-            (columns.created_at, where.since, where.until),
-            (columns.sent_at, where.sent_since, where.sent_until),
+        for name, since, until in (
+            ("created_at", where.since, where.until),
+            ("sent_at", where.sent_since, where.sent_until),
         ):
             if since is not None:
-                yield column >= self._stored(since)
+                yield columns[name] >= self._stored(since)
             if until is not None:
-                yield column <= self._stored(until)
+                yield columns[name] <= self._stored(until)
         if where.sent_since is not None or where.sent_until is not None:
             yield columns.sent_at < self._stored(UNCONFIRMED_AT)
         if where.only_unconfirmed:

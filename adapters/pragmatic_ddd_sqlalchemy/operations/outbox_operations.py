@@ -50,7 +50,8 @@ _ROWS_PER_FETCH = 5000
 _MAX_WINDOW = dt.timedelta(days=366)
 
 
-def _no_progress(_: int) -> None: ...
+def no_progress(_: int) -> None:
+    """Ignore the progress of a bulk change."""
 
 
 @attrs.frozen(kw_only=True)
@@ -237,7 +238,7 @@ class OutboxOperations:
         messages: MessageFilter | Iterable[str],
         *,
         out_of_order: bool = False,
-        on_progress: Progress = _no_progress,
+        on_progress: Progress = no_progress,
     ) -> int:
         """Requeue dead letters, and return their number.
 
@@ -257,7 +258,7 @@ class OutboxOperations:
         *,
         by: str,
         reason: str,
-        on_progress: Progress = _no_progress,
+        on_progress: Progress = no_progress,
     ) -> int:
         """Mark dead letters SKIPPED, which unblocks their aggregates, and return their number.
 
@@ -279,7 +280,7 @@ class OutboxOperations:
         *,
         since: dt.datetime,
         until: dt.datetime | None = None,
-        on_progress: Progress = _no_progress,
+        on_progress: Progress = no_progress,
     ) -> int:
         """Requeue the messages that were marked SENT in a time range, and return their number.
 

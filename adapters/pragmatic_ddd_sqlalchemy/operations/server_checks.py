@@ -15,6 +15,7 @@ from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
 from pragmatic_ddd_sqlalchemy.errors import DDL, is_read_only, server_code
 from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL, OUTBOX_DDL
+from pragmatic_ddd_sqlalchemy.tables import DURABLE_DDL
 
 # PostgreSQL's SQLSTATE, and MySQL's numbers for a database, table, column and global privilege.
 _DENIED = frozenset({"42501", 1044, 1142, 1143, 1227})
@@ -75,6 +76,11 @@ def warning(problem: str, fix: str) -> Problem:
     return Problem(problem, fix, Severity.WARNING)
 
 
+def is_permission_error(error: BaseException) -> bool:
+    """Return whether a missing privilege has caused a store's error."""
+    return isinstance(error.__cause__, DBAPIError) and server_code(error.__cause__) in _DENIED
+
+
 def index_problems(table: sa.Table, connection: sa.Connection) -> Iterator[Problem]:
     """Find the index problems that ``validate_schema`` tolerates."""
     name = _name_of(table, connection)
@@ -128,7 +134,7 @@ def grant_problems(
         if is_postgresql and (schema := schema_of(table, connection)):
             fix += f"; GRANT USAGE ON SCHEMA {_quoted(schema, connection)} TO {user}"
         yield Problem(f"user {user} lacks {missing} on {name}", fix)
-    elif is_postgresql and "INSERT" in needed and table.info.get(DDL) == OUTBOX_DDL:
+    elif is_postgresql and "INSERT" in needed and _generates_ids(table):
         for sequence in connection.scalars(_DENIED_SEQUENCE, {"table": name}).all():
             fix = f"GRANT USAGE ON SEQUENCE {sequence} TO {user}"
             yield Problem(f"user {user} lacks USAGE on {sequence}", fix)
@@ -186,6 +192,10 @@ def long_transactions(
             "which keeps old row versions and slows down claims",
             f"commit or roll it back, or end it with {end.format(session)}",
         )
+
+
+def _generates_ids(table: sa.Table) -> bool:
+    return table.info.get(DDL) in (OUTBOX_DDL, DURABLE_DDL) and "id" in table.c
 
 
 def _is_denied(table: sa.Table, privilege: str, connection: sa.Connection) -> bool:

@@ -1,10 +1,12 @@
 """The status of an outbox. No query reads more than a fixed number of SENT rows."""
 
 import datetime as dt
+from typing import Any
 
 import attrs
 import sqlalchemy as sa
 
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxStatus
 from pragmatic_ddd_sqlalchemy.dialects.dialect import names_of, render
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time as database_time  # noqa: PLC0414  # released here
@@ -45,15 +47,15 @@ _ROWS = {
 
 @attrs.frozen(kw_only=True)
 class BlockedAggregate:
-    """An aggregate that waits for a dead letter, or for the retry of a failed send.
+    """An aggregate that waits for a dead letter, or for the retry of a failed send or handler.
 
     Attributes:
         aggregate_type: The aggregate's name.
         aggregate_id: The aggregate's id.
-        waiting: The number of unsent messages behind the blocking one.
+        waiting: The number of unfinished messages behind the blocking one.
         message_id: The id of the blocking message.
         event_type: Its event name.
-        status: FAILED for a dead letter. Otherwise the relay is still retrying it.
+        status: FAILED for a dead letter. Otherwise it is still being retried.
         attempts: Its attempts so far.
         error: Its last error.
     """
@@ -63,7 +65,7 @@ class BlockedAggregate:
     waiting: int
     message_id: str
     event_type: str
-    status: OutboxStatus
+    status: OutboxStatus | DeliveryStatus
     attempts: int
     error: str | None
 
@@ -101,8 +103,17 @@ def drain_rate(connection: sa.Connection, table: sa.Table) -> float:
     now = database_time(connection, table)
     where = MessageFilter(statuses=[OutboxStatus.SENT], sent_since=now - _RATE_WINDOW)
     query = FilterSql(table, connection.dialect).select(where, table.c.sent_at)
-    recent = query.order_by(table.c.sent_at.desc()).limit(_MAX_RATE_ROWS).subquery()
-    totals = sa.select(sa.func.count(), sa.func.min(recent.c.sent_at))
+    return recent_rate(connection, query, now)
+
+
+def recent_rate(connection: sa.Connection, times: "sa.Select[Any]", now: dt.datetime) -> float:
+    """Return the recent rows per second of a query for one indexed time column."""
+    (column,) = times.selected_columns
+    since = now - _RATE_WINDOW
+    if connection.dialect.name != "postgresql":
+        since = since.replace(tzinfo=None)
+    recent = times.where(column >= since).order_by(column.desc()).limit(_MAX_RATE_ROWS).subquery()
+    totals = sa.select(sa.func.count(), sa.func.min(recent.c[0]))
     count, earliest = connection.execute(totals).one()
     window = now - utc(earliest) if count == _MAX_RATE_ROWS else _RATE_WINDOW
     return float(count) / max(window.total_seconds(), 0.001)

@@ -1,0 +1,93 @@
+"""The ``deliveries`` check of ``doctor``: what keeps durable subscribers from their events."""
+
+import datetime as dt
+import shlex
+from collections.abc import Iterator
+
+import sqlalchemy as sa
+
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.operations.row_checks import counted
+from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
+    SubscriberStatus,
+    subscriber_statuses,
+)
+
+_OLD_BACKLOG = dt.timedelta(minutes=5)
+
+
+def delivery_problems(
+    tables: DurableTables, group: str | None, connection: sa.Connection
+) -> Iterator[Problem]:
+    """Find the problems of one group, or of all. Any unserved group may be its former name."""
+    for one in subscriber_statuses(tables, None, 1, connection):
+        is_own = group in (None, one.group)
+        if is_own:
+            yield from _backlog_problems(one)
+        if len(one.unserved) == len(one.last_served):
+            yield _unserved(one, None)
+        elif is_own:
+            yield from (_unserved(one, name) for name in one.unserved)
+
+
+def abandoned_deliveries(
+    tables: DurableTables, group: str, connection: sa.Connection
+) -> Iterator[Problem]:
+    """Find the unfinished deliveries of a group whose application is no longer durable."""
+    for one in subscriber_statuses(tables, group, 1, connection):
+        if count := one.pending + one.failed:
+            yield Problem(
+                f"{_subject(one)} has {counted(count, 'unfinished event')}, which this application "
+                "will not handle without durable=True",
+                "run it with durable=True until they are finished, or drop them with "
+                f"`pragmatic-ddd subscribers remove {_arguments(one)}`",
+            )
+
+
+def _backlog_problems(one: SubscriberStatus) -> Iterator[Problem]:
+    if one.failed and one.blocked:
+        first, letters = one.blocked[0], counted(one.failed, "dead letter")
+        yield warning(
+            f"{_subject(one)} has {letters}, such as {first.message_id}: {first.error}",
+            f"fix the cause and run `pragmatic-ddd replay --subscriber {_arguments(one)} --all`, "
+            "or skip them; until then, later events of the same aggregate wait",
+        )
+    if one.pause_error:
+        yield warning(
+            f"{_subject(one)} is paused by an error: {one.pause_error}",
+            "fix the cause of that error, and the subscriber will resume",
+        )
+    elif one.paused:
+        yield warning(
+            f"{_subject(one)} is paused by an operator",
+            f"run `pragmatic-ddd subscribers resume {_arguments(one)}`",
+        )
+    elif one.oldest_pending_age > _OLD_BACKLOG and one.state == "active":
+        yield warning(
+            f"{_subject(one)} has {counted(one.pending, 'pending event')}, and the oldest has "
+            f"waited for {one.oldest_pending_age.total_seconds():.0f} s",
+            "see what blocks it or its dependencies with `pragmatic-ddd status`; if it is only "
+            "busy, raise its concurrency or batch_size, or add processes",
+        )
+
+
+def _unserved(one: SubscriberStatus, event_type: str | None) -> Problem:
+    if event_type is None:
+        detail, option = f", which has {counted(one.pending + one.failed, 'unfinished event')}", ""
+    else:
+        detail = f" for {event_type}, so each such event blocks its aggregate"
+        option = f" --event-type {shlex.quote(event_type)}"
+    return warning(
+        f"no process serves {_subject(one)}{detail}",
+        "start a process with the consume role; if the subscription or its group was renamed or "
+        f"left the code, run `pragmatic-ddd subscribers remove {_arguments(one)}{option}`",
+    )
+
+
+def _subject(one: SubscriberStatus) -> str:
+    return f"subscriber {one.name} of group {one.group}"
+
+
+def _arguments(one: SubscriberStatus) -> str:
+    return shlex.join([one.name, "--group", one.group])

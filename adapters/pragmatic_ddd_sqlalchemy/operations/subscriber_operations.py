@@ -1,0 +1,450 @@
+"""The operator's view of durable subscribers, on which the command line and console are built."""
+
+import datetime as dt
+import functools
+import logging
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import (
+    check_count,
+    check_non_blank,
+    check_type,
+    checked_ids,
+    of_type,
+)
+from pragmatic_ddd.application.durable.monitor import HEARTBEAT_INTERVAL
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
+from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, durable_tables
+from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.operations.error_groups import DeadLetterSummary
+from pragmatic_ddd_sqlalchemy.operations.filters import FilterSql, MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import (
+    BLOCKING,
+    FINISHED,
+    UNFINISHED,
+    SubscriberSql,
+    SubscriberStatus,
+    known_subscribers,
+    subscriber_statuses,
+)
+from pragmatic_ddd_sqlalchemy.rows import CLAIMED_COLUMNS, distinct_keys, message_of, utc
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
+
+_logger = logging.getLogger(__name__)
+
+_EVERYTHING = MessageFilter()
+_IDENTITY = CLAIMED_COLUMNS[CLAIMED_COLUMNS.index("message_id") : CLAIMED_COLUMNS.index("payload")]
+_SERVED_WITHIN = 3 * HEARTBEAT_INTERVAL
+# A transaction that read the subscription before its removal may still store events for it.
+_INTAKE_SECONDS = 1.0
+
+
+@attrs.frozen(kw_only=True)
+class DeliveryEntry:
+    """One message for one durable subscriber.
+
+    Attributes:
+        id: The row id.
+        message: The message. Once it is DONE, its payload is ``null`` and it has no headers.
+        topic: The topic that it came from, or an empty string.
+        status: Its state.
+        attempts: The failures that count toward the limit.
+        failures: All failures since it was stored or replayed.
+        last_error: The last error, after the operator's note if it is SKIPPED.
+        traceback: The traceback of that error, until it is DONE.
+        created_at: When it was stored.
+        due_at: The earliest time of its next attempt.
+        status_at: When it was stored or replayed, or became FAILED, DONE or SKIPPED.
+    """
+
+    id: int
+    message: OutboxMessage
+    topic: str
+    status: DeliveryStatus
+    attempts: int
+    failures: int
+    last_error: str | None
+    traceback: str | None
+    created_at: dt.datetime
+    due_at: dt.datetime
+    status_at: dt.datetime
+
+
+@attrs.frozen(kw_only=True)
+class DeliveryPage:
+    """One page of a search; see ``MessagePage``."""
+
+    entries: tuple[DeliveryEntry, ...]
+    next_after_id: int | None
+
+
+@attrs.frozen(kw_only=True)
+class DeliveryDetail:
+    """A delivery, and the nearest ones of its queue; see ``MessageDetail``."""
+
+    entry: DeliveryEntry
+    timeline: tuple[DeliveryEntry, ...]
+
+
+@attrs.frozen
+class SubscriberOperations:
+    """Inspects and repairs durable subscribers, also while they are running. Thread-safe.
+
+    The methods block, with an async engine too, and raise ``OutboxStoreError`` if the database
+    fails. A database without the tables has no subscribers.
+
+    Attributes:
+        store: The outbox store, whose connections are used.
+        group: The consumer group, or ``None`` for all groups in the database.
+        tables: By default, those in the outbox's schema.
+        batch_size: The number of rows per transaction in a bulk change.
+    """
+
+    store: SqlAlchemyOutboxStore
+    group: str | None = attrs.field(
+        default=None, validator=attrs.validators.optional(of_type(str)), kw_only=True
+    )
+    tables: DurableTables = attrs.field(kw_only=True)
+    batch_size: int = attrs.field(default=500, kw_only=True)
+
+    @tables.default
+    def _default_tables(self) -> DurableTables:
+        check_type("store", self.store, SqlAlchemyOutboxStore)
+        return durable_tables(sa.MetaData(), self.store.table.schema)
+
+    def __attrs_post_init__(self) -> None:
+        check_count("batch_size", self.batch_size)
+
+    def status(self, *, limit: int = 20) -> list[SubscriberStatus]:
+        """Return each subscriber's backlog, rate and up to ``limit`` blocked aggregates.
+
+        Its cost grows with the number of unfinished deliveries, but not with the others.
+        """
+        check_count("limit", limit)
+        return self._transactions.read(
+            lambda it: list(subscriber_statuses(self.tables, self.group, limit, it))
+        )
+
+    def named(self, name: str) -> "DeliveryOperations":
+        """Return the operations on one subscriber.
+
+        Raises:
+            SubscriptionError: No subscriber has this name, or several groups have one.
+        """
+        check_type("name", name, str)
+        known = self._transactions.read(functools.partial(known_subscribers, self.tables))
+        known = [one for one in known if self.group in (None, one[0])]
+        groups = [group for group, other in known if other == name]
+        if len(groups) > 1:
+            raise SubscriptionError(
+                f"the groups {', '.join(groups)} each have a subscriber {name!r}: pass group="
+            )
+        if not groups:
+            scope = "this database" if self.group is None else f"group {self.group!r}"
+            names = ", ".join(sorted({other for _, other in known})) or "none"
+            raise SubscriptionError(f"{scope} has no durable subscriber {name!r}; it has {names}")
+        sql = SubscriberSql(self.tables, groups[0], name)
+        return DeliveryOperations(self._transactions, sql, self.batch_size)
+
+    @property
+    def _transactions(self) -> StoreTransactions:
+        return self.store._store_transactions  # noqa: SLF001  # internal to this adapter
+
+
+class DeliveryOperations:
+    """The operations on one durable subscriber, from ``SubscriberOperations.named``.
+
+    They work like those of ``OutboxOperations``. A filter may select by event, aggregate, error and
+    time of storing. Running processes notice a change within ``durable.poll-interval``.
+
+    Attributes:
+        group: The consumer group.
+        name: The subscriber's name.
+    """
+
+    def __init__(
+        self, transactions: StoreTransactions, sql: SubscriberSql, batch_size: int
+    ) -> None:
+        self.group, self.name = sql.group, sql.name
+        self._transactions, self._sql, self._batch_size = transactions, sql, batch_size
+        self._table = sql.tables.deliveries
+        self._subscriptions = SubscriptionRows(sql.tables.subscriptions, sql.group)
+        self._changes = DeliveryChanges(transactions, sql)
+
+    def search(
+        self,
+        where: MessageFilter = _EVERYTHING,
+        *,
+        statuses: Collection[DeliveryStatus] = (),
+        limit: int = 50,
+        after_id: int | None = None,
+        newest_first: bool = False,
+    ) -> DeliveryPage:
+        """Return up to ``limit`` matching deliveries in the order of their row ids.
+
+        Without ``statuses``, or with DONE, it may read all rows of the subscriber.
+        """
+        check_count("limit", limit)
+        chosen = [DeliveryStatus(one) for one in checked_ids("statuses", statuses)]
+        row_id = self._table.c.id
+        query = self._select(where, chosen or list(DeliveryStatus), row_id)
+        if after_id is not None:
+            check_type("after_id", after_id, int)
+            query = query.where(row_id < after_id if newest_first else row_id > after_id)
+        # Without "+ 0", the planner may look for unfinished rows along the primary key.
+        order = row_id + 0 if chosen and DeliveryStatus.DONE not in chosen else row_id
+        rows = self._rows(query.order_by(order.desc() if newest_first else order).limit(limit + 1))
+        return DeliveryPage(
+            entries=self._entries(rows[:limit]),
+            next_after_id=rows[limit - 1]["id"] if len(rows) > limit else None,
+        )
+
+    def find(self, message_id: str) -> DeliveryEntry | None:
+        """Return the delivery of a message, or ``None`` if it is unknown."""
+        check_type("message_id", message_id, str)
+        return next(iter(self._entries(self._locate([message_id]))), None)
+
+    def message(self, message_id: str, *, context: int = 10) -> DeliveryDetail | None:
+        """Return a delivery with up to ``context`` neighbors on each side; ``None`` if unknown."""
+        check_type("message_id", message_id, str)
+        check_count("context", context)
+        row_id = self._table.c.id + 0
+        for row in self._locate([message_id]):
+            queue = sa.select(self._table.c.id).where(self._table.c.queue_key == row["queue_key"])
+            earlier = queue.where(row_id < row["id"]).order_by(row_id.desc()).limit(context)
+            later = queue.where(row_id > row["id"]).order_by(row_id).limit(context)
+            timeline = self._entries([*self._rows(earlier)[::-1], row, *self._rows(later)])
+            for entry in timeline:
+                if entry.id == row["id"]:
+                    return DeliveryDetail(entry=entry, timeline=timeline)
+        return None
+
+    def dead_letters(
+        self, where: MessageFilter = _EVERYTHING, *, limit: int = 5000
+    ) -> list[DeadLetterSummary]:
+        """Return the oldest ``limit`` matching dead letters, such as for ``group_by_error``."""
+        check_count("limit", limit)
+        columns = self._table.c
+        names = "message_id", "event_type", "aggregate_type", "aggregate_id"
+        selected = columns[(*names, "last_error", "status_at")]
+        query = self._select(where, [DeliveryStatus.FAILED], *selected)
+        return [
+            DeadLetterSummary(
+                id=row["message_id"],
+                error=row["last_error"] or "",
+                at=utc(row["status_at"]),
+                **{name: row[name] for name in names},
+            )
+            for row in self._rows(query.order_by(columns.status_at).limit(limit))
+        ]
+
+    def dead_letter_ids(
+        self, where: MessageFilter = _EVERYTHING, *, include_retrying: bool = False
+    ) -> list[str]:
+        """Return the message ids of the matching dead letters, oldest first."""
+        statuses = BLOCKING if include_retrying else [DeliveryStatus.FAILED]
+        query = self._select(where, statuses, self._table.c.message_id)
+        query = query.order_by(self._table.c.id + 0)
+        return self._transactions.read(lambda it: list(it.scalars(query)))
+
+    def replay(
+        self, messages: MessageFilter | Iterable[str], *, on_progress: Progress = no_progress
+    ) -> int:
+        """Requeue dead letters with new attempts, and return the number of rows changed.
+
+        A RETRYING delivery that is given by id becomes due now, unless a process has claimed it.
+        """
+        changed = self._in_batches(messages, self._changes.replay, on_progress)
+        _logger.info("replayed %d events for subscriber %r", changed, self.name)
+        return changed
+
+    def skip(
+        self,
+        messages: MessageFilter | Iterable[str],
+        *,
+        by: str,
+        reason: str,
+        on_progress: Progress = no_progress,
+    ) -> int:
+        """Mark dead letters SKIPPED, permanently, and return the number of rows changed.
+
+        This releases their successors, and the subscribers that depend on this one. A RETRYING
+        delivery that is given by id is skipped too, unless a process has claimed it.
+        """
+        check_non_blank("by", by)
+        check_non_blank("reason", reason)
+        skip = functools.partial(self._changes.skip, f"skipped by {by}: {reason}")
+        changed = self._in_batches(messages, skip, on_progress)
+        _logger.info("%r skipped %d events for subscriber %r: %r", by, changed, self.name, reason)
+        return changed
+
+    def pause(self) -> None:
+        """Stop all processes from claiming its deliveries. Events are still stored for it."""
+        self._update(is_paused=1)
+        _logger.info("paused subscriber %r", self.name)
+
+    def resume(self) -> None:
+        """End a pause, whether an operator or an error has caused it."""
+        self._update(is_paused=0, probe_at=None, pause_error=None)
+        _logger.info("resumed subscriber %r", self.name)
+
+    def remove(
+        self,
+        *,
+        event_type: str | None = None,
+        dry_run: bool = False,
+        on_progress: Progress = no_progress,
+    ) -> int:
+        """Unregister the subscriber, delete its unfinished deliveries, and return their number.
+
+        This releases their successors, and the subscribers that depend on this one. If no event
+        name remains, its finished deliveries are deleted too.
+
+        Args:
+            event_type: Removes only the subscription to this event name.
+            dry_run: Only checks and counts.
+            on_progress: Called after each batch.
+
+        Raises:
+            SubscriptionError: A process has served it in the last 30 seconds or has claimed one
+                of the deliveries, or it does not subscribe to ``event_type``.
+        """
+        where, columns = MessageFilter(event_type=event_type), self._table.c
+        check = functools.partial(self._check_unserved, event_type)
+        registered = self._transactions.read(check)
+        (total,) = self._rows(self._select(where, UNFINISHED, sa.func.count().label("found")))
+        if event_type is not None and event_type not in registered and not total["found"]:
+            raise SubscriptionError(
+                f"subscriber {self.name!r} does not subscribe to {event_type!r}; it subscribes to "
+                + (", ".join(sorted(registered)) or "nothing")
+            )
+        if dry_run:
+            return int(total["found"])
+
+        def sweep(query: "sa.Select[Any]", delete: Callable[[list[Row]], int]) -> int:
+            deleted, count = 0, self._batch_size
+            while count == self._batch_size:
+                self._transactions.read(check)
+                count = delete(self._rows(query.limit(self._batch_size)))
+                deleted += count
+            return deleted
+
+        # The subscription goes last, so that an interrupted removal stays visible.
+        unfinished = self._select(where, UNFINISHED, columns.id, columns.queue_key)
+        drop = functools.partial(self._delete_unfinished, on_progress)
+        dropped = sweep(unfinished, drop)
+        if event_type is None or registered <= {event_type}:
+            sweep(self._sql.select(FINISHED, columns.id), self._delete_finished)
+        self._transactions.write(functools.partial(self._unregister, event_type))
+        time.sleep(_INTAKE_SECONDS)
+        dropped += sweep(unfinished, drop)
+        _logger.info("removed subscriber %r from %s", self.name, event_type or "all events")
+        return dropped
+
+    def _check_unserved(self, event_type: str | None, connection: sa.Connection) -> set[str]:
+        """Raise if a process serves the subscription. Return the registered event names."""
+        group = self._subscriptions.read(connection)
+        rows = [one for one in group.rows if one["subscriber"] == self.name]
+        for row in rows:
+            age = group.now - utc(row["served_at"])
+            if event_type in (None, row["event_type"]) and age < _SERVED_WITHIN:
+                raise SubscriptionError(
+                    f"a process served subscriber {self.name!r} for {row['event_type']} "
+                    f"{age.total_seconds():.0f} s ago, and would register it again: deploy a "
+                    f"release without it, and wait {_SERVED_WITHIN.total_seconds():.0f} s"
+                )
+        return {row["event_type"] for row in rows}
+
+    def _unregister(self, event_type: str | None, connection: sa.Connection) -> None:
+        self._check_unserved(event_type, connection)
+        table = self._sql.tables.subscriptions
+        only = [] if event_type is None else [table.c.event_type == event_type]
+        connection.execute(sa.delete(table).where(self._sql.owns(table), *only))
+
+    def _delete_unfinished(self, on_progress: Progress, rows: list[Row]) -> int:
+        on_progress(count := self._changes.delete(rows))
+        if count < len(rows):
+            raise SubscriptionError(
+                f"a process has claimed {len(rows) - count} event(s) of subscriber {self.name!r}, "
+                "so the removal is incomplete: stop it, wait for durable.lease, and remove again"
+            )
+        return count
+
+    def _delete_finished(self, rows: list[Row]) -> int:
+        self._transactions.write(lambda it: BatchSql(self._table).delete().execute(it, rows))
+        return len(rows)
+
+    def _update(self, **values: object) -> None:
+        if not self._transactions.write(
+            lambda it: self._subscriptions.update(it, self.name, **values)
+        ):
+            raise SubscriptionError(f"subscriber {self.name!r} is no longer registered")
+
+    def _select(
+        self, where: MessageFilter, statuses: Collection[str], *columns: sa.ColumnElement[Any]
+    ) -> "sa.Select[Any]":
+        check_type("where", where, MessageFilter)
+        if where.statuses or where.sent_since or where.sent_until or where.only_unconfirmed:
+            raise ValueError(
+                "a filter's statuses, sent_since, sent_until and only_unconfirmed apply only to "
+                "the outbox; to search deliveries by status, use search(statuses=[...])"
+            )
+        conditions = FilterSql(self._table, self._transactions.engine.dialect).conditions(where)
+        return self._sql.select(statuses, *columns).where(*conditions)
+
+    def _rows(self, query: "sa.Select[Any]") -> list[Row]:
+        return self._transactions.read(lambda it: as_dicts(it.execute(query)))
+
+    def _locate(self, message_ids: Iterable[str]) -> list[Row]:
+        own = {"consumer_group": self.group, "subscriber": self.name}
+        keys = [{"message_id": one, **own} for one in distinct_keys(message_ids)]
+        select = BatchSql(self._table).select(
+            "id queue_key", by="message_id consumer_group subscriber", index=MESSAGE_INDEX
+        )
+        return self._transactions.read(lambda it: select.fetch(it, keys))
+
+    def _entries(self, rows: Sequence[Row]) -> tuple[DeliveryEntry, ...]:
+        ids = [one["id"] for one in rows]
+        query = sa.select(self._table).where(self._table.c.id.in_(ids))
+        found = {one["id"]: one for one in self._rows(query)}
+        return tuple(_entry_of(found[one]) for one in ids if one in found)
+
+    def _in_batches(
+        self,
+        messages: MessageFilter | Iterable[str],
+        change: Callable[[Sequence[Row]], int],
+        on_progress: Progress,
+    ) -> int:
+        # The ids are read once, so that deliveries that fail meanwhile are left alone.
+        if isinstance(messages, MessageFilter):
+            messages = self.dead_letter_ids(messages)
+        ids, changed = list(dict.fromkeys(checked_ids("messages", messages))), 0
+        for start in range(0, len(ids), self._batch_size):
+            count = change(self._locate(ids[start : start + self._batch_size]))
+            changed += count
+            on_progress(count)
+        return changed
+
+
+def _entry_of(row: Row) -> DeliveryEntry:
+    identity = [row[name] for name in _IDENTITY]
+    try:
+        message = message_of([*identity, row["payload"] or "null", row["headers"] or "{}"])
+    except (TypeError, ValueError):  # edited by hand or by another program
+        message = message_of([*identity, '"(cannot be read)"', "{}"])
+    copied = "id", "topic", "attempts", "failures", "last_error", "traceback"
+    values = {name: row[name] for name in copied}
+    values |= {name: utc(row[name]) for name in ("created_at", "due_at", "status_at")}
+    return DeliveryEntry(message=message, status=DeliveryStatus(row["status"]), **values)

@@ -1,0 +1,148 @@
+"""The status of durable subscribers. No query reads more than a fixed number of finished rows."""
+
+import datetime as dt
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.durable.monitor import UNSERVED_AFTER
+from pragmatic_ddd.ports.deliveries import DeliveryStatus, SubscriberBacklog
+from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.durable.store import backlogs_of
+from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
+from pragmatic_ddd_sqlalchemy.durable.tables import STATUS_INDEX, DurableTables
+from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, recent_rate
+from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
+from pragmatic_ddd_sqlalchemy.rows import utc
+
+BLOCKING = (DeliveryStatus.FAILED, DeliveryStatus.RETRYING)
+UNFINISHED = (*BLOCKING, DeliveryStatus.PENDING)
+FINISHED = (DeliveryStatus.DONE, DeliveryStatus.SKIPPED)
+
+
+@attrs.frozen(kw_only=True)
+class SubscriberStatus(SubscriberBacklog):
+    """The backlog of a durable subscriber, and its causes.
+
+    Attributes:
+        handled_per_second: The rate over the last minute, or since the 10,000th most recent
+            delivery if that is shorter.
+        pause_error: The error that has paused it, unless an operator has paused it too.
+        last_served: For each registered event name, the time since a process reported handling it.
+        blocked: Aggregates with a dead letter first, then by the number of waiting deliveries.
+    """
+
+    handled_per_second: float
+    pause_error: str | None
+    last_served: Mapping[str, dt.timedelta]
+    blocked: tuple[BlockedAggregate, ...]
+
+    @property
+    def blocked_aggregates(self) -> int:
+        """The number of blocked aggregates, including those not in ``blocked``."""
+        return self.failed + self.retrying
+
+    @property
+    def unserved(self) -> list[str]:
+        """The event names that no process has served for five minutes."""
+        return [name for name, age in self.last_served.items() if age >= UNSERVED_AFTER]
+
+    @property
+    def state(self) -> str:
+        """``paused``, ``unserved`` if no process serves any of its events, or ``active``."""
+        if self.paused:
+            return "paused"
+        return "unserved" if len(self.unserved) == len(self.last_served) else "active"
+
+
+@attrs.frozen
+class SubscriberSql:
+    """Builds queries on the rows of one subscriber."""
+
+    tables: DurableTables
+    group: str
+    name: str
+
+    def owns(self, table: sa.Table) -> sa.ColumnElement[bool]:
+        """Return the condition for its rows in any of the tables."""
+        return (table.c.consumer_group == self.group) & (table.c.subscriber == self.name)
+
+    def select(
+        self, statuses: Collection[str], *columns: sa.ColumnElement[Any]
+    ) -> "sa.Select[Any]":
+        """Return a query for columns of its deliveries in these statuses."""
+        table = self.tables.deliveries
+        return _by_status(table, statuses, *columns).where(self.owns(table))
+
+
+def has_tables(tables: DurableTables, connection: sa.Connection) -> bool:
+    """Return whether the tables exist."""
+    # Not has_table, which fails on MySQL for a user whose privileges are granted by table.
+    names = sa.inspect(connection).get_table_names(schema_of(tables.deliveries, connection))
+    return all(one.name in names for one in tables)
+
+
+def known_subscribers(tables: DurableTables, connection: sa.Connection) -> list[tuple[str, str]]:
+    """Return the group and name of those that are registered or have unfinished deliveries."""
+    if not has_tables(tables, connection):
+        return []
+    key = "consumer_group", "subscriber"
+    registered = sa.select(*tables.subscriptions.c[key])
+    waiting = _by_status(tables.deliveries, UNFINISHED, *tables.deliveries.c[key]).distinct()
+    return sorted((group, name) for group, name in connection.execute(registered.union(waiting)))
+
+
+def subscriber_statuses(
+    tables: DurableTables, group_name: str | None, limit: int, connection: sa.Connection
+) -> Iterator[SubscriberStatus]:
+    """Yield the status of each subscriber of one group, or of all groups."""
+    if group_name is None:
+        names = sorted({group for group, _ in known_subscribers(tables, connection)})
+    else:
+        names = [group_name] if has_tables(tables, connection) else []
+    subscriptions, status_at = tables.subscriptions, tables.deliveries.c.status_at
+    for name in names:
+        group = SubscriptionRows(subscriptions, name).read(connection)
+        for one in backlogs_of(connection, tables, group):
+            sql, error = SubscriberSql(tables, name, one.name), None
+            if one.paused and not group.is_paused(one.name):
+                errors = sa.select(sa.func.max(subscriptions.c.pause_error))
+                error = connection.scalar(errors.where(sql.owns(subscriptions)))
+            done = sql.select([DeliveryStatus.DONE], status_at)
+            ages = [
+                (row["event_type"], group.now - utc(row["served_at"]))
+                for row in group.rows
+                if row["subscriber"] == one.name
+            ]
+            yield SubscriberStatus(
+                **attrs.asdict(one),
+                handled_per_second=recent_rate(connection, done, group.now),
+                pause_error=error,
+                last_served=dict(sorted(ages)),
+                blocked=_blocked(connection, sql, limit) if one.failed or one.retrying else (),
+            )
+
+
+def _by_status(
+    table: sa.Table, statuses: Collection[str], *columns: sa.ColumnElement[Any]
+) -> "sa.Select[Any]":
+    query = sa.select(*columns).where(table.c.status.in_(sorted(map(str, statuses))))
+    for name in MYSQL:
+        query = query.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", name)
+    return query
+
+
+def _blocked(
+    connection: sa.Connection, sql: SubscriberSql, limit: int
+) -> tuple[BlockedAggregate, ...]:
+    head, later = sql.tables.deliveries.c, sql.tables.deliveries.alias("later").c
+    is_behind = (later.queue_key == head.queue_key) & (later.seq > head.seq)
+    waiting = sa.select(sa.func.count()).where(is_behind).label("waiting")
+    names = "aggregate_type", "aggregate_id", "message_id", "event_type", "status", "attempts"
+    query = sql.select(BLOCKING, *head[names], head.last_error.label("error"), waiting)
+    rows = connection.execute(query.order_by(head.status, waiting.desc(), head.id).limit(limit))
+    return tuple(
+        BlockedAggregate(**row._asdict() | {"status": DeliveryStatus(row.status)}) for row in rows
+    )
