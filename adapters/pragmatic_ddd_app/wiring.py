@@ -1,6 +1,7 @@
 """Builds an application's outbox from its arguments, without connecting to anything."""
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, cast
 
 import punq
@@ -12,7 +13,7 @@ from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.application.outbox.delivery.timeouts import with_limits
 from pragmatic_ddd.application.outbox.encoding import HeaderSource
-from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (
     IConfigurationSource,
@@ -125,6 +126,14 @@ class Wiring:
     def traced(self, manager: IEventManager) -> IEventManager:
         """Return an event manager that adds spans, if tracing is on."""
         return manager if self._tracing is None else self._tracing.event_manager(manager)
+
+    def process_span(
+        self, subscriber: str, events: Sequence[DomainEvent]
+    ) -> AbstractContextManager[None]:
+        """Return the span around a call of a durable subscriber, if tracing is on."""
+        if self._tracing is None:
+            return nullcontext()
+        return self._tracing.process_span(self.messaging.inspected, subscriber, events)
 
     def new_container(self, manager: IEventManager) -> punq.Container:
         """Return a container for the relay and the eager publisher of one start."""

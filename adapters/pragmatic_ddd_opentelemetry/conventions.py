@@ -1,5 +1,7 @@
 """Span names and attributes, following OpenTelemetry's semantic conventions for messaging."""
 
+from collections.abc import Sequence
+
 from opentelemetry.trace import SpanKind
 
 from pragmatic_ddd.application.event_origin import origin_of
@@ -20,6 +22,21 @@ def process_span(manager: object, subscriber: str, event: DomainEvent) -> SpanDe
     if group := getattr(getattr(manager, "config", None), "consumer_group", None):
         attributes["messaging.consumer.group.name"] = group
     return _span("process", SpanKind.CONSUMER, manager, origin_of(event) or event, attributes)
+
+
+def batch_span(manager: object, subscriber: str, events: Sequence[DomainEvent]) -> SpanDescription:
+    """Describe one call of a durable subscriber, with the attributes that its events share."""
+    first, *others = spans = [process_span(manager, subscriber, one) for one in events]
+    if not others:
+        return first
+    attributes = {
+        name: value
+        for name, value in first.attributes.items()
+        if all(one.attributes.get(name) == value for one in others)
+    }
+    attributes["messaging.batch.message_count"] = len(events)
+    name = first.name if "messaging.destination.name" in attributes else "process"
+    return SpanDescription(name, first.kind, attributes, [one.headers[0] for one in spans])
 
 
 def _span(
@@ -46,9 +63,9 @@ def _span(
         attributes["messaging.message.conversation_id"] = conversation
     destination = _destination(manager, subject.event_type)
     if destination is None:
-        return SpanDescription(operation, kind, attributes, headers)
+        return SpanDescription(operation, kind, attributes, [headers])
     attributes["messaging.destination.name"] = destination
-    return SpanDescription(f"{operation} {destination}", kind, attributes, headers)
+    return SpanDescription(f"{operation} {destination}", kind, attributes, [headers])
 
 
 def _destination(manager: object, event_type: str) -> str | None:

@@ -2,7 +2,7 @@
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import attrs
 from opentelemetry import context, trace
@@ -25,13 +25,14 @@ class SpanDescription:
         name: The span's name.
         kind: The span's kind.
         attributes: The span's attributes.
-        headers: The message's headers. The trace context in them, if valid, is the parent.
+        headers: The headers of each message. The span links to their trace contexts. If all have
+            the same one, that is also its parent.
     """
 
     name: str
     kind: trace.SpanKind
-    attributes: Mapping[str, str]
-    headers: Mapping[str, str]
+    attributes: Mapping[str, str | int]
+    headers: Sequence[Mapping[str, str]]
 
 
 @attrs.define(eq=False)
@@ -86,14 +87,16 @@ class Spans:
         """Start a span, by default now. If that fails, return one that records nothing."""
         try:
             span = describe()
-            stored = trace.get_current_span(_W3C.extract(span.headers))
-            origin = stored.get_span_context()
+            stored = [trace.get_current_span(_W3C.extract(one)) for one in span.headers]
+            contexts = [one.get_span_context() for one in stored]
+            origins = {(one.trace_id, one.span_id): one for one in contexts}.values()
+            has_parent = len(origins) == 1 and contexts[0].is_valid
             return tracer.start_span(
                 span.name,
-                context=trace.set_span_in_context(stored) if origin.is_valid else None,
+                context=trace.set_span_in_context(stored[0]) if has_parent else None,
                 kind=span.kind,
                 attributes=span.attributes,
-                links=[trace.Link(origin)] if origin.is_valid else [],
+                links=[trace.Link(one) for one in origins if one.is_valid],
                 start_time=started_at_ns,
             )
         except Exception as error:  # noqa: BLE001  # logged
@@ -113,9 +116,12 @@ class Spans:
 
     @contextlib.contextmanager
     def current(
-        self, tracer: trace.Tracer, describe: Callable[[], SpanDescription]
+        self,
+        tracer: trace.Tracer,
+        describe: Callable[[], SpanDescription],
+        expected: tuple[type[Exception], ...] = (),
     ) -> Iterator[None]:
-        """Run a ``with`` block in a new span."""
+        """Run a ``with`` block in a new span, which an ``expected`` exception does not fail."""
         span, token, failure = self.start(tracer, describe), None, None
         try:
             token = context.attach(trace.set_span_in_context(span))
@@ -124,7 +130,7 @@ class Spans:
         try:
             yield
         except BaseException as error:
-            failure = error
+            failure = None if isinstance(error, expected) else error
             raise
         finally:
             if token is not None:

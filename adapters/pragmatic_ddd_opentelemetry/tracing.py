@@ -7,16 +7,21 @@ Both spans are children of the span that was current when the event was stored::
     └── process shop.events       one for each call of a subscriber
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import TypeVar, cast
 
 from opentelemetry.trace import TracerProvider
 
 from pragmatic_ddd.application.arguments import check_port, check_type, safe_repr
+from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.outbox.encoding import HeaderSource
+from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd.ports.message_headers import TRACEPARENT
+from pragmatic_ddd_opentelemetry.conventions import batch_span
 from pragmatic_ddd_opentelemetry.event_manager import (
     TracedEventManager,
     TracedPipelinedEventManager,
@@ -81,3 +86,18 @@ class Tracing:
         is_pipelined = callable(getattr(type(manager), "publish_many", None))
         proxy = TracedPipelinedEventManager if is_pipelined else TracedEventManager
         return cast("ManagerT", proxy(manager, self._spans))
+
+    def process_span(
+        self, manager: IEventManager, subscriber: str, events: Sequence[DomainEvent]
+    ) -> AbstractContextManager[None]:
+        """Return a context manager that traces one call of a durable subscriber.
+
+        Args:
+            manager: The event manager that received the events.
+            subscriber: The subscriber's name.
+            events: The event, or the events of a batch.
+        """
+        if (tracer := self._spans.tracer()) is None:
+            return nullcontext()
+        describe = partial(batch_span, manager, subscriber, events)
+        return self._spans.current(tracer, describe, expected=(RetryLater,))

@@ -48,6 +48,7 @@ class DurableRuntime:
             engine=wiring.engine,
             table=setup.tables.deliveries,
             complete=self.store.complete_in,
+            span=wiring.process_span,
         )
         subscribers = self._handlers.build(subscriptions.run_by(roles))
         self.consumes = bool(subscribers)

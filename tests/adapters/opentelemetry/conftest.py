@@ -1,5 +1,7 @@
 """A tracer provider that records spans in memory, and is global for one test."""
 
+import secrets
+
 import pytest
 
 pytest.importorskip("opentelemetry.sdk")
@@ -9,7 +11,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from tests.adapters.app.shop import database, eventually
+from tests import servers
+from tests.adapters.app.shop import FAST_RETRIES, database, eventually
 
 
 class Traces:
@@ -40,6 +43,27 @@ def traces(local_traces, monkeypatch):
     # set_tracer_provider() works only once in a process.
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", local_traces.provider)
     return local_traces
+
+
+@pytest.fixture
+def broker(request):
+    """The arguments of an application on a new topic."""
+    name = f"traces-{secrets.token_hex(6)}"
+    arguments = {"topic": name, "group": name, "settings": FAST_RETRIES}
+    if request.param is None:
+        yield {}
+    elif request.param == "kafka":
+        from tests.adapters.kafka.shop import Topics
+
+        Topics(servers.kafka_bootstrap()).create(name, f"{name}-dead-letter", partitions=1)
+        yield arguments | {"broker": f"kafka://{servers.kafka_bootstrap()}"}
+    else:
+        import redis
+
+        yield arguments | {"broker": servers.redis_url()}
+        with redis.Redis.from_url(servers.redis_url()) as client:
+            for key in client.scan_iter(f"*{name}*"):
+                client.delete(key)
 
 
 @pytest.fixture

@@ -44,17 +44,21 @@ def instrument(engine, traces):
         ),
     ],
 )
-def test_an_idle_application_records_no_spans(driver, traces, tmp_path):
+@pytest.mark.parametrize("durable", [False, True])
+def test_an_idle_application_records_no_spans(driver, durable, traces, tmp_path):
     async def idle(url):
         is_async, has_notify = url.get_dialect().is_async, driver != "sqlite"
         engine = create_async_engine(url) if is_async else sa.create_engine(url)
-        app = an_app(engine, settings=_BUSY | {"outbox.notify": has_notify})
+        metadata, settings = sa.MetaData(), _BUSY | {"outbox.notify": has_notify}
+        app = an_app(engine, metadata=metadata, settings=settings, durable=durable)
+        metadata.create_all(observer)
         app.subscriber("inbox", inbox=True)(handle_async if is_async else handle)
         statements = instrument(engine.sync_engine if is_async else engine, traces)
         expected = [
             "DELETE FROM inbox_message",
             "AS expired",
             *(["LISTEN", "pg_notify"] if has_notify else []),
+            *(["ORDER BY due_at", "GROUP BY durable_delivery", "status_at <="] if durable else []),
         ]
         async with app.lifespan():
             await asyncio.to_thread(

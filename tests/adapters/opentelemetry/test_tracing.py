@@ -22,7 +22,7 @@ from pragmatic_ddd_opentelemetry import Tracing
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests import servers
 from tests.acceptance.brokers import catalogue
-from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, Shipped, an_app, column, eventually
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app, column, eventually
 
 _SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(Paid, Shipped))
 _SECRET = "hunter2"
@@ -68,25 +68,6 @@ def ids(context):
 
 def parents(spans):
     return sorted(ids(one.parent) for one in spans)
-
-
-@pytest.fixture
-def broker(request):
-    """The arguments of an application on a new topic."""
-    name = f"traces-{secrets.token_hex(6)}"
-    arguments = {"topic": name, "group": name, "settings": FAST_RETRIES}
-    if request.param == "kafka":
-        from tests.adapters.kafka.shop import Topics
-
-        Topics(servers.kafka_bootstrap()).create(name, f"{name}-dead-letter", partitions=1)
-        yield arguments | {"broker": f"kafka://{servers.kafka_bootstrap()}"}
-    else:
-        import redis
-
-        yield arguments | {"broker": servers.redis_url()}
-        with redis.Redis.from_url(servers.redis_url()) as client:
-            for key in client.scan_iter(f"*{name}*"):
-                client.delete(key)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,111 @@
+"""The process spans of durable subscribers."""
+
+import asyncio
+import contextlib
+import datetime as dt
+
+import pytest
+import sqlalchemy as sa
+from opentelemetry import trace
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+
+from pragmatic_ddd_app import Retry, RetryLater
+from tests.adapters.app.shop import Order, Paid, Shipped, an_app
+from tests.adapters.opentelemetry.test_tracing import ids, parents, pay
+
+_SOON = dt.timedelta(milliseconds=1)
+
+
+def a_durable_app(engine, *, is_async=False, **options):
+    metadata, url = sa.MetaData(), engine.url.set(drivername="sqlite+aiosqlite")
+    own = create_async_engine(url) if is_async else engine
+    app = an_app(own, metadata=metadata, durable=True, **options)
+    metadata.create_all(engine)
+    return app
+
+
+def of(subscriber, spans):
+    key = "messaging.destination.subscription.name"
+    return [one for one in spans if one.attributes[key] == subscriber]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("broker", "middleware"),
+    [
+        (None, []),
+        (None, [contextlib.nullcontext]),
+        pytest.param("redis", [], marks=pytest.mark.service("redis")),
+        pytest.param("kafka", [], marks=[pytest.mark.service("kafka"), pytest.mark.slow]),
+    ],
+    indirect=["broker"],
+)
+def test_each_attempt_and_its_events_continue_the_trace(
+    engine, traces, broker, middleware, *, is_async, caplog
+):
+    with traces.request() as request:
+        pay(an_app(engine, roles=[]))
+    app = a_durable_app(engine, is_async=is_async, middleware=middleware, **broker)
+    errors, current = [KeyError(), RetryLater(_SOON)], []
+
+    def ship(_: Paid, session: Session):
+        current.append(ids(trace.get_current_span().get_span_context()))
+        session.add(Order(id=2).ship())
+        if errors:
+            raise errors.pop(0)
+
+    async def ship_async(event: Paid, session: AsyncSession):
+        await asyncio.sleep(0)
+        ship(event, session)
+
+    async def run():
+        async with app.lifespan():
+            return await asyncio.to_thread(traces.wait_for, "process", 4)
+
+    app.subscriber("ship", retry=Retry(first_delay=_SOON))(ship_async if is_async else ship)
+    app.subscriber("mail", event_type=Shipped)(lambda _: None)
+
+    spans = asyncio.run(run())
+
+    attempts = of("ship", spans)
+    assert parents(attempts) == [ids(request.get_span_context())] * 3
+    assert [ids(one.context) for one in attempts] == current
+    assert [one.attributes.get("error.type") for one in attempts] == ["KeyError", None, None]
+    assert parents(of("mail", spans)) == current[-1:]
+    assert attempts[0].name == f"process {broker.get('topic', Paid.event_type)}"
+    assert attempts[0].attributes.get("messaging.consumer.group.name") == broker.get("group")
+    everything = traces.exporter.get_finished_spans()
+    assert len({one.context.trace_id for one in everything}) == 1
+    assert len(traces.spans("send")) == 2
+    assert not [one for one in caplog.records if "opentelemetry" in one.name]
+
+
+@pytest.mark.parametrize("orders", [1, 2])
+def test_a_batch_links_to_each_request_and_continues_a_single_one(engine, traces, orders):
+    app, requests = a_durable_app(engine), []
+    app.subscriber("search", event_type=Paid, batch_size=10)(lambda _: None)
+    for order_id in range(orders):
+        with traces.request() as request:
+            pay(app, order_id, times=2)
+        requests.append(ids(request.get_span_context()))
+
+    with app:
+        (span,) = traces.wait_for("process")
+
+    assert [ids(one.context) for one in span.links] == requests
+    assert (span.parent and ids(span.parent)) == (requests[0] if orders == 1 else None)
+    assert span.attributes["messaging.batch.message_count"] == 2 * orders
+    assert span.attributes["cloudevents.event_type"] == Paid.event_type
+    assert "messaging.message.id" not in span.attributes
+
+
+def test_tracing_can_be_turned_off(engine, traces):
+    app, events = a_durable_app(engine, tracing=False), []
+    app.subscriber("mail", event_type=Paid)(events.append)
+
+    with app:
+        pay(app)
+        assert app.wait_until_idle()
+
+    assert (len(events), traces.spans("process")) == (1, [])
