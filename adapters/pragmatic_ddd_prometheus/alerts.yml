@@ -1,5 +1,5 @@
 # Prometheus alert rules for pragmatic-ddd.
-# Every relay reports the same backlog, so the rules take its maximum and not its sum.
+# Every process reports the same backlog, so the rules take its maximum and not its sum.
 groups:
   - name: pragmatic-ddd
     rules:
@@ -72,10 +72,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }} has exhausted its retries"
+          summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }} has dead-lettered an event"
           runbook_url: docs/how-to/runbook.md#dead-letters
 
       # The default retries last six minutes, so this fires before the event is dead-lettered.
+      # The retries of a durable subscriber stall no consumer; SubscriberBacklogOld covers them.
       - alert: ConsumerStalled
         expr: >-
           max by (job, group, reason) (rate(pragmatic_ddd_consumer_stalled_seconds_total[2m])) > 0.9
@@ -85,6 +86,31 @@ groups:
         annotations:
           summary: "Consumer group {{ $labels.group }} of {{ $labels.job }} is stalled: {{ $labels.reason }}"
           runbook_url: docs/how-to/runbook.md#stalled-consumer
+
+      - alert: SubscriberDeadLetters
+        expr: max by (job, group, subscriber) (pragmatic_ddd_subscriber_backlog{state="failed"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} dead letter(s) of subscriber {{ $labels.subscriber }} of {{ $labels.job }} need a replay or skip"
+          runbook_url: docs/how-to/runbook.md#subscriber-dead-letters
+
+      - alert: SubscriberBacklogOld
+        expr: max by (job, group, subscriber) (pragmatic_ddd_subscriber_oldest_pending_age_seconds) > 300
+        labels:
+          severity: warning
+        annotations:
+          summary: "An event has waited {{ $value | humanizeDuration }} for subscriber {{ $labels.subscriber }} of {{ $labels.job }}"
+          runbook_url: docs/how-to/runbook.md#subscriber-backlog
+
+      - alert: SubscriberPaused
+        expr: max by (job, group, subscriber) (pragmatic_ddd_subscriber_paused) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }} is paused"
+          runbook_url: docs/how-to/runbook.md#paused-subscriber
 
       - alert: OutboxRelayStalled
         expr: time() - pragmatic_ddd_relay_last_round_timestamp_seconds > 120

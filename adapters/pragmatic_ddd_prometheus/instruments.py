@@ -9,6 +9,7 @@ import attrs
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from pragmatic_ddd.ports.metrics import PublishPath
+from pragmatic_ddd_prometheus.subscriber_gauges import SubscriberGauges
 
 _logger = logging.getLogger(__name__)
 
@@ -82,6 +83,7 @@ class Instruments:
             "Time during which at least one message of a consumer was held up.",
             ["group", "reason"],
         )
+        self.subscriber_gauges = SubscriberGauges(gauge)
         self._sends = counter("sends", "Sends to the broker.", ["event_type", "path", "result"])
         self._calls = counter(
             "subscriber_calls", "Calls to subscribers.", ["event_type", "subscriber", "result"]

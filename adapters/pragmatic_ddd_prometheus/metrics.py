@@ -17,6 +17,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 
 from pragmatic_ddd.application.arguments import check_non_blank, check_type
 from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath, StallReason
 from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
 from pragmatic_ddd_prometheus.instruments import instruments_of
@@ -50,7 +51,7 @@ class PrometheusMetrics(IEventMetrics):
         check_type("registry", registry, CollectorRegistry)
         check_non_blank("outbox", outbox)
         self._outbox = outbox
-        combined = _multiprocess_registry()
+        self._combined = combined = _multiprocess_registry()
         self.registry = registry if combined is None else combined
         # In multiprocess mode, two collectors with one name would overwrite each other's counts.
         self._instruments = instruments_of(registry if combined is None else REGISTRY)
@@ -124,6 +125,10 @@ class PrometheusMetrics(IEventMetrics):
     def consumer_stalled(self, group: str, reason: StallReason, seconds: float) -> None:
         """Add time during which a consumer's messages were held up."""
         self._instruments.stalled.labels(group, reason).inc(seconds)
+
+    def subscriber_backlogs(self, group: str, backlogs: Sequence[SubscriberBacklog]) -> None:
+        """Record the backlogs of all durable subscribers of a group."""
+        self._instruments.subscriber_gauges.record(group, backlogs, self._combined)
 
 
 def _multiprocess_registry() -> CollectorRegistry | None:

@@ -114,11 +114,11 @@ tests:
         exp_alerts:
           - exp_labels: {job: shop, subscriber: old, severity: critical}
             exp_annotations:
-              summary: Subscriber old of shop has exhausted its retries
+              summary: Subscriber old of shop has dead-lettered an event
               runbook_url: docs/how-to/runbook.md#dead-letters
           - exp_labels: {job: shop, subscriber: new, severity: critical}
             exp_annotations:
-              summary: Subscriber new of shop has exhausted its retries
+              summary: Subscriber new of shop has dead-lettered an event
               runbook_url: docs/how-to/runbook.md#dead-letters
       - {alertname: ConsumerDeadLetters, eval_time: 36m}
 
@@ -166,6 +166,62 @@ tests:
               summary: "Consumer group billing of shop is stalled: retry"
               runbook_url: docs/how-to/runbook.md#stalled-consumer
       - {alertname: ConsumerStalled, eval_time: 9m}
+
+  - name: a durable dead letter alerts until it is resolved, and two processes do not double it
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", group="store", subscriber="ship", state="failed"}
+        values: 0 2x29 0
+      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="b", group="store", subscriber="ship", state="failed"}
+        values: 0 2x29 0
+      - series: pragmatic_ddd_subscriber_backlog{job="shop", instance="a", group="store", subscriber="ship", state="retrying"}
+        values: 9x31
+    alert_rule_test:
+      - {alertname: SubscriberDeadLetters, eval_time: 0m}
+      - alertname: SubscriberDeadLetters
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: shop, group: store, subscriber: ship, severity: critical}
+            exp_annotations:
+              summary: 2 dead letter(s) of subscriber ship of shop need a replay or skip
+              runbook_url: docs/how-to/runbook.md#subscriber-dead-letters
+      - {alertname: SubscriberDeadLetters, eval_time: 31m}
+
+  - name: the oldest delivery passes five minutes, and then its subscriber is removed
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="a", group="store", subscriber="ship"}
+        values: 0+60x7 stale
+      - series: pragmatic_ddd_subscriber_oldest_pending_age_seconds{job="shop", instance="b", group="store", subscriber="ship"}
+        values: 0+60x7 stale
+    alert_rule_test:
+      - {alertname: SubscriberBacklogOld, eval_time: 5m}
+      - alertname: SubscriberBacklogOld
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, group: store, subscriber: ship, severity: warning}
+            exp_annotations:
+              summary: An event has waited 6m 0s for subscriber ship of shop
+              runbook_url: docs/how-to/runbook.md#subscriber-backlog
+      - {alertname: SubscriberBacklogOld, eval_time: 8m}
+
+  - name: one subscriber stays paused, and another pauses briefly
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", group="store", subscriber="ship"}
+        values: 0 1x6 0
+      - series: pragmatic_ddd_subscriber_paused{job="shop", instance="a", group="store", subscriber="mail"}
+        values: 0 1 1 0 1x3 0
+    alert_rule_test:
+      - {alertname: SubscriberPaused, eval_time: 5m}
+      - alertname: SubscriberPaused
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, group: store, subscriber: ship, severity: warning}
+            exp_annotations:
+              summary: Subscriber ship of shop is paused
+              runbook_url: docs/how-to/runbook.md#paused-subscriber
+      - {alertname: SubscriberPaused, eval_time: 8m}
 
   - name: no relay has ever run
     interval: 1m

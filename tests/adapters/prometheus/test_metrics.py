@@ -11,6 +11,7 @@ from pragmatic_ddd.application.metrics import NoMetrics, report_discarded, repor
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import Backlog, Delivered, FailedTry, PublishPath
+from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import outbox_message
 from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, eventually
@@ -159,6 +160,51 @@ def test_the_number_of_event_types_is_limited(metrics, caplog):
     assert len(samples(metrics.exposition()[0].decode(), "outbox_dead_letters_total")) == 501
     assert total(metrics, "outbox_dead_letters_total", event_type="(other)") == 100
     assert len(caplog.records) == 1
+
+
+def test_the_gauges_of_a_removed_subscriber_disappear(metrics):
+    def report(group, *names):
+        state = {"pending": 7, "retrying": 2, "failed": 1, "oldest_pending_age": _MINUTE}
+        backlogs = [SubscriberBacklog(group=group, name=one, paused=True, **state) for one in names]
+        PrometheusMetrics(metrics.registry).subscriber_backlogs(group, backlogs)
+
+    report("shop", "kept", "removed")
+    report("billing", "other")
+    report("shop", "kept")
+
+    text = metrics.exposition()[0].decode()
+    assert "removed" not in text
+    for state, count in {"pending": 5, "retrying": 2, "failed": 1}.items():
+        assert samples(text, "subscriber_backlog", group="shop", state=state) == [count]
+    assert samples(text, "subscriber_oldest_pending_age_seconds", subscriber="kept") == [60]
+    assert samples(text, "subscriber_paused") == [1, 1]
+
+
+@needs_fork
+def test_multiprocess_mode_resets_a_removed_subscriber_of_an_exited_process(tmp_path):
+    script = """
+        import datetime as dt, os
+        from pragmatic_ddd.ports.deliveries import SubscriberBacklog
+        from pragmatic_ddd_prometheus import PrometheusMetrics
+
+        metrics = PrometheusMetrics()
+        state = dict(group="shop", pending=0, retrying=0, oldest_pending_age=dt.timedelta())
+        for failed, names in [(9, ["kept", "removed"]), (5, ["kept"])]:
+            if os.fork() == 0:
+                state.update(failed=failed, paused=True)
+                backlogs = [SubscriberBacklog(name=one, **state) for one in names]
+                metrics.subscriber_backlogs("shop", backlogs)
+                os._exit(0)
+            os.wait()
+        print(metrics.exposition()[0].decode())
+    """
+    variables = {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
+
+    done = run_script("", script, timeout_seconds=60, variables=variables)
+
+    assert done.stderr == ""
+    assert sorted(samples(done.stdout, "subscriber_backlog", state="failed")) == [0, 5]
+    assert samples(done.stdout, "subscriber_paused", subscriber="removed") == [0]
 
 
 @needs_fork

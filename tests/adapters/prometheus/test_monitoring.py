@@ -13,8 +13,10 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 import redis
+import sqlalchemy as sa
 from prometheus_client import CollectorRegistry, start_http_server
 
+from pragmatic_ddd_app import Retry
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from tests import servers
 from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, eventually
@@ -78,6 +80,24 @@ def scraped(metrics, job):
         request("POST", "/-/reload")
 
 
+@contextlib.contextmanager
+def failing_durable_subscribers(metrics, path):
+    """Run an application with one dead letter and one paused subscriber."""
+    engine, metadata = sa.create_engine(f"sqlite:///{path}"), sa.MetaData()
+    app = an_app(engine, metadata=metadata, metrics=metrics, durable=True)
+    app.subscriber("dead", event_type=Paid, retry=Retry(attempts=1))(lambda _: 1 / 0)
+    app.subscriber("paused", event_type=Paid, retry=Retry(pause_on=[Exception]))(lambda _: 1 / 0)
+    try:
+        metadata.create_all(engine)
+        with app:
+            app.event_manager.publish(Paid(aggregate_id=1, cents=1))
+            assert app.wait_until_idle()
+        with app:  # a start measures the backlog at once
+            yield
+    finally:
+        engine.dispose()
+
+
 @pytest.fixture
 def job():
     """A name for the Prometheus job, the topic and the consumer group."""
@@ -138,6 +158,10 @@ def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_
             eventually(lambda: scraped_sends() == 3)
             assert not firing("OutboxRelay.+")
 
+            assert not firing("Subscriber.+")
+            with failing_durable_subscribers(metrics, tmp_path / "durable.db"):
+                eventually(lambda: firing("SubscriberDeadLetters") and firing("SubscriberPaused"))
+
             panels = json.loads(_DASHBOARD)["panels"]
             expressions = [target["expr"] for panel in panels for target in panel["targets"]]
             filled = [e.replace("$job", job).replace("$__rate_interval", "1m") for e in expressions]
@@ -163,7 +187,7 @@ def test_each_alert_links_to_a_section_of_the_runbook():
     printed = export("alerts", "--runbook-url", "https://wiki.example/outbox").stdout
 
     links = re.findall(r"runbook_url: https://wiki\.example/outbox#(\S+)", printed)
-    assert len(links) == printed.count("- alert:") == 10
+    assert len(links) == printed.count("- alert:") == 13
     assert set(links) <= anchors
 
 

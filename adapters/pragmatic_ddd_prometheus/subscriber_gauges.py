@@ -1,0 +1,71 @@
+"""The gauges of durable subscribers, whose series end when a subscriber is removed."""
+
+import threading
+from collections.abc import Callable, Sequence
+
+from prometheus_client import CollectorRegistry, Gauge
+
+from pragmatic_ddd.ports.deliveries import SubscriberBacklog
+
+
+class SubscriberGauges:
+    """The latest measurement of each consumer group. Thread-safe."""
+
+    def __init__(self, gauge: Callable[[str, str, list[str]], Gauge]) -> None:
+        labels = ["group", "subscriber"]
+        self._backlog = gauge(
+            "subscriber_backlog",
+            "Unfinished deliveries of a durable subscriber.",
+            [*labels, "state"],
+        )
+        self._age = gauge(
+            "subscriber_oldest_pending_age_seconds",
+            "Age of the oldest pending or retrying delivery, less the subscriber's delay.",
+            labels,
+        )
+        self._paused = gauge(
+            "subscriber_paused", "1 if an operator or an error has paused the subscriber.", labels
+        )
+        self._reported: dict[str, set[str]] = {}
+        self._lock = threading.Lock()
+
+    def record(
+        self, group: str, backlogs: Sequence[SubscriberBacklog], combined: CollectorRegistry | None
+    ) -> None:
+        """Replace a group's series. In multiprocess mode, ``combined`` reads all processes."""
+        names = {one.name for one in backlogs}
+        with self._lock:
+            if combined is not None and group not in self._reported:
+                self._reported[group] = _subscribers_in(combined, group)
+            for name in self._reported.get(group, set()) - names:
+                for gauge, labels in self._series(group, name):
+                    if combined is None:
+                        gauge.remove(*labels)
+                    else:  # prometheus-client cannot remove a series from its files
+                        gauge.labels(*labels).set(0)
+            self._reported[group] = names
+            for one in backlogs:
+                age = one.oldest_pending_age.total_seconds()
+                values = one.pending - one.retrying, one.retrying, one.failed, age, one.paused
+                for (gauge, labels), value in zip(
+                    self._series(group, one.name), values, strict=True
+                ):
+                    gauge.labels(*labels).set(value)
+
+    def _series(self, *labels: str) -> list[tuple[Gauge, tuple[str, ...]]]:
+        return [
+            *((self._backlog, (*labels, state)) for state in ("pending", "retrying", "failed")),
+            (self._age, labels),
+            (self._paused, labels),
+        ]
+
+
+def _subscribers_in(registry: CollectorRegistry, group: str) -> set[str]:
+    """Return the subscribers that any process has reported, including one that has exited."""
+    return {
+        sample.labels["subscriber"]
+        for family in registry.collect()
+        if family.name == "pragmatic_ddd_subscriber_paused"
+        for sample in family.samples
+        if sample.labels["group"] == group
+    }
