@@ -241,10 +241,11 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             return translated(error, message.message_id, topic)
 
     def _with_delay_topic(self, topics: Sequence[str]) -> list[str]:
-        """Add the delay topic if any subscriber uses delayed delivery."""
+        """Add the delay topic if a subscriber uses it, or may have before it became durable."""
         group = self.config.consumer_group
         subscribers = (each for found in self.subscribers().values() for each in found)
-        is_delayed = any(each.delivery is Delivery.DELAYED for each in subscribers)
+        is_durable = self._intake is not None
+        is_delayed = any(is_durable or each.delivery is Delivery.DELAYED for each in subscribers)
         if group is None or not is_delayed or not self.config.delay:
             return list(topics)
         return [*topics, self.config.delay_topic_of(group)]
