@@ -2,7 +2,7 @@
 
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
@@ -33,11 +33,19 @@ class Broker(ABC):
         name: Its name in reports.
         services: The services that it needs, by their names in ``tests/services``.
         victim: The service that is killed in the middle of a run.
+        url: The ``broker`` argument of an ``Application``.
+        settings: For an ``Application`` whose messages are taken over soon after it stops.
+        one_attempt: Settings with which the first failure dead-letters a message.
+        takeover_seconds: How long a takeover may take despite ``settings``.
     """
 
     name: str
     services: Sequence[str]
     victim: str
+    url: str
+    settings: Mapping[str, object]
+    one_attempt: Mapping[str, object]
+    takeover_seconds: float = 0
 
     @property
     def python(self) -> Path:

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Iterator
+from types import MappingProxyType
 
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient
@@ -31,6 +32,9 @@ class Kafka(Broker):
     name = "kafka"
     services = ("kafka",)
     victim = "kafka"
+    url = f"kafka://{servers.kafka_bootstrap()}"
+    settings = MappingProxyType({"kafka.session-timeout": "4s"})
+    one_attempt = MappingProxyType({"kafka.max-attempts": 1})
 
     def create_topic(self, topic: str) -> None:
         admin = AdminClient({"bootstrap.servers": servers.kafka_bootstrap()})

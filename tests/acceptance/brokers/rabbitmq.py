@@ -1,5 +1,7 @@
 """RabbitMQ."""
 
+from types import MappingProxyType
+
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
 from pragmatic_ddd_rabbitmq import RabbitMqConfig, RabbitMqEventManager
 from tests import servers
@@ -11,6 +13,9 @@ class RabbitMq(Broker):
     name = "rabbitmq"
     services = ("rabbitmq",)
     victim = "rabbitmq"
+    url = servers.rabbitmq_url()
+    settings = MappingProxyType({"rabbitmq.heartbeat": "3s"})
+    one_attempt = MappingProxyType({"rabbitmq.max-attempts": 1})
 
     def create_topic(self, topic: str) -> None:
         """Do nothing: the event manager declares the exchange."""

@@ -1,5 +1,7 @@
 """Redis Streams."""
 
+from types import MappingProxyType
+
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
 from pragmatic_ddd_redis import RedisConfig, RedisStreamsEventManager
 from tests import servers
@@ -13,6 +15,9 @@ class Redis(Broker):
     name = "redis"
     services = ("redis",)
     victim = "redis"
+    url = servers.redis_url()
+    settings = MappingProxyType({"redis.lease": "2s", "redis.partitions": 2})
+    one_attempt = MappingProxyType({"redis.max-attempts": 1})
 
     def create_topic(self, topic: str) -> None:
         """Do nothing: a stream begins with its first entry."""

@@ -1,6 +1,7 @@
 """RocketMQ over its remoting protocol."""
 
 import os
+from types import MappingProxyType
 from typing import NoReturn
 
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
@@ -10,11 +11,17 @@ from tests.acceptance.brokers.broker import Broker, Lane
 from tests.acceptance.brokers.topics import only
 from tests.services.admin import create_topic
 
+_LIBRARY = servers.rocketmq_library()
+
 
 class RocketMq(Broker):
     name = "rocketmq"
     services = ("rocketmq",)
     victim = "rocketmq-broker"
+    url = f"rocketmq://{servers.rocketmq_name_server()}"
+    settings = MappingProxyType({"rocketmq.library": str(_LIBRARY)} if _LIBRARY else {})
+    one_attempt = MappingProxyType({"rocketmq.max-reconsume-times": 0})
+    takeover_seconds = 150  # the broker drops a silent member after two minutes
 
     def create_topic(self, topic: str) -> None:
         create_topic(topic, queues=8)
@@ -22,12 +29,11 @@ class RocketMq(Broker):
     def events(
         self, lane: Lane, serializer: IEventSerializer, metrics: IEventMetrics
     ) -> IEventManager:
-        library = servers.rocketmq_library()
         config = RocketMqConfig(
             name_server=servers.rocketmq_name_server(),
             sender=os.environ.get("ROCKETMQ_SENDER", "auto"),
             consumer_group=lane.group,
-            library=None if library is None else str(library),
+            library=None if _LIBRARY is None else str(_LIBRARY),
             log_folder=lane.folder,
         )
         return RocketMqEventManager(config, serializer, only(lane.topic), metrics=metrics)

@@ -1,6 +1,7 @@
 """RocketMQ over its gRPC proxy, in a separate virtual environment."""
 
 from pathlib import Path
+from types import MappingProxyType
 
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
 from pragmatic_ddd_rocketmq_grpc import RocketMqGrpcConfig, RocketMqGrpcEventManager
@@ -14,6 +15,14 @@ class RocketMqGrpc(Broker):
     name = "rocketmq_grpc"
     services = ("rocketmq",)
     victim = "rocketmq-broker"
+    url = f"rocketmq+grpc://{servers.rocketmq_grpc_endpoint()}"
+    settings = MappingProxyType(
+        {
+            "rocketmq-grpc.invisible-time": "10s",
+            "rocketmq-grpc.name-server": servers.rocketmq_name_server(),
+        }
+    )
+    one_attempt = MappingProxyType({"rocketmq-grpc.max-reconsume-times": 0})
 
     @property
     def python(self) -> Path:

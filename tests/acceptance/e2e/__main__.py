@@ -1,9 +1,12 @@
-"""Run each database and broker pair and the web scenario, and write build/e2e.json."""
+"""Run each database and broker pair and the other parts, and write build/e2e.json."""
 
 import argparse
 import json
+import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 from tests.acceptance.brokers.catalogue import NAMES, broker
 from tests.acceptance.e2e.run import Figures, run_part
@@ -13,7 +16,8 @@ _REPORT = Path("build/e2e.json")
 _DATABASES = ("postgresql", "mariadb", "sqlite")
 _WEB = "web"
 _WEB_BROKERS = ("kafka", "redis")
-_PARTS = (*NAMES, _WEB)
+_DURABLE = "durable"
+_PARTS = (*NAMES, _WEB, _DURABLE)
 _COLUMNS = (
     "stored",
     "received",
@@ -24,14 +28,14 @@ _COLUMNS = (
     "sent_by_relay",
 )
 
-# By part, database and broker.
-Report = dict[str, dict[str, dict[str, Figures]]]
+# By part, database and broker; for the durable part, only by broker.
+Report = dict[str, dict[str, Any]]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.acceptance.e2e",
-        description="Run the scenario on each database and broker, then the web scenario.",
+        description="Run the scenario on each database and broker, then the other parts.",
     )
     parser.add_argument(
         "parts", nargs="*", metavar="PART", help=f"{', '.join(_PARTS)} (default: all)"
@@ -42,10 +46,12 @@ def main() -> int:
         parser.error(f"unknown part: {', '.join(sorted(unknown))}")
     report: Report = {}
     problems: list[str] = []
-    if brokers := [part for part in parts if part != _WEB]:
+    if brokers := [part for part in parts if part in NAMES]:
         problems += _run_pairs(brokers, report)
     if _WEB in parts:
         problems += _run_web(report)
+    if _DURABLE in parts:
+        problems += _run_durable(report)
     _REPORT.parent.mkdir(exist_ok=True)
     _REPORT.write_text(json.dumps(report, indent=2) + "\n")
     print(f"written to {_REPORT}")
@@ -83,6 +89,28 @@ def _run_web(report: Report) -> list[str]:
     for name in sorted(runs[_WEB_BROKERS[0]], key=lambda name: name in web.VIOLATIONS):
         print(f"{name:28}" + "".join(f"{figures[name]:>8}" for figures in runs.values()))
     return [f"web {over}: {rule}" for over in runs for rule in web.broken_rules(runs[over])]
+
+
+def _run_durable(report: Report) -> list[str]:
+    from tests.acceptance.faults.durable.part import broker_cases  # slow to import
+
+    needed = [name for one in NAMES for name in broker(one).services]
+    for service in services(["postgresql", "mariadb", *needed]):
+        service.start()
+
+    def run(over: str) -> dict[str, Any]:
+        command = [str(broker(over).python), "-m", "tests.acceptance.faults.durable"]
+        command += ["--folder=build/e2e/durable", *map(str, broker_cases(over))]
+        done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+        print(f"{_DURABLE:16}{over:14}{done.stdout.strip()}", flush=True)
+        if not done.stdout:
+            return {"problems": [f"{over}: the runs ended with exit code {done.returncode}"]}
+        return dict(json.loads(done.stdout))
+
+    # The others run while RocketMQ's native client waits for its queue locks.
+    with ThreadPoolExecutor(2) as pool:
+        runs = report[_DURABLE] = dict(zip(NAMES, pool.map(run, NAMES), strict=True))
+    return [f"{_DURABLE} {problem}" for one in runs.values() for problem in one["problems"]]
 
 
 def broken_rules(where: str, figures: Figures) -> list[str]:

@@ -12,6 +12,7 @@ from typing import Any
 
 from tests.acceptance.faults import contention, eager_ordered, interrupted_commit
 from tests.acceptance.faults.broker.process import BrokerProcess
+from tests.acceptance.faults.durable.part import fault_cases, run_cases
 from tests.acceptance.faults.kill.part import run_kills, run_pauses
 from tests.acceptance.faults.outage.part import run as run_outage
 from tests.acceptance.faults.restart.part import run as run_restarts
@@ -57,6 +58,7 @@ _PARTS: dict[str, Part] = {
     "stale_owner": lambda quick, folder, port: run_pauses(
         quick=quick, folder=folder, broker_port=port
     ),
+    "durable": lambda quick, folder, _: run_cases(fault_cases(quick=quick), folder),
 }
 
 

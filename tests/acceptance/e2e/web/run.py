@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import secrets
 import signal
 import socket
@@ -15,11 +16,10 @@ from pathlib import Path
 
 import sqlalchemy as sa
 
-from tests import servers
 from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.web.audit import VIOLATIONS, audit
 from tests.acceptance.e2e.web.clients import Clients
-from tests.acceptance.e2e.web.server import DUPLICATE, journal
+from tests.acceptance.e2e.web.server import STORED, journal
 from tests.databases import own_database
 from tests.script import ROOT
 
@@ -33,6 +33,7 @@ _SETTINGS = {
     # Short timeouts, so that the killed worker's events and partitions are taken over sooner.
     "OUTBOX_LEASE": "15s",
     "OUTBOX_GRACE": "15s",
+    "DURABLE_LEASE": "5s",
     "KAFKA_SESSION_TIMEOUT": "10s",
     "REDIS_PARTITIONS": "8",
 }
@@ -49,14 +50,13 @@ def run_web(over: str) -> dict[str, int]:
     log = Path(tempfile.mkdtemp(prefix=f"web-{over}-", dir=_BUILD)) / "uvicorn.log"
     topic = f"e2e-web-{secrets.token_hex(6)}"
     broker(over).create_topic(topic)
-    brokers = {"kafka": f"kafka://{servers.kafka_bootstrap()}", "redis": servers.redis_url()}
     with own_database("postgresql", log.parent) as url:
         async_url = sa.make_url(url).set(drivername="postgresql+asyncpg")
         environment = {
             **os.environ,
             **_SETTINGS,
             "SHOP_DATABASE_URL": async_url.render_as_string(hide_password=False),
-            "SHOP_BROKER_URL": brokers[over],
+            "SHOP_BROKER_URL": broker(over).url,
             "SHOP_TOPIC": topic,
             "SHOP_CONSUMER_GROUP": f"{topic}-warehouse",
         }
@@ -68,15 +68,15 @@ def run_web(over: str) -> dict[str, int]:
             clients = Clients(REQUESTS, halfway=lambda: _kill_a_worker(server, connection))
             asyncio.run(clients.run(address))
             _wait_for_subscribers(connection, clients)
-            duplicates = log.read_text().count(DUPLICATE)
+            duplicates = _duplicates(log)
             resent = connection.execute(_RESEND).rowcount
-            _wait(lambda: log.read_text().count(DUPLICATE) >= duplicates + resent)
+            _wait(lambda: _duplicates(log) >= duplicates + resent)
             _wait_for_subscribers(connection, clients)
             figures = audit(connection, clients.statuses)
     printed = log.read_text()
     return figures | {
         "resent": resent,
-        "duplicates_dropped": printed.count(DUPLICATE),
+        "duplicates_dropped": _duplicates(log),
         "workers_restarted": printed.count("Started server process") - _WORKERS,
     }
 
@@ -92,7 +92,7 @@ def broken_rules(figures: dict[str, int]) -> list[str]:
     if not 0 < figures["cancelled_but_committed"] < figures["cancelled"]:
         broken.append("requests must be cancelled both before and after their commit")
     if figures["duplicates_dropped"] < figures["resent"]:
-        broken.append("the inbox must drop every resent event")
+        broken.append("the delivery store must drop every resent event")
     if figures["accepted"] < REQUESTS // 2:
         broken.append(f"accepted is {figures['accepted']}, below {REQUESTS // 2}")
     return broken
@@ -152,9 +152,15 @@ def _wait_for_subscribers(connection: sa.Connection, clients: Clients) -> None:
         if (figures := audit(connection, clients.statuses)) != last:
             last, changed_at = figures, time.monotonic()
         is_behind = any(last[name] for name in ("unsent", "not_applied", "wrong_order_list_rows"))
+        is_behind |= bool(connection.scalar(sa.text("SELECT count(*) FROM durable_queue")))
         return not is_behind and time.monotonic() - changed_at > _QUIET_SECONDS
 
     _wait(is_quiet)  # after a timeout, the figures say what is missing
+
+
+def _duplicates(log: Path) -> int:
+    ids = re.findall(rf"{STORED} (\S+)", log.read_text())
+    return len(ids) - len(set(ids))
 
 
 def _wait(condition: Callable[[], bool]) -> None:

@@ -17,11 +17,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from examples.order_service.api import create_api
 from examples.order_service.composition_root import create_app
 from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.durable.intake import Intake
 
 CANCEL_AFTER = "x-cancel-after"  # a multiple of the typical duration of a request
 CANCEL_WITH = "x-cancel-with"
 CANCELLED = 504
-DUPLICATE = "was already handled by journal"
+STORED = "passed to the delivery store:"
 
 # Without a unique event id, so that an event that is applied twice has two rows.
 journal = sa.Table(
@@ -37,10 +38,10 @@ journal = sa.Table(
 
 def create_server() -> ASGIApp:
     logging.basicConfig(format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
-    logging.getLogger("pragmatic_ddd.application.inbox").setLevel(logging.DEBUG)  # for DUPLICATE
+    _print_stored_events()
     app = create_app()
 
-    @app.subscriber("journal", inbox=True)
+    @app.subscriber("journal")
     async def record(event: DomainEvent, session: AsyncSession) -> None:
         row = sa.insert(journal).values(
             event_id=event.event_id,
@@ -51,6 +52,18 @@ def create_server() -> ASGIApp:
         await session.execute(row)
 
     return Cancelling(create_api(app))
+
+
+def _print_stored_events() -> None:
+    """Show that duplicates have arrived, because the store drops them without a trace."""
+    store = Intake.store
+
+    def printing(self, events):
+        names = store(self, events)
+        os.write(1, "".join(f"{STORED} {one.message.message_id}\n" for one in events).encode())
+        return names
+
+    Intake.store = printing  # type: ignore[method-assign]  # only in the server's processes
 
 
 @attrs.define

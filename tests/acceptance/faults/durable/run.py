@@ -1,0 +1,177 @@
+"""One run: it commits events, starts workers and reads their journal.
+
+In every run, the call ``FAILING`` is dead-lettered. All other queues must drain before its replay.
+"""
+
+import contextlib
+import signal
+import time
+from collections.abc import Callable, Collection
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_sqlalchemy.operations import DeliveryOperations, SubscriberOperations
+from tests.acceptance.faults.children import Child
+from tests.acceptance.faults.durable import shop
+from tests.acceptance.faults.durable.verdict import Call, Entry, judge
+from tests.acceptance.faults.durable.worker import ADDED, FAILING, Worker
+
+_ORDERS = 4
+_POLL_SECONDS = 0.25
+_DOWNSTREAM = {"single": ("dependent", "follow_up")}
+
+
+class Run:
+    """The state of a run. Its process has one thread, so that it can fork.
+
+    Attributes:
+        subscribers: Those that must receive the events that are committed from now on.
+        dead_letters: The calls that must be dead-lettered. No other may be.
+        patience: The seconds after which any wait ends.
+    """
+
+    def __init__(self, worker: Worker, patience: float) -> None:
+        self.worker, self.folder, self.patience = worker, worker.folder, patience
+        self.engine = sa.create_engine(worker.database_url)
+        self.subscribers = {"single", "batch", "dependent", "delayed", "follow_up"}
+        self.dead_letters = {FAILING}
+        self.problems: list[str] = []
+        self._expected: set[Call] = set()
+        self._overdue: set[Call] = set()
+        self._children: list[Child] = []
+        self._step = 0
+        self._app = Application(
+            self.engine, metadata=shop.Base.metadata, events=shop.EVENTS, roles=[]
+        )
+        shop.Base.metadata.create_all(self.engine)
+        with self._app.session() as session, session.begin():
+            for number in range(_ORDERS):
+                session.add_all([shop.Order(id=number), shop.Invoice(id=number)])
+
+    def start(self, **changes: Any) -> Child:  # noqa: ANN401  # fields of Worker
+        """Start a worker, and wait until it is running or has ended."""
+        worker = attrs.evolve(self.worker, **changes)
+        if (child := self._started(worker)).status == 1:
+            # On a busy machine, a start can exceed the timeouts that follow from the short leases.
+            print("a worker failed to start, and is started once more")
+            self._children.remove(child)
+            child = self._started(worker)
+        return child
+
+    def _started(self, worker: Worker) -> Child:
+        child = self.fork(worker.run)
+        ready = self.folder / f"ready-{child.pid}"
+        self.wait(lambda: ready.exists() or child.has_ended(), "a worker to start")
+        return child
+
+    def fork(self, work: Callable[[], None]) -> Child:
+        self.engine.dispose()
+        self._children.append(Child.start("a worker", work, log=self.folder / "workers.log"))
+        return self._children[-1]
+
+    def stop(self, child: Child) -> None:
+        if status := child.end(self.patience):
+            self.problems.append(f"a worker exited with {status} after SIGTERM")
+
+    def close(self) -> None:
+        for child in self._children:
+            child.send(signal.SIGKILL)
+            child.wait(60)
+        self._app.store.close()
+        self.engine.dispose()
+
+    def write(self, steps: int = 2) -> None:
+        """Commit this many further events of each order, in one transaction."""
+        types = {ADDED.get(name, shop.Changed) for name in self.subscribers}
+        new = range(self._step + 1, self._step + steps + 1)
+        with self._app.session() as session, session.begin():
+            for order in session.scalars(sa.select(shop.Order)).all():
+                for step in new:
+                    for create in types:
+                        order.collect_event(
+                            create(
+                                aggregate_id=str(order.id), step=step, raised_at=time.monotonic()
+                            )
+                        )
+                    self._expected |= {Call(name, order.id, step) for name in self.subscribers}
+        self._step += steps
+
+    def wait(self, condition: Callable[[], object], what: str) -> None:
+        deadline = time.monotonic() + self.patience
+        while not condition():
+            if (
+                any(one.has_ended() and one.status == 1 for one in self._children)
+                and not condition()
+            ):
+                raise RuntimeError(f"a worker has failed; see {self.folder}/workers.log")
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"waited {self.patience:g} s for {what}")
+            time.sleep(_POLL_SECONDS)
+
+    def drain(self, *, waiting: Collection[Call] = (), absent: Collection[str] = ()) -> None:
+        """Wait for all calls that nothing may block, and note the missing ones as overdue.
+
+        Args:
+            waiting: Calls that may wait with their successors, as the dead letters do.
+            absent: Subscribers that no process runs.
+        """
+        exempt = {
+            Call(name, one.order, step)
+            for one in (*self.dead_letters, *waiting)
+            for name in (one.subscriber, *_DOWNSTREAM.get(one.subscriber, ()))
+            for step in range(one.step, self._step + 1)
+        }
+        due = {one for one in self._expected - exempt if one.subscriber not in absent}
+        with contextlib.suppress(TimeoutError):
+            self.wait(lambda: not self._missing(due - self._overdue), "the handlers")
+        if missing := self._missing(due):
+            print("overdue:", sorted(missing))
+            self._overdue |= missing
+
+    def deliveries(self, *where: sa.ColumnElement[bool]) -> list[sa.Row[Any]]:
+        return self._rows(sa.select(shop.TABLES.deliveries).where(*where))
+
+    def failed(self) -> list[sa.Row[Any]]:
+        return self.deliveries(shop.TABLES.deliveries.c.status == "FAILED")
+
+    def operations(self, subscriber: str) -> DeliveryOperations:
+        return SubscriberOperations(self._app.store).named(subscriber)
+
+    def finish(self) -> dict[str, Any]:
+        """Replay the dead letters once everything else is done, and return the figures."""
+        self.write(1)
+        self.drain()
+        self.wait(lambda: len(self.failed()) >= len(self.dead_letters), "the dead letters")
+        failed = self.failed()
+        found = sorted((one.subscriber, int(one.aggregate_id)) for one in failed)
+        if found != sorted(one[:2] for one in self.dead_letters):
+            self.problems.append(f"expected the dead letters {self.dead_letters}, got {found}")
+        (self.folder / "repaired").touch()
+        for one in failed:
+            self.operations(one.subscriber).replay([one.message_id])
+        try:
+            self.wait(self._is_complete, "all calls and empty queues")
+        except TimeoutError as error:
+            self.problems.append(str(error))
+        journal = self._journal()
+        optional = {one._replace(subscriber="retired") for one in self._expected}
+        counts = judge(journal, expected=self._expected, optional=optional, overdue=self._overdue)
+        return {"calls": len(journal), **counts, "problems": self.problems}
+
+    def _is_complete(self) -> bool:
+        unfinished = shop.TABLES.deliveries.c.seq.is_not(None)
+        return not self._missing(self._expected) and not self.deliveries(unfinished)
+
+    def _missing(self, calls: set[Call]) -> set[Call]:
+        return calls - {one.call for one in self._journal()}
+
+    def _journal(self) -> list[Entry]:
+        rows = self._rows(sa.select(shop.JOURNAL).order_by(shop.JOURNAL.c.id))
+        return [Entry(Call(one.subscriber, one.order_id, one.step), one.age) for one in rows]
+
+    def _rows(self, query: sa.Select[Any]) -> list[sa.Row[Any]]:
+        with self.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+            return list(connection.execute(query))

@@ -1,0 +1,10 @@
+"""Receiving for durable subscribers."""
+
+import pytest
+
+from tests.durable_brokers import DurableBrokerTests
+
+
+@pytest.mark.service("kafka")
+class TestKafka(DurableBrokerTests):
+    over = "kafka"
