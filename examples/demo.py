@@ -1,7 +1,7 @@
 """`make demo`: event delivery in normal operation, in a broker outage and after handler errors.
 
-Runs the outbox, the eager publisher and a relay on a SQLite file. An in-process event manager
-simulates the broker. Each step verifies the states that it prints.
+Runs on a SQLite file. Steps 1 to 3 wire the outbox by hand, around a simulated broker. Steps 4 and
+5 use an ``Application`` with durable subscribers. Each step verifies the states that it prints.
 """
 
 import datetime as dt
@@ -11,12 +11,13 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 import attrs
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from examples.order_service.domain import EVENTS, Money, Order, OrderedItem, OrderPlaced
+from examples.order_service.domain import EVENTS, Money, Order, OrderedItem, OrderPaid, OrderPlaced
 from examples.order_service.infrastructure.mapping import map_orders
 from examples.order_service.infrastructure.tables import metadata, outbox_message
 from pragmatic_ddd.application.outbox import (
@@ -28,14 +29,19 @@ from pragmatic_ddd.application.outbox import (
 )
 from pragmatic_ddd.errors import BrokerUnavailableError
 from pragmatic_ddd.ports import IStoredEventPublisher, OutboxMessage, Receipt
+from pragmatic_ddd_app import Application, Retry
 from pragmatic_ddd_local import InMemoryEventManager
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutbox,
     SqlAlchemyOutboxStore,
+    SqlAlchemyUnitOfWork,
     SqlAlchemyUnitsOfWork,
     create_sqlite_engine,
 )
+from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+
+T = TypeVar("T")
 
 TIMEOUT = dt.timedelta(seconds=20)
 # Short intervals keep the demo fast. Start from the defaults in production.
@@ -43,20 +49,19 @@ CONFIG = OutboxRelayConfig(
     poll_interval=dt.timedelta(milliseconds=200),
     grace=dt.timedelta(seconds=10),
     lease=dt.timedelta(seconds=10),
-    max_attempts=3,
     backoff_base=dt.timedelta(milliseconds=50),
     backoff_cap=dt.timedelta(milliseconds=200),
 )
+RETRY = Retry(attempts=3, first_delay=dt.timedelta(milliseconds=50))
 
 
 @attrs.define
 class SimulatedBroker:
-    """A broker that can go down or delay its acknowledgements. Records confirmed messages."""
+    """A broker that can go down or delay its acknowledgements."""
 
     inner: IStoredEventPublisher
     is_up: bool = True
     responding: threading.Event = attrs.field(factory=threading.Event)
-    confirmed: list[OutboxMessage] = attrs.field(factory=list)
 
     @property
     def longest_call(self) -> dt.timedelta:
@@ -70,9 +75,7 @@ class SimulatedBroker:
         if not self.is_up:
             raise BrokerUnavailableError(message.message_id, message.event_type, "broker is down")
         self.responding.wait(self.longest_call.total_seconds())
-        receipt = self.inner.publish_stored(message)
-        self.confirmed.append(message)
-        return receipt
+        return self.inner.publish_stored(message)
 
 
 @attrs.define
@@ -80,11 +83,13 @@ class Warehouse:
     """A subscriber that fails for products without a shelf."""
 
     shelves: set[str]
+    handled: list[OrderPlaced | OrderPaid] = attrs.field(factory=list)
 
-    def take_order(self, placed: OrderPlaced) -> None:
-        for item in placed.items:
+    def handle(self, event: OrderPlaced | OrderPaid) -> None:
+        for item in event.items if isinstance(event, OrderPlaced) else ():
             if item.sku not in self.shelves:
                 raise LookupError(f"no shelf for {item.sku!r}")
+        self.handled.append(event)
 
 
 @attrs.frozen
@@ -103,7 +108,7 @@ class Shop:
     """Places and pays orders, and prints their outbox rows."""
 
     engine: sa.Engine
-    units_of_work: SqlAlchemyUnitsOfWork
+    units_of_work: Callable[[], SqlAlchemyUnitOfWork]
     shown: int = 0
 
     def place(self, order_id: str, sku: str) -> None:
@@ -146,7 +151,7 @@ class Shop:
         self.shown = max(row.id for row in self.rows())
 
 
-def wait_for(read: Callable[[], list[Row]], matches: Callable[[list[Row]], bool]) -> list[Row]:
+def wait_for(read: Callable[[], T], matches: Callable[[T], bool]) -> T:
     deadline = time.monotonic() + TIMEOUT.total_seconds()
     while not matches(seen := read()):
         if time.monotonic() > deadline:
@@ -187,54 +192,64 @@ def broker_recovery(shop: Shop, broker: SimulatedBroker) -> None:
     shop.hide_shown_rows()
 
 
-def subscriber_failure(shop: Shop, store: SqlAlchemyOutboxStore) -> None:
-    print("4. A subscriber fails: the warehouse has no shelf for teapots or unicorns.")
-    print(f"   After {CONFIG.max_attempts} attempts, those events become dead letters (FAILED).")
-    print("   Later events for the same orders wait. Other orders are not affected.\n")
-    shop.place("order-4", "teapot")
-    shop.place("order-5", "unicorn")
-    shop.place("order-6", "teacup")
-    for order_id in ("order-4", "order-5", "order-6"):
+def show_deliveries(app: Application[sa.Engine], *expected: str) -> None:
+    """Wait until billing has finished and the warehouse has these states, then print both."""
+
+    def states(name: str) -> dict[tuple[str, int | None, str], str]:
+        entries = app.subscribers.named(name).search().entries
+        messages = ((one.message, one.status) for one in entries)
+        return {(m.aggregate_id, m.aggregate_version, m.event_type): s for m, s in messages}
+
+    def wait(name: str, wanted: tuple[str, ...]) -> dict[tuple[str, int | None, str], str]:
+        return wait_for(lambda: states(name), lambda it: tuple(map(it.get, sorted(it))) == wanted)
+
+    warehouse, billing = wait("warehouse", expected), wait("billing", ("DONE",) * len(expected))
+    print(f"         {'order':9} {'event':20} {'warehouse':10} billing")
+    for key in sorted(warehouse):
+        order_id, _, event_type = key
+        print(f"         {order_id:9} {event_type:20} {warehouse[key]:10} {billing[key]}")
+    print()
+
+
+def subscriber_failure(app: Application[sa.Engine]) -> None:
+    print("4. A durable subscriber fails: the warehouse has no shelf for teapots or unicorns.")
+    print(f"   After {RETRY.attempts} attempts, those events become dead letters (FAILED).")
+    print("   Its later events for those orders wait. Other orders and subscribers continue.\n")
+    shop = Shop(engine=app.engine, units_of_work=app.unit_of_work)
+    for order_id, sku in [("order-4", "teapot"), ("order-5", "unicorn"), ("order-6", "teacup")]:
+        shop.place(order_id, sku)
         shop.pay(order_id)
-    shop.show_when("FAILED", "FAILED", "SENT", "PENDING", "PENDING", "SENT")
-    assert [entry.attempts for entry in store.list_failed()] == [CONFIG.max_attempts] * 2
+    show_deliveries(app, "FAILED", "PENDING", "FAILED", "PENDING", "DONE", "DONE")
 
 
-def resolve_dead_letters(shop: Shop, warehouse: Warehouse, store: SqlAlchemyOutboxStore) -> None:
-    print("5. An operator lists the dead letters with list_failed():\n")
-    teapot, unicorn = store.list_failed()
-    for entry in (teapot, unicorn):
-        reason = str(entry.last_error).rpartition("LookupError: ")[2]
-        print(f"      {entry.message.aggregate_id}: {reason}")
+def resolve_dead_letters(app: Application[sa.Engine], warehouse: Warehouse) -> None:
+    print("5. An operator lists the warehouse's dead letters:\n")
+    deliveries = app.subscribers.named("warehouse")
+    for letter in sorted(deliveries.dead_letters(), key=lambda one: one.aggregate_id):
+        print(f"         {letter.aggregate_id}: {letter.error}")
     print("\n   The operator adds a teapot shelf, replays the first event and skips the")
-    print("   second. The events that were waiting are then sent.\n")
+    print("   second. The events that were waiting are then handled.\n")
     warehouse.shelves.add("teapot")
-    store.replay([teapot.message.message_id])
-    store.skip([unicorn.message.message_id], by="operator", reason="there are no unicorns")
-    shop.show_when("SENT", "SKIPPED", "SENT", "SENT", "SENT", "SENT")
+    deliveries.replay(MessageFilter(error="teapot"))
+    deliveries.skip(MessageFilter(error="unicorn"), by="operator", reason="there are no unicorns")
+    show_deliveries(app, "DONE", "DONE", "SKIPPED", "DONE", "DONE", "DONE")
 
 
-def verify_delivery_order(broker: SimulatedBroker) -> None:
-    positions: dict[str, list[tuple[int | None, int]]] = {}
-    for message in broker.confirmed:
-        position = message.aggregate_version, message.event_index
-        positions.setdefault(message.aggregate_id, []).append(position)
-    assert all(seen == sorted(set(seen)) for seen in positions.values())
-    print(f"The broker confirmed {len(broker.confirmed)} events for {len(positions)} orders.")
+def verify_delivery_order(warehouse: Warehouse) -> None:
+    versions: dict[str, list[int]] = {}
+    for event in warehouse.handled:
+        versions.setdefault(event.aggregate_id, []).append(event.aggregate_version or 0)
+    assert all(seen == sorted(set(seen)) for seen in versions.values())
+    print(f"The warehouse handled {len(warehouse.handled)} events for {len(versions)} orders.")
     print("There were no duplicates, and each order's events arrived in commit order.")
 
 
-def main(folder: Path) -> None:
-    logging.basicConfig(handlers=[logging.NullHandler()])  # keep logs out of the demo output
-    map_orders()
-    engine = create_sqlite_engine(folder / "shop.db")
-    metadata.create_all(engine)
-    event_types = EventTypeRegistry(*EVENTS)
-    serializer = OrjsonEventSerializer(event_types)
+def show_publishing(engine: sa.Engine, warehouse: Warehouse) -> None:
+    serializer = OrjsonEventSerializer(EventTypeRegistry(*EVENTS))
     store = SqlAlchemyOutboxStore(engine, outbox_message)
-    warehouse = Warehouse(shelves={"teacup", "saucer"})
     events = InMemoryEventManager(serializer, longest_call=dt.timedelta(seconds=5))
-    events.register_subscriber("warehouse", OrderPlaced, warehouse.take_order)
+    events.register_subscriber("warehouse", OrderPlaced, warehouse.handle)
+    events.register_subscriber("warehouse", OrderPaid, warehouse.handle)
     broker = SimulatedBroker(events)
     broker.responding.set()
     health = BrokerHealth()
@@ -251,9 +266,26 @@ def main(folder: Path) -> None:
         normal_operation(shop)
         broker_outage(shop, broker)
         broker_recovery(shop, broker)
-        subscriber_failure(shop, store)
-        resolve_dead_letters(shop, warehouse, store)
-    verify_delivery_order(broker)
+
+
+def show_subscribers(engine: sa.Engine, warehouse: Warehouse) -> None:
+    app = Application(engine, metadata=metadata, events=EVENTS, durable=True)
+    app.subscriber("warehouse", retry=RETRY)(warehouse.handle)
+    app.subscriber("billing", event_type=OrderPlaced | OrderPaid)(lambda _: None)
+    with app:
+        subscriber_failure(app)
+        resolve_dead_letters(app, warehouse)
+
+
+def main(folder: Path) -> None:
+    logging.basicConfig(handlers=[logging.NullHandler()])  # keep logs out of the demo output
+    map_orders()
+    engine = create_sqlite_engine(folder / "shop.db")
+    metadata.create_all(engine)
+    warehouse = Warehouse(shelves={"teacup", "saucer"})
+    show_publishing(engine, warehouse)
+    show_subscribers(engine, warehouse)
+    verify_delivery_order(warehouse)
     engine.dispose()
 
 

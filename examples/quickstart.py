@@ -47,8 +47,8 @@ class Order(Base, Versioned, AggregateRoot, name="shop.order"):
 
 def main(folder: Path) -> None:
     engine = sa.create_engine(f"sqlite:///{folder / 'shop.db'}")
-    app = Application(engine, metadata=Base.metadata, events=[OrderPlaced, OrderPaid])
-    Base.metadata.create_all(engine)  # the orders and the outbox
+    app = Application(engine, metadata=Base.metadata, events=[OrderPlaced, OrderPaid], durable=True)
+    Base.metadata.create_all(engine)  # the orders and the library's tables
 
     @app.subscriber("warehouse")
     def pack(event: OrderPaid) -> None:

@@ -22,5 +22,6 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
         topic=settings.topic if settings.broker_url else None,
         group=settings.consumer_group if settings.broker_url else None,
         roles=settings.roles,
+        durable=True,
         routers=[router],
     )

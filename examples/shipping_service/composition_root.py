@@ -1,4 +1,4 @@
-"""Creates the application, which wires the broker, the inbox and the subscribers."""
+"""Creates the application, which wires the broker and the subscribers."""
 
 import sqlalchemy as sa
 
@@ -21,6 +21,7 @@ def create_app() -> Application[sa.Engine]:
         topic=settings.topic,
         group=settings.consumer_group,
         roles="consume",
+        durable=True,
         routers=[router],
     )
     metadata.create_all(app.engine)  # use migrations in production

@@ -12,7 +12,7 @@ class Settings:
     """Settings of the service.
 
     Attributes:
-        database_url: Database for shipments and the inbox. May contain a password.
+        database_url: Database for shipments and received events. May contain a password.
         broker_url: Broker to consume from. May contain a password.
         topic: The topic that the shop publishes to.
         consumer_group: Name of the consumer group.

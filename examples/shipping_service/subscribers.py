@@ -1,7 +1,7 @@
-"""Idempotent handlers for the shop's events.
+"""Durable handlers for the shop's events.
 
-The inbox records each event in the handler's unit of work, so the inbox row and the handler's
-changes commit atomically.
+Their changes commit exactly once. They have one name, so that a cancellation cannot overtake its
+payment.
 """
 
 import logging
@@ -16,7 +16,7 @@ _logger = logging.getLogger(__name__)
 router = Router()
 
 
-@router.subscriber("shipping.prepare", inbox=True)
+@router.subscriber("shipping")
 def prepare(paid: OrderPaid, work: IUnitOfWork) -> None:
     shipment = Shipment(id=paid.aggregate_id)
     shipment.prepare()
@@ -24,7 +24,7 @@ def prepare(paid: OrderPaid, work: IUnitOfWork) -> None:
     _logger.info("shipment of order %s prepared", paid.aggregate_id)
 
 
-@router.subscriber("shipping.stop", inbox=True)
+@router.subscriber("shipping")
 def stop(cancelled: OrderCancelled, work: IUnitOfWork) -> None:
     try:
         work.get(Shipment, cancelled.aggregate_id).stop()

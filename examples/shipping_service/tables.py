@@ -1,4 +1,4 @@
-"""The shipment table. ``Application`` adds the inbox and outbox tables to the same metadata."""
+"""The shipment table. ``Application`` adds its own tables to the same metadata."""
 
 import sqlalchemy as sa
 from sqlalchemy.orm import registry

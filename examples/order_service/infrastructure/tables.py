@@ -1,4 +1,4 @@
-"""Tables for orders, order lines, the outbox, the inbox, the order list and the packing list."""
+"""Tables for orders, order lines, the order list and the packing list, and those of the library."""
 
 import sqlalchemy as sa
 
@@ -7,6 +7,7 @@ from pragmatic_ddd_orjson import ValueCodecs
 from pragmatic_ddd_sqlalchemy import (
     EnumValueType,
     ValueObjectType,
+    durable_tables,
     inbox_table,
     outbox_table,
     watermark_table,
@@ -39,6 +40,7 @@ shop_order_line = sa.Table(
 
 # Application would add these too, but Alembic reads the metadata without creating one.
 outbox_message = outbox_table(metadata)
+durable_tables(metadata)
 inbox_table(metadata)
 watermark_table(metadata)
 

@@ -1,7 +1,9 @@
 """Requests, the events that they commit, and what the subscribers do with those."""
 
+import datetime as dt
 from typing import Any
 
+import pytest
 from fastapi.testclient import TestClient
 
 from examples.order_service.domain import (
@@ -12,6 +14,7 @@ from examples.order_service.domain import (
     OrderPlaced,
     OrderShipped,
 )
+from examples.order_service.infrastructure.packing_list import PackingList
 from pragmatic_ddd_pytest import OutboxTester, assert_events
 
 CUP = {"sku": "cup", "quantity": 2, "unit_price": "12.50", "currency": "EUR"}
@@ -95,6 +98,25 @@ def test_paid_orders_are_packed_once_unless_cancelled(
     client.post(f"/orders/{cancelled}/cancellation", json={"reason": "too expensive"})
 
     outbox.deliver(duplicates=True)
+
+    assert client.get("/packing-list").json() == [kept]
+
+
+def test_a_cancellation_waits_for_the_retry_of_its_payment(
+    client: TestClient, outbox: OutboxTester, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> None:
+        raise TimeoutError
+
+    kept, cancelled = place(client), place(client)
+    pay(client, kept)
+    pay(client, cancelled)
+    client.post(f"/orders/{cancelled}/cancellation", json={"reason": "too expensive"})
+    with monkeypatch.context() as patch:
+        patch.setattr(PackingList, "put", fail)
+        outbox.deliver(raise_errors=False)
+
+    outbox.advance(dt.timedelta(seconds=1))
 
     assert client.get("/packing-list").json() == [kept]
 
