@@ -27,6 +27,7 @@ _PYRIGHT_PAGES = [
     _ROOT / "docs/tutorial/first-order.md",
     _ROOT / "docs/how-to/fork-and-gunicorn.md",
     _ROOT / "docs/how-to/structure-handlers.md",
+    _ROOT / "docs/how-to/subscribe-to-events.md",
     _ROOT / "docs/how-to/use-async-sqlalchemy.md",
     _ROOT / "docs/how-to/use-celery.md",
     _ROOT / "docs/how-to/use-fastapi.md",

@@ -14,6 +14,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd import errors
 from pragmatic_ddd.application.configuration import MappingConfigurationSource, bind, duration
+from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd_app.messaging import ConsumerConfig
@@ -83,6 +84,7 @@ _CONFIGS: dict[str, type[Any]] = {
     "outbox": OutboxRelayConfig,
     "outbox.eager": EagerPoolConfig,
     "cdc": CdcConfig,
+    "durable": DurableConfig,
     "inbox": InboxConfig,
     "consumer": ConsumerConfig,
     "event.local": LocalEventManagerConfig,
