@@ -13,6 +13,7 @@ import signal
 import sys
 import tempfile
 import threading
+import time
 from decimal import Decimal
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from sqlalchemy import orm
 
 from pragmatic_ddd import AggregateRoot, DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_app import Application
+from pragmatic_ddd_app import Application, Retry
 from pragmatic_ddd_console.server import serve
 from pragmatic_ddd_sqlalchemy import Versioned
 
@@ -85,20 +86,36 @@ def subscribe(app: Application[sa.Engine]) -> None:
         tries[event.event_id] += 1
         return tries[event.event_id] <= times
 
-    @app.subscriber("stock")
+    quickly = Retry(attempts=ATTEMPTS, first_delay=dt.timedelta(milliseconds=200))
+
+    @app.subscriber("stock", retry=Retry(give_up_on=[LookupError]))
     def reserve(event: OrderPlaced) -> None:
         if fails(event, one_in=13, times=math.inf):
             raise LookupError(f"no shelf for {event.sku}")
 
-    @app.subscriber("billing")
-    def invoice(event: OrderPaid) -> None:
-        if fails(event, one_in=6):
+    @app.subscriber("billing", retry=quickly)
+    def invoice(event: OrderPlaced | OrderPaid | OrderPacked | OrderShipped) -> None:
+        if isinstance(event, OrderPaid) and fails(event, one_in=6):
             raise TimeoutError(f"no response after {chance.randrange(5000, 5100)} ms")
 
-    @app.subscriber("carrier")
-    def book(event: OrderPacked) -> None:
-        if fails(event, one_in=11):
+    @app.subscriber("carrier", retry=Retry(first_delay=dt.timedelta(minutes=1)))
+    def book(event: OrderPacked | OrderShipped) -> None:
+        if isinstance(event, OrderPacked) and fails(event, one_in=11):
             raise ConnectionError(f"HTTP 503 for {event.aggregate_id}")
+
+
+def subscribe_mail_and_search(app: Application[sa.Engine]) -> None:
+    """Subscribe a handler that an outage pauses, and one that never fails."""
+    mail_returns_at = time.monotonic() + 120
+
+    @app.subscriber("mail", retry=Retry(pause_on=[ConnectionRefusedError]))
+    def notify(_event: OrderShipped) -> None:
+        if time.monotonic() < mail_returns_at:
+            raise ConnectionRefusedError("the mail server is down for two minutes")
+
+    @app.subscriber("search", batch_size=100)
+    def index(_events: list[OrderPlaced | OrderShipped]) -> None:
+        pass
 
 
 def add_history(app: Application[sa.Engine]) -> None:
@@ -134,10 +151,12 @@ def main(folder: Path, port: int) -> None:
         metadata=Base.metadata,
         events=[OrderPlaced, OrderPaid, OrderPacked, OrderShipped],
         roles=[],
-        settings={"outbox.max-attempts": ATTEMPTS, "outbox.backoff-base": "200ms"},
+        source="shop",
+        durable=True,
     )
     Base.metadata.create_all(engine)
     subscribe(app)
+    subscribe_mail_and_search(app)
     add_history(app)
     stop = threading.Event()
     traffic = threading.Thread(target=take_orders, args=(app, stop))

@@ -4,6 +4,7 @@ import importlib.resources
 import logging
 from collections.abc import Iterable
 from http import HTTPStatus
+from pathlib import PurePath
 from typing import Any
 
 from starlette.exceptions import HTTPException
@@ -21,8 +22,9 @@ from pragmatic_ddd_console.dead_letters import ConsumerSide, DeadLetterPages, Ou
 from pragmatic_ddd_console.outbox_pages import OutboxPages
 from pragmatic_ddd_console.rendering import Visit
 from pragmatic_ddd_console.security import LOOPBACK, Auth
+from pragmatic_ddd_console.subscriber_pages import SubscriberPages
 from pragmatic_ddd_console.workers import Workers
-from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
 
 _logger = logging.getLogger(__name__)
 
@@ -39,6 +41,7 @@ class Console:
             ``HTTPException``. A plain ``def`` runs in a thread.
         allowed_hosts: The host names under which the console may be opened.
         read_only: Whether to hide and reject all actions.
+        subscribers: The durable subscribers to show; by default those of the application.
 
     Raises:
         TypeError: An argument has the wrong type.
@@ -52,6 +55,7 @@ class Console:
         auth: Auth,
         allowed_hosts: Iterable[str] = LOOPBACK,
         read_only: bool = False,
+        subscribers: SubscriberOperations | None = None,
     ) -> None:
         app = source if isinstance(source, Application) else None
         operations: object = source if app is None else app.operations
@@ -67,9 +71,17 @@ class Console:
         check_type("read_only", read_only, bool)
         self._auth, self._read_only = auth, read_only
         self._hosts = security.checked_hosts(allowed_hosts)
+        if subscribers is not None:
+            check_type("subscribers", subscribers, SubscriberOperations)
+        elif app is not None:
+            subscribers = app.subscribers
+        database_name = PurePath(operations.store.engine.url.database or "").name
+        self._service = (app.service_name if app else None) or database_name
         database = Workers("database")
+        subscriber_pages = SubscriberPages(subscribers, database)
         self._routes = (
-            OutboxPages(operations, database).routes()
+            OutboxPages(operations, database, subscriber_pages).routes()
+            | subscriber_pages.routes()
             | DeadLetterPages(OutboxSide(operations), database).routes()
             | DeadLetterPages(ConsumerSide(app), Workers("broker")).routes()
         )
@@ -114,7 +126,7 @@ class Console:
         actor = await security.authenticate(request, self._auth)
         if isinstance(actor, Response):
             return actor
-        visit.actor = actor
+        visit.actor, visit.service = actor, self._service
         page = self._routes.get((method, visit.path))
         if page is None:
             raise HTTPException(HTTPStatus.NOT_FOUND, "This page does not exist.")

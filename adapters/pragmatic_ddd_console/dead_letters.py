@@ -1,10 +1,11 @@
-"""The dead letters of the outbox and of the consumers: list, confirm, act."""
+"""The dead letters of the outbox, the consumers and a subscriber: list, confirm, act."""
 
 import contextlib
+import datetime as dt
 import logging
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from http import HTTPStatus
 from typing import Any
 
@@ -12,7 +13,8 @@ import attrs
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from pragmatic_ddd.ports import ConsumerDeadLetter, OutboxStatus
+from pragmatic_ddd.ports import ConsumerDeadLetter, OutboxEntry, OutboxStatus
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
@@ -20,10 +22,13 @@ from pragmatic_ddd_console.text import decoded_id, digest, shortened
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import (
     DeadLetterSummary,
+    DeliveryEntry,
+    DeliveryOperations,
     MessageFilter,
     OutboxOperations,
     group_by_error,
 )
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING
 
 _audit = logging.getLogger("pragmatic_ddd_console.audit")
 
@@ -62,15 +67,7 @@ class OutboxSide:
         """Return those of the messages that are dead letters."""
         return Listing(
             [
-                DeadLetterSummary(
-                    id=entry.message.message_id,
-                    message_id=entry.message.message_id,
-                    event_type=entry.message.event_type,
-                    aggregate_type=entry.message.aggregate_type,
-                    aggregate_id=entry.message.aggregate_id,
-                    error=entry.last_error or "",
-                    at=entry.created_at,
-                )
+                _entry_summary(entry, entry.created_at)
                 for entry in map(self.operations.store.find, ids)
                 if entry is not None and entry.status is OutboxStatus.FAILED
             ]
@@ -81,6 +78,40 @@ class OutboxSide:
         if action == "skip":
             return self.operations.skip(ids, by=actor, reason=reason)
         return self.operations.replay(ids)
+
+
+@attrs.frozen
+class SubscriberSide:
+    """The FAILED deliveries of a durable subscriber. The methods block."""
+
+    subscriber: Callable[[], DeliveryOperations]
+    name = "subscriber"
+    actions = ("replay", "skip")
+    detail_path = "/subscriber/message"
+
+    def read(self, where: MessageFilter) -> Listing:
+        """Return the first dead letters that match."""
+        subscriber = self.subscriber()
+        letters = subscriber.dead_letters(where, limit=_MAX_LETTERS + 1)
+        return Listing(letters[:_MAX_LETTERS], len(letters) > _MAX_LETTERS, subscriber.group)
+
+    def find(self, ids: Sequence[str]) -> Listing:
+        """Return those of the messages that are dead letters or wait for a retry."""
+        subscriber = self.subscriber()
+        letters = [
+            _entry_summary(
+                entry, entry.status_at if entry.status is DeliveryStatus.FAILED else None
+            )
+            for entry in map(subscriber.find, ids)
+            if entry is not None and entry.status in BLOCKING
+        ]
+        return Listing(letters, group=subscriber.group)
+
+    def change(self, action: str, ids: Sequence[str], actor: str, reason: str) -> int:
+        """Run an action, and return the number of deliveries that it changed."""
+        if action == "skip":
+            return self.subscriber().skip(ids, by=actor, reason=reason)
+        return self.subscriber().replay(ids)
 
 
 @attrs.frozen
@@ -136,7 +167,7 @@ class ConsumerSide:
 class DeadLetterPages:
     """The pages of one side. An action takes only the ids that its confirmation page listed."""
 
-    side: OutboxSide | ConsumerSide
+    side: OutboxSide | SubscriberSide | ConsumerSide
     workers: Workers
 
     def routes(self) -> Routes:
@@ -206,29 +237,50 @@ class DeadLetterPages:
             raise bad_request(f"A skip needs a reason of 1 to {_MAX_REASON_LENGTH} characters.")
         changed = await self.workers.change(lambda: self._audited(visit, action, ids, reason))
         result = {"done": action, "changed": changed, "of": len(ids)}
-        if len(ids) == 1 and isinstance(self.side, OutboxSide):
+        if len(ids) == 1 and not isinstance(self.side, ConsumerSide):
             return visit.redirect(self.side.detail_path, id=ids[0], **result)
         return visit.redirect(self._path, **result)
 
     def _audited(self, visit: Visit, action: str, ids: Sequence[str], reason: str) -> int:
-        _audit.disabled = False  # by default, dictConfig and fileConfig disable existing loggers
-        client = visit.request.client
-        what = f"{action} ({self.side.name}) by {visit.actor!r} from {client and client.host!r}"
-        for start in range(0, len(ids), _IDS_PER_LOG_LINE):  # first, in case the process dies
-            part = ids[start : start + _IDS_PER_LOG_LINE]
-            _audit.warning("%s: requested for %r%s", what, part, reason and f", reason {reason!r}")
-        try:
+        with audit(visit, action, self.side.name) as log:
+            for start in range(0, len(ids), _IDS_PER_LOG_LINE):  # first, in case the process dies
+                part = ids[start : start + _IDS_PER_LOG_LINE]
+                log(f"requested for {part!r}" + (reason and f", reason {reason!r}"))
             changed = self.side.change(action, ids, visit.actor, reason)
-        except Exception as error:
-            _audit.warning("%s: failed with %s", what, type(error).__name__)
-            raise
-        _audit.warning("%s: changed %d of %d dead letters", what, changed, len(ids))
+            log(f"changed {changed} of {len(ids)} {visit.noun}s")
         return changed
 
     def _action(self, action: str) -> str:
         if action not in self.side.actions:
             raise bad_request(f"action must be {' or '.join(self.side.actions)}, got {action!r}")
         return action
+
+
+@contextlib.contextmanager
+def audit(visit: Visit, action: str, side: str) -> Iterator[Callable[[str], None]]:
+    """Yield a function that writes to the audit log, and log the action's failure."""
+    _audit.disabled = False  # by default, dictConfig and fileConfig disable existing loggers
+    if visit.scope:
+        side += " {subscriber!r} of {consumer_group!r}".format_map(visit.scope)
+    client = visit.request.client
+    what = f"{action} ({side}) by {visit.actor!r} from {client and client.host!r}"
+    try:
+        yield lambda text: _audit.warning("%s: %s", what, text)
+    except Exception as error:
+        _audit.warning("%s: failed with %s", what, type(error).__name__)
+        raise
+
+
+def _entry_summary(entry: OutboxEntry | DeliveryEntry, at: dt.datetime | None) -> DeadLetterSummary:
+    return DeadLetterSummary(
+        id=entry.message.message_id,
+        message_id=entry.message.message_id,
+        event_type=entry.message.event_type,
+        aggregate_type=entry.message.aggregate_type,
+        aggregate_id=entry.message.aggregate_id,
+        error=entry.last_error or "",
+        at=at,
+    )
 
 
 def _ids(encoded: Sequence[str], limit: int) -> list[str]:

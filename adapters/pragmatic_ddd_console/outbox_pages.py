@@ -10,6 +10,7 @@ from starlette.responses import Response
 from pragmatic_ddd.ports import OutboxMode, OutboxStatus
 from pragmatic_ddd_console.charts import latency_chart, throughput_chart
 from pragmatic_ddd_console.rendering import Routes, Visit
+from pragmatic_ddd_console.subscriber_pages import SubscriberPages
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
 
@@ -21,14 +22,16 @@ _WINDOWS = {
     "24h": dt.timedelta(hours=24),
 }
 _MAX_BLOCKED = 200
+_MAX_BLOCKED_PER_SUBSCRIBER = 20
 
 
 @attrs.frozen
 class OutboxPages:
-    """The pages of one outbox."""
+    """The pages of one outbox. The first two also show the durable subscribers."""
 
     operations: OutboxOperations
     workers: Workers
+    subscribers: SubscriberPages
 
     def routes(self) -> Routes:
         """Return the pages by method and path."""
@@ -46,6 +49,7 @@ class OutboxPages:
         return visit.render(
             "overview",
             status=status,
+            subscribers=self.subscribers.readable(1),
             uses_cdc=self.operations.store.mode is not OutboxMode.RELAY,
             intervals=intervals,
             throughput=throughput_chart(intervals),
@@ -56,7 +60,8 @@ class OutboxPages:
 
     def _blocked(self, visit: Visit) -> Response:
         status = self.operations.status(limit=_MAX_BLOCKED)
-        return visit.render("blocked", status=status)
+        subscribers = self.subscribers.readable(_MAX_BLOCKED_PER_SUBSCRIBER) or []
+        return visit.render("blocked", status=status, subscribers=subscribers)
 
     def _search(self, visit: Visit) -> Response:
         if message_id := visit.query("id"):
@@ -73,4 +78,6 @@ class OutboxPages:
         if detail is None:
             problem = f"The outbox has no message {message_id!r}. It may have been purged."
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
-        return visit.render("message", entry=detail.entry, timeline=detail.timeline)
+        return visit.render(
+            "message", entry=detail.entry, timeline=detail.timeline, subscriber=None
+        )

@@ -22,6 +22,7 @@ Routes = dict[tuple[str, str], Page]
 
 _KEYS = ("event_type", "aggregate_type", "aggregate_id", "error")
 _TIMES = ("since", "until")
+_SCOPE = ("subscriber", "consumer_group")
 _PARTICIPLES = {
     "replay": "Replayed",
     "skip": "Skipped",
@@ -45,6 +46,10 @@ def _templates() -> jinja2.Environment:
     return environment
 
 
+def _is_scoped(path: str) -> bool:
+    return "subscriber" in path.split("/")
+
+
 def bad_request(problem: str) -> HTTPException:
     """Return the error for invalid input."""
     return HTTPException(HTTPStatus.BAD_REQUEST, problem)
@@ -58,12 +63,14 @@ class Visit:
         request: The request.
         read_only: Whether actions are disabled.
         actor: The operator's name; empty before authentication.
+        service: The service's name; empty before authentication.
         form: The fields of a POST request, once its origin and CSRF token have been checked.
     """
 
     request: Request
     read_only: bool
     actor: str = ""
+    service: str = ""
     form: Mapping[str, str] = attrs.field(factory=dict)
 
     @property
@@ -81,15 +88,26 @@ class Visit:
         return {name: value for name in (*_KEYS, *_TIMES) if (value := self.query(name))}
 
     @property
+    def scope(self) -> dict[str, str]:
+        """The query parameters that name a durable subscriber, on one of its pages."""
+        return {name: self.query(name) for name in _SCOPE} if _is_scoped(self.path) else {}
+
+    @property
+    def noun(self) -> str:
+        """What an action on this page changes. A subscriber's actions also take retries."""
+        return "event" if self.scope else "dead letter"
+
+    @property
     def result(self) -> str | None:
         """The result of the action that redirected to this page."""
         action = self.choice("done", _PARTICIPLES)
         if action is None:
             return None
         changed, confirmed = self.number("changed") or 0, self.number("of") or 0
-        result = f"{_PARTICIPLES[action]} {text.counted(changed, 'dead letter')}."
+        result = f"{_PARTICIPLES[action]} {text.counted(changed, self.noun)}."
         if changed < confirmed:
-            result += f" Not changed: {confirmed - changed:,}, probably resolved in the meantime."
+            cause = "claimed or resolved" if self.scope else "resolved"
+            result += f" Not changed: {confirmed - changed:,}, probably {cause} in the meantime."
         return result
 
     def query(self, name: str) -> str:
@@ -132,6 +150,8 @@ class Visit:
 
     def url(self, path: str, /, **query: object) -> str:
         """Return the address of a page. Ids go in the query, where slashes and dots are safe."""
+        if _is_scoped(path):
+            query = {**self.scope, **query}
         given = {name: value for name, value in query.items() if value not in (None, "")}
         encoded = urlencode(given, errors="replace")
         return security.prefix_of(self.request) + path + (f"?{encoded}" if given else "")

@@ -20,7 +20,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_console.console import Console
 from pragmatic_ddd_console.security import LOOPBACK, is_equal, set_cookie
-from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
 
 _VARIABLE = "PRAGMATIC_DDD_CONSOLE_TOKEN"
 _MIN_TOKEN_LENGTH = 16
@@ -68,6 +68,7 @@ def serve(
     port: int = 8470,
     allowed_hosts: Iterable[str] = (),
     read_only: bool = False,
+    subscribers: SubscriberOperations | None = None,
 ) -> None:
     """Serve the console until SIGINT or SIGTERM. ``on_listening`` receives its address.
 
@@ -86,7 +87,9 @@ def serve(
         auth = TokenAuth(token, actor, cookie=f"pragmatic_ddd_console_{port}")
         hosts = [*LOOPBACK, name, *allowed_hosts]
         try:
-            console = Console(source, auth=auth, allowed_hosts=hosts, read_only=read_only)
+            console = Console(
+                source, auth=auth, allowed_hosts=hosts, read_only=read_only, subscribers=subscribers
+            )
         except ValueError as error:
             raise ConfigurationError([str(error)]) from None
         config = uvicorn.Config(

@@ -11,7 +11,7 @@ import xml.etree.ElementTree as ET
 from tests.adapters.console.browser import chromium, demo
 from tests.script import ROOT
 
-_WIDTH, _HEIGHT = 1280, 896
+_WIDTH, _HEIGHT = 1280, 832
 
 
 def main() -> None:

@@ -35,18 +35,24 @@ def page(browser, address):
         yield page
 
 
-def open_dead_letter(page, error):
+def reload_until(page, element):
+    for _ in range(TIMEOUT_MS // 200):
+        if element.count():
+            break
+        page.wait_for_timeout(200)
+        page.reload()
+
+
+def open_dead_letter(page, subscriber, error):
     """Find a dead letter by its error, once the demo has produced one."""
-    page.get_by_role("link", name="Outbox", exact=True).click()
+    page.get_by_role("link", name=subscriber, exact=True).click()
+    page.get_by_role("link", name="need a replay or skip").click()
+    page.wait_for_url("**/dead-letters/subscriber?*")
     page.get_by_label("Error contains").fill(error)
     page.get_by_role("button", name="Filter").click()
     page.wait_for_url("**error=*")
     link = page.locator(".group a.name").first
-    for _ in range(TIMEOUT_MS // 200):
-        if link.count():
-            break
-        page.wait_for_timeout(200)
-        page.reload()
+    reload_until(page, link)
     link.click()
     page.wait_for_url("**/message?*")
 
@@ -70,25 +76,27 @@ def other_site(html):
             server.shutdown()
 
 
-def test_a_replayed_dead_letter_and_its_successors_are_sent(page):
+def test_a_replayed_dead_letter_and_its_successors_are_handled(page):
     problems = []
     page.on("console", lambda message: problems.append(message.text))  # such as CSP violations
-    open_dead_letter(page, "TimeoutError")
+    open_dead_letter(page, "billing", "TimeoutError")
     timeline = page.locator(".timeline .badge")
-    expect(timeline).to_have_text(["Sent", "Failed", "Pending", "Pending"])
+    reload_until(page, timeline.nth(3))
+    expect(timeline).to_have_text(["Done", "Failed", "Pending", "Pending"])
+    expect(page.locator(".traceback")).to_contain_text("in invoice")
 
     page.go_back()
     page.get_by_role("checkbox").first.check()
     page.get_by_role("button", name="Replay selected").click()
-    page.get_by_role("button", name="Replay 1 dead letter").click()
+    page.get_by_role("button", name="Replay 1 event").click()
 
-    expect(page.get_by_role("status")).to_have_text("Replayed 1 dead letter.")
-    expect(timeline).to_have_text(["Sent"] * 4, timeout=TIMEOUT_MS)
+    expect(page.get_by_role("status")).to_have_text("Replayed 1 event.")
+    expect(timeline).to_have_text(["Done"] * 4, timeout=TIMEOUT_MS)
     assert problems == []
 
 
 def test_markup_is_text_and_a_foreign_request_changes_nothing(page):
-    open_dead_letter(page, "LookupError")
+    open_dead_letter(page, "stock", "LookupError")
     message = page.url
     expect(page.locator(".payload")).to_contain_text('"Ring <b>twice</b>"')
     assert page.locator(".payload b").count() == 0
@@ -96,11 +104,11 @@ def test_markup_is_text_and_a_foreign_request_changes_nothing(page):
     page.wait_for_url("**/confirm?*")
     # Even with the right CSRF token, and from another port, to which the cookies are sent.
     form = page.locator("form").evaluate("it => it.outerHTML")
-    form = form.replace('action="/', f'action="{message.partition("message?")[0]}')
+    form = form.replace('action="/', f'action="{message.partition("subscriber/")[0]}')
 
     def submit():
         page.get_by_label("Reason").fill("forged")
-        page.get_by_role("button", name="Skip 1 dead letter").click()
+        page.get_by_role("button", name="Skip 1 event").click()
         return page.get_by_role("alert")
 
     with other_site(form) as port:

@@ -35,7 +35,7 @@ class Visitor:
     def submit(self, page, headers=None, **fields):
         """Send the page's POST form."""
         action = re.search(r'method="post" action="([^"]*)"', page.text)[1]
-        return self.post(action, data=form_of(page) | fields, headers=headers)
+        return self.post(html.unescape(action), data=form_of(page) | fields, headers=headers)
 
 
 def visitor_of(source, **options):

@@ -1,0 +1,109 @@
+"""The pages of durable subscribers. The query names the subscriber and its consumer group."""
+
+import functools
+from http import HTTPStatus
+
+import attrs
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
+from pragmatic_ddd.ports.deliveries import DeliveryStatus
+from pragmatic_ddd_console.dead_letters import DeadLetterPages, SubscriberSide, audit
+from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
+from pragmatic_ddd_console.workers import Workers
+from pragmatic_ddd_sqlalchemy.operations import (
+    DeliveryOperations,
+    SubscriberOperations,
+    SubscriberStatus,
+)
+from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING
+
+_TABS = {"errors": BLOCKING, **{one.lower(): (one,) for one in DeliveryStatus}, "all": ()}
+
+
+@attrs.frozen
+class SubscriberPages:
+    """The pages of the subscribers. Without ``operations``, the console shows only an outbox."""
+
+    operations: SubscriberOperations | None
+    workers: Workers
+
+    def routes(self) -> Routes:
+        """Return the pages by method and path."""
+        path = f"/dead-letters/{SubscriberSide.name}"
+        keys = ("GET", path), ("GET", f"{path}/confirm"), ("POST", f"{path}/confirm")
+        return {
+            ("GET", "/subscribers"): self.workers.page(self._list),
+            ("GET", "/subscriber"): self.workers.page(self._subscriber),
+            ("POST", "/subscriber"): self._pause_or_resume,
+            ("GET", SubscriberSide.detail_path): self.workers.page(self._message),
+            **{key: functools.partial(self._dead_letters, key) for key in keys},
+        }
+
+    def readable(self, limit: int) -> list[SubscriberStatus] | None:
+        """Return the subscribers, or ``None`` if the user may not read their tables."""
+        try:
+            return self._statuses(limit)
+        except OutboxStoreError as error:
+            if is_permission_error(error):  # they may belong to another service
+                return None
+            raise
+
+    def _statuses(self, limit: int) -> list[SubscriberStatus]:
+        return [] if self.operations is None else self.operations.status(limit=limit)
+
+    def _list(self, visit: Visit) -> Response:
+        return visit.render_form("subscribers", subscribers=self._statuses(5))
+
+    def _subscriber(self, visit: Visit) -> Response:
+        subscriber, tab = self._named(visit), visit.choice("status", _TABS) or "errors"
+        page = subscriber.search(
+            visit.message_filter(),
+            statuses=_TABS[tab],
+            after_id=visit.number("after"),
+            newest_first=True,
+        )
+        for one in self._statuses(1):
+            if (one.group, one.name) == (subscriber.group, subscriber.name):
+                return visit.render_form("subscriber", status=one, page=page, tab=tab, tabs=_TABS)
+        raise HTTPException(HTTPStatus.NOT_FOUND, "This subscriber has been removed.")
+
+    def _message(self, visit: Visit) -> Response:
+        subscriber, message_id = self._named(visit), visit.query("id")
+        if (detail := subscriber.message(message_id)) is None:
+            problem = f"This subscriber has no message {message_id!r}. It may have been purged."
+            raise HTTPException(HTTPStatus.NOT_FOUND, problem)
+        return visit.render(
+            "message", entry=detail.entry, timeline=detail.timeline, subscriber=subscriber.name
+        )
+
+    async def _dead_letters(self, key: tuple[str, str], visit: Visit) -> Response:
+        side = SubscriberSide(lambda: self._named(visit))
+        return await DeadLetterPages(side, self.workers).routes()[key](visit)
+
+    async def _pause_or_resume(self, visit: Visit) -> Response:
+        action = visit.form.get("action", "")
+        if action not in ("pause", "resume"):
+            raise bad_request(f"action must be pause or resume, got {action!r}")
+
+        def change() -> None:
+            subscriber = self._named(visit)
+            with audit(visit, action, SubscriberSide.name) as log:
+                log("requested")
+                (subscriber.pause if action == "pause" else subscriber.resume)()
+                log("done")
+
+        await self.workers.change(change)
+        return visit.redirect("/subscriber")
+
+    def _named(self, visit: Visit) -> DeliveryOperations:
+        operations, group = self.operations, visit.query("consumer_group")
+        # A service's console must not reach the other groups in a shared database.
+        if operations is None or operations.group not in (None, group):
+            raise HTTPException(HTTPStatus.NOT_FOUND, f"This console has no group {group!r}.")
+        try:
+            return attrs.evolve(operations, group=group).named(visit.query("subscriber"))
+        except SubscriptionError as error:
+            raise HTTPException(HTTPStatus.NOT_FOUND, str(error)) from None
