@@ -16,6 +16,8 @@ from tests.benchmarks import (
     cdc,
     consumers,
     drain,
+    durable,
+    durable_scale,
     eager,
     growth,
     hot_aggregates,
@@ -56,6 +58,8 @@ _PARTS: dict[str, Part] = {
     "mysql": lambda quick: mysql.run(quick=quick),
     "consumers": lambda quick: consumers.run(quick=quick),
     "latency": lambda quick: latency.run(quick=quick),
+    "durable": lambda quick: durable.run(quick=quick),
+    "durable_scale": lambda quick: durable_scale.run(quick=quick),
     "rocketmq": lambda quick: rocketmq.run(quick=quick),
     "brokers": lambda quick: brokers.run(quick=quick),
     "hot": lambda quick: hot_aggregates.run(quick=quick),
@@ -63,6 +67,7 @@ _PARTS: dict[str, Part] = {
 }
 # What a part needs beside the databases; brokers.py sees to its own.
 _BROKERS = {"rocketmq": ("rocketmq",), "cdc": ("kafka",)}
+_BROKERS |= {"durable": ("kafka",), "durable_scale": ("kafka", "rocketmq")}
 _BROKERS |= dict.fromkeys(("consumers", "latency", "hot"), broker_process.SERVICES)
 
 

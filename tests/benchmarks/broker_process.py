@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 import attrs
@@ -15,10 +15,10 @@ from tests.benchmarks.findings import Findings
 SERVICES = ("kafka", "rabbitmq", "redis", "rocketmq")
 
 
-def measure_each(module: str, *, quick: bool) -> Findings:
+def measure_each(module: str, *, quick: bool, names: Sequence[str] = NAMES) -> Findings:
     """Run a module that calls ``report`` once for each broker."""
     findings = Findings()
-    for name in NAMES:
+    for name in names:
         command = [str(broker(name).python), "-m", module, name, *["--quick"] * quick]
         done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
         if done.returncode:

@@ -11,8 +11,7 @@ and times from unblocking the handler until its last call has returned.
 import itertools
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -21,8 +20,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, sessionmaker
 
 from pragmatic_ddd.application.inbox import once
-from pragmatic_ddd.application.outbox import EventEncoding
-from pragmatic_ddd.ports import IEventManager, OutboxMessage, message_headers
+from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_sqlalchemy import SqlAlchemyInbox
 from tests import servers
 from tests.benchmarks.broker_process import measure_each, report
@@ -31,7 +29,7 @@ from tests.benchmarks.findings import Findings
 from tests.benchmarks.handwritten_consumers import consuming_by_hand
 from tests.benchmarks.measurement import Contender, in_turn
 from tests.benchmarks.orders import OrderChanged
-from tests.benchmarks.topics import SERIALIZER, bench_topic, event_manager
+from tests.benchmarks.topics import bench_topic, event_manager, publish, stored_message
 from tests.benchmarks.verification import Step, check_delivered
 from tests.inboxes import InboxDatabase, inbox_database
 
@@ -80,9 +78,9 @@ class Consumer:
         for _ in range(steps):
             self._step += 1
             wave = [(f"order-{number}", self._step) for number in range(_AGGREGATES)]
-            messages = [_message(*each) for each in wave]
+            messages = [stored_message(*each) for each in wave]
             for _ in range(copies):
-                _publish(self.publisher, messages)
+                publish(self.publisher, messages)
             sent += wave
         started = time.perf_counter()
         self._unblocked.set()
@@ -209,27 +207,6 @@ class Handlers:
     def close(self) -> None:
         while self._connections:
             self._connections.popitem()[1].close()
-
-
-def _message(aggregate_id: str, step: int) -> OutboxMessage:
-    """Return an event as the outbox stores it, with its sequence position."""
-    event = OrderChanged(aggregate_id=aggregate_id, step=step, aggregate_version=step)
-    message = EventEncoding(serializer=SERIALIZER).encode(event, aggregate_type="bench.order")
-    previous = {message_headers.PREVIOUS_PLACE: f"{step - 1}.0"}
-    return attrs.evolve(message, aggregate_version=step, headers={**message.headers, **previous})
-
-
-def _publish(events: IEventManager, messages: Sequence[OutboxMessage]) -> None:
-    """Publish messages of different aggregates concurrently."""
-    width = events.side_by_side
-    if not hasattr(events, "publish_many"):
-        with ThreadPoolExecutor(width) as threads:
-            list(threads.map(events.publish_stored, messages))
-        return
-    for start in range(0, len(messages), width):
-        for result in events.publish_many(messages[start : start + width]):
-            if isinstance(result, Exception):
-                raise result
 
 
 if __name__ == "__main__":

@@ -9,13 +9,15 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import IO, NoReturn
 
 import attrs
 import sqlalchemy as sa
+from sqlalchemy.orm import Session
 
+from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests.acceptance.brokers.broker import Lane
@@ -33,6 +35,9 @@ _COMMITS_PER_SECOND = 100
 _WARM_UP = 200
 _TIMEOUT_SECONDS = 60
 
+# The keyword arguments of _application. If empty, a bare event manager calls the handler.
+_Subscriber = dict[str, str | bool]
+
 
 def run(*, quick: bool) -> Findings:
     """Measure each broker, with the outbox on PostgreSQL."""
@@ -41,11 +46,21 @@ def run(*, quick: bool) -> Findings:
 
 def measure(name: str, *, quick: bool) -> Findings:
     """Commit in this process, and consume in a child process."""
+    milliseconds, rate = sample(name, {}, quick=quick)
+    findings = Findings()
+    findings.figure(f"commit_to_handler_p50_ms.{name}", percentile(milliseconds, 0.5))
+    findings.figure(f"commit_to_handler_p99_ms.{name}", percentile(milliseconds, 0.99))
+    findings.rate(f"commits_per_second.{name}", rate)
+    return findings
+
+
+def sample(name: str, subscriber: _Subscriber, *, quick: bool) -> tuple[list[float], float]:
+    """Return the latencies in milliseconds, and the commits per second."""
     count = _COMMITS_PER_SECOND * (3 if quick else 10)
     ids = [f"order-{number}" for number in range(_WARM_UP + count)]
     with ExitStack() as stack:
         lane = stack.enter_context(bench_topic(name))
-        reports = stack.enter_context(_consumer(name, lane, count))
+        reports = stack.enter_context(_consumer(name, lane, count, subscriber))
         database = stack.enter_context(bench_database("postgresql"))
         stack.callback(map_orders(database.orders).dispose)
         with database.engine.begin() as connection:
@@ -68,12 +83,8 @@ def measure(name: str, *, quick: bool) -> Findings:
         database.check_all_sent()
     check_delivered([(one, 1) for one, _ in handled], [(one, 1) for one in committed_at])
     milliseconds = [(at - committed_at[one]) * 1000 for one, at in handled]
-    findings = Findings()
-    findings.figure(f"commit_to_handler_p50_ms.{name}", percentile(milliseconds, 0.5))
-    findings.figure(f"commit_to_handler_p99_ms.{name}", percentile(milliseconds, 0.99))
     seconds = committed_at[ids[-1]] - committed_at[ids[_WARM_UP]]
-    findings.rate(f"commits_per_second.{name}", (count - 1) / seconds)
-    return findings
+    return milliseconds, (count - 1) / seconds
 
 
 def _commit_steadily(app: Application, ids: list[str]) -> dict[str, float]:
@@ -90,9 +101,9 @@ def _commit_steadily(app: Application, ids: list[str]) -> dict[str, float]:
 
 
 @contextmanager
-def _consumer(name: str, lane: Lane, count: int) -> Iterator[IO[str]]:
+def _consumer(name: str, lane: Lane, count: int, subscriber: _Subscriber) -> Iterator[IO[str]]:
     """Run ``_consume`` in a child process, and yield its output."""
-    arguments = json.dumps([name, attrs.asdict(lane), count])
+    arguments = json.dumps([name, attrs.asdict(lane), count, subscriber])
     command = [sys.executable, "-m", _MODULE, "--consume", arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as child:
         try:
@@ -108,7 +119,7 @@ def _next_report(output: IO[str]) -> list[tuple[str, float]]:
     raise BenchError("the consumer exited before it had handled every event")
 
 
-def _consume(name: str, lane: Lane, count: int) -> NoReturn:
+def _consume(name: str, lane: Lane, count: int, subscriber: _Subscriber) -> NoReturn:
     """Report three times: after the start, after the warm-up, and after the measured events."""
     handled: list[tuple[str, float]] = []
     arrived = threading.Event()
@@ -120,8 +131,9 @@ def _consume(name: str, lane: Lane, count: int) -> NoReturn:
             arrived.set()
 
     events = event_manager(name, lane)
-    events.register_subscriber("bench", OrderChanged, handle)
-    with events:
+    if not subscriber:
+        events.register_subscriber("bench", OrderChanged, handle)
+    with _application(events, handle, **subscriber) if subscriber else events:
         for _ in range(3):
             print(json.dumps({"handled": handled[_WARM_UP:]}), flush=True)
             if not arrived.wait(_TIMEOUT_SECONDS):
@@ -130,8 +142,31 @@ def _consume(name: str, lane: Lane, count: int) -> NoReturn:
     broker(name).leave()
 
 
+def _application(
+    events: IEventManager, handle: Callable[[OrderChanged], None], *, url: str, durable: bool
+) -> Application:
+    """Call the handler from a durable subscriber, or from one with the inbox."""
+    engine, metadata = sa.create_engine(url), sa.MetaData()
+    app = Application(
+        engine,
+        metadata=metadata,
+        events=[OrderChanged],
+        event_manager=events,
+        roles=["consume"],
+        durable=durable,
+    )
+
+    @app.subscriber("bench", inbox=not durable)
+    def in_transaction(event: OrderChanged, session: Session) -> None:
+        session.connection()  # a durable subscriber's transaction begins on first use
+        handle(event)
+
+    metadata.create_all(engine)
+    return app
+
+
 if __name__ == "__main__":
     if sys.argv[1] == "--consume":
-        broker_name, fields, expected = json.loads(sys.argv[2])
-        _consume(broker_name, Lane(**fields), expected)
+        broker_name, fields, *others = json.loads(sys.argv[2])
+        _consume(broker_name, Lane(**fields), *others)
     report(measure)

@@ -61,6 +61,9 @@ MARKS: Mapping[str, Mark] = {
     "broker_hot_1_vs_unique.redis": _at_least(0.60, 0.90),
     "consumer_vs_handwritten.kafka": _at_least(0.70, 0.90),
     "consumer_vs_handwritten.redis": _at_least(0.70, 0.90),
+    "durable_vs_inbox.single": _at_least(0.75, 0.90),
+    "durable_vs_inbox.batch_100": _at_least(6, 10),
+    "durable_vs_inbox.slow_handler": _at_least(4, 6),
 }
 
 

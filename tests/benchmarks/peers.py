@@ -3,6 +3,8 @@
 Each library drains the same payloads and headers from its own table on the same PostgreSQL server,
 in batches of 200, to a publisher that only appends to a list. A round is timed from the start of
 the relay until it has stopped after the last row. Then the order and the table are checked.
+
+That is the part ``outbox``. The part ``durable`` is in ``durable_peers.py``.
 """
 
 import argparse
@@ -25,6 +27,7 @@ from txoutbox.adapters.postgres import PostgresStorage
 
 from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.ports import OutboxMessage, Receipt
+from tests.benchmarks import durable_peers
 from tests.benchmarks.databases import BenchDatabase, BenchError, bench_database
 from tests.benchmarks.fill import Rows, refill
 from tests.benchmarks.findings import Findings
@@ -34,6 +37,7 @@ from tests.benchmarks.table import show
 from tests.benchmarks.verification import check_delivered
 
 _REPORT = Path("build/bench-peers.json")
+_PEERS = {"outbox": ("txoutbox", "faststream-outbox"), "durable": ("faststream", "procrastinate")}
 _BATCH = 200
 _WARM_UP = 1_000
 _TIMEOUT_SECONDS = 120
@@ -68,13 +72,23 @@ class _Recorder(NoPublisher):
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.peers")
     parser.add_argument("--quick", action="store_true", help="use less data")
-    quick = parser.parse_args().quick
+    parser.add_argument("parts", nargs="*", metavar="PART", help="outbox, durable (default: both)")
+    arguments = parser.parse_args()
+    rows = 2_000 if arguments.quick else 20_000
+    parts = {
+        "outbox": lambda: measure(rows=rows, rounds=2 if arguments.quick else 3),
+        "durable": lambda: durable_peers.run(quick=arguments.quick),
+    }
+    if unknown := set(arguments.parts) - parts.keys():
+        parser.error(f"unknown part: {', '.join(sorted(unknown))}; expected outbox or durable")
     _REPORT.unlink(missing_ok=True)
-    started = time.monotonic()
-    rows = 2_000 if quick else 20_000
-    findings = measure(rows=rows, rounds=2 if quick else 3)
-    show("peers", findings, time.monotonic() - started, Console(width=120))
-    versions = {name: version(name) for name in ("txoutbox", "faststream-outbox")}
+    findings, versions = Findings(), {}
+    for name in arguments.parts or parts:
+        started = time.monotonic()
+        found = parts[name]()
+        show(name, found, time.monotonic() - started, Console(width=120))
+        findings.add(found)
+        versions |= {one: version(one) for one in _PEERS[name]}
     report = {"rows": rows, "versions": versions} | findings.as_json()
     _REPORT.write_text(json.dumps(report, indent=2) + "\n")
     print(f"written to {_REPORT}")

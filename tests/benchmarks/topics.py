@@ -2,11 +2,15 @@
 
 import secrets
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
+import attrs
+
 from pragmatic_ddd.application.metrics import NoMetrics
-from pragmatic_ddd.ports import IEventManager
+from pragmatic_ddd.application.outbox import EventEncoding
+from pragmatic_ddd.ports import IEventManager, OutboxMessage, message_headers
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests import servers
 from tests.acceptance.brokers.broker import Lane
@@ -39,6 +43,27 @@ def event_manager(name: str, lane: Lane) -> IEventManager:
 
     config = RedisConfig(url=servers.redis_url(), consumer_group=lane.group)
     return RedisStreamsEventManager(config, SERIALIZER, only(lane.topic))
+
+
+def stored_message(aggregate_id: str, step: int) -> OutboxMessage:
+    """Return an event as the outbox stores it, with its sequence position."""
+    event = OrderChanged(aggregate_id=aggregate_id, step=step, aggregate_version=step)
+    message = EventEncoding(serializer=SERIALIZER).encode(event, aggregate_type="bench.order")
+    previous = {message_headers.PREVIOUS_PLACE: f"{step - 1}.0"}
+    return attrs.evolve(message, aggregate_version=step, headers={**message.headers, **previous})
+
+
+def publish(events: IEventManager, messages: Sequence[OutboxMessage]) -> None:
+    """Publish messages of different aggregates concurrently."""
+    width = events.side_by_side
+    if not hasattr(events, "publish_many"):
+        with ThreadPoolExecutor(width) as threads:
+            list(threads.map(events.publish_stored, messages))
+        return
+    for start in range(0, len(messages), width):
+        for result in events.publish_many(messages[start : start + width]):
+            if isinstance(result, Exception):
+                raise result
 
 
 def _free_memory(name: str, topic: str, group: str) -> None:
