@@ -16,6 +16,7 @@ from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublis
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_app.cdc import confirmation_for, database_problem
 from pragmatic_ddd_app.durable.runtime import DurableRuntime
+from pragmatic_ddd_app.durable.stranded import warn_of_stranded_deliveries
 from pragmatic_ddd_app.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.notifier import Senders
 from pragmatic_ddd_app.retention import InboxPurge
@@ -82,6 +83,8 @@ class Runtime:
             self._validate()
             uses, limited = subscriptions.inbox_uses(roles), wiring.limited_store()
             stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
+            if subscriptions.run_by(roles):
+                warn_of_stranded_deliveries(wiring, subscriptions)
             if self.durable is not None:
                 stack.callback(self.durable.close)
                 self.durable.register()

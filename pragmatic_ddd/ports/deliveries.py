@@ -92,6 +92,8 @@ class DeliveryResult:
         traceback: Its traceback.
         counted: Whether it uses an attempt.
         retry_in: The delay until the next attempt.
+        is_gap: Whether it waits for an earlier event, which may be queued behind it.
+        failed_at: When it failed, on the monotonic clock.
     """
 
     status: DeliveryStatus
@@ -99,6 +101,8 @@ class DeliveryResult:
     traceback: str = ""
     counted: bool = False
     retry_in: dt.timedelta = dt.timedelta()
+    is_gap: bool = False
+    failed_at: float = 0.0
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -247,7 +251,10 @@ class IDeliveryStore(Protocol):
 
     @abstractmethod
     def set_probe(self, subscriber: str, pause: DeliveryResult | None) -> None:
-        """Pause a subscriber until a probe after ``retry_in``; with ``None``, end that pause."""
+        """Pause a subscriber until a probe after ``retry_in``; with ``None``, end that pause.
+
+        An empty ``error`` keeps the previous one.
+        """
 
     @abstractmethod
     def has_work(self, requests: Sequence[ClaimRequest]) -> bool:

@@ -7,7 +7,7 @@ has a transaction of its own and drops the repetition after a crash.
 
 import contextlib
 import functools
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -23,6 +23,7 @@ from pragmatic_ddd.application.durable.subscribers import (
 )
 from pragmatic_ddd.application.events.dispatch import reject_unfinished
 from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.errors import InboxUnavailableError, OutboxStoreError
 from pragmatic_ddd.ports import OutboxMessage, message_headers
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery
 from pragmatic_ddd_app.arguments import OWN_HEADERS
@@ -103,7 +104,7 @@ class DurableHandlers:
         around, is_marked = context.around(one), isinstance(prepared, Transactional)
 
         def call(events: Events, deliveries: Deliveries) -> bool:
-            with self.span(one.name, events):
+            with self.span(one.name, events), _pool_timeout_as_outage():
                 around(events[0], lambda _: core(events, deliveries))
             return is_marked
 
@@ -159,6 +160,20 @@ class DurableHandlers:
                 item for item in message.headers.items() if item[0] not in _PER_MESSAGE_HEADERS
             )
         return lambda message: tuple(map(message.headers.get, self.context.propagate))
+
+
+@contextlib.contextmanager
+def _pool_timeout_as_outage() -> Iterator[None]:
+    try:
+        yield
+    except (sa.exc.TimeoutError, OutboxStoreError) as error:
+        is_timeout = any(isinstance(one, sa.exc.TimeoutError) for one in (error, error.__cause__))
+        if not is_timeout or isinstance(error, InboxUnavailableError):
+            raise
+        raise InboxUnavailableError(
+            "the connection pool is exhausted: take the session as a parameter instead of opening "
+            "one, raise pool_size, or lower the concurrency"
+        ) from error
 
 
 def _call_plain(

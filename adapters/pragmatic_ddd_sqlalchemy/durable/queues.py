@@ -55,6 +55,7 @@ class QueueRows:
     """Changes queues and their deliveries in the caller's transaction."""
 
     def __init__(self, tables: DurableTables) -> None:
+        self._deliveries = tables.deliveries
         queues, deliveries = BatchSql(tables.queues), BatchSql(tables.deliveries)
         self._lock = queues.select(QUEUE_COLUMNS, by="queue_key", skip_locked=True)
         self._find = queues.select("queue_key", by="queue_key")
@@ -95,12 +96,22 @@ class QueueRows:
         return locked, {one["queue_key"] for one in busy}
 
     def reschedule(self, connection: sa.Connection, queues: Collection[Row]) -> None:
-        """Make locked queues unclaimed and due with their first delivery. Delete empty ones."""
-        open_queues = [one for one in queues if one["head"] < one["tail"]]
-        wanted = [{"queue_key": one["queue_key"], "seq": one["head"]} for one in open_queues]
-        heads = {one["queue_key"]: one for one in self._heads.fetch(connection, wanted)}
-        for one in open_queues:
-            if one["queue_key"] not in heads:  # finished by an operator, or just before a crash
+        """Make locked queues unclaimed and due with their first delivery. Delete empty ones.
+
+        A queue's optional ``finished`` is checked, because a failover may have lost those commits.
+        """
+        wanted = [
+            {"queue_key": one["queue_key"], "seq": seq}
+            for one in queues
+            for seq in range(
+                one["head"], min(one["head"] + one.get("finished", 0) + 1, one["tail"])
+            )
+        ]
+        found = sorted(self._heads.fetch(connection, wanted), key=lambda one: -one["seq"])
+        heads = {one["queue_key"]: one for one in found}
+        for one in queues:
+            # An operator, or an owner that then crashed, has finished the expected one.
+            if one["queue_key"] not in heads and one["head"] + one.get("finished", 0) < one["tail"]:
                 for first in as_dicts(self._first.on(connection).execute(connection, one)):
                     heads[one["queue_key"]] = first
         changes = [
@@ -177,7 +188,9 @@ class QueueRows:
             if one in unrecorded:
                 busy.add(one.key)
             else:
-                locked[one.key]["head"] += one.finished
+                locked[one.key]["finished"] = one.finished
+                if one.result is not None and one.result.is_gap:
+                    self._fill_gap(connection, group.now, one, locked[one.key])
                 changed.add(one.key)
         self.reschedule(connection, [locked[key] for key in changed])
         return [one for one in claims if not busy.isdisjoint([one.key, *waiting.get(one, ())])]
@@ -213,6 +226,24 @@ class QueueRows:
                 failures.append(_failure(connection, now, row, claim.result))
         self._fail.execute(connection, failures)
         return busy
+
+    def _fill_gap(
+        self, connection: sa.Connection, now: dt.datetime, claim: ClaimedQueue, queue: Row
+    ) -> None:
+        """Move a late event to the front, since the watermark inbox waits for it."""
+        table, failed = self._deliveries, claim.deliveries[claim.finished]
+        position = table.c.aggregate_version, table.c.event_index
+        earlier = sa.select(table.c.id).where(
+            table.c.queue_key == claim.key,
+            table.c.seq >= queue["head"],
+            sa.tuple_(*position) < (failed.message.aggregate_version, failed.message.event_index),
+        )
+        if (late := connection.scalar(earlier.order_by(*position).limit(1))) is not None:
+            queue["head"] -= 1
+            connection.execute(sa.update(table).filter_by(id=late).values(seq=queue["head"]))
+            retry = {"status": DeliveryStatus.RETRYING.value, "attempts": failed.attempts}
+            waiting = sa.update(table).where(table.c.id == failed.id, table.c.seq.is_not(None))
+            connection.execute(waiting.values(due_at=now, **retry))
 
     def _dependent_queues(
         self, connection: sa.Connection, group: Group, claims: Sequence[ClaimedQueue]

@@ -1,10 +1,12 @@
 """The SQLAlchemy implementation of ``IDeliveryStore``."""
 
 import datetime as dt
+import logging
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeVar
 
+import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.errors import OutboxStoreError
@@ -33,6 +35,9 @@ from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
 T = TypeVar("T")
 
+_logger = logging.getLogger(__name__)
+
+_BACKOFF_SECONDS = 2.0  # the longest time between two calls during an outage
 _MAX_DUPLICATE_RETRIES = 10
 _PENDING = (DeliveryStatus.PENDING.value, DeliveryStatus.RETRYING.value)
 
@@ -90,8 +95,13 @@ class SqlAlchemyDeliveryStore:
                 queue.deadline = deadline
 
     def release(self, queues: Sequence[ClaimedQueue]) -> Sequence[ClaimedQueue]:
+        def release(connection: sa.Connection, group: Group) -> list[ClaimedQueue]:
+            if connection.dialect.name != "sqlite":  # there, a handler's own lock causes errors
+                self._refund_attempts(queues)
+            return self._queues.release(connection, group, queues)
+
         with self._outages.watching():
-            return self._write(lambda it, group: self._queues.release(it, group, queues))
+            return self._write(release)
 
     def mark_started(self, delivery: ClaimedDelivery) -> bool:
         return self._transactions.write(lambda it: self._queues.mark_started(it, delivery))
@@ -104,12 +114,13 @@ class SqlAlchemyDeliveryStore:
         self._queues.complete(connection, deliveries)
 
     def set_probe(self, subscriber: str, pause: DeliveryResult | None) -> None:
+        error = None if pause is None else truncated(pause.error, MAX_ERROR_LENGTH)
         self._write(
             lambda connection, group: self._subscriptions.update(
                 connection,
                 subscriber,
                 probe_at=pause and group.now + pause.retry_in,
-                pause_error=pause and truncated(pause.error, MAX_ERROR_LENGTH),
+                **({} if error == "" else {"pause_error": error}),
             )
         )
 
@@ -139,6 +150,26 @@ class SqlAlchemyDeliveryStore:
             return len(rows)
 
         return self._write(purge)
+
+    def _refund_attempts(self, queues: Sequence[ClaimedQueue]) -> None:
+        """Do not count failures during an outage: a handler may have used a session of its own."""
+        for queue in queues:
+            if (result := queue.result) is None or not result.counted:
+                continue
+            if self._outages.occurred_within(
+                time.monotonic() - result.failed_at + _BACKOFF_SECONDS
+            ):
+                queue.result = attrs.evolve(
+                    result,
+                    status=DeliveryStatus.RETRYING,
+                    counted=False,
+                    retry_in=dt.timedelta(seconds=_BACKOFF_SECONDS / 2),
+                )
+                _logger.warning(
+                    "event %s: subscriber %r failed during a database outage, so it is retried "
+                    "without using that attempt",
+                    *(queue.deliveries[queue.finished].message.message_id, queue.subscriber),
+                )
 
     def _deadline(self) -> float:
         return time.monotonic() + self._lease.total_seconds()

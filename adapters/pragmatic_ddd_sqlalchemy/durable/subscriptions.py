@@ -71,8 +71,12 @@ class Group:
         return max(map(utc, filter(None, self._values(subscriber, "probe_at"))), default=None)
 
     def longest_delay(self, subscriber: str) -> dt.timedelta:
-        """Return the longest delay among a subscriber's events."""
-        return int(max(self._values(subscriber, "delay_ms"), default=0)) * _MILLISECOND
+        """Return the longest delay of a subscriber and of those that it waits for."""
+        names, dependents = [subscriber], self.dependents()
+        for name in names:  # it grows
+            names += [one for one in dependents if name in dependents[one] and one not in names]
+        delays = (delay for name in names for delay in self._values(name, "delay_ms"))
+        return int(max(delays, default=0)) * _MILLISECOND
 
     def _values(self, subscriber: str, column: str) -> list[Any]:
         return [row[column] for row in self.rows if row["subscriber"] == subscriber]

@@ -12,8 +12,9 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
 
 # No event precedes a checkout, but each goes through one of the first two. The third creates
-# savepoints, whose rollback must not undo the deferred work.
-_METHODS = ("get_bind", "connection", "begin")
+# savepoints, whose rollback must not undo the deferred work. The others must find it done, or
+# they would discard pending changes unnoticed.
+_METHODS = ("get_bind", "connection", "begin", "commit", "rollback", "close", "reset")
 
 _preparing: ContextVar[object] = ContextVar("preparing", default=None)
 
@@ -30,6 +31,7 @@ def on_first_use(
     own = {name: attributes[name] for name in _METHODS if name in attributes}
     for name in _METHODS:
         attributes[name] = functools.partial(first_use.call, getattr(session, name))
+    attributes["begin"] = functools.partial(_begin_savepoint, attributes["begin"])
     try:
         yield
         first_use.ensure()
@@ -42,6 +44,15 @@ def on_first_use(
         attributes.update(own)
     if first_use.failure is not None:
         raise first_use.failure
+
+
+def _begin_savepoint(begin: Callable[..., object], nested: bool = False) -> object:  # noqa: FBT001, FBT002  # Session.begin's signature
+    if not nested:
+        raise UnitOfWorkError(
+            "the handler must not begin a transaction: remove session.begin(), because its changes "
+            "are committed when it returns"
+        )
+    return begin(nested=True)
 
 
 @attrs.define(eq=False)

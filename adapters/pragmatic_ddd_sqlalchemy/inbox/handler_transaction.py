@@ -300,8 +300,8 @@ class _Guard:
             if root and root.is_active and (self.session.get_transaction(), root) == self._begun:
                 return connection
         raise UnitOfWorkError(
-            "the handler has ended the transaction in which the event is marked: only the "
-            "inbox may commit, roll back or close it"
+            "the handler has ended the transaction in which the event is marked: it must not "
+            "commit, roll back or close its session"
         )
 
     def after_begin(self, begun: sa.Connection) -> None:
@@ -325,8 +325,8 @@ class _Guard:
         with contextlib.suppress(Exception):  # the connection may be lost
             connection.dialect.do_rollback(connection.connection)
         raise UnitOfWorkError(
-            "the handler must not commit: the inbox commits the handler's changes when it marks "
-            "the event as handled"
+            "the handler must not commit: its changes are committed when it returns, together "
+            "with the mark that the event is handled"
         )
 
 

@@ -397,6 +397,13 @@ class SqlAlchemyOutboxStore:
         """
         self._store_transactions.write(work)
 
+    def inspect(self, work: Callable[[sa.Connection], None]) -> None:
+        """Run read-only ``work`` on the store's connections.
+
+        :meta private:
+        """
+        self._store_transactions.read(work)
+
     def validate_schema(self, table: sa.Table | None = None) -> None:
         """Call ``validate_schema`` for a table, on a sync or async engine.
 

@@ -153,13 +153,13 @@ class ClaimBuffer:
             return []
         first = first_queue.deliveries[first_queue.finished]
         handler = handlers[first.message.event_type]
-        if handler.batch_size == 1 or first.takeovers or first.attempts:
+        if handler.batch_size == 1 or first.takeovers or first.failures:
             return [Item(first_queue, first)]
         key, left = handler.batch_key(first.message), handler.batch_size
 
         def fits(one: ClaimedDelivery) -> bool:
             is_same = handlers[one.message.event_type] is handler and one.topic == first.topic
-            is_suspect = one.takeovers or one.attempts
+            is_suspect = one.takeovers or one.failures
             return is_same and not is_suspect and handler.batch_key(one.message) == key
 
         runs, passed = [], []

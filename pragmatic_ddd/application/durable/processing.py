@@ -3,8 +3,8 @@
 ::
 
     failure                                     result         uses an attempt
-    RetryLater, pause_on, an outage             retry          no
-    an event version that is not known here     retry          no
+    pause_on, an outage                         retry          no
+    RetryLater, an unknown event version        retry          no
     give_up_on, an undecodable event            dead letter    yes
     any other exception, a repeated crash       retry policy   yes
 
@@ -18,6 +18,7 @@ import datetime as dt
 import functools
 import logging
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
@@ -38,6 +39,7 @@ from pragmatic_ddd.errors import (
     BroadcastSendError,
     BrokerUnavailableError,
     ClaimLostError,
+    EventGapError,
     InboxUnavailableError,
     OutboxStoreError,
     UnknownEventTypeError,
@@ -106,6 +108,8 @@ class DeliveryProcessor:
                 attempt.run_after_takeover(first)
         else:
             attempt.run(batch)
+        if first.queue.is_probe and not attempt.has_called and attempt.pause is None:
+            attempt.pause = _retrying(dt.timedelta())  # probe with the next event
         if attempt.pause is not None or first.queue.is_probe:
             self._set_probe(subscriber, attempt.pause, was_paused=first.queue.is_probe)
         return attempt.pause is not None
@@ -144,6 +148,7 @@ class _Attempt:
     subscriber: DurableSubscriber
     handler: DurableHandler
     pause: DeliveryResult | None = None
+    has_called: bool = False
 
     def run_after_takeover(self, item: Item) -> None:
         mark = functools.partial(self.processor.store.mark_started, item.delivery)
@@ -176,7 +181,13 @@ class _Attempt:
 
     def fail(self, item: Item, error: Exception, result: DeliveryResult) -> None:
         text = "".join(traceback.format_exception(error))
-        item.queue.result = attrs.evolve(result, error=error_line(error), traceback=text)
+        item.queue.result = attrs.evolve(
+            result,
+            error=error_line(error),
+            traceback=text,
+            is_gap=isinstance(error, EventGapError),
+            failed_at=time.monotonic(),
+        )
         if not isinstance(error, RetryLater):
             self._report(item.delivery, error, item.queue.result)
         self.processor.on_failure(item, error)
@@ -211,6 +222,7 @@ class _Attempt:
             wanted = self.subscriber.workers.blocking(
                 lambda: [one for one in events.values() if is_true("condition", condition(one))]
             )
+        self.has_called = bool(wanted)
         is_marked = bool(wanted) and self.handler.call(wanted, deliveries)
         for event in wanted:
             self.processor.metrics.consumed(event.event_type, self.subscriber.name)
@@ -241,12 +253,15 @@ class _Attempt:
                 if item.queue.result is None and (result := self._uncounted(item.delivery, error)):
                     self.fail(item, error, result)
         elif len(batch) > 1:
-            _logger.warning(
+            _logger.log(
+                logging.DEBUG if isinstance(error, RetryLater) else logging.WARNING,
                 "subscriber %r: a batch of %d events failed, and is split: %s",
                 *(self.subscriber.name, len(batch), error_line(error)),
             )
             self.run(batch[: len(batch) // 2])
             self.run(batch[len(batch) // 2 :])
+        elif isinstance(error, RetryLater):
+            self.fail(first, error, _retrying(max(error.after, _MIN_RETRY_LATER)))
         elif isinstance(error, retry.give_up_on) or is_unplaced(
             error, first.delivery.message.message_id
         ):
@@ -258,7 +273,7 @@ class _Attempt:
         """Return the result of an error that is not the event's fault, and note a pause."""
         retry = self.handler.retry
         if isinstance(error, RetryLater):
-            return _retrying(max(error.after, _MIN_RETRY_LATER))
+            return None
         cause = error.__cause__ if isinstance(error, BroadcastSendError) else error
         if isinstance(cause, InboxUnavailableError | BrokerUnavailableError | ClaimLostError):
             return _waiting(delivery)
@@ -272,6 +287,7 @@ class _Attempt:
         message, name = delivery.message, self.subscriber.name
         is_dead = result.status is DeliveryStatus.FAILED
         self.processor.metrics.consume_failed(message.event_type, name, final=is_dead)
+        is_first = not (delivery.attempts if result.counted else delivery.failures)
         if is_dead:
             outcome = "dead-lettered it; later events of its aggregate wait for a replay or skip"
         else:
@@ -283,7 +299,7 @@ class _Attempt:
             "event %s (%s of %r): subscriber %r failed and %s: %s",
             *(message.message_id, message.event_type, message.aggregate_id),
             *(name, outcome, result.error),
-            exc_info=error if is_dead or (result.counted and not delivery.attempts) else None,
+            exc_info=error if is_dead or is_first else None,
         )
 
 

@@ -7,8 +7,6 @@ import math
 import time
 from collections.abc import Collection, Sequence
 
-import attrs
-
 from pragmatic_ddd.application.durable.buffer import ClaimBuffer
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.durable.processing import WAIT_BACKOFF, DeliveryProcessor, Item
@@ -153,8 +151,6 @@ class DeliveryScheduler:
         for buffer in self._buffers.values():
             self._to_release += buffer.collect()
         if queues := self._to_release:
-            if self._failures:
-                _refund_attempts(queues)
             self.activity = object()
             self._to_release = list(self._store.release(queues))
             is_stuck = len(self._to_release) == len(queues)
@@ -171,7 +167,7 @@ class DeliveryScheduler:
             self._claim_at[self._woken.pop()] = 0.0
         now, poll = time.monotonic(), self._config.poll_interval
         requests = [
-            buffer.subscriber.request(limit)
+            buffer.subscriber.request(max(1, limit >> self._failures))  # it may have been too large
             for name, buffer in self._buffers.items()
             if self._claim_at[name] <= now and (limit := buffer.demand())
         ]
@@ -233,10 +229,3 @@ class DeliveryScheduler:
                 error_line(error),
                 exc_info=None if is_known else error,
             )
-
-
-def _refund_attempts(queues: Sequence[ClaimedQueue]) -> None:
-    """Do not count failures during an outage: the handler may have used a session of its own."""
-    for queue in queues:
-        if queue.result is not None and queue.result.counted:
-            queue.result = attrs.evolve(queue.result, status=DeliveryStatus.RETRYING, counted=False)

@@ -9,6 +9,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,
 )
+from pragmatic_ddd.ports import OutboxMessage
 from pragmatic_ddd_app import MessageContext, Retry, RetryLater
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
@@ -62,6 +63,7 @@ def test_a_failure_delays_only_that_subscriber_and_that_aggregate(app, database)
         (SystemExit(), ("RETRYING", 1)),
         (KeyError(), ("FAILED", 1)),
         (IndexError(), ("RETRYING", 0)),
+        (sa.exc.TimeoutError(), ("RETRYING", 0)),
         (RetryLater(HOUR), ("RETRYING", 0)),
         (BrokerUnavailableError("id", "topic", "down"), ("RETRYING", 0)),
     ],
@@ -146,6 +148,56 @@ def test_an_undecodable_event_blocks_only_its_aggregate(app, database, fields, s
         assert app.wait_until_idle(PATIENCE)
     assert sorted(one.label for one in seen) == ["a1", "b1"]
     assert states(database, "status <> 'DONE'") == [state, ("PENDING", 0)]
+
+
+def test_retry_later_in_a_batch_delays_only_its_aggregate(app, database):
+    @app.subscriber("index", batch_size=10)
+    def index(events: list[Step]):
+        if any(one.label == "a1" for one in events):
+            raise RetryLater(HOUR)
+
+    with app:
+        publish(app, "a1 b1 c1")
+        assert app.wait_until_idle(PATIENCE)
+    assert states(database) == [("RETRYING", 0), ("DONE", 0), ("DONE", 0)]
+
+
+def test_a_probe_whose_condition_is_false_does_not_end_the_pause(app, caplog):
+    caplog.set_level("INFO")
+    calls, retry = [], Retry(first_delay=10 * MILLISECOND, pause_on=[ConnectionError])
+
+    @app.subscriber("ship", retry=retry, condition=lambda one: one.label != "b1")
+    def ship(event: Step):
+        calls.append(event.label)
+        raise ConnectionError
+
+    with app:
+        publish(app, "a1 b1 b2")
+        eventually(lambda: "b2" in calls)
+    assert "has resumed" not in caplog.text
+
+
+@on_every_database
+def test_a_watermark_inbox_gets_a_late_event_before_the_one_that_waits_for_it(app, database):
+    @app.subscriber("view", inbox="watermark", retry=ONCE)
+    def view(event: Step, session: Session):
+        session.add(Note(label=event.label))
+
+    messages = [
+        OutboxMessage(
+            message_id=f"m{version}",
+            aggregate_type="order",
+            aggregate_id="a",
+            aggregate_version=version,
+            event_type=Step.event_type,
+            payload=f'{{"aggregate_id": "a", "label": "a{version}"}}'.encode(),
+            headers={"previousplace": f"{version - 1}.0"},
+        )
+        for version in (1, 4, 3, 2, 5)
+    ]
+    with app:
+        app.event_manager.publish_runs([messages])
+        eventually(lambda: notes(database) == ["a1", "a2", "a3", "a4", "a5"])
 
 
 def test_an_unordered_subscriber_continues_behind_a_dead_letter(app, database):

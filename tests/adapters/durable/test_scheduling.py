@@ -12,12 +12,15 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd_app import MessageContext, Retry
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import (
+    HOUR,
     MILLISECOND,
     PATIENCE,
+    TABLES,
     Echo,
     Note,
     Step,
     an_app,
+    change,
     notes,
     on_every_database,
     publish,
@@ -136,6 +139,24 @@ def test_an_event_type_that_has_left_a_subscriber_is_reported_at_the_start(new_e
         with app:
             pass
     assert "subscribers remove 'audit' --event-type durable.echo" in caplog.text
+
+
+@on_every_database
+def test_stranded_deliveries_are_reported_at_the_start(app, database, new_engine, caplog):
+    plain = an_app(new_engine(), durable=False)
+    plain.subscriber("ship", event_type=Step)(lambda _: None)
+    app.subscriber("ship", event_type=Step, delay=HOUR)(lambda _: None)
+    with app:
+        publish(app, "a1")
+        assert app.wait_until_idle(PATIENCE)
+    with app:
+        assert "unfinished events" not in caplog.text
+    with plain:
+        assert "does not handle without durable=True" in caplog.text
+    for table in TABLES:
+        change(database, table, consumer_group="former")
+    with app:
+        assert "'ship' has unfinished events in group former" in caplog.text
 
 
 def test_a_shutdown_finishes_running_handlers_and_releases_the_rest(app, database):

@@ -333,6 +333,27 @@ def test_concurrent_callers_share_a_transaction_but_not_an_invalid_event(
     assert (len(claim(store)), len(woken)) == (stored, commits)
 
 
+def test_a_delay_does_not_count_as_backlog_age_even_for_a_dependent(store, database):
+    store.register(
+        [
+            attrs.evolve(MAIL, delay=2 * HOUR),
+            attrs.evolve(SHIP, subscriber="last", depends_on=["mail"]),
+        ]
+    )
+    store.store(events("a1"))
+    change(database, TABLES.deliveries, status_at=dt.datetime.now(dt.UTC) - HOUR)
+    assert [one.name for one in store.backlogs() if one.oldest_pending_age] == ["ship"]
+
+
+def test_a_delivery_whose_commit_was_lost_in_a_failover_is_repeated(store):
+    store.store(events("a1"))
+    (queue,) = claim(store)
+    queue.finished = 1
+    store.release([queue])
+    store.store(events("a2"))
+    assert labels(claim(store)) == "a1 a2"
+
+
 def test_an_unreadable_row_becomes_a_dead_letter(store, database):
     store.store(events("a1 b1"))
     change(database, TABLES.deliveries, TABLES.deliveries.c.message_id == "a1", headers="[")

@@ -55,13 +55,12 @@ def test_writes_and_raised_events_commit_exactly_once(app, database):
     assert notes(database) == echoes == [event.event_id]
 
 
-@pytest.mark.parametrize("end", [Session.commit, Session.rollback, Session.close])
+@pytest.mark.parametrize("end", ["commit", "rollback", "close", "begin"])
 def test_a_handler_cannot_end_its_transaction(app, database, end):
     @app.subscriber("ship", retry=Retry(attempts=1))
     def ship(event: Step, session: Session):
         session.add(Note(label=event.label))
-        session.flush()
-        end(session)
+        getattr(session, end)()
 
     with app:
         publish(app, "a1")
