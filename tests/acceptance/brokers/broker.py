@@ -37,6 +37,7 @@ class Broker(ABC):
         settings: For an ``Application`` whose messages are taken over soon after it stops.
         one_attempt: Settings with which the first failure dead-letters a message.
         takeover_seconds: How long a takeover may take despite ``settings``.
+        regains_queues: Whether a consumer resumes a queue that returns to it in a rebalance.
     """
 
     name: str
@@ -46,6 +47,7 @@ class Broker(ABC):
     settings: Mapping[str, object]
     one_attempt: Mapping[str, object]
     takeover_seconds: float = 0
+    regains_queues: bool = True
 
     @property
     def python(self) -> Path:

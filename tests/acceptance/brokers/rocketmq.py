@@ -22,6 +22,7 @@ class RocketMq(Broker):
     settings = MappingProxyType({"rocketmq.library": str(_LIBRARY)} if _LIBRARY else {})
     one_attempt = MappingProxyType({"rocketmq.max-reconsume-times": 0})
     takeover_seconds = 150  # the broker drops a silent member after two minutes
+    regains_queues = False  # librocketmq 2.1 locks such a queue, but delivers nothing from it
 
     def create_topic(self, topic: str) -> None:
         create_topic(topic, queues=8)

@@ -24,12 +24,15 @@ def _case(name: str) -> Case:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.acceptance.faults.durable")
     parser.add_argument("--folder", type=Path, default=Path("build/faults/durable"))
+    parser.add_argument("--concurrency", type=int, choices=range(1, 9), default=6)
     parser.add_argument(
         "cases", nargs="+", type=_case, metavar="RUN", help="such as outage-mariadb-async-kafka"
     )
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated by SIGTERM"))
-    figures = run_cases(arguments.cases, arguments.folder.resolve(), concurrency=6)
+    figures = run_cases(
+        arguments.cases, arguments.folder.resolve(), concurrency=arguments.concurrency
+    )
     print(json.dumps(figures))
     return 1 if figures["problems"] else 0
 

@@ -54,15 +54,18 @@ def _suspend(point: str, run: Run) -> None:
     if _is_write_locked(run):
         time.sleep(2 * LEASE_SECONDS)
         victim.send(signal.SIGCONT)
-        run.start()
+        other = run.start()
     else:
-        run.start()
+        other = run.start()
         run.write()
         names = (one.name.split("-") for one in run.folder.glob("open-*"))
         run.drain(waiting=[Call(name, int(order), 1) for _, name, order in names])
         victim.send(signal.SIGCONT)
     run.write(1)
     run.stop(victim)  # its stale handlers end before the verdict
+    if not _regains_queues(run):
+        run.stop(other)
+        run.start()
 
 
 def _rebalance(run: Run) -> None:
@@ -83,14 +86,16 @@ def _outage(run: Run) -> None:
     run.start(is_gated=True, settings=broker(over).one_attempt if over else {})
     is_sqlite = run.engine.name == "sqlite"
     with contextlib.ExitStack() as outage:
-        with _holding(run, "before_single" if is_sqlite else "in_single"):
-            with _holding(run, "before_store"):
-                if is_sqlite:
-                    outage.enter_context(_write_lock(run, run.patience))
-                else:
-                    (run.folder / "outage").touch()
-                    outage.callback((run.folder / "outage").unlink)
-                    run.wait((run.folder / "held-outage").exists, "the gate to shut")
+        with (
+            _holding(run, "before_single" if is_sqlite else "in_single"),
+            _holding(run, "before_store"),
+        ):
+            if is_sqlite:
+                outage.enter_context(_write_lock(run, run.patience))
+            else:
+                (run.folder / "outage").touch()
+                outage.callback((run.folder / "outage").unlink)
+                run.wait((run.folder / "held-outage").exists, "the gate to shut")
         time.sleep(_OUTAGE_SECONDS)
     run.drain()
     for one in run.deliveries(TABLES.deliveries.c.attempts > 0):
@@ -105,6 +110,9 @@ def _deploy(run: Run) -> None:
     run.write()
     run.drain()
     run.stop(run.start(release="new"))
+    if not _regains_queues(run):
+        run.stop(old)
+        old = run.start(release="old")
     run.subscribers.update(ADDED)
     run.write()
     run.drain(absent=ADDED)
@@ -123,6 +131,10 @@ def _deploy(run: Run) -> None:
         return True
 
     run.wait(is_removed, "the removal of the subscriber")
+
+
+def _regains_queues(run: Run) -> bool:
+    return run.worker.broker is None or broker(run.worker.broker).regains_queues
 
 
 def _write_until(run: Run, is_reached: Callable[[], bool], point: str) -> None:

@@ -46,6 +46,7 @@ _SETTINGS = {
     "durable.lease": f"{LEASE_SECONDS}s",
     "durable.poll-interval": "1s",
     "outbox.poll-interval": "400ms",
+    "outbox.store-timeout": "15s",
 }
 
 
