@@ -40,8 +40,8 @@ LONG_TRANSACTION = dt.timedelta(minutes=5)
 
 CHECKS = (
     *("schema", "grants", "isolation", "long-transactions", "relay", "retries", "dead-letters"),
-    *("aggregates", "settings", "broker", "topics", "size-limits", "decoding", "cdc"),
-    *("subscribers", "deliveries", "consumer-lag"),
+    *("deliveries", "aggregates", "settings", "broker", "topics", "size-limits", "decoding"),
+    *("cdc", "subscribers", "consumer-lag"),
 )
 # A deploy must not pass its gate because these could not be completed.
 _ESSENTIAL = ("schema", "decoding")

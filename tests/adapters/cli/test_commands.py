@@ -241,7 +241,7 @@ def test_ids_that_are_not_dead_letters_are_reported(cli, store):
     assert result.err.splitlines() == [
         (
             "error: message a-1 is SENT, not FAILED; if it failed in a consumer, see "
-            "`pragmatic-ddd dead-letters`"
+            "`pragmatic-ddd dead-letters` or pass --subscriber"
         ),
         "error: message c-1 was not found in the outbox",
     ]

@@ -35,6 +35,7 @@ app = an_app(create_async_engine({url!r}))
 @app.subscriber("first")
 async def first(event: Step, session: AsyncSession) -> None:
     await asyncio.sleep(0.2)
+    session.add(Note(label=event.label))
     record(app, session.sync_session, event.label, Echo)
 
 @app.subscriber("second")
