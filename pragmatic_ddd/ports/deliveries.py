@@ -147,12 +147,14 @@ class ClaimRequest:
         dependencies: For each event name that it handles, the subscribers that come first.
         limit: The maximum number of deliveries.
         concurrency: The number of queues that it handles at once.
+        held: Its current claims. If one has expired, it is extended instead of taken over.
     """
 
     subscriber: str
     dependencies: Mapping[str, Sequence[str]]
     limit: int
     concurrency: int = 1
+    held: Sequence[ClaimedQueue] = ()
 
 
 @attrs.frozen(kw_only=True)

@@ -104,7 +104,10 @@ class Claimer:
     def _claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:
         due = self._query(connection, _LOCK_DUE, group, request)
         expired = [one for one in due if one["claim_token"]]
-        self._recover(connection, group, expired)
+        held = {(one.key, one.claim_token) for one in request.held}
+        own = {q["queue_key"] for q in expired if (q["queue_key"], q["claim_token"]) in held}
+        self._queues.postpone(connection, dict.fromkeys(own, group.now + self._lease))
+        self._recover(connection, group, [one for one in expired if one["queue_key"] not in own])
         shares = _shares([one for one in due if not one["claim_token"]], request)
         claimed = self._take_queues(connection, group, request, shares)
         if len(due) == request.limit or len(shares) < len(due):

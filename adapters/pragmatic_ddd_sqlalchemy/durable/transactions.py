@@ -22,7 +22,7 @@ from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 T = TypeVar("T")
 
 _MAX_CONNECTIONS = 5
-_MIN_TIMEOUT = dt.timedelta(seconds=5)
+_MIN_TIMEOUT = dt.timedelta(seconds=10)
 # The tables grow and shrink faster than their statistics, and every statement has an index.
 _DISABLED = ("enable_seqscan", "enable_bitmapscan", "enable_hashjoin", "enable_mergejoin", "jit")
 

@@ -50,7 +50,7 @@ class ClaimBuffer:
     def held(self) -> list[ClaimedQueue]:
         """Return the queues whose leases must be renewed."""
         with self._lock:
-            return list(self._held_until)
+            return [*self._held_until, *self._ended]
 
     def running(self) -> dict[Item, float]:
         """Return the first item and the start time of each running batch."""

@@ -167,7 +167,10 @@ class DeliveryScheduler:
             self._claim_at[self._woken.pop()] = 0.0
         now, poll = time.monotonic(), self._config.poll_interval
         requests = [
-            buffer.subscriber.request(max(1, limit >> self._failures))  # it may have been too large
+            # A claim that has failed may have been too large.
+            buffer.subscriber.request(
+                max(1, limit >> self._failures), buffer.held() + self._to_release
+            )
             for name, buffer in self._buffers.items()
             if self._claim_at[name] <= now and (limit := buffer.demand())
         ]

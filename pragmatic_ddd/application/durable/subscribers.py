@@ -8,7 +8,7 @@ import attrs
 from pragmatic_ddd.application.durable.config import Retry
 from pragmatic_ddd.application.threads import ReusedThreads, Task
 from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimRequest
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue, ClaimRequest
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 T = TypeVar("T")
@@ -84,11 +84,12 @@ class DurableSubscriber:
     concurrency: int = 1
     workers: IWorkers = attrs.Factory(ThreadWorkers)
 
-    def request(self, limit: int) -> ClaimRequest:
+    def request(self, limit: int, held: Sequence[ClaimedQueue] = ()) -> ClaimRequest:
         """Return a request for up to ``limit`` deliveries."""
         return ClaimRequest(
             subscriber=self.name,
             dependencies={name: one.depends_on for name, one in self.handlers.items()},
             limit=limit,
             concurrency=self.concurrency,
+            held=held,
         )

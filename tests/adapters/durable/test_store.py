@@ -354,6 +354,16 @@ def test_a_delivery_whose_commit_was_lost_in_a_failover_is_repeated(store):
     assert labels(claim(store)) == "a1 a2"
 
 
+def test_a_process_does_not_take_over_its_own_claim(store, database):
+    store.store(events("a1"))
+    held = claim(store)
+    pass_time(database)
+    store.claim([ClaimRequest(subscriber="ship", dependencies={"step": ()}, limit=1, held=held)])
+    assert not claim(store)
+    finish(store, held)
+    assert states(database) == [("DONE", 0)]
+
+
 def test_an_unreadable_row_becomes_a_dead_letter(store, database):
     store.store(events("a1 b1"))
     change(database, TABLES.deliveries, TABLES.deliveries.c.message_id == "a1", headers="[")
