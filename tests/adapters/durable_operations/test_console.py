@@ -46,7 +46,7 @@ def test_a_pause_needs_a_token_and_a_writable_console(shop):
 
 def test_a_console_reaches_only_the_groups_that_it_was_given(shop):
     shop.store_of("other")
-    other, outbox = SHIP.replace(GROUP, "other"), shop.app.operations
+    other, outbox = "/dead-letters" + SHIP.replace(GROUP, "other"), shop.app.operations
     everything = visitor_of(outbox, subscribers=SubscriberOperations(outbox.store))
 
     assert visitor_of(shop.app).get(other).status_code == 404
