@@ -27,6 +27,7 @@ def on_first_use(
 
     If it fails, so does every later use, and the block as a whole, even if it catches the error.
     """
+    session.begin()  # it connects to nothing
     first_use, attributes = _FirstUse(prepare, is_async), vars(session)
     own = {name: attributes[name] for name in _METHODS if name in attributes}
     for name in _METHODS:

@@ -214,7 +214,7 @@ def test_an_unordered_subscriber_continues_behind_a_dead_letter(app, database):
 def test_a_crash_after_a_recorded_start_uses_an_attempt(app, database):
     @app.subscriber("ship", delay=HOUR, retry=ONCE)
     def ship(event: Step):
-        assert states(database, "is_started = 1 AND aggregate_id = 'b'")
+        assert states(database, f"is_started = 1 AND aggregate_id = '{event.aggregate_id}'")
 
     with app:
         publish(app, "a1 b1")

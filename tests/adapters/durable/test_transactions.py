@@ -32,14 +32,16 @@ from tests.adapters.durable.service import (
 
 
 @on_every_database
-def test_writes_and_raised_events_commit_exactly_once(app, database):
+@pytest.mark.parametrize("kind", [Session, IUnitOfWork])
+def test_writes_and_raised_events_commit_exactly_once(app, database, kind):
     echoes = []
 
     @app.subscriber("ship", retry=Retry(first_delay=MILLISECOND))
-    def ship(event: Step, work: IUnitOfWork, context: MessageContext):
-        work.session.add(Note(label=event.event_id))
-        record(app, work.session, event.label, Echo)
-        work.session.flush()
+    def ship(event: Step, work: kind, context: MessageContext):
+        session = getattr(work, "session", work)
+        record(app, session, event.label, Echo)
+        session.add(Note(label=event.event_id))
+        session.flush()
         assert context.attempt == 2
 
     @app.subscriber("echo")
