@@ -132,9 +132,10 @@ class BulkChange:
         noun = "event" if message_ids or include_retrying else "dead letter"
         changed = attrs.evolve(self, is_confirmed=self.is_confirmed or bool(message_ids)).run(
             len(ids),
-            f"{noun}{'' if len(ids) == 1 else 's'} of subscriber {subscriber.name}",
+            f"{noun}{'' if len(ids) == 1 else 's'} of subscriber {subscriber.name} "
+            f"in group {subscriber.group}",
             lambda advance: change(ids, advance),
-            details={"message_ids": ids, "ignored": ignored},
+            details={"group": subscriber.group, "message_ids": ids, "ignored": ignored},
             releases_dependents=self.verb == "skip",
         )
         code = report_ignored("message", ignored)

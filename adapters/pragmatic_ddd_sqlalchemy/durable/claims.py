@@ -46,7 +46,9 @@ WHERE consumer_group = :group AND subscriber = :subscriber AND event_type IN ({n
 _LOCK_DUE = f"""SELECT {", ".join(QUEUE_COLUMNS.split())} {_OF_SUBSCRIBER} AND due_at <= :until
 ORDER BY due_at LIMIT :limit {{skip_locked}}"""
 _NEXT_DUE = f"SELECT due_at {_OF_SUBSCRIBER} AND due_at IS NOT NULL ORDER BY due_at LIMIT 1"
-_ANY_CLAIMED = f"SELECT 1 {_OF_SUBSCRIBER} AND due_at IS NOT NULL AND claimed > 0 LIMIT 1"
+_ANY_RUNNING = f"SELECT 1 {_OF_SUBSCRIBER} AND due_at > :until AND claimed > 0 LIMIT 1"
+_ANY_WORK = f"""SELECT 1 {_OF_SUBSCRIBER}
+AND due_at IS NOT NULL AND (claimed > 0 OR due_at <= :until) LIMIT 1"""
 
 
 class Claimer:
@@ -96,9 +98,7 @@ class Claimer:
     def has_work(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> bool:
         """Return whether a subscriber has a claimed queue, or could claim one."""
         is_paused = group.is_paused(request.subscriber) or group.probe_at(request.subscriber)
-        text = _ANY_CLAIMED
-        if not is_paused:
-            text = text.replace("claimed > 0", "(claimed > 0 OR due_at <= :until)")
+        text = _ANY_RUNNING if is_paused else _ANY_WORK
         return bool(self._query(connection, text, group, request))
 
     def _claim(self, connection: sa.Connection, group: Group, request: ClaimRequest) -> Claim:

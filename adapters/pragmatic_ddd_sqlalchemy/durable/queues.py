@@ -8,6 +8,8 @@ Nothing here waits for a lock, so that one stalled transaction does not hold up 
 """
 
 import datetime as dt
+import json
+import sys
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
@@ -20,6 +22,7 @@ from pragmatic_ddd.ports.deliveries import (
     DeliveryResult,
     DeliveryStatus,
 )
+from pragmatic_ddd.ports.message_headers import AGGREGATE_EPOCH
 from pragmatic_ddd_sqlalchemy.dialects import mysql, postgresql
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
@@ -32,6 +35,7 @@ Row = dict[str, Any]
 
 QUEUE_COLUMNS = "queue_key subscriber head tail claimed claim_token"
 MAX_TRACEBACK_LENGTH = 20_000
+_MAX_GAP_DISTANCE = 10_000
 
 _FIRST = """
 SELECT seq, event_type, status, due_at FROM {indexed}
@@ -232,13 +236,14 @@ class QueueRows:
     ) -> None:
         """Move a late event to the front, since the watermark inbox waits for it."""
         table, failed = self._deliveries, claim.deliveries[claim.finished]
-        position = table.c.aggregate_version, table.c.event_index
-        earlier = sa.select(table.c.id).where(
+        queued = sa.select(*table.c["id", "headers", "aggregate_version", "event_index"]).where(
             table.c.queue_key == claim.key,
-            table.c.seq >= queue["head"],
-            sa.tuple_(*position) < (failed.message.aggregate_version, failed.message.event_index),
+            table.c.seq.between(queue["head"], queue["head"] + _MAX_GAP_DISTANCE),
+            table.c.aggregate_version > 0,
         )
-        if (late := connection.scalar(earlier.order_by(*position).limit(1))) is not None:
+        places = {row["id"]: _place_of(row) for row in as_dicts(connection.execute(queued))}
+        late = min(places, key=places.__getitem__, default=failed.id)
+        if failed.id in places and places[late] < places[failed.id]:
             queue["head"] -= 1
             connection.execute(sa.update(table).filter_by(id=late).values(seq=queue["head"]))
             retry = {"status": DeliveryStatus.RETRYING.value, "attempts": failed.attempts}
@@ -268,6 +273,14 @@ class QueueRows:
 
 def _holds(claim: ClaimedQueue, locked: dict[str, Row]) -> bool:
     return claim.key in locked and locked[claim.key]["claim_token"] == claim.claim_token
+
+
+def _place_of(row: Row) -> tuple[int, int, int]:
+    try:
+        epoch = int(json.loads(row["headers"]).get(AGGREGATE_EPOCH, 0))
+    except (AttributeError, TypeError, ValueError):  # its own attempt reports that
+        epoch = sys.maxsize
+    return epoch, row["aggregate_version"], row["event_index"]
 
 
 def _keyed(keys: Iterable[str]) -> list[Row]:

@@ -98,6 +98,10 @@ class SqlAlchemyDeliveryStore:
         def release(connection: sa.Connection, group: Group) -> list[ClaimedQueue]:
             if connection.dialect.name != "sqlite":  # there, a handler's own lock causes errors
                 self._refund_attempts(queues)
+            for one in queues:
+                was_tried = one.finished or one.unmarked or one.result
+                if one.is_probe and not was_tried and group.probe_at(one.subscriber):
+                    self._subscriptions.update(connection, one.subscriber, probe_at=group.now)
             return self._queues.release(connection, group, queues)
 
         with self._outages.watching():

@@ -12,9 +12,8 @@ from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.connections.event_loops import can_await
 
 # No event precedes a checkout, but each goes through one of the first two. The third creates
-# savepoints, whose rollback must not undo the deferred work. The others must find it done, or
-# they would discard pending changes unnoticed.
-_METHODS = ("get_bind", "connection", "begin", "commit", "rollback", "close", "reset")
+# savepoints, whose rollback must not undo the deferred work.
+_METHODS = ("get_bind", "connection", "begin")
 
 _preparing: ContextVar[object] = ContextVar("preparing", default=None)
 
@@ -27,8 +26,17 @@ def on_first_use(
 
     If it fails, so does every later use, and the block as a whole, even if it catches the error.
     """
-    session.begin()  # it connects to nothing
-    first_use, attributes = _FirstUse(prepare, is_async), vars(session)
+    transaction = session.begin()  # it connects to nothing
+
+    def check_and_prepare() -> None:
+        if session.get_transaction() is not transaction:  # its pending changes are lost
+            raise UnitOfWorkError(
+                "the handler must not commit, roll back or close its session: its changes are "
+                "committed when it returns"
+            )
+        prepare()
+
+    first_use, attributes = _FirstUse(check_and_prepare, is_async), vars(session)
     own = {name: attributes[name] for name in _METHODS if name in attributes}
     for name in _METHODS:
         attributes[name] = functools.partial(first_use.call, getattr(session, name))

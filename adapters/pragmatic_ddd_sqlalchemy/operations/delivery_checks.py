@@ -20,8 +20,12 @@ _OLD_BACKLOG = dt.timedelta(minutes=5)
 def delivery_problems(
     tables: DurableTables, group: str | None, connection: sa.Connection
 ) -> Iterator[Problem]:
-    """Find the problems of one group, or of all. Any unserved group may be its former name."""
-    for one in subscriber_statuses(tables, None, 1, connection):
+    """Find the problems of one group, or of all. Another may be its former name."""
+    statuses = list(subscriber_statuses(tables, None, 1, connection))
+    own_names = {one.name for one in statuses if group in (None, one.group)}
+    for one in statuses:
+        if own_names and one.name not in own_names:
+            continue
         is_own = group in (None, one.group)
         if is_own:
             yield from _backlog_problems(one)
@@ -80,8 +84,9 @@ def _unserved(one: SubscriberStatus, event_type: str | None) -> Problem:
         option = f" --event-type {shlex.quote(event_type)}"
     return warning(
         f"no process serves {_subject(one)}{detail}",
-        "start a process with the consume role; if the subscription or its group was renamed or "
-        f"left the code, run `pragmatic-ddd subscribers remove {_arguments(one)}{option}`",
+        "start a consuming process of that group, which may be another service's; if the "
+        "subscription or its group was renamed or left the code, drop its events with "
+        f"`pragmatic-ddd subscribers remove {_arguments(one)}{option}`",
     )
 
 

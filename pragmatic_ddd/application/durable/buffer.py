@@ -112,10 +112,10 @@ class ClaimBuffer:
                 self._schedule(queue)
 
     def expire(self, *, close: bool = False) -> None:
-        """Start no more batches from the current claims; with ``close``, from later ones either."""
+        """Start nothing more from the current claims, except a probe; with ``close``, from any."""
         with self._lock:
             self._is_closed |= close
-            self._held_until = dict.fromkeys(self._held_until, 0.0)
+            self._held_until |= {one: 0.0 for one in self._held_until if not one.is_probe}
 
     def collect(self) -> list[ClaimedQueue]:
         """Remove and return the queues to release."""

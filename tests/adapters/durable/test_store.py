@@ -364,6 +364,31 @@ def test_a_process_does_not_take_over_its_own_claim(store, database):
     assert states(database) == [("DONE", 0)]
 
 
+def test_a_probe_that_was_released_untried_is_due_again(store):
+    store.store(events("a1"))
+    store.set_probe("ship", DEAD)
+    store.release(claim(store))
+    assert labels(claim(store)) == "a1"
+
+
+def test_an_expired_claim_of_a_paused_subscriber_is_not_work(store, database):
+    requests = [ClaimRequest(subscriber="ship", dependencies={"step": ()}, limit=1)]
+    store.store(events("a1"))
+    claim(store)
+    change(database, TABLES.subscriptions, is_paused=1)
+    assert store.has_work(requests)
+    pass_time(database)
+    assert not store.has_work(requests)
+
+
+def test_a_gap_is_not_filled_with_an_event_of_a_recreated_aggregate(store):
+    store.store(events("a3 a2") + events("a1", headers={"aggregateepoch": "1"}))
+    (queue,) = claim(store)
+    queue.result = attrs.evolve(DEAD, is_gap=True)
+    store.release([queue])
+    assert labels(claim(store)) == "a2 a3"
+
+
 def test_an_unreadable_row_becomes_a_dead_letter(store, database):
     store.store(events("a1 b1"))
     change(database, TABLES.deliveries, TABLES.deliveries.c.message_id == "a1", headers="[")

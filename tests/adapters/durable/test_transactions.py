@@ -57,7 +57,7 @@ def test_writes_and_raised_events_commit_exactly_once(app, database, kind):
     assert notes(database) == echoes == [event.event_id]
 
 
-@pytest.mark.parametrize("end", ["commit", "rollback", "close", "begin"])
+@pytest.mark.parametrize("end", ["commit", "rollback", "close", "invalidate", "begin"])
 def test_a_handler_cannot_end_its_transaction(app, database, end):
     @app.subscriber("ship", retry=Retry(attempts=1))
     def ship(event: Step, session: Session):

@@ -112,6 +112,16 @@ def test_the_tables_are_created_only_on_request(cli):
     assert "CREATE TABLE durable_queue" in cli("schema --dialect mysql --durable").out
 
 
+def test_doctor_ignores_the_subscribers_of_another_service(shop):
+    shop.store_of("billing")
+    is_other = TABLES.subscriptions.c.consumer_group == "billing"
+    with shop.engine.begin() as connection:
+        renamed = TABLES.subscriptions.c.subscriber + "-bill"
+        connection.execute(TABLES.subscriptions.update().where(is_other).values(subscriber=renamed))
+    shop.stop_serving(is_other)
+    assert problems(shop.app, "deliveries") == ""
+
+
 def test_doctor_reports_what_keeps_subscribers_from_their_events(run, shop):
     assert problems(shop.app, "deliveries") == ""
     shop.fail("a1 a2")
