@@ -125,7 +125,7 @@ class Subscription:
         items = typing.get_args(annotation)
         is_list = typing.get_origin(annotation) in (list, Sequence, Iterable) and len(items) == 1
         if is_list and self.options.batch_size is None:
-            self._reject("a handler that takes a list needs batch_size=, and durable=True")
+            self._reject("a handler that takes a list needs batch_size, as in batch_size=100")
         if not is_list and self.options.batch_size is not None:
             self._reject("with batch_size, annotate the first parameter as in list[OrderPaid]")
         return items[0] if is_list else annotation

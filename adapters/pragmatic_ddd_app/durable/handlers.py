@@ -15,7 +15,7 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.util import greenlet_spawn
 
-from pragmatic_ddd.application.durable.config import Retry
+from pragmatic_ddd.application.durable.config import Retry, RetryLater
 from pragmatic_ddd.application.durable.subscribers import (
     DurableHandler,
     DurableSubscriber,
@@ -96,7 +96,9 @@ class DurableHandlers:
             self._with_session[one.name] = one.options.concurrency
             prepared = prepared._replace(begin=functools.partial(self._begin, one, prepared.begin))
             if one.inbox == "watermark":
-                prepared = context.in_transaction(one, prepared, run)
+                begin, handle = prepared
+                checked = Transactional(begin, lambda *given: _check_result(handle(*given)))
+                prepared = context.in_transaction(one, checked, run)
         if isinstance(prepared, Transactional):
             core = self._transactional(one, prepared, run)
         else:
@@ -144,7 +146,7 @@ class DurableHandlers:
 
             def handle(work: Work) -> None:
                 if new:
-                    reject_unfinished(prepared.handle(_argument(one, new), work))
+                    _check_result(prepared.handle(_argument(one, new), work))
 
             _repeat_after_conflict(lambda: transactions.run(mark, handle, (events[0].event_id,)))
 
@@ -179,7 +181,13 @@ def _pool_timeout_as_outage() -> Iterator[None]:
 def _call_plain(
     one: Subscription, handler: Callable[[Any], object], events: Events, _: Deliveries
 ) -> None:
-    reject_unfinished(handler(_argument(one, events)))
+    _check_result(handler(_argument(one, events)))
+
+
+def _check_result(result: object) -> None:
+    if isinstance(result, RetryLater):  # it would count as a success
+        raise TypeError("the handler returned RetryLater: raise it instead")
+    reject_unfinished(result)
 
 
 def _argument(one: Subscription, events: Events) -> DomainEvent | list[DomainEvent]:

@@ -24,7 +24,7 @@ def warn_of_stranded_deliveries(wiring: Wiring, subscriptions: Subscriptions) ->
     group, name = table.c.consumer_group, table.c.subscriber
     is_queued = sa.exists().where(queues.c.consumer_group == group, queues.c.subscriber == name)
     query = sa.select(group, name, table.c.served_at, is_queued).where(
-        name.in_({one.name for one in subscriptions.declared})
+        (group == own) | name.in_({one.name for one in subscriptions.declared})
     )
     stranded: set[tuple[str, str]] = set()
 

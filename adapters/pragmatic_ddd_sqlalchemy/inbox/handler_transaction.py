@@ -325,8 +325,7 @@ class _Guard:
         with contextlib.suppress(Exception):  # the connection may be lost
             connection.dialect.do_rollback(connection.connection)
         raise UnitOfWorkError(
-            "the handler must not commit: its changes are committed when it returns, together "
-            "with the mark that the event is handled"
+            "the handler must not commit: its changes are committed when it returns"
         )
 
 

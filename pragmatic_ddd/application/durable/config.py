@@ -119,7 +119,7 @@ class RetryLater(Exception):  # noqa: N818  # a request, not an error
     """
 
     def __init__(self, after: dt.timedelta) -> None:
-        check_type("after", after, dt.timedelta)
+        check_type("RetryLater's after", after, dt.timedelta)
         if after > MAX_DELAY:
             raise ValueError(f"after must be at most {MAX_DELAY.days} days, got {after}")
         super().__init__(after)

@@ -150,6 +150,15 @@ def test_an_undecodable_event_blocks_only_its_aggregate(app, database, fields, s
     assert states(database, "status <> 'DONE'") == [state, ("PENDING", 0)]
 
 
+@pytest.mark.parametrize("inbox", [False, True, "watermark"])
+def test_returning_retry_later_is_a_failure(app, database, inbox):
+    app.subscriber("ship", event_type=Step, retry=ONCE, inbox=inbox)(lambda *_: RetryLater(HOUR))
+    with app:
+        publish(app, "a1")
+        assert app.wait_until_idle(PATIENCE)
+    assert states(database) == [("FAILED", 1)]
+
+
 def test_retry_later_in_a_batch_delays_only_its_aggregate(app, database):
     @app.subscriber("index", batch_size=10)
     def index(events: list[Step]):
