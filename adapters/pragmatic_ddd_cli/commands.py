@@ -59,6 +59,7 @@ from pragmatic_ddd_sqlalchemy.operations import (
     MessagePage,
 )
 from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 
 _cli = typer.Typer(
     help="Run the relay and the consumers, and inspect and repair the outbox and subscribers.",
@@ -186,12 +187,16 @@ def status(
                 raise
             durable = None
             print_remark("warning: this user may not read the tables of durable subscribers")
+        if durable == [] and target.is_durable:
+            _check_durable_tables(target)
     if group is not None and not durable:
         raise CommandError(f"found no durable subscriber in group {group!r}")
     if as_json:
         items = None if durable is None else list(map(views.subscriber_json, durable))
         print_json(views.status_json(report) | {"subscribers": items})
     else:
+        if durable:
+            print_line("Outbox")
         views.print_status(report)
         if report.unconfirmed:
             print_remark("for the unconfirmed events, see `pragmatic-ddd cdc status`")
@@ -201,6 +206,14 @@ def status(
             print_remark("consumers are not included: see `pragmatic-ddd dead-letters list`")
     is_stuck = any(one.failed or one.unserved or one.state != "active" for one in durable or ())
     return FAILURE if check and (report.failed or is_stuck) else SUCCESS
+
+
+def _check_durable_tables(target: Target) -> None:
+    if not target.transaction(lambda it: has_tables(target.subscribers().tables, it)):
+        raise CommandError(
+            "a table of durable subscribers is missing, or hidden from this user: apply your "
+            "migrations, or run `pragmatic-ddd schema --create`"
+        )
 
 
 @_cli.command("list")
@@ -337,6 +350,11 @@ def replay(
         where = options.filter_of(operations.database_time, keys, since, until)
         source = target.messages(subscriber, group)
         if isinstance(source, DeliveryOperations):
+            if source.is_paused_by_operator():
+                print_remark(
+                    f"subscriber {source.name} is paused by an operator: replayed events wait for "
+                    "`pragmatic-ddd subscribers resume`"
+                )
             return change.on_deliveries(
                 source,
                 lambda ids, done: source.replay(ids, on_progress=done),

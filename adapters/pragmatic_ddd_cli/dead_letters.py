@@ -1,5 +1,6 @@
 """``pragmatic-ddd dead-letters``: the events that exhausted a consumer group's retries."""
 
+import contextlib
 import datetime as dt
 import functools
 import os
@@ -14,7 +15,7 @@ from pragmatic_ddd_app import ConsumerDeadLetters
 from pragmatic_ddd_app.dead_letters import matches
 from pragmatic_ddd_cli import options, views
 from pragmatic_ddd_cli.changes import BulkChange, check_selection, report_ignored
-from pragmatic_ddd_cli.targets import APP_VARIABLE, load_application
+from pragmatic_ddd_cli.targets import APP_VARIABLE, Target, check_sqlite_file, load_application
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_json, print_remark
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
 
@@ -186,7 +187,12 @@ def _queue(app: str | None, broker: str | None, group: str | None) -> ConsumerDe
         if broker := broker or os.environ.get(BROKER_VARIABLE):
             return ConsumerDeadLetters.at(broker, group=group)
     elif group is None and broker is None and (app := app or os.environ.get(APP_VARIABLE)):
-        if queue := load_application(app).dead_letters:
+        loaded = load_application(app)
+        if (target := Target(loaded.operations, loaded.tables, loaded)).is_durable:
+            with contextlib.suppress(CommandError), contextlib.closing(target):
+                check_sqlite_file(loaded.store.engine)  # connecting would create it
+                target.mention_durable_dead_letters()
+        if queue := loaded.dead_letters:
             return queue
         raise CommandError(
             f"{app} has no broker or no consumer group, so it has no consumer dead letters; for "

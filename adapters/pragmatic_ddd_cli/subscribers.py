@@ -73,12 +73,11 @@ def remove(
             count = subscriber.remove(event_type=event_type, dry_run=True)
         except ValueError as problem:
             raise CommandError(str(problem), USAGE_ERROR) from None
-        what = f"subscriber {name} of group {subscriber.group}"
-        if event_type is not None:
-            what = f"the subscription to {event_type} of {what}"
+        what = f"subscriber {name} in group {subscriber.group}"
+        scope = "registration" if event_type is None else f"subscription to {event_type}"
         change.run(
             count,
-            f"unfinished event{'' if count == 1 else 's'} and {what}",
+            f"unfinished event{'' if count == 1 else 's'} of {what}, along with its {scope}",
             lambda advance: subscriber.remove(event_type=event_type, on_progress=advance),
             details={"group": subscriber.group, "name": name, "event_type": event_type},
             releases_dependents=True,

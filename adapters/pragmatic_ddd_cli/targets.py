@@ -22,9 +22,9 @@ from pragmatic_ddd.application.configuration.urls import (
     options_after_password,
     without_text_options,
 )
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError
+from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError, print_remark
 from pragmatic_ddd_relay.application import describe_error, import_application
 from pragmatic_ddd_sqlalchemy import (
     SqlAlchemyOutboxStore,
@@ -88,12 +88,30 @@ class Target:
     def messages(
         self, subscriber: str | None, group: str | None
     ) -> OutboxOperations | DeliveryOperations:
-        """Return the operations on a durable subscriber if one is named, else on the outbox."""
+        """Return the operations on a durable subscriber if one is named, else on the outbox.
+
+        For the outbox, it also mentions the subscribers' dead letters.
+        """
         if subscriber is not None:
             return self.subscribers(group).named(subscriber)
         if group is not None:
             raise CommandError("--group needs --subscriber NAME", USAGE_ERROR)
+        self.mention_durable_dead_letters()
         return self.operations
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether it is an application with ``durable=True``."""
+        return self.subscribers().tables.deliveries.name in {one.name for one in self.tables}
+
+    def mention_durable_dead_letters(self) -> None:
+        """Name the subscribers that have dead letters, for a command that does not cover them."""
+        with contextlib.suppress(OutboxStoreError):  # a remark must not fail the command
+            if names := self.subscribers().with_dead_letters():
+                print_remark(
+                    f"not included: the dead letters of durable subscribers ({', '.join(names)}); "
+                    "pass --subscriber NAME to `pragmatic-ddd list`, `show`, `replay` or `skip`"
+                )
 
     def transaction(self, work: Callable[[sa.Connection], T]) -> T:
         """Run ``work`` in a transaction, on a sync or an async driver."""
@@ -104,6 +122,13 @@ class Target:
 
         with contextlib.closing(StorePool(self.operations.store.engine)) as pool:
             return pool.run(run)
+
+    def close(self) -> None:
+        """Close its connections."""
+        store = self.operations.store
+        store.close()
+        if not store.engine.dialect.is_async:
+            store.engine.dispose()
 
 
 @contextlib.contextmanager
@@ -132,15 +157,10 @@ def opened(
     else:
         problem = "pass either --app MODULE:NAME, or --database URL with an optional --table"
         raise CommandError(problem, USAGE_ERROR)
-    store = target.operations.store
     if must_exist:
-        check_sqlite_file(store.engine)
-    try:
+        check_sqlite_file(target.operations.store.engine)
+    with contextlib.closing(target):
         yield target
-    finally:
-        store.close()
-        if not store.engine.dialect.is_async:
-            store.engine.dispose()
 
 
 def default_tables(outbox_name: str | None) -> list[sa.Table]:

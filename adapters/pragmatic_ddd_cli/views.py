@@ -150,10 +150,13 @@ def print_entries(entries: Sequence[OutboxEntry | DeliveryEntry]) -> None:
 def detail_json(detail: MessageDetail | DeliveryDetail) -> dict[str, object]:
     """Return the result of ``show``. The payload stays text, so that numbers keep their digits."""
     message = detail.entry.message
+    delivery: dict[str, object] = {}
+    if isinstance(detail, DeliveryDetail):
+        delivery = {"traceback": detail.entry.traceback, "waits_for": list(detail.waits_for)}
     return entry_json(detail.entry) | {
         "headers": dict(message.headers),
         "payload": message.payload.decode(),
-        **({"traceback": detail.entry.traceback} if isinstance(detail, DeliveryDetail) else {}),
+        **delivery,
         "timeline": [entry_json(one) for one in detail.timeline],
     }
 
@@ -163,7 +166,10 @@ def print_detail(detail: MessageDetail | DeliveryDetail) -> None:
     message = detail.entry.message
     headers = {f"header {name}": value for name, value in message.headers.items()}
     headers = headers or {"headers": "-"}
-    print_fields(entry_json(detail.entry) | headers | {"payload": message.payload.decode()})
+    fields = entry_json(detail.entry)
+    if isinstance(detail, DeliveryDetail) and detail.waits_for:
+        fields["waits_for"] = ", ".join(detail.waits_for)
+    print_fields(fields | headers | {"payload": message.payload.decode()})
     if isinstance(detail, DeliveryDetail) and detail.entry.traceback:
         print_line()
         for line in detail.entry.traceback.rstrip().split("\n"):

@@ -76,7 +76,11 @@ class SubscriberPages:
             problem = f"This subscriber has no message {message_id!r}. It may have been purged."
             raise HTTPException(HTTPStatus.NOT_FOUND, problem)
         return visit.render(
-            "message", entry=detail.entry, timeline=detail.timeline, subscriber=subscriber.name
+            "message",
+            entry=detail.entry,
+            timeline=detail.timeline,
+            subscriber=subscriber.name,
+            waits_for=detail.waits_for,
         )
 
     async def _dead_letters(self, key: tuple[str, str], visit: Visit) -> Response:

@@ -7,6 +7,7 @@ own, so that other tests and processes never claim them.
 import datetime as dt
 import functools
 import secrets
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from types import SimpleNamespace
 from unittest import mock
@@ -27,6 +28,7 @@ from pragmatic_ddd.application.events import SubscriberRegistry
 from pragmatic_ddd.application.events.handler_errors import as_failure
 from pragmatic_ddd.application.outbox import backoff
 from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.consumer import ReceivedEvent
 from pragmatic_ddd.ports.deliveries import DeliveryStatus, Registration
 from pragmatic_ddd_app.durable.handlers import Deliveries, DurableHandlers, Events
@@ -36,11 +38,15 @@ from pragmatic_ddd_app.subscribers import Subscription
 from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_pytest.joining import handler_commits_rejected
 from pragmatic_ddd_pytest.rows import RecordedRows, Transactions
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_dicts
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
+from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberSql
 from pragmatic_ddd_sqlalchemy.rows import utc
 
 _MAX_STEPS = 2000
+_MAX_UNCOUNTED = 200  # RetryLater and pause_on have no limit of their own
 
 
 @attrs.frozen(kw_only=True)
@@ -66,7 +72,7 @@ class DurableDeliveries:
     """The deliveries of one test. On an async engine, call it through ``greenlet_spawn``.
 
     Attributes:
-        failures: All failed attempts, in order.
+        failures: All failed attempts in order, except the dead letters that were replayed.
     """
 
     def __init__(self, wiring: Wiring, setup: DurableSetup, rows: RecordedRows) -> None:
@@ -88,6 +94,7 @@ class DurableDeliveries:
         self._events: dict[str, DomainEvent] = {}
         self._errors: list[Exception] = []
         self._batch_errors: list[Exception] = []
+        self._postponed: set[str] = set()  # subscribers with an uncounted failure in this step
 
     def subscribe(self, context: HandlerContext, declared: Sequence[Subscription]) -> None:
         """Build the subscribers without using the database, or raise ``SubscriptionError``."""
@@ -128,17 +135,42 @@ class DurableDeliveries:
     def steps(self, duration: dt.timedelta) -> Iterator[None]:
         """Move the clock forward, and yield whenever something becomes due."""
         end = self._clock.now + duration
+        uncounted: Counter[str] = Counter()
         for _ in range(_MAX_STEPS):
             due = self._transactions.read(self._next_due) if self._events else None
             if due is None or due > end:
                 self._clock.now = end
                 return
             self._clock.now = due
+            self._postponed.clear()
             yield
+            uncounted.update(self._postponed)
+            for name in sorted(self._postponed):
+                if uncounted[name] > _MAX_UNCOUNTED:
+                    raise RuntimeError(
+                        f"subscriber {name!r} raised RetryLater or a pause_on error more than "
+                        f"{_MAX_UNCOUNTED} times in the first {duration - (end - due)}, and these "
+                        "retry without limit: advance by less, or let the handler succeed first"
+                    )
         raise RuntimeError(
             f"deliveries became due {_MAX_STEPS} times within {duration}: advance by less, or "
             "check outbox.retries for a handler that never succeeds"
         )
+
+    def replay(self, name: str) -> int:
+        """Requeue a subscriber's dead letters, and return their number."""
+        if name not in (known := sorted(one.name for one in self._subscribers)):
+            names = ", ".join(known) or "none"
+            raise SubscriptionError(f"the application has no subscriber {name!r}; it has {names}")
+        sql = SubscriberSql(self._setup.tables, self._group, name)
+        query = sql.select([DeliveryStatus.FAILED], *sql.tables.deliveries.c["id", "queue_key"])
+        changes = DeliveryChanges(self._transactions, sql)
+        changes._subscriptions = self._clock  # noqa: SLF001
+        count = changes.replay(self._transactions.read(lambda it: as_dicts(it.execute(query))))
+        self.failures = [
+            one for one in self.failures if one.subscriber != name or one.retry_in is not None
+        ]
+        return count
 
     def close(self) -> None:
         """Delete the test's rows."""
@@ -187,6 +219,8 @@ class DurableDeliveries:
         result, event = item.queue.result, self._events[item.delivery.message.message_id]
         retry_in = result.retry_in if result and result.status is DeliveryStatus.RETRYING else None
         name, attempt = item.queue.subscriber, item.delivery.attempts + 1
+        if result and not result.counted:
+            self._postponed.add(name)
         self.failures.append(
             FailedAttempt(
                 subscriber=name, event=event, error=error, attempt=attempt, retry_in=retry_in

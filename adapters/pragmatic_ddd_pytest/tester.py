@@ -169,6 +169,17 @@ class OutboxTester:
             "advance", functools.partial(self._advance, duration, raise_errors=raise_errors)
         )
 
+    def replay(self, subscriber: str) -> int:
+        """Requeue a durable subscriber's dead letters with new attempts, and return their number.
+
+        They leave ``dead_letters``, and the next ``deliver`` or ``advance`` handles them.
+        """
+        return self._run("replay", functools.partial(self._replay, subscriber))
+
+    async def replay_async(self, subscriber: str) -> int:
+        """Like ``replay``, for an async test."""
+        return await self._run_async(functools.partial(self._replay, subscriber))
+
     async def committed_async(self) -> list[DomainEvent]:
         """Like ``committed``, for an async test."""
         return self._events(await self._run_async(self._rows.committed))
@@ -289,6 +300,13 @@ class OutboxTester:
         self.deliver()
         return not self.pending()
 
+    def _replay(self, subscriber: str) -> int:
+        check_type("subscriber", subscriber, str)
+        durable = self._durable_for("replay")
+        self._rows.check_unlocked()
+        self._dispatcher()
+        return durable.replay(subscriber)
+
     def _advance(self, duration: dt.timedelta, *, raise_errors: bool) -> list[DomainEvent]:
         __tracebackhide__ = True
         check_type("duration", duration, dt.timedelta)
@@ -324,10 +342,9 @@ class OutboxTester:
                 return []
         self._rows.check_unlocked()
         dispatcher, start = self._dispatcher(), len(self._delivered)
-        for service in self._unused_overrides:  # building the handlers has resolved their services
-            name = getattr(service, "__qualname__", service)
-            message = f"no handler asks for {name}: override the type in its annotation instead"
-            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        self._warn_of_unused_overrides()
+        if self._durable is not None:
+            self._durable.run()  # replayed deliveries
         self._drain(dispatcher)
         for together in self._groups(received):
             _dispatch(dispatcher, together)
@@ -339,6 +356,12 @@ class OutboxTester:
             self._drain(dispatcher)
         self._report_error(raise_errors=raise_errors)
         return self._delivered[start:]
+
+    def _warn_of_unused_overrides(self) -> None:
+        for service in self._unused_overrides:  # building the handlers has resolved their services
+            name = getattr(service, "__qualname__", service)
+            message = f"no handler asks for {name}: override the type in its annotation instead"
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
 
     def _report_error(self, *, raise_errors: bool) -> None:
         __tracebackhide__ = True

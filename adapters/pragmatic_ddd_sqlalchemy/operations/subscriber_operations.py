@@ -22,7 +22,7 @@ from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts
-from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows, Row
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, durable_tables
 from pragmatic_ddd_sqlalchemy.operations.delivery_changes import DeliveryChanges
@@ -49,6 +49,8 @@ _IDENTITY = CLAIMED_COLUMNS[CLAIMED_COLUMNS.index("message_id") : CLAIMED_COLUMN
 _SERVED_WITHIN = 3 * HEARTBEAT_INTERVAL
 # A transaction that read the subscription before its removal may still store events for it.
 _INTAKE_SECONDS = 1.0
+# No index covers the event name, so a removal reads the ids of many batches in one scan.
+_BATCHES_PER_SCAN = 200
 
 
 @attrs.frozen(kw_only=True)
@@ -92,10 +94,15 @@ class DeliveryPage:
 
 @attrs.frozen(kw_only=True)
 class DeliveryDetail:
-    """A delivery, and the nearest ones of its queue; see ``MessageDetail``."""
+    """A delivery, and the nearest ones of its queue; see ``MessageDetail``.
+
+    Attributes:
+        waits_for: The subscribers in its ``depends_on`` that have not finished this message.
+    """
 
     entry: DeliveryEntry
     timeline: tuple[DeliveryEntry, ...]
+    waits_for: tuple[str, ...] = ()
 
 
 @attrs.frozen
@@ -137,6 +144,10 @@ class SubscriberOperations:
             lambda it: list(subscriber_statuses(self.tables, self.group, limit, it))
         )
 
+    def with_dead_letters(self) -> list[str]:
+        """Return the names of the subscribers that have dead letters, reading only those rows."""
+        return sorted({name for _, name in self._known([DeliveryStatus.FAILED], registered=False)})
+
     def named(self, name: str) -> "DeliveryOperations":
         """Return the operations on one subscriber.
 
@@ -144,8 +155,9 @@ class SubscriberOperations:
             SubscriptionError: No subscriber has this name, or several groups have one.
         """
         check_type("name", name, str)
-        known = self._transactions.read(functools.partial(known_subscribers, self.tables))
-        known = [one for one in known if self.group in (None, one[0])]
+        known = self._known(())
+        if all(other != name for _, other in known):  # deliveries may outlive their subscription
+            known = self._known(UNFINISHED)
         groups = [group for group, other in known if other == name]
         if len(groups) > 1:
             raise SubscriptionError(
@@ -157,6 +169,14 @@ class SubscriberOperations:
             raise SubscriptionError(f"{scope} has no durable subscriber {name!r}; it has {names}")
         sql = SubscriberSql(self.tables, groups[0], name)
         return DeliveryOperations(self._transactions, sql, self.batch_size)
+
+    def _known(
+        self, statuses: Collection[str], *, registered: bool = True
+    ) -> list[tuple[str, str]]:
+        known = self._transactions.read(
+            lambda it: known_subscribers(self.tables, it, registered=registered, statuses=statuses)
+        )
+        return [one for one in known if self.group in (None, one[0])]
 
     @property
     def _transactions(self) -> StoreTransactions:
@@ -228,7 +248,8 @@ class DeliveryOperations:
             timeline = self._entries([*self._rows(earlier)[::-1], row, *self._rows(later)])
             for entry in timeline:
                 if entry.id == row["id"]:
-                    return DeliveryDetail(entry=entry, timeline=timeline)
+                    names = self._transactions.read(functools.partial(self._waits_for, entry))
+                    return DeliveryDetail(entry=entry, timeline=timeline, waits_for=names)
         return None
 
     def dead_letters(
@@ -290,6 +311,10 @@ class DeliveryOperations:
         _logger.info("%r skipped %d events for subscriber %r: %r", by, changed, self.name, reason)
         return changed
 
+    def is_paused_by_operator(self) -> bool:
+        """Return whether ``pause`` is in effect."""
+        return self._transactions.read(self._subscriptions.read).is_paused(self.name)
+
     def pause(self) -> None:
         """Stop all processes from claiming its deliveries. Events are still stored for it."""
         self._update(is_paused=1)
@@ -334,12 +359,14 @@ class DeliveryOperations:
             return int(total["found"])
 
         def sweep(query: "sa.Select[Any]", delete: Callable[[list[Row]], int]) -> int:
-            deleted, count = 0, self._batch_size
-            while count == self._batch_size:
-                self._transactions.read(check)
-                count = delete(self._rows(query.limit(self._batch_size)))
-                deleted += count
-            return deleted
+            deleted, limit = 0, self._batch_size * _BATCHES_PER_SCAN
+            while True:
+                rows = self._rows(query.limit(limit))
+                for start in range(0, max(len(rows), 1), self._batch_size):  # at least one check
+                    self._transactions.read(check)
+                    deleted += delete(rows[start : start + self._batch_size])
+                if len(rows) < limit:
+                    return deleted
 
         # The subscription goes last, so that an interrupted removal stays visible.
         unfinished = self._select(where, UNFINISHED, columns.id, columns.queue_key)
@@ -352,6 +379,15 @@ class DeliveryOperations:
         dropped += sweep(unfinished, drop)
         _logger.info("removed subscriber %r from %s", self.name, event_type or "all events")
         return dropped
+
+    def _waits_for(self, entry: DeliveryEntry, connection: sa.Connection) -> tuple[str, ...]:
+        if entry.status in FINISHED:
+            return ()
+        message = entry.message
+        found = self._subscriptions.read(connection).registrations(message.event_type)
+        needed = {name for one in found if one.subscriber == self.name for name in one.depends_on}
+        rows = QueueRows(self._sql.tables).unfinished(connection, self.group, [message.message_id])
+        return tuple(sorted(name for _, name in rows if name in needed))
 
     def _check_unserved(self, event_type: str | None, connection: sa.Connection) -> set[str]:
         """Raise if a process serves the subscription. Return the registered event names."""

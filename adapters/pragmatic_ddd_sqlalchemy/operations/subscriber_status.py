@@ -84,14 +84,22 @@ def has_tables(tables: DurableTables, connection: sa.Connection) -> bool:
     return all(one.name in names for one in tables)
 
 
-def known_subscribers(tables: DurableTables, connection: sa.Connection) -> list[tuple[str, str]]:
-    """Return the group and name of those that are registered or have unfinished deliveries."""
+def known_subscribers(
+    tables: DurableTables,
+    connection: sa.Connection,
+    *,
+    registered: bool = True,
+    statuses: Collection[str] = UNFINISHED,
+) -> list[tuple[str, str]]:
+    """Return the group and name of those that are registered or have deliveries in ``statuses``."""
     if not has_tables(tables, connection):
         return []
     key = "consumer_group", "subscriber"
-    registered = sa.select(*tables.subscriptions.c[key])
-    waiting = _by_status(tables.deliveries, UNFINISHED, *tables.deliveries.c[key]).distinct()
-    return sorted((group, name) for group, name in connection.execute(registered.union(waiting)))
+    queries = [sa.select(*tables.subscriptions.c[key])] if registered else []
+    if statuses:
+        queries.append(_by_status(tables.deliveries, statuses, *tables.deliveries.c[key]))
+    rows = (row for one in queries for row in connection.execute(one.distinct()))
+    return sorted({(group, name) for group, name in rows})
 
 
 def subscriber_statuses(

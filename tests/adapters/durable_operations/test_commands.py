@@ -4,6 +4,7 @@ import secrets
 import subprocess
 import sys
 
+import attrs
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
@@ -11,6 +12,7 @@ from sqlalchemy import orm
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_sqlalchemy.operations import subscriber_operations
 from tests.adapters.cli.test_commands import on
+from tests.adapters.console.visitor import text_of, visitor_of
 from tests.adapters.durable.service import (
     HOUR,
     TABLES,
@@ -20,7 +22,8 @@ from tests.adapters.durable.service import (
     publish,
     states,
 )
-from tests.adapters.durable_operations.shop import RETRY
+from tests.adapters.durable.test_store import SHIP
+from tests.adapters.durable_operations.shop import GROUP, RETRY
 from tests.script import ROOT, child_environment
 
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
@@ -47,6 +50,12 @@ def second(event: Echo) -> None: ...
 def run(cli, shop, monkeypatch):
     monkeypatch.setenv("PRAGMATIC_DDD_DATABASE", shop.url)
     return cli
+
+
+@pytest.fixture
+def app_option(shop, monkeypatch):
+    monkeypatch.setitem(globals(), "APP", shop.app)
+    return f"--app {__name__}:APP"
 
 
 def problems(app, check):
@@ -88,8 +97,65 @@ def test_status_shows_what_is_stuck_and_prompts_name_the_effect(run, shop):
     assert "is PENDING, not FAILED" in run("replay a2 --subscriber ship").err
     assert "dependent subscribers" in run("skip --subscriber ship --all --reason test").err
     shop.stop_serving()
-    assert run("subscribers remove ship", typed="n").err.startswith("Drop 2 unfinished events and")
+    assert run("subscribers remove ship", typed="n").err.startswith("Drop 2 unfinished events of")
     assert states(shop.engine) == [("FAILED", 1), ("PENDING", 0)]
+
+
+def test_commands_mention_dead_letters_and_pauses_that_they_do_not_cover(run, shop, app_option):
+    assert "--subscriber" not in run("list").err
+    shop.fail("a1")
+
+    for command in ("list --status failed", "replay --all", "skip --all --reason x", "show a1"):
+        assert "(ship); pass --subscriber" in run(command).err
+    assert "(ship); pass --subscriber" in run(f"dead-letters list {app_option}").err
+    assert run("status").out.startswith("Outbox\n")
+    assert run("replay a1 --subscriber ship --dry-run").err == ""
+    shop.ship.pause()
+    assert "paused by an operator" in run("replay a1 --subscriber ship").err
+
+
+def test_a_delivery_names_its_unfinished_dependency(run, shop):
+    shop.store.register([attrs.evolve(SHIP, subscriber="mail", depends_on=["ship"])])
+    shop.fail("a1")
+
+    assert "for ship" in " ".join(run("show a1 --subscriber mail").out.split())
+    page = visitor_of(shop.app).get(
+        f"/subscriber/message?subscriber=mail&consumer_group={GROUP}&id=a1"
+    )
+    assert "waits for ship" in text_of(page)
+    shop.ship.skip(["a1"], by="operator", reason="test")
+    assert run("show a1 --subscriber mail --json").json["waits_for"] == []
+
+
+def test_status_fails_if_a_durable_application_lacks_a_table(run, shop, app_option):
+    TABLES.queues.drop(shop.engine)
+    try:
+        run(f"status {app_option}").assert_error(1, "is missing")
+        assert run("status").code == 0
+    finally:
+        TABLES.queues.create(shop.engine)
+
+
+def test_lookup_and_removal_do_not_rescan_the_backlog(shop, monkeypatch):
+    monkeypatch.setattr(subscriber_operations, "_INTAKE_SECONDS", 0)
+    monkeypatch.setattr(subscriber_operations, "_BATCHES_PER_SCAN", 3)
+    shop.fail("a1 a2 a3 a4 a5 a6 a7")
+    shop.stop_serving()
+    statements = []
+
+    def record(_connection, _cursor, statement, *_):
+        statements.append(statement)
+
+    sa.event.listen(sa.Engine, "before_cursor_execute", record)
+    try:
+        shop.app.subscribers.named("ship")
+        assert not any("durable_delivery" in one for one in statements)
+        assert shop.ship.remove(event_type="step") == 7
+    finally:
+        sa.event.remove(sa.Engine, "before_cursor_execute", record)
+
+    scans = [one for one in statements if "delivery.event_type" in one and "LIMIT" in one]
+    assert len(scans) == 3  # six rows, one row, and the final check
 
 
 def test_invalid_arguments_are_named(run, shop):

@@ -334,3 +334,36 @@ def test_assertions_on_failures_need_durable_subscribers(app, outbox_tester):
     for use in (lambda: outbox.dead_letters, lambda: outbox.deliver(raise_errors=False)):
         with pytest.raises(RuntimeError, match=r"needs Application\(durable=True\)"):
             use()
+
+
+@with_and_without_rollback
+def test_a_dead_letter_can_be_replayed(app, outbox):
+    shelves = {}
+
+    @app.subscriber("packing", retry=Retry(attempts=1))
+    def pack(event: OrderPaid):
+        del shelves[event.aggregate_id]
+
+    outbox.deliver(paid("a"), raise_errors=False)
+    shelves["a"] = 1
+
+    assert outbox.replay("packing") == 1
+    outbox.deliver()
+
+    assert (shelves, outbox.dead_letters, outbox.replay("packing")) == ({}, [], 0)
+    with pytest.raises(SubscriptionError, match="it has packing"):
+        outbox.replay("pack")
+
+
+@pytest.mark.parametrize("error", [ConnectionError, lambda: RetryLater(SECOND)])
+def test_advance_stops_early_at_failures_that_use_no_attempts(app, outbox, error, monkeypatch):
+    monkeypatch.setattr("pragmatic_ddd_pytest.durable._MAX_UNCOUNTED", 5)
+
+    @app.subscriber("carrier", retry=Retry(pause_on=[ConnectionError]))
+    def ship(_: OrderPaid):
+        raise error()
+
+    buy(app, "o-1")
+
+    with pytest.raises(RuntimeError, match="'carrier' raised RetryLater or a pause_on error"):
+        outbox.advance(dt.timedelta(days=7), raise_errors=False)
