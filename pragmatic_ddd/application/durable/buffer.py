@@ -20,7 +20,7 @@ from pragmatic_ddd.application.durable.processing import Item
 from pragmatic_ddd.application.durable.subscribers import DurableSubscriber
 from pragmatic_ddd.ports.deliveries import ClaimedDelivery, ClaimedQueue
 
-_PREFETCH_SECONDS = 0.25
+_PREFETCH_SECONDS = 0.4
 _MAX_HOLD_SECONDS = 1.0
 _SMOOTHING = 0.2
 

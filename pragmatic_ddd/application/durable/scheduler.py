@@ -19,7 +19,7 @@ from pragmatic_ddd.ports.deliveries import ClaimedQueue, DeliveryResult, Deliver
 
 _logger = logging.getLogger(__name__)
 
-_BUSY_TICK_SECONDS = 0.1
+_BUSY_TICK_SECONDS = 0.25
 _REMINDER_SECONDS = 60.0
 _RELEASE_SECONDS = 3.0
 _RENEW_AT = 2 / 3  # of the lease remaining
