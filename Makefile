@@ -12,7 +12,8 @@ COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --
 INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes -r
 GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-grpc sqlalchemy testing)
 SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES)) $(PARTS)
-QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds
+QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds \
+	tests/adapters/durable/test_store.py tests/adapters/durable/test_failures.py
 
 define REQUIRE_PYTHON
 @$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required; select one with: make PYTHON=python3.12 ...")'
