@@ -183,7 +183,6 @@ class NativeConsumer:
 
     def _started_handle(self) -> int:
         self._report_unsafe_names()
-        self._report_rebalance_stall()
         native = self.library.functions
         name_servers = self.name_servers.resolved()
         store_initial_offsets(name_servers, self.group, self.topics, self.credentials)
@@ -224,15 +223,6 @@ class NativeConsumer:
                     topic,
                     self.group,
                 )
-
-    def _report_rebalance_stall(self) -> None:
-        if self.library.version is not None and self.library.version[:2] == (2, 1):
-            _logger.warning(
-                "consumer of %s: librocketmq 2.1 can stop consuming a queue that it loses in a "
-                "rebalance and gets back. Restart the other consumers after one has left the "
-                "group, or use rocketmq+grpc://; `pragmatic-ddd doctor` shows the lag",
-                self.group,
-            )
 
     def _deliver(self, _consumer: int | None, handle: int) -> int:
         """Return a status to the library. An exception would leave the result undefined."""

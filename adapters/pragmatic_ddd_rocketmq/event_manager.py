@@ -338,6 +338,13 @@ class RocketMqEventManager(ConfiguredEventManager):
         group = self.config.consumer_group
         if library is None or group is None:
             return None
+        if library.version is not None and library.version[:2] == (2, 1):
+            _logger.warning(
+                "consumer of %s: librocketmq 2.1 can stop consuming a queue that it loses in a "
+                "rebalance and gets back. Restart the other consumers after one has left the "
+                "group, or use rocketmq+grpc://; `pragmatic-ddd doctor` shows the lag",
+                group,
+            )
         writer = DeadLetterWriter(
             group=group,
             max_body_bytes=MAX_BODY_BYTES,

@@ -120,7 +120,6 @@ def test_a_group_name_that_can_crash_an_old_library_is_reported(name, is_unsafe,
             consumer.start()
 
         assert ("can crash this process" in caplog.text) == (is_unsafe and version == "2.1.0")
-        assert ("can stop consuming a queue" in caplog.text) == (version == "2.1.0")
 
 
 def test_a_message_is_copied_whole() -> None:
