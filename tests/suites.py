@@ -39,6 +39,7 @@ _SUITES = {
     "redis": (_WAITING, ["tests/adapters/redis"]),
     "acceptance": (_BUSY, ["tests/acceptance"]),
     "contracts": (_BUSY, ["tests/contracts"]),
+    "durable": (_WAITING, ["tests/adapters/durable", "tests/adapters/durable_operations"]),
     "unit": (_WAITING, ["tests/unit"]),
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
 }

@@ -114,8 +114,8 @@ def test_a_paused_subscriber_probes_with_one_event_and_resumes(app, database):
             raise ConnectionError
         session.add_all(Note(label=one.label) for one in events)
 
+    publish(app, "a1 a2 a3")
     with app:
-        publish(app, "a1 a2 a3")
         eventually(lambda: len(notes(database)) == 3)
     assert (sizes, notes(database)) == ([3, 1, 1, 1, 2], ["a1", "a2", "a3"])
 

@@ -100,7 +100,10 @@ def test_async_subscribers_run_as_coroutines(database, driver):
 
 @pytest.mark.parametrize(
     ("database", "driver"),
-    [_driver("postgresql", "postgresql+psycopg2"), _driver("postgresql", "postgresql+pg8000")],
+    [
+        _driver("postgresql", "postgresql+psycopg2", pytest.mark.slow),
+        _driver("postgresql", "postgresql+pg8000"),
+    ],
     indirect=["database"],
 )
 def test_other_drivers_deliver_and_retry(database, new_engine, driver):
