@@ -10,12 +10,11 @@ from typing import Protocol, TypeVar
 import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 
-from pragmatic_ddd.application.outbox.delivery.timeouts import watchdog
-from pragmatic_ddd.ports.outbox import StoreCall, current_store_call
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
+from pragmatic_ddd_sqlalchemy.store.notifications import store_call
 from pragmatic_ddd_sqlalchemy.tables import outbox_message
 from pragmatic_ddd_sqlalchemy.transactions import StoreTransactions
 
@@ -71,20 +70,8 @@ class DeliveryTransactions:
         self._inner.pool.close()
 
     def _limited(self, run: Callable[[], T]) -> T:
-        call = StoreCall(timeout=self._timeout, batch_bytes=0)
-        seconds = self._timeout.total_seconds()
-
-        def interrupt() -> float:
-            if call.interrupt is not None:
-                call.interrupt()
-            return seconds
-
-        token = current_store_call.set(call)
-        try:
-            with watchdog().watching(seconds, interrupt):
-                return run()
-        finally:
-            current_store_call.reset(token)
+        with store_call(self._timeout) as watch, watch:
+            return run()
 
     def _run(self, connection: sa.Connection, work: Callable[[sa.Connection], T]) -> T:
         if connection.dialect.name == "postgresql":

@@ -61,9 +61,9 @@ def _name_of(table: sa.Table, connection: sa.Connection) -> dict[str, str | None
 
 
 @contextlib.contextmanager
-def store_call() -> Iterator[Watch]:
+def store_call(timeout: dt.timedelta | None = None) -> Iterator[Watch]:
     """Run a block as a ``StoreCall``, and yield a watch that interrupts it when it is overdue."""
-    call = StoreCall(timeout=_TIMEOUT, batch_bytes=0)
+    call = StoreCall(timeout=timeout or _TIMEOUT, batch_bytes=0)
     seconds = call.timeout.total_seconds()
 
     def interrupt() -> float:
