@@ -74,6 +74,16 @@ _MYSQL_HAS_PEER = sa.text("""
 SHOW GLOBAL VARIABLES WHERE Value = 'ON' AND Variable_name IN ('read_only', 'innodb_read_only',
     'wsrep_on', 'group_replication_enforce_update_everywhere_checks')
 """)
+# A shared advisory lock marks a transaction, and its second key is the limit in seconds.
+_LIMITED = 0x70646464
+_POSTGRESQL_TERMINATE_SUSPENDED = sa.text("""
+SELECT pid, pg_terminate_backend(pid) FROM pg_stat_activity AS a
+WHERE datname = current_database() AND usename = session_user AND state = 'active'
+AND wait_event_type = 'Client' AND clock_timestamp() - state_change > (
+    SELECT CAST(max(objid) AS bigint) * interval '1 second' FROM pg_locks AS l
+    WHERE l.pid = a.pid AND locktype = 'advisory' AND objsubid = 2
+    AND CAST(classid AS bigint) = :marker)
+""").bindparams(marker=_LIMITED)
 
 
 class SessionState(enum.Enum):
@@ -260,6 +270,22 @@ def interruptible(engine: sa.Engine) -> Iterator[Checkout | None]:
     with Checkout(engine, call.timeout.total_seconds()) as checkout:
         call.interrupt = checkout.interrupt
         yield checkout
+
+
+def suspension_limit(seconds: int) -> str:
+    """Return a PostgreSQL call that makes ``terminate_suspended`` apply to its transaction."""
+    return f"pg_try_advisory_xact_lock_shared({_LIMITED}, {seconds:d})"
+
+
+def terminate_suspended(connection: sa.Connection) -> None:
+    """Terminate this user's marked sessions whose client has stopped in the middle of a statement.
+
+    PostgreSQL counts them as active, so ``idle_in_transaction_session_timeout`` does not apply.
+    """
+    with _optional(connection, "terminate the sessions of suspended processes"):
+        connection.execute(_POSTGRESQL_LOGIN_ROLE)
+        for session_id, _ in connection.execute(_POSTGRESQL_TERMINATE_SUSPENDED):
+            _logger.warning("terminated server session %d of an unresponsive process", session_id)
 
 
 def _replace_connections(engine: sa.Engine) -> None:

@@ -4,6 +4,7 @@ import contextlib
 import datetime as dt
 import math
 import threading
+import time
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
@@ -12,6 +13,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from pragmatic_ddd_sqlalchemy.connections.pools import capacity_of
 from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
+from pragmatic_ddd_sqlalchemy.connections.timeouts import suspension_limit, terminate_suspended
 from pragmatic_ddd_sqlalchemy.dialects import outbox_dialect
 from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables
 from pragmatic_ddd_sqlalchemy.store.notifications import store_call
@@ -49,7 +51,9 @@ class DeliveryTransactions:
         settings = dict.fromkeys(_DISABLED, "off")
         settings["idle_in_transaction_session_timeout"] = f"{self._idle_seconds}s"
         calls = (f"set_config('{name}', '{value}', true)" for name, value in settings.items())
-        self._postgresql_opening = f"SELECT {', '.join(calls)}"
+        limit = suspension_limit(2 * self._idle_seconds)  # its own process would have given up
+        self._postgresql_opening = f"SELECT {', '.join(calls)}, {limit}"
+        self._terminate_at = 0.0
         writers = _MAX_CONNECTIONS if dialect.has_concurrent_writers else 1
         self._slots = threading.Semaphore(min(writers, capacity_of(engine) or writers))
 
@@ -75,6 +79,9 @@ class DeliveryTransactions:
 
     def _run(self, connection: sa.Connection, work: Callable[[sa.Connection], T]) -> T:
         if connection.dialect.name == "postgresql":
+            if (now := time.monotonic()) >= self._terminate_at:
+                self._terminate_at = now + self._idle_seconds / 2
+                terminate_suspended(connection)
             connection.exec_driver_sql(self._postgresql_opening)
         if connection.dialect.name in ("postgresql", "sqlite"):
             return work(connection)

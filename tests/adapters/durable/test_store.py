@@ -1,5 +1,6 @@
 """The delivery store's protocol, step by step on each database."""
 
+import contextlib
 import datetime as dt
 import random
 import threading
@@ -10,6 +11,8 @@ import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.util import await_only
 
 from pragmatic_ddd.application.durable.intake import Intake
 from pragmatic_ddd.errors import (
@@ -35,6 +38,7 @@ from tests.adapters.durable.service import (
     TABLES,
     change,
     on_every_database,
+    on_postgresql,
     on_servers,
     pass_time,
     rows,
@@ -42,6 +46,7 @@ from tests.adapters.durable.service import (
 )
 from tests.databases import EVERY_DATABASE, own_database
 
+SECOND = dt.timedelta(seconds=1)
 SHIP = Registration(subscriber="ship", event_type="step")
 MAIL = Registration(subscriber="mail", event_type="step")
 DEAD = DeliveryResult(status=DeliveryStatus.FAILED, error="né\0 🙂", traceback="'\\%", counted=True)
@@ -227,6 +232,28 @@ def test_the_server_ends_the_transaction_of_a_suspended_process(store, new_engin
         suspended.write(hold)
     suspended.close()
     assert labels(claim(store)) == "a1 a2"
+
+
+@on_postgresql
+def test_a_transaction_suspended_within_a_statement_is_terminated(store, database, monkeypatch):
+    monkeypatch.setattr("pragmatic_ddd_sqlalchemy.durable.transactions._MIN_TIMEOUT", 2 * SECOND)
+    store.store(events("a1"))
+    engine = create_async_engine(database.url.set(drivername="postgresql+asyncpg"))
+    suspended = DeliveryTransactions(engine.sync_engine, TABLES, SECOND)
+    suspended._timeout = HOUR  # a suspended process cannot interrupt itself
+    others = DeliveryTransactions(database, TABLES, SECOND)
+    other, claimed = SqlAlchemyDeliveryStore(others, TABLES, "shop", HOUR), []
+
+    def hold(connection):
+        connection.execute(sa.select(TABLES.queues).with_for_update())
+        # The session stays active until the statement is executed, so no server timeout applies.
+        await_only(connection.connection.driver_connection.prepare("SELECT 42"))
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(eventually, lambda: claimed.extend(claim(other)) or claimed).result()
+
+    with contextlib.closing(suspended), contextlib.closing(others), pytest.raises(OutboxStoreError):
+        suspended.write(hold)
+    assert labels(claimed) == "a1"
 
 
 @on_every_database
