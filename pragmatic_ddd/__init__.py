@@ -3,7 +3,7 @@
 .. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
 """
 
-from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Entity
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Entity, Saga, handles, starts_with
 from pragmatic_ddd.errors import DomainError, PragmaticError
 from pragmatic_ddd.ports import IEventManager, IEventSerializer, IOutboxStore, IUnitOfWork
 
@@ -17,4 +17,7 @@ __all__ = [
     "IOutboxStore",
     "IUnitOfWork",
     "PragmaticError",
+    "Saga",
+    "handles",
+    "starts_with",
 ]

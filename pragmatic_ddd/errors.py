@@ -15,6 +15,7 @@ Errors marked ``*`` are retryable::
     ├── ReconciliationError *
     ├── ConfigurationError
     ├── SubscriptionError
+    ├── SagaCorrelationError
     ├── EventTypeError
     └── InfrastructureError
         ├── EventPublishError *
@@ -96,6 +97,7 @@ __all__ = [
     "PartitionUnavailableError",
     "PragmaticError",
     "ReconciliationError",
+    "SagaCorrelationError",
     "ScrollPositionError",
     "SourceFailedError",
     "SourceUnavailableError",
@@ -337,6 +339,10 @@ class SubscriptionError(PragmaticError):
     Raised at registration for a duplicate code or a dependency cycle, at startup for a missing
     dependency, and when publishing to an unknown subscriber.
     """
+
+
+class SagaCorrelationError(PragmaticError):
+    """An event has an invalid correlation key or no saga instance, and is dead-lettered."""
 
 
 class EventTypeError(PragmaticError):

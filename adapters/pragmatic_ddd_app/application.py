@@ -12,6 +12,8 @@
 import contextlib
 import datetime as dt
 import functools
+import itertools
+import zoneinfo
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -36,7 +38,8 @@ from pragmatic_ddd.application.health import HealthReport
 from pragmatic_ddd.application.outbox.encoding import LARGEST_PAYLOAD_BYTES, HeaderSource
 from pragmatic_ddd.application.signals import ChildSignalReset
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
-from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Saga
+from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import (
     IBroadcastMessenger,
     IConfigurationSource,
@@ -53,11 +56,14 @@ from pragmatic_ddd_app.broadcast import ApplicationMessenger
 from pragmatic_ddd_app.cdc import connector_for
 from pragmatic_ddd_app.checks import ApplicationChecks
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
+from pragmatic_ddd_app.durable.recurring import EventSource, Missed
+from pragmatic_ddd_app.durable.sagas import declarations_of
 from pragmatic_ddd_app.health import HealthResponse, health_server, respond
 from pragmatic_ddd_app.lifecycle import Lifecycle, run_until_signal
 from pragmatic_ddd_app.messaging import Messaging
 from pragmatic_ddd_app.middleware import Middleware
 from pragmatic_ddd_app.router import (
+    Declaration,
     DeclaresSubscribers,
     Router,
     checked_routers,
@@ -65,9 +71,6 @@ from pragmatic_ddd_app.router import (
     watch,
 )
 from pragmatic_ddd_app.sessions import SessionFactory
-from pragmatic_ddd_app.subscribers import (
-    Subscription,
-)
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_relay import RelayApplication
@@ -107,8 +110,9 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
             that are due, and ``consume`` runs the subscribers. Events are stored in every role.
         durable: Whether to store each received event for each subscriber, and handle it from the
             database, so that a failure delays only that subscriber and that aggregate. This adds
-            three tables to ``metadata``.
-        routers: Their subscribers become the application's.
+            five tables to ``metadata``. Scheduled events and sagas need it.
+        sagas: The saga classes. ``saga`` adds one with options.
+        routers: Their subscribers and sagas become the application's.
         container: Provides the services that handlers name in their parameters' annotations.
         middleware: Functions that take a ``MessageContext`` and return a context manager, sync or
             async, to run around each handler and its commit. The first is the outermost.
@@ -162,6 +166,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         source: str = DEFAULT_SOURCE,
         roles: Roles = ALL_ROLES,
         durable: bool = False,
+        sagas: Iterable[type[Saga]] = (),
         routers: Iterable[Router] = (),
         container: punq.Container | None = None,
         middleware: Iterable[Middleware] = (),
@@ -181,6 +186,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         tracing: bool = True,
     ) -> None:
         routers = checked_routers(routers)
+        declared = [*map(subscriptions_of, routers), declarations_of(sagas)]
         self._messaging = Messaging(
             events=events,
             settings=settings,
@@ -191,6 +197,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
             group=group,
             source=source,
             event_manager=event_manager,
+            declared=itertools.chain(*declared),
         )
         self._wiring = wiring = Wiring(
             engine,
@@ -202,6 +209,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
             store=store,
             sessions=sessions,
             archive=archive,
+            durable=durable,
             headers=headers,
             detect_gaps=detect_gaps,
             largest_payload_bytes=largest_payload_bytes,
@@ -210,8 +218,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         )
         self._subscriptions = Subscriptions(
             wiring,
-            [subscriptions_of(router) for router in routers],
-            durable=durable,
+            declared,
             container=container,
             messenger=lambda: self.messenger,
             middleware=middleware,
@@ -230,8 +237,39 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         )
         watch(routers, self)
 
-    def _declare(self, subscription: Subscription) -> None:
+    def _declare(self, subscription: Declaration) -> None:
         self._subscriptions.add(subscription)
+
+    def recurring(
+        self,
+        name: str,
+        cron: str,
+        *,
+        timezone: str | zoneinfo.ZoneInfo = "UTC",
+        event: EventSource,
+        missed: Missed = "latest",
+    ) -> None:
+        """Publish one event for each tick of a cron expression, however many processes run.
+
+        It needs ``durable=True``, the ``cron`` extra, and a process with the ``relay`` role.
+
+        Args:
+            name: A stable name, such as ``nightly-report``.
+            cron: Minute, hour, day, month and weekday, optionally preceded by the second.
+            timezone: The expression's time zone, such as ``Europe/Berlin``.
+            event: An event class, whose ``aggregate_id`` becomes ``name``; an event; or a function
+                that takes the tick's time and returns one. The function must have no side effects,
+                and is also called now as a check. ``occurred_at`` is the tick's time.
+            missed: Whether to publish the ``latest`` or ``all`` of the ticks during a downtime.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or the application is running.
+            EventSerializationError: The event is not in ``events``, or cannot be serialized.
+        """
+        if (durable := self._subscriptions.durable) is None or self.is_running:
+            fix = "declare it before the start" if durable else "pass Application(durable=True)"
+            raise ConfigurationError([f"recurring event {name!r}: {fix}"])
+        durable.add_recurring(name, cron, str(timezone), event, missed)
 
     @overload
     def session(self: "Application[sa.Engine]") -> Session: ...
@@ -457,7 +495,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         """Block until the outbox has nothing left to send; return ``False`` on timeout.
 
         Without a broker, the subscribers have then run too. With ``durable=True``, it waits for the
-        deliveries that are due or running, but not for retries and delays. With change data
+        timers and deliveries that are due or running, but not for later ones. With change data
         capture, it waits for the confirmations. On an event loop, use
         ``await asyncio.to_thread(app.wait_until_idle)``.
 

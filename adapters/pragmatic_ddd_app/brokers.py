@@ -3,7 +3,7 @@
 import importlib
 import importlib.metadata
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, TypeVar
 
 import attrs
@@ -132,6 +132,7 @@ def broker_at(
     topic: str | ITopicResolver | None,
     group: str | None,
     events: Sequence[type[DomainEvent]],
+    timeouts: Collection[type[DomainEvent]] = (),
     settings: IConfigurationSource,
 ) -> Broker:
     """Read a broker's settings. The arguments take precedence over ``settings``.
@@ -153,10 +154,26 @@ def broker_at(
     if topic is None or isinstance(topic, str):
         topic = ConfigurableTopicResolver(source, broker_rule=adapter.load(adapter.topic_rule))
         try:
-            topic.check(events)
+            topic.check(routed(events, timeouts, topic))
         except ConfigurationError as error:
             raise _error(f'topic: pass a valid name, such as topic="shop" ({error})') from None
     return Broker(adapter, config, topic)
+
+
+def routed(
+    events: Sequence[type[DomainEvent]],
+    timeouts: Collection[type[DomainEvent]],
+    resolver: ITopicResolver | None,
+) -> list[type[DomainEvent]]:
+    """Return the events, except the possible timeouts of sagas that have no topic."""
+    found = list(events)
+    for one in timeouts:
+        try:
+            if resolver is not None:
+                resolver.resolve(one.event_type, subscriber=None)
+        except (ConfigurationError, LookupError):
+            found.remove(one)
+    return found
 
 
 def _parsed(url: object) -> tuple[_Adapter, str]:

@@ -135,17 +135,18 @@ class Lifecycle:
         roles = frozenset(["relay"] if self.wiring.messaging.has_broker else ["relay", "consume"])
         runtime = Runtime(self.wiring, self.subscriptions, roles, checks_only=True)
         parts = (runtime, runtime.manager, runtime.confirmation, runtime.purge, runtime.durable)
-        lifecycles = [one for one in parts if one is not None]
+        lifecycles = [one for one in (*parts, runtime.timers) if one is not None]
         idle_at: object = None
 
         def is_idle() -> bool:
-            """Return whether no handler has run since the last call, so none raised an event."""
+            """Return whether no timer or handler can have raised an event since the last call."""
             nonlocal idle_at
-            if runtime.durable is None or not runtime.durable.consumes:
-                return True
-            scheduler, before = runtime.durable.scheduler, idle_at
-            idle_at = scheduler.activity if scheduler.is_idle() else None
-            return idle_at is not None and idle_at is before
+            durable, before = runtime.durable, idle_at
+            scheduler = durable.scheduler if durable and durable.consumes else None
+            sources = [one for one in (runtime.timers, scheduler) if one is not None]
+            is_busy = not all(one.is_idle() for one in sources)
+            idle_at = None if is_busy else [one.activity for one in sources]
+            return not sources or (not is_busy and idle_at == before)
 
         relay = runtime.container.resolve(OutboxRelay)
         return RelayApplication(relay=relay, lifecycles=lifecycles, is_idle=is_idle)

@@ -21,7 +21,8 @@ from pragmatic_ddd.ports import (
     ITopicResolver,
 )
 from pragmatic_ddd_app.arguments import checked_events, serializer_for, settings_source
-from pragmatic_ddd_app.brokers import Broker, broker_at
+from pragmatic_ddd_app.brokers import Broker, broker_at, routed
+from pragmatic_ddd_app.durable.sagas import possible_timeouts
 from pragmatic_ddd_app.unknown_settings import KeyRecorder
 from pragmatic_ddd_local import (
     InMemoryEventManager,
@@ -55,6 +56,7 @@ class Messaging:
         group: Its consumer group, if it has one.
         has_broker: Whether events leave the process.
         misses_broker: Whether a topic or a group was passed without a broker.
+        routed: The events, except the timeouts of sagas that have no topic.
     """
 
     def __init__(
@@ -69,21 +71,29 @@ class Messaging:
         group: str | None,
         source: str,
         event_manager: IEventManager | Callable[[IEventSerializer], IEventManager] | None,
+        declared: Iterable[object] = (),
     ) -> None:
         self.events, self.settings = checked_events(events), settings_source(settings)
         self.serializer = serializer_for(serializer, self.events)
         self.metrics = NoMetrics() if metrics is None else metrics
         check_port("metrics", self.metrics, IEventMetrics)
         self._source, self._given = source, event_manager
+        timeouts = possible_timeouts(declared, self.events)
         self.is_custom = event_manager is not None
         self.broker: Broker | None = None
         if broker is not None:
             if event_manager is not None:
                 raise ConfigurationError(["pass either broker or event_manager, not both"])
             self.broker = broker_at(
-                broker, topic=topic, group=group, events=self.events, settings=self.settings
+                broker,
+                topic=topic,
+                group=group,
+                events=self.events,
+                timeouts=timeouts,
+                settings=self.settings,
             )
         self.inspected = manager = self.new_event_manager()
+        self.routed = routed(self.events, timeouts, getattr(manager, "topics", None))
         self.config: object = getattr(manager, "config", None)
         self.group: str | None = getattr(self.config, "consumer_group", None)
         self.has_broker = not isinstance(manager, InMemoryEventManager | ThreadPoolEventManager)

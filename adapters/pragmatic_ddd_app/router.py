@@ -10,14 +10,17 @@ import attrs
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.durable.config import Retry
+from pragmatic_ddd.domain import Saga
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.inbox import IGapPolicy
 from pragmatic_ddd_app.durable.options import DurableOptions
+from pragmatic_ddd_app.durable.sagas import SagaDeclaration, SagaTopics, declarations_of
 from pragmatic_ddd_app.middleware import Middleware, checked_middleware
 from pragmatic_ddd_app.subscribers import Condition, InboxChoice, Subscription
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., object])
+Declaration = Subscription | SagaDeclaration
 
 
 class DeclaresSubscribers(ABC):
@@ -29,7 +32,7 @@ class DeclaresSubscribers(ABC):
         """Whether its subscribers can no longer be changed."""
 
     @abstractmethod
-    def _declare(self, subscription: Subscription) -> None: ...
+    def _declare(self, subscription: Declaration) -> None: ...
 
     def subscriber(
         self,
@@ -114,25 +117,56 @@ class DeclaresSubscribers(ABC):
 
         return subscribe
 
+    def saga(
+        self,
+        saga: type[Saga],
+        *,
+        topic: SagaTopics = None,
+        concurrency: int = 1,
+        retry: Retry | None = None,
+    ) -> None:
+        """Add a saga with options, instead of listing it in ``sagas``.
+
+        Args:
+            saga: A mapped subclass of ``Saga``. It runs as a durable subscriber with its name.
+            topic: As for ``subscriber``, or a mapping from event classes to their topics. There,
+                ``None`` marks a timeout, for which no topic is consumed.
+            concurrency: How many events each process handles at once.
+            retry: What happens when one of its methods raises an exception.
+
+        Raises:
+            SubscriptionError: The class or an option is invalid, or the application is running.
+        """
+        options = DurableOptions(concurrency=concurrency, retry=retry)
+        declared = SagaDeclaration(saga=saga, topic=topic, options=options)
+        if self.is_running:
+            raise declared.error("declare sagas before the application starts")
+        self._declare(declared)
+
 
 class Router(DeclaresSubscribers):
     """A group of subscribers that needs no engine. Pass it to any number of applications.
 
     Args:
         middleware: Runs around each of its subscribers, inside the application's middleware.
+        sagas: Its saga classes. ``saga`` adds one with options.
     """
 
-    def __init__(self, *, middleware: Iterable[Middleware] = ()) -> None:
+    def __init__(
+        self, *, middleware: Iterable[Middleware] = (), sagas: Iterable[type[Saga]] = ()
+    ) -> None:
         self._middleware = checked_middleware(middleware)
-        self._subscriptions: list[Subscription] = []
+        self._subscriptions: list[Declaration] = []
         self._applications: WeakSet[DeclaresSubscribers] = WeakSet()
+        for one in declarations_of(sagas):
+            self._declare(one)
 
     @property
     def is_running(self) -> bool:
         """Whether an application that has this router is running."""
         return any(application.is_running for application in self._applications)
 
-    def _declare(self, subscription: Subscription) -> None:
+    def _declare(self, subscription: Declaration) -> None:
         self._subscriptions.append(attrs.evolve(subscription, middleware=self._middleware))
 
 
@@ -146,7 +180,7 @@ def checked_routers(routers: object) -> list[Router]:
     return found
 
 
-def subscriptions_of(router: Router) -> Sequence[Subscription]:
+def subscriptions_of(router: Router) -> Sequence[Declaration]:
     """Return a live view of a router's subscribers, which can grow until the start."""
     return router._subscriptions  # noqa: SLF001
 

@@ -14,14 +14,18 @@ from pragmatic_ddd.application.capabilities import IReportsHealth, IWaitsUntilId
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.application.outbox import ConfirmationLoop, EagerOutboxPublisher, OutboxRelay
 from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app.cdc import confirmation_for, database_problem
 from pragmatic_ddd_app.durable.runtime import DurableRuntime
+from pragmatic_ddd_app.durable.setup import DurableSetup
 from pragmatic_ddd_app.durable.stranded import warn_of_stranded_deliveries
+from pragmatic_ddd_app.durable.timer_loop import TimerLoop
 from pragmatic_ddd_app.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.notifier import Senders
 from pragmatic_ddd_app.retention import InboxPurge
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
 
 _logger = logging.getLogger(__name__)
 
@@ -34,6 +38,9 @@ class Runtime:
     With ``checks_only``, it prepares the database, and the caller starts the parts.
     """
 
+    durable: DurableRuntime | None = None
+    timers: TimerLoop | None = None
+
     def __init__(
         self,
         wiring: Wiring,
@@ -44,9 +51,8 @@ class Runtime:
     ) -> None:
         self._wiring, self._subscriptions, self._roles = wiring, subscriptions, roles
         self._checks_only = checks_only
-        self.durable: DurableRuntime | None = None
-        if (setup := subscriptions.durable) is not None and setup.group is not None:
-            self.durable = DurableRuntime(wiring, subscriptions, setup, setup.group, roles)
+        if subscriptions.durable is not None:
+            self._add_durable_parts(subscriptions.durable)
         self.manager = (
             self.durable.manager if self.durable else wiring.messaging.new_event_manager()
         )
@@ -85,8 +91,11 @@ class Runtime:
             stack.enter_context(InboxGroupMonitor(uses, wiring.store, limited))
             if subscriptions.run_by(roles):
                 warn_of_stranded_deliveries(wiring, subscriptions)
+            if (setup := subscriptions.durable) is not None:
+                stack.callback(self._transactions.close)
+                if setup.recurring and "relay" in roles:
+                    self._transactions.write(setup.register_recurring)
             if self.durable is not None:
-                stack.callback(self.durable.close)
                 self.durable.register()
             if roles and not self._checks_only:
                 self._start_parts(stack)
@@ -103,7 +112,11 @@ class Runtime:
 
     def health(self) -> dict[str, ComponentHealth]:
         """Return the state of each part that runs."""
-        parts = {"relay": self.senders.relay, "confirmation": self.confirmation}
+        parts = {
+            "relay": self.senders.relay,
+            "confirmation": self.confirmation,
+            "timers": self.timers,
+        }
         found = {name: part.check_health() for name, part in parts.items() if part is not None}
         if self._subscriptions.run_by(self._roles) and self._subscriptions.receives:
             health = self.manager.check_health() if offers(self.manager, IReportsHealth) else None
@@ -128,11 +141,37 @@ class Runtime:
     def _is_idle(self) -> bool:
         scheduler = self.durable.scheduler if self.durable and self.durable.consumes else None
         activity = scheduler and scheduler.activity
+        if self.timers is not None and not self.timers.is_idle():
+            return False
         rows = self._wiring.store.backlog()
         if rows.pending or rows.processing or rows.unconfirmed:
             return False
         # A handler that ended between the two queries may have raised another event.
         return scheduler is None or (scheduler.is_idle() and scheduler.activity is activity)
+
+    def _add_durable_parts(self, setup: DurableSetup) -> None:
+        wiring, roles, config = self._wiring, self._roles, setup.config
+        self._transactions = DeliveryTransactions(wiring.store.engine, setup.tables, config.lease)
+        if setup.group is not None:
+            self.durable = DurableRuntime(
+                wiring,
+                self._subscriptions,
+                setup,
+                setup.group,
+                roles,
+                transactions=self._transactions,
+            )
+        firing = setup.firing(roles, self.durable.store if self.durable else None)
+
+        def on_fired(kind: TimerKind) -> None:
+            if kind in (TimerKind.EVENT, TimerKind.RECURRING):
+                self.container.resolve(OutboxRelay).wake()
+            elif self.durable is not None:
+                self.durable.scheduler.wake(firing.sagas)
+
+        if roles:  # a process that fires none still reports the overdue ones
+            metrics = wiring.messaging.metrics
+            self.timers = TimerLoop(firing, self._transactions, config, metrics, on_fired)
 
     def _start_parts(self, stack: contextlib.ExitStack) -> None:
         relay: OutboxRelay = self.container.resolve(OutboxRelay)  # checks the settings
@@ -153,6 +192,9 @@ class Runtime:
         if self.durable is not None:  # it stops first, so that its handlers' events are still sent
             stack.callback(self.durable.shutdown)
             self.durable.start()
+        if self.timers is not None:
+            stack.callback(self.timers.shutdown)
+            self.timers.start()
 
     def _validate(self) -> None:
         wiring, roles = self._wiring, self._roles

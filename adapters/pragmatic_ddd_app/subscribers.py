@@ -20,6 +20,7 @@ from pragmatic_ddd.ports.inbox import IGapPolicy, IInbox
 from pragmatic_ddd_app.durable.options import DurableOptions
 from pragmatic_ddd_app.injection import Parameter, Source, annotation_of, parameters_of
 from pragmatic_ddd_app.middleware import Middleware
+from pragmatic_ddd_sqlalchemy.durable.saga_handler import SagaHandler
 
 InboxChoice = bool | Literal["watermark"] | IInbox[Any]
 Condition = Callable[[Any], bool | Awaitable[bool]]
@@ -34,6 +35,8 @@ class Subscription:
         middleware: That of its router.
         event_types: The events that it handles. Set by ``resolved``.
         parameters: What the handler takes after the event. Set by ``resolved``.
+        saga: The saga that it belongs to, if any.
+        is_local: Whether its event is a saga's timeout that comes from no topic.
     """
 
     name: str
@@ -49,6 +52,8 @@ class Subscription:
     middleware: Sequence[Middleware] = ()
     event_types: EventTypes = ()
     parameters: Sequence[Parameter] = ()
+    saga: SagaHandler | None = None
+    is_local: bool = False
 
     @property
     def is_async(self) -> bool:
@@ -83,7 +88,10 @@ class Subscription:
         """Return a copy for one application, or raise ``SubscriptionError``."""
         found = attrs.evolve(
             self,
-            event_types=_event_types_of(self.name, self._wanted(known), known),
+            event_types=self.event_types
+            or event_types_of(
+                f"subscriber {self.name!r}", self._wanted(known), known, ", or pass event_type="
+            ),
             parameters=parameters_of(self.name, self.handler, self.inbox),
         )
         self._reject(_transaction_problem(found, is_engine_async=is_engine_async))
@@ -161,7 +169,7 @@ def subscribed_names(subscriptions: Iterable[Subscription]) -> set[str]:
     return {name for event in events for name in (event.event_type, *event.event_aliases)}
 
 
-def _event_types_of(name: str, wanted: object, known: EventTypes) -> EventTypes:
+def event_types_of(owner: str, wanted: object, known: EventTypes, advice: str = "") -> EventTypes:
     """Return the known events that match a class or a union."""
     is_union = typing.get_origin(wanted) in (typing.Union, types.UnionType)
     found: list[type[DomainEvent]] = []
@@ -169,14 +177,12 @@ def _event_types_of(name: str, wanted: object, known: EventTypes) -> EventTypes:
         if not isinstance(one, type) or not issubclass(one, DomainEvent):
             got = "no annotation" if one is inspect.Parameter.empty else repr(one)
             raise SubscriptionError(
-                f"subscriber {name!r}: annotate the handler's first parameter with an event "
-                f"class, or pass event_type=; got {got}"
+                f"{owner}: annotate the handler's first parameter with an event "
+                f"class{advice}; got {got}"
             )
         matches = [each for each in known if issubclass(each, one)]
         if not matches:
-            raise SubscriptionError(
-                f"subscriber {name!r}: add {one.__qualname__} to Application(events=[...])"
-            )
+            raise SubscriptionError(f"{owner}: add {one.__qualname__} to Application(events=[...])")
         found += matches
     return list(dict.fromkeys(found))
 

@@ -17,6 +17,7 @@ from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, ISubscriberRegistry
 from pragmatic_ddd_app.arguments import checked_propagate
+from pragmatic_ddd_app.durable.sagas import SagaDeclaration
 from pragmatic_ddd_app.durable.setup import DurableSetup
 from pragmatic_ddd_app.handlers import HandlerContext, name_in
 from pragmatic_ddd_app.inbox_groups import InboxUse, inbox_uses
@@ -42,9 +43,8 @@ class Subscriptions:
     def __init__(
         self,
         wiring: Wiring,
-        routers: Sequence[Sequence[Subscription]],
+        routers: Sequence[Sequence[Subscription | SagaDeclaration]],
         *,
-        durable: bool,
         container: punq.Container | None,
         messenger: Callable[[], IBroadcastMessenger],
         middleware: Iterable[Middleware],
@@ -53,8 +53,8 @@ class Subscriptions:
         self.loop: asyncio.AbstractEventLoop | None = None
         self.own_loop = LoopThread("subscribers-loop")
         self.inbox = InboxConfig.bind(wiring.settings)
-        check_type("durable", durable, bool)
-        self.durable = DurableSetup(wiring) if durable else None
+        timers = wiring.outbox.timers
+        self.durable = None if timers is None else DurableSetup(wiring, timers)
         if container is not None:
             check_type("container", container, punq.Container)
         self.context = HandlerContext(
@@ -86,8 +86,11 @@ class Subscriptions:
         """Whether the event manager consumes events, in a process that runs subscribers."""
         return self.durable is None or (self.durable.config.receive and self._messaging.has_broker)
 
-    def add(self, declared: Subscription) -> None:
-        """Add a subscriber, or raise ``SubscriptionError``."""
+    def add(self, declared: Subscription | SagaDeclaration) -> None:
+        """Add a subscriber or a saga, or raise ``SubscriptionError``."""
+        if isinstance(declared, SagaDeclaration):
+            self._add_saga(declared)
+            return
         messaging = self._messaging
         if self.durable is not None:
             self.durable.check(declared, self._declared)
@@ -129,7 +132,7 @@ class Subscriptions:
             events = ", ".join(event.event_type for event in one.event_types)
             origin = type(manager).__name__ if self._messaging.has_broker else "this process"
             if isinstance(manager, BrokerEventManager):
-                origin = ", ".join(self._topics_of(one))
+                origin = ", ".join(self._topics_of(one)) or "its own timers"
             _logger.info("subscriber %r handles %s from %s", one.name, events, origin)
         if "consume" in roles and self._messaging.group and not self.declared:
             _logger.warning(
@@ -146,11 +149,16 @@ class Subscriptions:
     def tables(self, roles: Collection[str]) -> list[sa.Table]:
         """Return the tables of inboxes and durable subscribers that these roles need."""
         tables, durable = self.inbox_tables(roles), self.durable
-        if durable is None or durable.group is None:
+        if durable is None:
+            return tables
+        tables.append(durable.tables.timers)
+        if any(one.saga for one in self.declared):
+            tables.append(durable.tables.sagas)
+        if durable.group is None:
             return tables
         if self.run_by(roles) or (roles and not self._messaging.has_broker):
-            return [*tables, *durable.tables]
-        return [durable.tables.subscriptions] if self.declared else []
+            return [*durable.tables[:3], *tables]
+        return [durable.tables.subscriptions, *tables] if self.declared else tables
 
     def inbox_tables(self, roles: Collection[str]) -> list[sa.Table]:
         """Return the inbox tables that these roles need."""
@@ -166,7 +174,7 @@ class Subscriptions:
     def topics(self, roles: Collection[str], *, published: bool) -> list[str]:
         """Return the topics that these roles consume, and optionally those of all events."""
         consumed = {topic for one in self.run_by(roles) for topic in self._topics_of(one)}
-        routes = [(one.event_type, None) for one in self._messaging.events if published]
+        routes = [(one.event_type, None) for one in self._messaging.routed if published]
         return sorted({*consumed, *self._messaging.topics(routes)})
 
     def purge_inbox(self, older_than: dt.timedelta) -> int:
@@ -185,7 +193,23 @@ class Subscriptions:
                 "declare them with @app.subscriber"
             )
         for one in self.declared:
-            attrs.evolve(one, delivery=Delivery.IMMEDIATE).register(registry, _reject_call)
+            if not one.is_local:
+                attrs.evolve(one, delivery=Delivery.IMMEDIATE).register(registry, _reject_call)
+
+    def _add_saga(self, declared: SagaDeclaration) -> None:
+        if self.durable is None:
+            raise declared.error("pass Application(durable=True), and create its tables")
+        for one in self.durable.saga_subscriptions(declared):
+            (event,) = one.event_types
+            if one.topics or one.is_local or event in self._messaging.routed:
+                self.add(one)
+                continue
+            _logger.warning(
+                "%s has no topic, so saga %s receives it only as its own timeout. Give it a topic, "
+                "or confirm that with router.saga(..., topic={%s: None})",
+                *(event.event_type, one.name, event.__name__),
+            )
+            self.add(attrs.evolve(one, is_local=True))
 
     def _take_from_routers(self) -> None:
         for index, subscriptions in enumerate(self._routers):
@@ -194,7 +218,7 @@ class Subscriptions:
                 self._taken[index] += 1
 
     def _topics_of(self, one: Subscription) -> Sequence[str]:
-        if one.topics and self._messaging.has_broker:
+        if one.is_local or (one.topics and self._messaging.has_broker):
             return one.topics
         routes = [(event.event_type, to) for event in one.event_types for to in (None, one.name)]
         return self._messaging.topics(routes)

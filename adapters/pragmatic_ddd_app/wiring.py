@@ -41,10 +41,12 @@ from pragmatic_ddd_sqlalchemy import (
     EventPlaces,
     SqlAlchemyOutbox,
     SqlAlchemyOutboxStore,
+    durable_tables,
     event_places_table,
     make_sqlite_safe,
     outbox_table,
 )
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 
 if TYPE_CHECKING:
     from pragmatic_ddd_cdc import CdcConnector
@@ -65,6 +67,7 @@ class Wiring:
         store: SqlAlchemyOutboxStore | None,
         sessions: object,
         archive: bool,
+        durable: bool,
         headers: HeaderSource,
         detect_gaps: Sequence[type[AggregateRoot]],
         largest_payload_bytes: int,
@@ -87,12 +90,15 @@ class Wiring:
         EagerPoolConfig.bind(self.settings)
         self.roles = checked_roles(roles, has_broker=messaging.has_broker)
         self.notifier = CommitNotifier(expects_start=bool(self.roles))
+        check_type("durable", durable, bool)
+        tables = durable_tables(metadata, self.store.table.schema) if durable else None
         self.outbox = SqlAlchemyOutbox(
             store=self.store,
             encoding=self._new_encoding(headers, largest_payload_bytes),
             eager=self.notifier if self.sends and not self.store.has_single_connection else None,
             places=EventPlaces(detect_gaps, event_places_table(metadata)) if detect_gaps else None,
             strict=strict,
+            timers=None if tables is None else TimerRows(tables, self.store),
         )
         self.sync_sessions = sessionmaker(self.engine, expire_on_commit=False)
         self.session_factories = Sessions(engine, sessions, self.outbox)

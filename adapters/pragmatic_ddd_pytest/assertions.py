@@ -1,6 +1,5 @@
 """Comparison of events by their content, with a diff."""
 
-import copy
 import difflib
 import pprint
 from collections.abc import Iterable
@@ -10,6 +9,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+from pragmatic_ddd.domain.scheduling import TimerRequest
 
 _IGNORED = frozenset({"event_id", "occurred_at", "aggregate_version", "event_index"})
 
@@ -35,7 +35,8 @@ def assert_events(
     __tracebackhide__ = True
     is_aggregate = isinstance(actual, AggregateRoot)
     if isinstance(actual, AggregateRoot):
-        actual = copy.copy(actual.triggered_events).drain()
+        items = [one for one in actual.triggered_events.mark() if not isinstance(one, TimerRequest)]
+        actual = [one if isinstance(one, DomainEvent) else one() for one in items]
     found, wanted = _events("actual", actual), _events("expected", expected)
     with_operation = {
         index for index, event in enumerate(wanted) if event.operation_code is not None

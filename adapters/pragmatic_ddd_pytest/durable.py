@@ -177,7 +177,7 @@ class DurableDeliveries:
         if self._events:
             tables = self._setup.tables
             self._rows.clean_up(
-                [sa.delete(one).where(one.c.consumer_group == self._group) for one in tables]
+                [sa.delete(one).where(one.c.consumer_group == self._group) for one in tables[:3]]
             )
 
     def _for_test(self, subscriber: DurableSubscriber) -> DurableSubscriber:

@@ -29,6 +29,7 @@ A session without an outbox, or a COMMIT sent as SQL, commits aggregates without
 log a warning, or raise with ``strict=True``.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Protocol
 
@@ -42,6 +43,7 @@ from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.outbox.unit_of_work import OutboxRecorder
 from pragmatic_ddd.errors import ConfigurationError, UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     check_same_database,
     is_autocommit,
@@ -49,6 +51,7 @@ from pragmatic_ddd_sqlalchemy.connections.engine import (
 )
 from pragmatic_ddd_sqlalchemy.connections.rollbacks import watch_errors
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.session.attachment import adopt_idle, attach_to
 from pragmatic_ddd_sqlalchemy.session.commit_checks import (
@@ -81,6 +84,7 @@ class SqlAlchemyOutbox:
             detect gaps. With ``None``, positions are not tracked.
         strict: Raise ``UnitOfWorkError`` instead of logging a warning when a commit on this
             database would leave out an aggregate's events, as a session without an outbox does.
+        timers: Stores scheduled events. ``Application(durable=True)`` sets it.
 
     Raises:
         ConfigurationError: ``eager`` is set, but the store's engine is not thread-safe (in-memory
@@ -93,6 +97,7 @@ class SqlAlchemyOutbox:
     eager: IEagerPath | None = attrs.field(default=None, validator=optional(implements(IEagerPath)))
     places: EventPlaces | None = attrs.field(default=None, validator=optional(of_type(EventPlaces)))
     strict: bool = attrs.field(default=False, validator=of_type(bool))
+    timers: TimerRows | None = attrs.field(default=None, repr=False)
 
     def __attrs_post_init__(self) -> None:
         if self.eager is not None:
@@ -119,7 +124,11 @@ class SqlAlchemyOutbox:
             TypeError: ``sessions`` is none of these.
         """
         writer = OutboxWriter(
-            store=self.store, encoding=self.encoding, eager=self.eager, places=self.places
+            store=self.store,
+            encoding=self.encoding,
+            eager=self.eager,
+            places=self.places,
+            timers=self.timers,
         )
         engine = attach_to(sessions, Attachment(self, self.store.table, writer))
         if engine is not None:  # its URL may differ from the store's, as behind a pooler
@@ -135,9 +144,12 @@ class SqlAlchemyOutbox:
             UnitOfWorkError: This outbox is not attached to the session's sessionmaker.
             TypeError: ``target`` is neither a session nor a sync connection.
         """
+        timers = self.timers
         if isinstance(target, sa.Connection):
             return OutboxRecorder(
-                encoding=self.encoding, write=_connection_writer(target, self.store)
+                encoding=self.encoding,
+                write=_connection_writer(target, self.store),
+                write_timer=functools.partial(_write_timer, target, timers) if timers else None,
             )
         session = getattr(target, "sync_session", target)
         if not isinstance(session, Session):
@@ -147,7 +159,11 @@ class SqlAlchemyOutbox:
         adopt_idle(session)
         if not isinstance(session, OutboxSession) or session.outbox_attachment.outbox is not self:
             raise UnitOfWorkError("this outbox is not attached to the session's sessionmaker")
-        return OutboxRecorder(encoding=self.encoding, write=_session_writer(session))
+        return OutboxRecorder(
+            encoding=self.encoding,
+            write=_session_writer(session),
+            write_timer=functools.partial(session.outbox_work.record, session) if timers else None,
+        )
 
 
 def _check_same_table(store: SqlAlchemyOutboxStore, eager_store: object) -> None:
@@ -182,12 +198,21 @@ def _connection_writer(connection: sa.Connection, store: SqlAlchemyOutboxStore) 
     watch_errors(connection.dialect)
 
     def write(message: OutboxMessage) -> None:
-        check_same_database(connection.engine, store.engine)
-        if is_autocommit(connection):
-            raise UnitOfWorkError("the connection is in AUTOCOMMIT: record events in a transaction")
+        _check_atomic(connection, store)
         store.store_in(connection, [_without_position(message)])
 
     return write
+
+
+def _write_timer(connection: sa.Connection, timers: TimerRows, change: TimerChange) -> None:
+    _check_atomic(connection, timers.store)
+    timers.apply(connection, [change])
+
+
+def _check_atomic(connection: sa.Connection, store: SqlAlchemyOutboxStore) -> None:
+    check_same_database(connection.engine, store.engine)
+    if is_autocommit(connection):
+        raise UnitOfWorkError("the connection is in AUTOCOMMIT: record events in a transaction")
 
 
 def _without_position(message: OutboxMessage) -> OutboxMessage:

@@ -1,7 +1,9 @@
 """What a handler knows about its message, and the headers that the events it raises inherit."""
 
+import contextlib
+import copy
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from types import MappingProxyType
 from typing import Self
@@ -9,12 +11,16 @@ from typing import Self
 import attrs
 
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.domain.aggregate import AggregateRoot, PendingItem
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.scheduling import Cancellation, Completion, ScheduledEvent
 from pragmatic_ddd.ports.message_headers import CAUSATION_ID, CORRELATION_ID, is_valid_header
 
 __all__ = ["MessageContext", "inherited_headers"]
 
 _logger = logging.getLogger(__name__)
+
+_INHERITED_KEY = "inherited headers"  # the space prevents a collision with a field name
 
 current_delivery: ContextVar[tuple[str, int]] = ContextVar("delivery", default=("", 1))
 """The topic and the attempt number. Whoever delivers a message sets it."""
@@ -87,6 +93,36 @@ def inherited_headers() -> dict[str, str]:
     # An invalid one fails the commit: an event without its tenant could reach the wrong one.
     inherited = {name: headers[name] for name in propagated if name in headers}
     return {**inherited, CORRELATION_ID: correlation_id, CAUSATION_ID: event.event_id}
+
+
+def headers_inherited_by(event: DomainEvent) -> dict[str, str]:
+    """Return the headers that ``caused_by`` has given an event, or else the current ones."""
+    return event.__dict__.get(_INHERITED_KEY) or inherited_headers()
+
+
+@contextlib.contextmanager
+def caused_by(cause: DomainEvent, aggregate: AggregateRoot) -> Iterator[None]:
+    """Give an aggregate's events in this block another cause than that of their transaction."""
+    pending, current = aggregate.triggered_events, current_cause.get()
+    count, token = len(pending), current_cause.set((cause, current[1] if current else ()))
+    try:
+        yield
+        headers = inherited_headers()
+    finally:
+        current_cause.reset(token)
+
+    def inherit(event: DomainEvent) -> DomainEvent:
+        (copied := copy.copy(event)).__dict__[_INHERITED_KEY] = headers
+        return copied
+
+    def with_cause(item: PendingItem) -> PendingItem:
+        if isinstance(item, Cancellation | Completion):
+            return item
+        if isinstance(item, ScheduledEvent):
+            return attrs.evolve(item, event=lambda: inherit(item.event))
+        return inherit(item) if isinstance(item, DomainEvent) else lambda: inherit(item())
+
+    pending.reset((*pending.mark()[:count], *map(with_cause, pending.mark()[count:])))
 
 
 def _headers_of(event: DomainEvent) -> Mapping[str, str]:

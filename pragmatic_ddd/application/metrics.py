@@ -1,5 +1,6 @@
 """A no-op metrics implementation, and calls to the optional methods of ``IEventMetrics``."""
 
+import datetime as dt
 import logging
 from collections.abc import Sequence
 
@@ -8,6 +9,7 @@ import attrs
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath, StallReason
 from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
+from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, TimerKind
 
 _logger = logging.getLogger(__name__)
 
@@ -68,6 +70,27 @@ def report_subscriber_backlogs(
 ) -> None:
     """Call ``subscriber_backlogs`` if the class of ``metrics`` defines it."""
     _call_optional(metrics, "subscriber_backlogs", group, backlogs)
+
+
+def report_timer_fired(
+    metrics: IEventMetrics, kind: TimerKind, event_type: str, lateness: dt.timedelta
+) -> None:
+    """Call ``timer_fired`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "timer_fired", kind, event_type, lateness)
+
+
+def report_timer_backlogs(
+    metrics: IEventMetrics, outbox: str, timers: TimerBacklog, sagas: Sequence[SagaBacklog]
+) -> None:
+    """Call ``timer_backlogs`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "timer_backlogs", outbox, timers, sagas)
+
+
+def report_saga_ignored(
+    metrics: IEventMetrics, saga: str, event_type: str, reason: IgnoreReason
+) -> None:
+    """Call ``saga_event_ignored`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "saga_event_ignored", saga, event_type, reason)
 
 
 def _call_optional(metrics: IEventMetrics, name: str, *arguments: object) -> None:

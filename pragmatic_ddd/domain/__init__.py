@@ -29,6 +29,8 @@ from pragmatic_ddd.domain.rules import (
     RuleItem,
     RulePosition,
 )
+from pragmatic_ddd.domain.saga import Saga, handles, starts_with
+from pragmatic_ddd.domain.scheduling import ScheduledEvent
 from pragmatic_ddd.domain.tracking import Changes, ITrackable, TrackedDict, TrackedList
 from pragmatic_ddd.domain.value_object import IValueObject
 
@@ -55,13 +57,17 @@ __all__ = [
     "RuleCheckResult",
     "RuleItem",
     "RulePosition",
+    "Saga",
+    "ScheduledEvent",
     "TrackedDict",
     "TrackedList",
     "TriggeredEvents",
     "TriggeredOperations",
     "domain_service",
     "external_dependency",
+    "handles",
     "intents_in",
+    "starts_with",
     "uuid7",
     "uuid7_text",
 ]

@@ -5,9 +5,10 @@ state. Business code does not need them.
 """
 
 import copy
+import datetime as dt
 import inspect
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import attrs
 
@@ -26,7 +27,14 @@ from pragmatic_ddd.domain.operations import (
     checked_operation,
     checked_registry,
 )
-from pragmatic_ddd.errors import ForeignEventError
+from pragmatic_ddd.domain.scheduling import (
+    NEEDS_TIMER_TABLE,
+    Cancellation,
+    Completion,
+    ScheduledEvent,
+    TimerRequest,
+)
+from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 
 # Keys in an aggregate's __dict__. Encoders such as FastAPI's skip those that start with "_sa".
 _PENDING = "_sa_pragmatic_ddd"
@@ -38,7 +46,8 @@ _PICKLED = ("_triggered_events", "_triggered_operations", "_broken_rules", "_col
 WORK_UNIT_STATE = frozenset({_PENDING, _OBSERVER, _CLAIM, _CLAIMED_EVENTS, *_PICKLED})
 
 EventFactory = Callable[[], DomainEvent]
-EventsMark = tuple[DomainEvent | EventFactory, ...]
+PendingItem = DomainEvent | EventFactory | TimerRequest
+EventsMark = tuple[PendingItem, ...]
 
 
 @attrs.define(eq=False)
@@ -47,9 +56,11 @@ class TriggeredEvents:
 
     A deferred event is held as a factory and built once, when the events are drained, because it
     needs a value that does not exist earlier, such as a database-generated id.
+
+    Changes to timers are held in the same sequence, and count toward its length.
     """
 
-    _items: list[DomainEvent | EventFactory] = attrs.field(factory=list, init=False)
+    _items: list[PendingItem] = attrs.field(factory=list, init=False)
 
     def __len__(self) -> int:
         return len(self._items)
@@ -59,8 +70,8 @@ class TriggeredEvents:
         copied.reset(self.mark())
         return copied
 
-    def add(self, event: DomainEvent) -> None:
-        """Append an event."""
+    def add(self, event: PendingItem) -> None:
+        """Append an event, or a change to a timer."""
         self._items.append(event)
 
     def add_later(self, factory: EventFactory) -> None:
@@ -71,13 +82,35 @@ class TriggeredEvents:
         """Return the pending events, excluding deferred ones, without removing them."""
         return tuple(item for item in self._items if isinstance(item, DomainEvent))
 
+    def scheduled(self) -> dict[str, ScheduledEvent]:
+        """Return the timers that the next commit sets, by name. Stored ones are not included."""
+        found: dict[str, ScheduledEvent] = {}
+        for item in self._items:
+            if isinstance(item, ScheduledEvent):
+                found[item.name] = item
+            elif isinstance(item, Cancellation):
+                found.pop(item.name, None)
+            elif isinstance(item, Completion):
+                found.clear()
+        return found
+
+    def cancelled(self) -> set[str]:
+        """Return the names of the timers that the next commit cancels by name."""
+        names = {item.name for item in self._items if isinstance(item, Cancellation)}
+        return names - self.scheduled().keys()
+
     def drain(self) -> list[DomainEvent]:
         """Remove and return all events; deferred ones are built now.
 
         Raises:
             Exception: Any exception from a factory. No event is removed in that case.
+            UnitOfWorkError: A change to a timer is pending, which the caller could not store.
         """
-        drained = [item if isinstance(item, DomainEvent) else item() for item in self._items]
+        drained = []
+        for item in self._items:
+            if isinstance(item, TimerRequest):
+                raise UnitOfWorkError(NEEDS_TIMER_TABLE)
+            drained.append(item if isinstance(item, DomainEvent) else item())
         self._items.clear()
         return drained
 
@@ -299,20 +332,51 @@ class AggregateRoot(Entity):
                 only detected when the event is built.
             TypeError: The aggregate's class has no name, or the factory is not synchronous.
         """
-        operations = _pending_of(self).operations
-        recorded = None if operations is None else operations.last
+        add_pending(self, self._checked_factory(factory, operation))
 
-        def build() -> DomainEvent:
-            event = synchronous_result("event factory", factory())
-            self._check(event)
-            return snapshot_of(self._caused(event, operation, recorded))
+    def schedule_event(
+        self,
+        event: DomainEvent | EventFactory,
+        *,
+        name: str,
+        after: dt.timedelta | None = None,
+        at: dt.datetime | None = None,
+        operation: EntityOperation | str | None = None,
+    ) -> None:
+        """Set a timer that raises an event later. It needs ``Application(durable=True)``.
 
-        check_synchronous("event factory", factory)
+        The timer is stored atomically with the aggregate's next change. Its event gets a new
+        ``event_id``, its due time as ``occurred_at``, and no aggregate version.
+
+        Args:
+            event: An event of this aggregate, or a factory as for ``collect_event_later``.
+            name: Identifies the timer within the aggregate. An existing one is replaced.
+            after: The delay from the commit, by the database's clock.
+            at: The due time, with a time zone. A time in the past is due at once.
+            operation: See ``collect_event``, whose errors also apply.
+
+        Raises:
+            TypeError: Both or neither of ``after`` and ``at`` are given.
+            UnitOfWorkError: The aggregate is a saga that has just completed.
+            ValueError: ``at`` has no time zone, or the name or the time is out of range.
+        """
+        if Completion() in self.triggered_events.mark():
+            raise UnitOfWorkError(f"timer {name!r} would never fire: the saga has completed")
+        checked: DomainEvent | EventFactory
+        if callable(event) and not isinstance(event, DomainEvent | type):
+            checked = self._checked_factory(event, operation)
+        else:
+            checked = self._checked_factory(lambda: cast("DomainEvent", event), operation)()
+        add_pending(self, ScheduledEvent(event=checked, name=name, after=after, at=at))
+
+    def cancel_scheduled_event(self, name: str) -> None:
+        """Cancel a timer with the aggregate's next change. A missing timer is not an error.
+
+        It may just have fired, so a subscriber must check the aggregate's state. A saga never
+        receives a timeout that it has cancelled.
+        """
         self._check_name()
-        if operation is not None:
-            self._checked_operation(operation)
-        self._before_collecting()
-        self.triggered_events.add_later(build)
+        add_pending(self, Cancellation(name))
 
     def trigger_data_sync_hook(self) -> None:
         """Update derived fields or raise an event, just before the aggregate is written or removed.
@@ -344,6 +408,23 @@ class AggregateRoot(Entity):
             observer = _Pending.default_observer if is_in_session else None
         if observer is not None:
             observer(self)
+
+    def _checked_factory(
+        self, factory: EventFactory, operation: EntityOperation | str | None
+    ) -> EventFactory:
+        operations = _pending_of(self).operations
+        recorded = None if operations is None else operations.last
+
+        def build() -> DomainEvent:
+            event = synchronous_result("event factory", factory())
+            self._check(event)
+            return snapshot_of(self._caused(event, operation, recorded))
+
+        check_synchronous("event factory", factory)
+        self._check_name()
+        if operation is not None:
+            self._checked_operation(operation)
+        return build
 
     def _caused(
         self, event: DomainEvent, named: EntityOperation | str | None, recorded: str | None
@@ -424,7 +505,7 @@ def _for_copy(fields: dict[str, Any]) -> dict[str, Any]:
     own = _Pending(copy.copy(pending.events), copy.copy(pending.operations), pending.broken_rules)
     if count := 0 if claim is None else claim():
         claimed = own.events.mark()[:count]
-        fields[_CLAIMED_EVENTS] = tuple(one for one in claimed if isinstance(one, DomainEvent))
+        fields[_CLAIMED_EVENTS] = tuple(one for one in claimed if not is_deferred(one))
         own.events.drop_first(count)
         if not own.events:
             own.operations = None
@@ -453,6 +534,19 @@ def _pending_of(aggregate: AggregateRoot) -> _Pending:
     return pending
 
 
+def add_pending(aggregate: AggregateRoot, item: PendingItem) -> None:
+    """Append a checked item to the aggregate's pending events."""
+    aggregate._before_collecting()  # noqa: SLF001
+    aggregate.triggered_events.add(item)
+
+
+def is_deferred(item: PendingItem) -> bool:
+    """Return whether an item has a factory, which is bound to the instance that raised it."""
+    if isinstance(item, ScheduledEvent):
+        return item.is_deferred
+    return not isinstance(item, DomainEvent | TimerRequest)
+
+
 def has_collected(aggregate: AggregateRoot) -> bool:
     """Return whether the aggregate has pending events, operations or broken rules."""
     held = _find_pending(aggregate.__dict__)
@@ -478,9 +572,9 @@ def claim_events(aggregate: AggregateRoot, count: Callable[[], int]) -> None:
     aggregate.__dict__[_CLAIM] = count
 
 
-def claimed_events(copied: AggregateRoot) -> tuple[DomainEvent, ...]:
+def claimed_events(copied: AggregateRoot) -> EventsMark:
     """Return the events that a copy has left to the transaction of its original."""
-    events: tuple[DomainEvent, ...] = copied.__dict__.get(_CLAIMED_EVENTS, ())
+    events: EventsMark = copied.__dict__.get(_CLAIMED_EVENTS, ())
     return events
 
 

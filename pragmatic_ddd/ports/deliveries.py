@@ -94,6 +94,7 @@ class DeliveryResult:
         retry_in: The delay until the next attempt.
         is_gap: Whether it waits for an earlier event, which may be queued behind it.
         failed_at: When it failed, on the monotonic clock.
+        saga_key: The id of the saga instance that it was for, if any.
     """
 
     status: DeliveryStatus
@@ -103,6 +104,7 @@ class DeliveryResult:
     retry_in: dt.timedelta = dt.timedelta()
     is_gap: bool = False
     failed_at: float = 0.0
+    saga_key: str | None = None
 
 
 @attrs.define(kw_only=True, eq=False)

@@ -44,6 +44,11 @@ class IEventMetrics(Protocol):
       at least one message of a broker consumer was held up.
     - ``subscriber_backlogs(group: str, backlogs: Sequence[SubscriberBacklog])`` records a periodic
       measurement of all durable subscribers of a group.
+    - ``timer_fired(kind: TimerKind, event_type: str, lateness: timedelta)`` counts a fired timer.
+    - ``timer_backlogs(outbox: str, timers: TimerBacklog, sagas: Sequence[SagaBacklog])`` records a
+      periodic measurement of overdue timers and unfinished sagas.
+    - ``saga_event_ignored(saga: str, event_type: str, reason: IgnoreReason)`` counts an event that
+      reached no saga method.
     """
 
     @abstractmethod

@@ -117,6 +117,7 @@ class DurableHandlers:
             depends_on=tuple(one.depends_on),
             batch_size=one.options.batch_size or 1,
             batch_key=self._batch_key(one),
+            saga_key=one.saga.id_of if one.saga else None,
         )
 
     def _begin(self, one: Subscription, begin: Callable[[], Work]) -> Work:

@@ -17,7 +17,7 @@ from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_local.durable_event_manager import DurableEventManager
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
-from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
 
 _logger = logging.getLogger(__name__)
 
@@ -37,10 +37,11 @@ class DurableRuntime:
         setup: DurableSetup,
         group: str,
         roles: Collection[str],
+        *,
+        transactions: ITransactions,
     ) -> None:
         messaging, config = wiring.messaging, setup.config
-        self._transactions = DeliveryTransactions(wiring.store.engine, setup.tables, config.lease)
-        self.store = SqlAlchemyDeliveryStore(self._transactions, setup.tables, group, config.lease)
+        self.store = SqlAlchemyDeliveryStore(transactions, setup.tables, group, config.lease)
         self._registrations = setup.registrations(subscriptions.declared)
         self.manager = _storing_manager(wiring, Intake(self.store, self._wake))
         self._handlers = DurableHandlers(
@@ -84,10 +85,6 @@ class DurableRuntime:
         """Wait for the running handlers. Idempotent."""
         self.scheduler.shutdown()
         self.monitor.shutdown()
-
-    def close(self) -> None:
-        """Close the connections, once the event manager has stopped."""
-        self._transactions.close()
 
     def _wake(self, subscribers: Collection[str]) -> None:
         self.scheduler.wake(subscribers)

@@ -1,7 +1,10 @@
 """What ``durable=True`` adds to an application before it starts."""
 
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+
+import attrs
+import sqlalchemy as sa
 
 from pragmatic_ddd.application.arguments import offers
 from pragmatic_ddd.application.capabilities import IStoresMessages
@@ -9,9 +12,14 @@ from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.errors import ConfigurationError, OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.deliveries import Registration
+from pragmatic_ddd_app.durable.recurring import EventSource, Missed, RecurringEvent
+from pragmatic_ddd_app.durable.sagas import SagaDeclaration
 from pragmatic_ddd_app.subscribers import Subscription, subscribed_names
 from pragmatic_ddd_app.wiring import Wiring
-from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
+from pragmatic_ddd_sqlalchemy.durable.firing import TimerFiring
+from pragmatic_ddd_sqlalchemy.durable.saga_handler import SagaHandler
+from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.rows import checked_text
 
 
@@ -21,9 +29,13 @@ class DurableSetup:
     Attributes:
         group: The consumer group; without a broker, the outbox table's name. It is ``None`` in a
             process that has a broker and only publishes.
+        timers: The timers and saga instances of the outbox.
+        recurring: The recurring events by name.
     """
 
-    def __init__(self, wiring: Wiring) -> None:
+    def __init__(self, wiring: Wiring, timers: TimerRows) -> None:
+        self.timers, self.tables, self._wiring = timers, timers.tables, wiring
+        self.recurring: dict[str, RecurringEvent] = {}
         self._messaging = messaging = wiring.messaging
         if messaging.is_custom and not offers(messaging.inspected, IStoresMessages):
             problem = (
@@ -37,7 +49,6 @@ class DurableSetup:
             self.group = messaging.inspected.intake_group
         if self.group is not None and (invalid := _key_problem("group", self.group)):
             raise ConfigurationError([invalid])
-        self.tables = durable_tables(wiring.metadata, wiring.store.table.schema)
 
     def check(self, new: Subscription, declared: Sequence[Subscription]) -> None:
         """Raise ``SubscriptionError`` if a subscriber cannot be durable."""
@@ -48,8 +59,58 @@ class DurableSetup:
                 problem = f"handlers with one name share their queues: give them the same {name}"
         if new.delivery is Delivery.DELAYED and not self._delay(new):
             problem = "with durable=True, replace delivery=DELAYED with delay=timedelta(...)"
+        if any(one.name == new.name and one.saga is not new.saga for one in declared):
+            problem = "a saga shares its name with no other saga or subscriber: declare it once"
         if problem:
             raise SubscriptionError(f"subscriber {new.name!r}: {problem}")
+
+    def saga_subscriptions(self, declared: SagaDeclaration) -> list[Subscription]:
+        """Return the subscriptions of a saga, or raise ``SubscriptionError``."""
+        declared.check_mapping()
+        events, wiring = self._messaging.events, self._wiring
+        handler = SagaHandler(
+            saga=declared.saga,
+            steps={event.event_type: step for event, step in declared.steps(events).items()},
+            timers=self.timers,
+            decode=wiring.outbox.encoding.decode,
+            start_timeout=self.config.saga_start_timeout,
+            metrics=self._messaging.metrics,
+        )
+        found = list(declared.subscriptions(handler, events, is_async=bool(wiring.async_engine)))
+        for one in found:
+            one.check()
+        self.timers.timeouts.setdefault(declared.saga.aggregate_name, handler.steps)
+        return found
+
+    def add_recurring(
+        self, name: str, cron: str, timezone: str, event: EventSource, missed: Missed
+    ) -> None:
+        """See ``Application.recurring``."""
+        # No request is in progress, from which the application's function could take headers.
+        encoding = attrs.evolve(self._wiring.outbox.encoding, headers=dict)
+        new = RecurringEvent(
+            name=name, cron=cron, timezone=timezone, event=event, missed=missed, encoding=encoding
+        )
+        if self.recurring.setdefault(name, new) is not new:
+            raise ConfigurationError([f"recurring event {name!r} is declared twice: rename one"])
+
+    def register_recurring(self, connection: sa.Connection) -> None:
+        """Create or update the timers of the recurring events."""
+        for name in sorted(self.recurring):
+            self.recurring[name].register(self.timers, connection)
+
+    def firing(
+        self, roles: Collection[str], deliveries: SqlAlchemyDeliveryStore | None
+    ) -> TimerFiring:
+        """Return what these roles fire: a relay the events, and a consumer its sagas' timers."""
+        firing = TimerFiring(timers=self.timers, decode=self._wiring.outbox.encoding.decode)
+        if "relay" in roles:
+            events = self._messaging.events
+            firing.event_types = [it for e in events for it in (e.event_type, *e.event_aliases)]
+            firing.recurring = {one.key_in(self.timers): one for one in self.recurring.values()}
+        if "consume" in roles and deliveries is not None:
+            firing.sagas, firing.deliveries = list(self.timers.timeouts), deliveries
+        return firing
 
     def registrations(self, subscriptions: Sequence[Subscription]) -> list[Registration]:
         """Return the rows of the subscriptions table."""

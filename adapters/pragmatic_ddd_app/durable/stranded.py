@@ -20,7 +20,7 @@ def warn_of_stranded_deliveries(wiring: Wiring, subscriptions: Subscriptions) ->
     """Call it before the subscribers are registered, which hides that the group is new."""
     durable, outbox = subscriptions.durable, wiring.store.table
     own = durable.group if durable else wiring.messaging.group or outbox.name
-    table, queues, _ = durable.tables if durable else durable_tables(sa.MetaData(), outbox.schema)
+    table, queues, *_ = durable.tables if durable else durable_tables(sa.MetaData(), outbox.schema)
     group, name = table.c.consumer_group, table.c.subscriber
     is_queued = sa.exists().where(queues.c.consumer_group == group, queues.c.subscriber == name)
     query = sa.select(group, name, table.c.served_at, is_queued).where(

@@ -85,20 +85,20 @@ class BatchSql:
         }
         return TableSql(self.table, texts)
 
-    def insert(self, columns: str, *, or_add_to: str = "") -> BatchStatement:
-        """Insert rows in order. If a key exists, lock its row and increase ``or_add_to``."""
-        names, column = columns.split(), or_add_to
+    def insert(self, columns: str, *, or_add_to: str = "", or_replace: str = "") -> BatchStatement:
+        """Insert rows in order. If a key exists, lock its row and increase or replace columns."""
+        names = columns.split()
         listed, values = ", ".join(names), ", ".join(f":{name}" for name in names)
+        changes = [f"{name} = {{old}}.{name} + {{new}}.{name}" for name in or_add_to.split()]
+        changes += [f"{name} = {{new}}.{name}" for name in or_replace.split()]
         conflict = duplicate = ""
-        if column:
-            key = ", ".join(self.table.primary_key.columns.keys())
-            conflict = (
-                f"ON CONFLICT ({key}) DO UPDATE SET {column} = t.{column} + excluded.{column}"
-            )
+        if changes:
+            key, change = ", ".join(self._key.split()), ", ".join(changes).format
+            conflict = f"ON CONFLICT ({key}) DO UPDATE SET {change(old='t', new='excluded')}"
             # Not VALUES(), for which MySQL sends a deprecation warning.
-            duplicate = f"ON DUPLICATE KEY UPDATE {column} = {{table}}.{column} + b.{column}"
+            duplicate = "ON DUPLICATE KEY UPDATE " + change(old="{table}", new="b")
         # MySQL's drivers combine plain rows, and would escape a payload in JSON twice.
-        mysql = f"SELECT * FROM {self._rows('mysql', columns)}" if column else f"VALUES ({values})"
+        mysql = f"SELECT * FROM {self._rows('mysql', columns)}" if changes else f"VALUES ({values})"
         return self._statement(
             {
                 "postgresql": f"INSERT INTO {{table}} AS t ({listed}) "
@@ -110,7 +110,7 @@ class BatchSql:
 
     def update(self, columns: str) -> BatchStatement:
         """Set columns by the primary key."""
-        (key,) = self.table.primary_key.columns.keys()
+        key = self._key
         given = f"{key} {columns}"
 
         def assignments(form: str) -> str:
@@ -119,24 +119,28 @@ class BatchSql:
         return self._statement(
             {
                 "postgresql": f"UPDATE {{table}} AS t SET {assignments('{0} = b.{0}')} "
-                f"FROM {self._rows('postgresql', given)} WHERE t.{key} = b.{key}",
+                f"FROM {self._rows('postgresql', given)} WHERE {_joined(key)}",
                 "mysql": f"UPDATE {self._join('mysql', given, key)} "
                 f"SET {assignments('t.{0} = b.{0}')}",
-                "sqlite": f"UPDATE {{table}} SET {assignments('{0} = :{0}')} WHERE {key} = :{key}",
+                "sqlite": f"UPDATE {{table}} SET {assignments('{0} = :{0}')} WHERE {_bound(key)}",
             }
         )
 
-    def delete(self) -> BatchStatement:
-        """Delete rows by the primary key."""
-        (key,) = self.table.primary_key.columns.keys()
+    def delete(self, *, by: str = "") -> BatchStatement:
+        """Delete rows by the primary key, or by its first columns."""
+        key = by or self._key
         return self._statement(
             {
                 "postgresql": f"DELETE FROM {{table}} AS t USING {self._rows('postgresql', key)} "
-                f"WHERE t.{key} = b.{key}",
+                f"WHERE {_joined(key)}",
                 "mysql": f"DELETE t FROM {self._join('mysql', key, key)}",
-                "sqlite": f"DELETE FROM {{table}} WHERE {key} = :{key}",
+                "sqlite": f"DELETE FROM {{table}} WHERE {_bound(key)}",
             }
         )
+
+    @property
+    def _key(self) -> str:
+        return " ".join(self.table.primary_key.columns.keys())
 
     def _statement(self, texts: Mapping[str, str]) -> BatchStatement:
         return BatchStatement(TableSql(self.table, texts))
@@ -144,8 +148,7 @@ class BatchSql:
     def _join(self, kind: str, columns: str, by: str, index: str = "") -> str:
         """Read the batch first. Any other plan would scan or lock unrelated rows."""
         join = {"postgresql": "JOIN", "mysql": "STRAIGHT_JOIN", "sqlite": "CROSS JOIN"}[kind]
-        condition = " AND ".join(f"t.{name} = b.{name}" for name in by.split())
-        return f"{self._rows(kind, columns)} {join} {_indexed(kind, index)} ON {condition}"
+        return f"{self._rows(kind, columns)} {join} {_indexed(kind, index)} ON {_joined(by)}"
 
     def _rows(self, kind: str, columns: str) -> str:
         source, column = {
@@ -159,6 +162,14 @@ class BatchSql:
         dialect = dialect_named(kind)
         types = {name: self.table.c[name].type.compile(dialect) for name in columns.split()}
         return source.format(", ".join(column.format(*each) for each in types.items()))
+
+
+def _joined(columns: str) -> str:
+    return " AND ".join(f"t.{name} = b.{name}" for name in columns.split())
+
+
+def _bound(columns: str) -> str:
+    return " AND ".join(f"{name} = :{name}" for name in columns.split())
 
 
 def _indexed(kind: str, index: str) -> str:

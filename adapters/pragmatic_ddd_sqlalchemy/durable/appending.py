@@ -6,7 +6,6 @@ lock, violates the unique key, and starts again without the events that the firs
 """
 
 import datetime as dt
-import hashlib
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -21,7 +20,7 @@ from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_sqlalchemy.connections.limits import check_packet_size
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group
-from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, QUEUE_KEY_LENGTH, DurableTables
+from pragmatic_ddd_sqlalchemy.durable.tables import MESSAGE_INDEX, DurableTables, hashed_key
 from pragmatic_ddd_sqlalchemy.errors import RefusedByDatabaseError
 from pragmatic_ddd_sqlalchemy.rows import row_of
 
@@ -52,7 +51,7 @@ class Appender:
             " ".join([*_COPIED_TO_QUEUE, "head", "tail", "claimed"]), or_add_to="tail"
         )
         self._tails = queues.select("queue_key tail", by="queue_key")
-        omitted = ("id", "last_error", "traceback")
+        omitted = ("id", "last_error", "traceback", "saga_key")
         self._insert = deliveries.insert(
             " ".join(one.name for one in tables.deliveries.c if one.name not in omitted)
         )
@@ -167,8 +166,7 @@ def _addressed(registered: Sequence[Registration], addressee: Addressee) -> Sequ
 
 def _queue_key(group: str, one: Registration, message: OutboxMessage) -> str:
     scope = message.aggregate if one.is_ordered else (message.message_id,)
-    text = "\0".join((group, one.subscriber, *scope))
-    return hashlib.sha256(text.encode()).hexdigest()[:QUEUE_KEY_LENGTH]
+    return hashed_key(group, one.subscriber, *scope)
 
 
 def _chunks(rows: Sequence[_Row]) -> Iterator[Sequence[_Row]]:

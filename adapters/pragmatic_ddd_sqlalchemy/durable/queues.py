@@ -80,7 +80,7 @@ class QueueRows:
         )
         self._find_deliveries = deliveries.select("id", by="id")
         self._fail = deliveries.update(
-            "status status_at attempts failures is_started due_at last_error traceback"
+            "status status_at attempts failures is_started due_at last_error traceback saga_key"
         )
         by_id = f"WHERE id = :id AND {_FENCE}"
         self._complete = TableSql(tables.deliveries, _COMPLETE)
@@ -299,4 +299,5 @@ def _failure(connection: sa.Connection, now: dt.datetime, row: Row, result: Deli
         "due_at": time_text(connection, now + result.retry_in),
         "last_error": truncated(result.error, MAX_ERROR_LENGTH),
         "traceback": truncated(result.traceback[-MAX_TRACEBACK_LENGTH:], MAX_TRACEBACK_LENGTH),
+        "saga_key": result.saga_key,
     }

@@ -72,6 +72,12 @@ class SqlAlchemyDeliveryStore:
     def store(self, events: Sequence[ReceivedEvent]) -> Mapping[str, Collection[str]]:
         return self._write(lambda it, group: self._appender.append(it, group, events))
 
+    def store_in(
+        self, connection: sa.Connection, events: Sequence[ReceivedEvent]
+    ) -> Mapping[str, Collection[str]]:
+        """Like ``store``, but in the transaction that fires their timers."""
+        return self._appender.append(connection, self._subscriptions.read(connection), events)
+
     def claim(self, requests: Sequence[ClaimRequest]) -> Sequence[Claim]:
         def claim(connection: sa.Connection) -> list[Claim]:
             deadline, group = self._deadline(), self._subscriptions.read(connection)

@@ -1,5 +1,6 @@
-"""Table definitions and DDL for durable subscribers."""
+"""Table definitions and DDL for durable subscribers, timers and sagas."""
 
+import hashlib
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -24,14 +25,17 @@ DUE_INDEX = "durable_queue_due"
 MESSAGE_INDEX = "durable_delivery_message"
 QUEUE_INDEX = "durable_delivery_queue"
 STATUS_INDEX = "durable_delivery_status"
+TIMER_INDEX = "durable_timer_due"
 
 
 class DurableTables(NamedTuple):
-    """The tables of durable subscribers. Any number of consumer groups can share them."""
+    """The tables of ``durable=True``. Any number of services can share them."""
 
     subscriptions: sa.Table
     queues: sa.Table
     deliveries: sa.Table
+    timers: sa.Table
+    sagas: sa.Table
 
 
 def durable_tables(metadata: sa.MetaData, schema: str | None = None) -> DurableTables:
@@ -51,6 +55,8 @@ def durable_tables(metadata: sa.MetaData, schema: str | None = None) -> DurableT
         table("durable_subscription", _subscription_items()),
         table("durable_queue", _queue_items()),
         table("durable_delivery", _delivery_items()),
+        table("durable_timer", _timer_items()),
+        table("durable_saga", _saga_items()),
     )
 
 
@@ -59,7 +65,7 @@ def durable_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
 
     Args:
         dialect_name: ``postgresql``, ``mysql``, ``mariadb`` or ``sqlite``.
-        table: One table from ``durable_tables``. If omitted, all three are created.
+        table: One table from ``durable_tables``. If omitted, all are created.
 
     Raises:
         TypeError: ``table`` is not a table.
@@ -67,6 +73,11 @@ def durable_ddl(dialect_name: str, table: sa.Table | None = None) -> list[str]:
     """
     tables = durable_tables(sa.MetaData()) if table is None else [table]
     return [statement for one in tables for statement in create_statements(one, dialect_name)]
+
+
+def hashed_key(*parts: str) -> str:
+    """Return a ``queue_key`` or an ``owner_key``. The parts together are too long for an index."""
+    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:QUEUE_KEY_LENGTH]
 
 
 def _subscription_items() -> list[sa.schema.SchemaItem]:
@@ -111,11 +122,44 @@ def _delivery_items() -> list[sa.schema.SchemaItem]:
         *_required(sa.Integer(), "attempts", "failures", "takeovers", "is_started"),
         sa.Column("last_error", exact_text(MAX_ERROR_LENGTH)),
         sa.Column("traceback", long_text()),
+        sa.Column("saga_key", exact_text(MAX_KEY_LENGTH)),  # set when a saga's attempt fails
         # status_at is when it was stored or replayed, or became FAILED, DONE or SKIPPED.
         *_required(instant(), "created_at", "due_at", "status_at"),
         _index(MESSAGE_INDEX, "message_id", "consumer_group", "subscriber", unique=True),
         _index(QUEUE_INDEX, "queue_key", "seq"),
         _index(STATUS_INDEX, "status", "consumer_group", "subscriber", "status_at"),
+    ]
+
+
+def _timer_items() -> list[sa.schema.SchemaItem]:
+    return [
+        *_required(exact_text(QUEUE_KEY_LENGTH), "owner_key"),  # the outbox and the aggregate
+        *_keys("name", "outbox"),
+        *_required(exact_text(16), "kind"),
+        *_keys("message_id", "aggregate_type", "aggregate_id", "event_type"),
+        # A recurring timer has a schedule instead of an encoded event.
+        sa.Column("event_version", sa.Integer()),
+        *(sa.Column(name, long_text()) for name in ("payload", "headers", "cron", "timezone")),
+        sa.Column("last_error", exact_text(MAX_ERROR_LENGTH)),
+        *_required(instant(), "created_at", "due_at"),
+        # due_at, unless an error or an operator has moved it; NULL once its saga has the delivery.
+        sa.Column("fire_at", instant()),
+        sa.PrimaryKeyConstraint("owner_key", "name"),
+        _index(TIMER_INDEX, "kind", "fire_at"),
+        _index("durable_timer_message", "message_id"),
+    ]
+
+
+def _saga_items() -> list[sa.schema.SchemaItem]:
+    return [
+        sa.Column("owner_key", exact_text(QUEUE_KEY_LENGTH), primary_key=True),
+        *_keys("outbox", "saga_type", "saga_key", "state_table"),
+        sa.Column("state_schema", exact_text(MAX_KEY_LENGTH)),
+        *_required(exact_text(16), "status"),
+        sa.Column("correlation_id", long_text()),  # that of its starting event
+        *_required(sa.BigInteger(), "handled", "ignored", "early"),  # numbers of events
+        *_required(instant(), "created_at", "updated_at", "status_at"),
+        _index("durable_saga_status", "outbox", "saga_type", "status", "status_at"),
     ]
 
 

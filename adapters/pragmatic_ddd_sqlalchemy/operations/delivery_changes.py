@@ -14,6 +14,7 @@ import sqlalchemy as sa
 from pragmatic_ddd.errors import OutboxStoreError
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, time_text
+from pragmatic_ddd_sqlalchemy.durable.firing import EARLY_EVENT
 from pragmatic_ddd_sqlalchemy.durable.queues import QueueRows, Row
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import SubscriptionRows
 from pragmatic_ddd_sqlalchemy.durable.tables import QUEUE_INDEX
@@ -42,10 +43,13 @@ class DeliveryChanges:
         self._subscriptions = SubscriptionRows(sql.tables.subscriptions, sql.group)
         self._queues, self._sql = QueueRows(sql.tables), BatchSql(sql.tables.deliveries)
         self._leases = BatchSql(sql.tables.queues).select("queue_key due_at", by="queue_key")
+        self._timers = sql.tables.timers
         self._find = self._sql.select("id queue_key seq", by="id")
         self._at = self._sql.select("id queue_key", by="queue_key seq", index=QUEUE_INDEX)
         self._lock = self._sql.select(
-            "id queue_key message_id status takeovers last_error", by="id", skip_locked=True
+            "id queue_key message_id aggregate_type status takeovers last_error",
+            by="id",
+            skip_locked=True,
         )
 
     def replay(self, rows: Sequence[Row]) -> int:
@@ -71,6 +75,7 @@ class DeliveryChanges:
             for one in skipped:
                 one["last_error"] = truncated(f"{note}; {one['last_error']}", MAX_ERROR_LENGTH)
             self._sql.update("status seq status_at last_error").execute(connection, skipped)
+            self._delete_timers(connection, skipped)
             return skipped
 
         return self._run(change, rows, wakes_dependents=True)
@@ -80,9 +85,16 @@ class DeliveryChanges:
 
         def change(connection: sa.Connection, _: dt.datetime, locked: list[Row]) -> list[Row]:
             self._sql.delete().execute(connection, [{"id": one["id"]} for one in locked])
+            self._delete_timers(connection, locked)
             return locked
 
         return self._run(change, rows, wakes_dependents=True)
+
+    def _delete_timers(self, connection: sa.Connection, rows: Sequence[Row]) -> None:
+        """Delete the fired timers that a saga would have deleted when it handled these."""
+        kinds, table = (self._name, EARLY_EVENT), self._timers
+        if ids := [one["message_id"] for one in rows if one["aggregate_type"] in kinds]:
+            connection.execute(sa.delete(table).where(table.c.message_id.in_(ids)))
 
     def _run(self, change: _Change, rows: Sequence[Row], *, wakes_dependents: bool) -> int:
         count, deadline = 0, time.monotonic() + _LOCK_TIMEOUT_SECONDS

@@ -9,6 +9,7 @@ The outermost transaction and each open savepoint have a frame on a stack::
 The stack is dropped when the outermost transaction ends, so nothing leaks into the next one.
 """
 
+import datetime as dt
 import functools
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -26,11 +27,15 @@ from pragmatic_ddd.domain.aggregate import (
     forget_operations,
     pull_broken_rules,
 )
+from pragmatic_ddd.domain.scheduling import TimerRequest
 from pragmatic_ddd.errors import BrokenRuleAggregateError, DomainError
 from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
+from pragmatic_ddd.ports.timers import TimerChange
 
 State = InstanceState[Any]
 Identity = tuple[Any, ...]  # a key of the identity map: class, primary key and identity token
+
+_BUILT = DomainEvent | TimerRequest
 
 
 @attrs.frozen(eq=False)
@@ -76,7 +81,7 @@ class Pin:
     """
 
     aggregate: AggregateRoot
-    built: list[DomainEvent] = attrs.field(factory=list)
+    built: list[DomainEvent | TimerRequest] = attrs.field(factory=list)
     left_with: int | None = None
     _events: TriggeredEvents = attrs.field(init=False)
 
@@ -95,7 +100,7 @@ class Pin:
         events = self._to_store()
         self.built.clear()
         for event in events:
-            if not isinstance(event, DomainEvent):
+            if not isinstance(event, _BUILT):
                 break
             self.built.append(event)
 
@@ -103,7 +108,7 @@ class Pin:
         """Build the events that are not built yet; return whether there were any."""
         events = self._to_store()[len(self.built) :]
         for event in events:
-            self.built.append(event if isinstance(event, DomainEvent) else event())
+            self.built.append(event if isinstance(event, _BUILT) else event())
         return bool(events)
 
     def _to_store(self) -> EventsMark:
@@ -119,7 +124,8 @@ class Frame:
         transaction: The transaction or savepoint.
         marks: Each aggregate's event count just before its first event in this frame.
         writes: Versioned writes. The keys are weak, because most written aggregates have no events.
-        records: Recorded messages that have no aggregate.
+        records: Recorded messages and changes to timers that have no aggregate.
+        removals: For each deleted aggregate, the change that cancels its timers.
         carried: For each instance passed to ``merge``, how many events were copied from it.
         changed_roots: Unwritten roots whose children have changed, each with its loaded version.
         unloaded_parents: The parents of changed children, if they were not in the session.
@@ -128,7 +134,8 @@ class Frame:
     transaction: SessionTransaction
     marks: dict[State, int] = attrs.field(factory=dict)
     writes: "WeakKeyDictionary[State, Write]" = attrs.field(factory=WeakKeyDictionary)
-    records: list[OutboxMessage] = attrs.field(factory=list)
+    records: list[OutboxMessage | TimerChange] = attrs.field(factory=list)
+    removals: dict[State, TimerChange] = attrs.field(factory=dict)
     carried: dict[State, tuple[AggregateRoot, int]] = attrs.field(factory=dict)
     changed_roots: dict[State, tuple[AggregateRoot, object]] = attrs.field(factory=dict)
     unloaded_parents: dict[Identity, None] = attrs.field(factory=dict)  # an ordered set
@@ -149,6 +156,7 @@ class Frame:
         for state, write in released.writes.items():
             self.note_write(state, write)
         self.records += released.records
+        self.removals |= released.removals
         self.carried |= released.carried
         for state, changed in released.changed_roots.items():
             self.changed_roots.setdefault(state, changed)
@@ -173,6 +181,7 @@ class FrameStack:
         rule_error: The error for broken rules. Once it is set, only a rollback is possible.
         stored: The rows written to the outbox.
         reservation: The eager publisher's reservation for those rows.
+        timer_due_in: The time until the first timer that it has set is due.
         is_joined: Whether the session is bound to a connection, whose owner commits.
         shares: For each connection's root transaction, the transaction that a rollback of the
             session ends.
@@ -196,6 +205,7 @@ class FrameStack:
     rule_error: DomainError | None = None
     stored: list[StoredMessage] = attrs.field(factory=list)
     reservation: Reservation | None = None
+    timer_due_in: dt.timedelta | None = None
     is_joined: bool = False
     shares: dict[RootTransaction, Transaction] = attrs.field(factory=dict)
     status: EventStatus = attrs.field(factory=EventStatus)

@@ -7,17 +7,25 @@ from typing import Any, Protocol, TypeGuard, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import attrs
-from sqlalchemy import Table
+from sqlalchemy import Connection, Table
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, object_mapper, object_session
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.interfaces import ORMOption
 
-from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.domain.aggregate import claimed_events, has_collected, observe_collection
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Saga
+from pragmatic_ddd.domain.aggregate import (
+    PendingItem,
+    add_pending,
+    claimed_events,
+    has_collected,
+    is_deferred,
+    observe_collection,
+)
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.session.children import has_children
 from pragmatic_ddd_sqlalchemy.session.commit_checks import note_collection
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, State, Write
@@ -32,6 +40,8 @@ class IWriter(Protocol):
 
     def before_flush(self, session: Session, stack: FrameStack) -> None: ...
     def write(self, session: Session, stack: FrameStack) -> None: ...
+    def note_removal(self, stack: FrameStack, aggregate: AggregateRoot) -> None: ...
+    def note_start(self, connection: Connection, saga: Saga) -> None: ...
     def finish(self, stack: FrameStack) -> None: ...
 
 
@@ -63,12 +73,13 @@ class SessionWork:
             identity map is weak, and a reloaded root would not have the version that was read.
         deferred: Callbacks held until SQLAlchemy has finished a commit. With ``None``, callbacks
             run immediately.
+        started: The saga that a starting event has created, whose instance is recorded already.
     """
 
     attachment: Attachment
     stack: FrameStack | None = None
     waiting: dict[State, AggregateRoot] = attrs.field(factory=dict)
-    waiting_records: list[OutboxMessage] = attrs.field(factory=list)
+    waiting_records: list[OutboxMessage | TimerChange] = attrs.field(factory=list)
     versions_before: "WeakKeyDictionary[State, object] | None" = None  # created lazily
     versions_to_update: dict[State, object] = attrs.field(factory=dict)
     has_hooks: bool = False
@@ -76,6 +87,7 @@ class SessionWork:
     hook_events: dict[State, list[object]] = attrs.field(factory=dict)
     held: dict[State, AggregateRoot] | None = None
     deferred: list[Callable[[], None]] | None = None
+    started: Saga | None = None
 
     def adopt(self, session: Session) -> None:
         """Observe the aggregates that were in the session before it had an outbox."""
@@ -220,7 +232,7 @@ class SessionWork:
         if self.stack is not None:
             self.stack.note_write(state, write)
 
-    def record(self, session: Session, message: OutboxMessage) -> None:
+    def record(self, session: Session, message: OutboxMessage | TimerChange) -> None:
         """Queue a message without an aggregate for the next commit."""
         stack = self._open_stack(session)
         records = self.waiting_records if stack is None else stack.top.records
@@ -234,14 +246,14 @@ class SessionWork:
         The original keeps them until they are stored, because the merge may have to be repeated.
         """
         stack = self._open_stack(session)
-        ready = given.triggered_events.snapshot()
+        ready = given.triggered_events.mark()  # none is deferred
         carried = 0 if stack is None else stack.carried_from(given)
         if instance_state(merged).key is None and not merged.triggered_events:
             # No row exists, so the transaction that flushed the original was rolled back.
             for event in claimed_events(given):
-                merged.collect_event(event)
+                _copy_to(merged, event)
         for event in ready[carried:]:
-            merged.collect_event(event)
+            _copy_to(merged, event)
         if stack is not None and len(ready) > carried:
             stack.top.carried[instance_state(given)] = given, len(ready)
 
@@ -399,8 +411,14 @@ def _has_events(instance: object) -> TypeGuard[AggregateRoot]:
 
 
 def _has_deferred_events(aggregate: AggregateRoot) -> bool:
-    events = aggregate.triggered_events
-    return len(events) > len(events.snapshot())
+    return any(map(is_deferred, aggregate.triggered_events.mark()))
+
+
+def _copy_to(aggregate: AggregateRoot, item: PendingItem) -> None:
+    if isinstance(item, DomainEvent):
+        aggregate.collect_event(item)
+    else:
+        add_pending(aggregate, item)
 
 
 def _describe(aggregate: AggregateRoot) -> str:

@@ -18,7 +18,7 @@ from sqlalchemy.orm import (
     object_session,
 )
 
-from pragmatic_ddd.domain import AggregateRoot
+from pragmatic_ddd.domain import AggregateRoot, Saga
 from pragmatic_ddd.domain.entity import id_of
 from pragmatic_ddd.errors import UnitOfWorkError
 from pragmatic_ddd_sqlalchemy.session.children import forget_mappings
@@ -38,6 +38,7 @@ def track_writes() -> None:
         "after_insert": _after_insert,
         "before_update": _before_update,
         "after_update": _after_update,
+        "before_delete": _before_delete,
         "after_delete": _after_delete,
         "refresh": _refresh,
     }
@@ -160,6 +161,8 @@ def _after_insert(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
         version = _loaded_version(mapper, state)
         write = _write(connection, version, aggregate)
         work.written(state, attrs.evolve(write, is_new=True))
+        if isinstance(aggregate, Saga) and aggregate is not work.started:
+            work.attachment.writer.note_start(connection, aggregate)
 
 
 def _before_update(mapper: AnyMapper, _: Connection, aggregate: AggregateRoot) -> None:
@@ -179,6 +182,12 @@ def _after_update(mapper: AnyMapper, connection: Connection, aggregate: Aggregat
         _check_version_not_lower(aggregate, before, version)
         if version != before or (_has_no_counter(mapper) and _has_net_changes(aggregate)):
             work.written(state, _write(connection, version, aggregate))
+
+
+def _before_delete(_mapper: AnyMapper, _: Connection, aggregate: AggregateRoot) -> None:
+    work = _work_of(attributes.instance_state(aggregate))
+    if work is not None and work.stack is not None:
+        work.attachment.writer.note_removal(work.stack, aggregate)
 
 
 def _after_delete(mapper: AnyMapper, connection: Connection, aggregate: AggregateRoot) -> None:

@@ -18,9 +18,10 @@ import attrs
 import sqlalchemy as sa
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Mapper, Session
+from sqlalchemy.orm.attributes import instance_state
 
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
-from pragmatic_ddd.domain import AggregateRoot, DomainEvent
+from pragmatic_ddd.domain import AggregateRoot, DomainEvent, Saga
 from pragmatic_ddd.domain.entity import (
     UNIQUE,
     id_of,
@@ -29,16 +30,20 @@ from pragmatic_ddd.domain.entity import (
     message_key,
     omitted_key_columns,
 )
+from pragmatic_ddd.domain.scheduling import NEEDS_TIMER_TABLE
 from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd.ports import OutboxMessage, Reservation, StoredMessage
+from pragmatic_ddd.ports.timers import TimerChange
 from pragmatic_ddd_sqlalchemy.connections.engine import (
     check_same_database,
     is_autocommit,
 )
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.event_places import EventPlaces
 from pragmatic_ddd_sqlalchemy.session.children import has_changed_column
 from pragmatic_ddd_sqlalchemy.session.root_locks import load_changed_roots, touch_changed_roots
 from pragmatic_ddd_sqlalchemy.session.savepoints import FrameStack, Pin, State
+from pragmatic_ddd_sqlalchemy.session.timers import removal_of, requested_changes, start_saga
 from pragmatic_ddd_sqlalchemy.session.versioning import touch, version_key, version_of
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 
@@ -72,12 +77,14 @@ class OutboxWriter:
         encoding: How events are encoded.
         eager: Notified after the commit. With ``None``, the relay publishes all events.
         places: Adds previous sequence positions to the messages, if set.
+        timers: Stores scheduled events. With ``None``, they are rejected.
     """
 
     store: SqlAlchemyOutboxStore
     encoding: EventEncoding
     eager: IEagerPath | None = None
     places: EventPlaces | None = None
+    timers: TimerRows | None = None
     _checked_classes: set[type] = attrs.field(factory=set, init=False)
     _reported_ids: set[type] = attrs.field(factory=set, init=False)
     _statement: sa.Update = attrs.field(init=False, repr=False)
@@ -99,6 +106,21 @@ class OutboxWriter:
             self._connect(session, stack, states)
         if not stack.is_touched:
             _touch_unwritten(session, stack)
+        # No mapper event reports a deleted aggregate whose row the flush reuses for a new one.
+        for one in () if self.timers is None else session.deleted:
+            if isinstance(one, AggregateRoot):
+                self.note_removal(stack, one)
+
+    def note_removal(self, stack: FrameStack, aggregate: AggregateRoot) -> None:
+        """Cancel the timers of an aggregate that is about to be deleted, at the commit."""
+        if self.timers is not None and aggregate.aggregate_name:
+            stack.top.removals[instance_state(aggregate)] = removal_of(aggregate)
+
+    def note_start(self, connection: sa.Connection, saga: Saga) -> None:
+        """Record the instance of a saga that the application itself has inserted."""
+        if self.timers is None:
+            raise UnitOfWorkError(f"saga {saga.aggregate_name} needs Application(durable=True)")
+        start_saga(self.timers, connection, saga)
 
     def write(self, session: Session, stack: FrameStack) -> None:
         """Store the events of a transaction that is about to commit.
@@ -112,9 +134,21 @@ class OutboxWriter:
         stack.status.has_unstored |= bool(stack.pins)
         pins = self._flush_until_stable(session, stack)
         stack.check_rules()
-        messages = [*self._messages(stack, pins), *stack.top.records]
+        messages, states = self._messages(stack, pins), [state for state, _ in pins]
+        changes = [one for state, one in stack.top.removals.items() if state.was_deleted]
+        if len(messages) < sum(len(pin.built) for _, pin in pins):
+            changes += requested_changes(pins, self.encoding)
+        for record in stack.top.records:
+            if isinstance(record, TimerChange):
+                changes.append(record)
+            else:
+                messages.append(record)
+        if changes:
+            if self.timers is None:
+                raise UnitOfWorkError(NEEDS_TIMER_TABLE)
+            stack.timer_due_in = self.timers.apply(self._connect(session, stack, states), changes)
         if messages:
-            self._store(session, stack, messages, [state for state, _ in pins])
+            self._store(session, stack, messages, states)
         stack.is_sealed = True
         stack.status.has_unstored = False
 
@@ -123,6 +157,8 @@ class OutboxWriter:
 
         Errors are logged and not raised, because they cannot change the transaction's outcome.
         """
+        if stack.timer_due_in is not None and stack.is_committed and self.timers is not None:
+            self.timers.wake(stack.timer_due_in)
         if self.store.notify and stack.is_committed and stack.stored and stack.reservation is None:
             # The store itself sees when a connection of its own engine has finished.
             connection = stack.connection
@@ -174,14 +210,16 @@ class OutboxWriter:
         changes: dict[tuple[str, str, int], tuple[AggregateRoot, list[DomainEvent]]] = {}
         for state, pin in pins:
             aggregate = pin.aggregate
+            if not (events := [one for one in pin.built if isinstance(one, DomainEvent)]):
+                continue
             version = version_of(aggregate, state, stack.write_of(state))
             self._check_mapping(state)
-            _check_id_unchanged(aggregate, state, pin.built)
-            key = message_key(aggregate, pin.built[0].aggregate_id)
-            if len(state.mapper.primary_key) > 1 and key == pin.built[0].aggregate_id:
+            _check_id_unchanged(aggregate, state, events)
+            key = message_key(aggregate, events[0].aggregate_id)
+            if len(state.mapper.primary_key) > 1 and key == events[0].aggregate_id:
                 self._check_computed_id(aggregate, key)
             change = aggregate.aggregate_name, key, version
-            changes.setdefault(change, (aggregate, []))[1].extend(pin.built)
+            changes.setdefault(change, (aggregate, []))[1].extend(events)
         return [
             message
             for (*_, version), (aggregate, events) in changes.items()

@@ -26,11 +26,14 @@ class DurableConfig:
     Attributes:
         lease: How long after a crash another process takes over. It is renewed while a handler
             runs, so it does not limit the handler.
-        poll_interval: How often to look for deliveries that another process has stored.
+        poll_interval: How often to look for deliveries and timers that another process has stored.
         retention: How long finished deliveries are kept, which is the deduplication window.
         shutdown_timeout: How long a shutdown waits for running handlers.
         receive: If false, the subscribers handle what is stored, and leave new events on the
             broker. This drains the tables before a switch back.
+        saga_start_timeout: How long an event waits for its saga to start, before it is
+            dead-lettered.
+        saga_retention: How long a completed saga instance is kept. Its own row is never deleted.
     """
 
     lease: dt.timedelta = attrs.field(
@@ -46,6 +49,12 @@ class DurableConfig:
         default=dt.timedelta(seconds=20), validator=between(dt.timedelta(), 24 * _HOUR)
     )
     receive: bool = attrs.field(default=True, validator=of_type(bool))
+    saga_start_timeout: dt.timedelta = attrs.field(
+        default=_HOUR, validator=between(_MILLISECOND, MAX_DELAY)
+    )
+    saga_retention: dt.timedelta = attrs.field(
+        default=dt.timedelta(days=30), validator=between(_HOUR, MAX_DELAY)
+    )
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:

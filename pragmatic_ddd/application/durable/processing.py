@@ -149,6 +149,7 @@ class _Attempt:
     handler: DurableHandler
     pause: DeliveryResult | None = None
     has_called: bool = False
+    saga_key: str | None = None
 
     def run_after_takeover(self, item: Item) -> None:
         mark = functools.partial(self.processor.store.mark_started, item.delivery)
@@ -177,6 +178,9 @@ class _Attempt:
         else:
             self._finish(batch, is_marked=is_marked)
             return
+        if self.handler.saga_key is not None:
+            with contextlib.suppress(Exception):  # the call has then failed with the same error
+                self.saga_key = str(self.handler.saga_key(events[batch[0]]))
         self._handle_failure(batch, error)  # outside `except`, or later errors would chain to it
 
     def fail(self, item: Item, error: Exception, result: DeliveryResult) -> None:
@@ -187,6 +191,7 @@ class _Attempt:
             traceback=text,
             is_gap=isinstance(error, EventGapError),
             failed_at=time.monotonic(),
+            saga_key=self.saga_key,
         )
         if not isinstance(error, RetryLater):
             self._report(item.delivery, error, item.queue.result)

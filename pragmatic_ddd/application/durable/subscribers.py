@@ -58,6 +58,7 @@ class DurableHandler:
         depends_on: The subscribers that come first.
         batch_size: The maximum number of deliveries per call.
         batch_key: Only messages with equal keys share a call.
+        saga_key: Returns the id of an event's saga instance, to show a failure with it.
     """
 
     call: Callable[[Sequence[DomainEvent], Sequence[ClaimedDelivery]], bool]
@@ -66,6 +67,7 @@ class DurableHandler:
     depends_on: Sequence[str] = ()
     batch_size: int = 1
     batch_key: Callable[[OutboxMessage], Hashable] = lambda _: None
+    saga_key: Callable[[DomainEvent], object] | None = None
 
 
 @attrs.frozen(kw_only=True, eq=False)

@@ -3,6 +3,7 @@
 An event is encoded once, when it is stored, and the stored bytes are sent unchanged.
 """
 
+import datetime as dt
 from collections.abc import Callable, Iterable, Mapping
 
 import attrs
@@ -10,12 +11,14 @@ from attrs import validators
 
 from pragmatic_ddd.application.arguments import implements, is_callable, of_type
 from pragmatic_ddd.application.event_origin import with_origin
-from pragmatic_ddd.application.message_context import inherited_headers
+from pragmatic_ddd.application.message_context import headers_inherited_by
 from pragmatic_ddd.application.timestamp import parsed_timestamp
 from pragmatic_ddd.domain.aggregate import AggregateRoot
 from pragmatic_ddd.domain.entity import message_key
 from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.domain.names import checked_name
+from pragmatic_ddd.domain.scheduling import ScheduledEvent
 from pragmatic_ddd.errors import EventSerializationError
 from pragmatic_ddd.ports.message_headers import (
     MAX_HEADER_LENGTH,
@@ -25,6 +28,7 @@ from pragmatic_ddd.ports.message_headers import (
 )
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
+from pragmatic_ddd.ports.timers import TimerChange
 
 LARGEST_PAYLOAD_BYTES = 4 * 1024 * 1024 - 64 * 1024
 
@@ -98,6 +102,26 @@ class EventEncoding:
         ]
         return [_with_full_key(message, aggregate) for message in messages]
 
+    def encode_occurrence(
+        self, event: DomainEvent, at: dt.datetime, *, aggregate_type: str
+    ) -> OutboxMessage:
+        """Encode a copy with a new id and time, so that a repeated event is not a duplicate."""
+        copied = event.placed_at(0, 0)
+        copied.__dict__.update(event_id=uuid7_text(), occurred_at=at)
+        return self.encode(copied, aggregate_type=aggregate_type)
+
+    def encode_scheduled(self, scheduled: ScheduledEvent, owner: tuple[str, str]) -> TimerChange:
+        """Encode a scheduled event of the aggregate with this type and id."""
+        delay = scheduled.after or dt.timedelta()
+        at = (scheduled.at or dt.datetime.now(dt.UTC) + delay).astimezone(dt.UTC)
+        message = self.encode_occurrence(scheduled.event, at, aggregate_type=owner[0])
+        return TimerChange(
+            owner=owner,
+            name=scheduled.name,
+            message=attrs.evolve(message, aggregate_id=owner[1]),
+            due=scheduled.at or delay,
+        )
+
     def decode(self, message: OutboxMessage) -> DomainEvent:
         """Decode the event in a message.
 
@@ -131,7 +155,7 @@ class EventEncoding:
         return "make the event smaller or increase largest_payload_bytes"
 
     def _headers_of(self, event: DomainEvent) -> dict[str, str]:
-        headers = inherited_headers() | dict(self.headers())
+        headers = headers_inherited_by(event) | dict(self.headers())
         if event.operation_code is not None:
             headers[OPERATION_CODE] = event.operation_code
         for name, value in headers.items():

@@ -4,19 +4,23 @@
 adapter's unit of work, or a plain session with the outbox attached.
 """
 
+import datetime as dt
 from collections.abc import Callable
 
 import attrs
 from attrs.validators import optional
 
-from pragmatic_ddd.application.arguments import implements, is_callable, of_type
+from pragmatic_ddd.application.arguments import check_type, implements, is_callable, of_type
 from pragmatic_ddd.application.outbox.eager.publisher import EagerOutboxPublisher
 from pragmatic_ddd.application.outbox.encoding import EventEncoding
 from pragmatic_ddd.application.unit_of_work import ChangeSet, RepositoryUnitOfWork
 from pragmatic_ddd.domain.events import DomainEvent
-from pragmatic_ddd.errors import ForeignEventError
+from pragmatic_ddd.domain.names import checked_name
+from pragmatic_ddd.domain.scheduling import NEEDS_TIMER_TABLE, Cancellation, ScheduledEvent
+from pragmatic_ddd.errors import ForeignEventError, UnitOfWorkError
 from pragmatic_ddd.ports.outbox import IOutboxStore
 from pragmatic_ddd.ports.outbox_message import OutboxMessage, Reservation, StoredMessage
+from pragmatic_ddd.ports.timers import TimerChange
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -106,10 +110,12 @@ class OutboxRecorder:
     Attributes:
         encoding: Encodes the events.
         write: Inserts a message in the caller's transaction.
+        write_timer: Sets or cancels a timer there. ``None`` if there is no timer table.
     """
 
     encoding: EventEncoding = attrs.field(validator=of_type(EventEncoding))
     write: Callable[[OutboxMessage], object] = attrs.field(validator=is_callable())
+    write_timer: Callable[[TimerChange], object] | None = None
 
     def record(self, aggregate_type: str, aggregate_id: str, event: DomainEvent) -> None:
         """Record one event; it is stored if and only if the caller's transaction commits.
@@ -124,8 +130,39 @@ class OutboxRecorder:
             EventSerializationError: A value cannot be serialized; nothing was recorded.
             OutboxStoreError: The caller's transaction must be rolled back.
         """
-        if event.aggregate_id != aggregate_id:
-            raise ForeignEventError(
-                aggregate_type, aggregate_id, event.event_type, event.aggregate_id
-            )
+        _check_subject(aggregate_type, aggregate_id, event)
         self.write(self.encoding.encode(event, aggregate_type=aggregate_type))
+
+    def schedule_event(
+        self,
+        aggregate_type: str,
+        aggregate_id: str,
+        event: DomainEvent,
+        *,
+        name: str,
+        after: dt.timedelta | None = None,
+        at: dt.datetime | None = None,
+    ) -> None:
+        """Set a timer in the caller's transaction; see ``AggregateRoot.schedule_event``."""
+        check_type("event", event, DomainEvent)
+        _check_subject(aggregate_type, aggregate_id, event)
+        scheduled = ScheduledEvent(event=event, name=name, after=after, at=at)
+        self._change_timer(
+            self.encoding.encode_scheduled(scheduled, (aggregate_type, aggregate_id))
+        )
+
+    def cancel_scheduled_event(self, aggregate_type: str, aggregate_id: str, name: str) -> None:
+        """Cancel a timer in the caller's transaction. A missing timer is not an error."""
+        check_type("aggregate_id", aggregate_id, str)
+        owner = checked_name(aggregate_type, "aggregate type"), aggregate_id
+        self._change_timer(TimerChange(owner=owner, name=Cancellation(name).name))
+
+    def _change_timer(self, change: TimerChange) -> None:
+        if self.write_timer is None:
+            raise UnitOfWorkError(NEEDS_TIMER_TABLE)
+        self.write_timer(change)
+
+
+def _check_subject(aggregate_type: str, aggregate_id: str, event: DomainEvent) -> None:
+    if event.aggregate_id != aggregate_id:
+        raise ForeignEventError(aggregate_type, aggregate_id, event.event_type, event.aggregate_id)

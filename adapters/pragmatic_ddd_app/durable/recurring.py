@@ -1,0 +1,156 @@
+"""Recurring events: a timer that moves to the next tick of a cron expression when it fires."""
+
+import datetime as dt
+import itertools
+import logging
+import zoneinfo
+from collections.abc import Callable, Iterator
+from typing import Literal
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.outbox import EventEncoding
+from pragmatic_ddd.domain import DomainEvent, uuid7_text
+from pragmatic_ddd.domain.callables import check_synchronous, takes_arguments
+from pragmatic_ddd.domain.names import is_name
+from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import time_text
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
+from pragmatic_ddd_sqlalchemy.rows import utc
+
+_logger = logging.getLogger(__name__)
+
+AGGREGATE_TYPE = "pragmatic-ddd.recurring"
+
+EventSource = type[DomainEvent] | DomainEvent | Callable[[dt.datetime], DomainEvent]
+Missed = Literal["latest", "all"]
+
+
+@attrs.define(kw_only=True, eq=False)
+class RecurringEvent:
+    """The arguments of ``Application.recurring``.
+
+    Attributes:
+        event_type: Its event's name, which keeps the timers of services with one outbox apart.
+    """
+
+    name: str = attrs.field(validator=is_name)
+    cron: str
+    timezone: str
+    event: EventSource
+    missed: Missed
+    encoding: EventEncoding
+    event_type: str = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        check_type("cron", self.cron, str)
+        check_type("timezone", self.timezone, str)
+        self.cron = " ".join(self.cron.split())
+        if self.missed not in ("latest", "all"):
+            raise self._error(f'missed must be "latest" or "all", got {safe_repr(self.missed)}')
+        try:
+            zoneinfo.ZoneInfo(self.timezone)
+        except (KeyError, OSError, ValueError):
+            expected = 'timezone must be an IANA name, such as "UTC" or "Europe/Berlin"'
+            raise self._error(f"{expected}, got {self.timezone!r}") from None
+        try:
+            first = next(ticks(self.cron, self.timezone, dt.datetime.now(dt.UTC)))
+        except ImportError as error:
+            raise self._error("cronsim is missing: pip install 'pragmatic-ddd[cron]'") from error
+        except (StopIteration, ValueError) as error:
+            raise self._error(
+                'expected a cron expression (minute, hour, day, month, weekday) such as "0 3 * * '
+                f'*", got {self.cron!r}: {str(error) or "it never matches"}'
+            ) from None
+        self.event_type = self._message(first).event_type
+
+    def key_in(self, timers: TimerRows) -> str:
+        """Return the ``owner_key`` of its timer."""
+        return timers.key_of((AGGREGATE_TYPE, f"{self.event_type} {self.name}"))
+
+    def register(self, timers: TimerRows, connection: sa.Connection) -> None:
+        """Create its timer, or move it to the next tick of a changed schedule."""
+        key, now = {"owner_key": self.key_in(timers), "name": self.name}, timers.now(connection)
+        row = timers.lock(connection, **key)
+        if row is not None and (row["cron"], row["timezone"]) == (self.cron, self.timezone):
+            return
+        due = time_text(connection, next(ticks(self.cron, self.timezone, now)))
+        values = {
+            "kind": TimerKind.RECURRING.value,
+            "message_id": uuid7_text(),
+            "aggregate_type": AGGREGATE_TYPE,
+            "aggregate_id": self.name,
+            "event_type": self.event_type,
+            "cron": self.cron,
+            "timezone": self.timezone,
+            "created_at": time_text(connection, now),
+        }
+        if row is not None and utc(row["due_at"]) <= now:
+            _logger.warning(
+                "recurring event %r has a new schedule, so its ticks since %s are skipped",
+                *(self.name, utc(row["due_at"])),
+            )
+        # Another process may have created and fired it since the query.
+        timers.put(connection, [key | values | {"due_at": due, "fire_at": due}], replace=bool(row))
+
+    def tick(self, row: Row, now: dt.datetime) -> tuple[OutboxMessage, dt.datetime]:
+        """See ``IRecurringEvent``. The row has the schedule of the process that started last."""
+        due, schedule = utc(row["due_at"]), (row["cron"], row["timezone"])
+        if due > now:  # an operator has fired it
+            return self._message(now), due
+        if self.missed == "latest" and (latest := _latest_tick(schedule, due, now)) > due:
+            _logger.warning(
+                "recurring event %r has missed its ticks since %s, and fires only that of %s",
+                *(self.name, due, latest),
+            )
+            due = latest
+        return self._message(due), next(ticks(*schedule, due))
+
+    def _message(self, tick: dt.datetime) -> OutboxMessage:
+        event: object = self.event
+        if isinstance(event, type) and issubclass(event, DomainEvent):
+            try:
+                event = event(aggregate_id=self.name)
+            except TypeError as error:
+                raise self._error(
+                    f"{error}; pass a function, as in event=lambda tick: ..."
+                ) from error
+        elif callable(event) and takes_arguments(event, 1):
+            check_synchronous("event", event)
+            event = event(tick.astimezone(zoneinfo.ZoneInfo(self.timezone)))
+        if not isinstance(event, DomainEvent):
+            raise self._error(
+                "event must be an event, an event class, or a function that takes the tick's time "
+                f"and returns an event, got {safe_repr(event)}"
+            )
+        return self.encoding.encode_occurrence(event, tick, aggregate_type=AGGREGATE_TYPE)
+
+    def _error(self, problem: str) -> ConfigurationError:
+        return ConfigurationError([f"recurring event {self.name!r}: {problem}"])
+
+
+def ticks(cron: str, timezone: str, after: dt.datetime) -> Iterator[dt.datetime]:
+    """Return the later times that match, in UTC. Raise ``ValueError`` for an invalid expression."""
+    import cronsim  # needs the cron extra
+
+    try:
+        found = cronsim.CronSim(cron, after.astimezone(zoneinfo.ZoneInfo(timezone)))
+    except cronsim.CronSimError as error:
+        raise ValueError(str(error)) from error
+    # Within an hour that the clocks repeat, cronsim also returns times of its first occurrence.
+    return (one for one in map(utc, found) if one > after)
+
+
+def _latest_tick(schedule: tuple[str, str], due: dt.datetime, now: dt.datetime) -> dt.datetime:
+    """Search growing windows, because iterating backward omits a tick that the clocks skip."""
+    window, start = dt.timedelta(minutes=1), now
+    while start > due:
+        start, window = max(now - window, due), window * 4
+        if found := list(itertools.takewhile(now.__ge__, ticks(*schedule, start))):
+            return found[-1]
+    return due

@@ -1,0 +1,243 @@
+"""Passes one event to a saga instance, in the transaction that marks its delivery as DONE.
+
+::
+
+    instance     starting event               other event         timeout
+    WAITING      start, then the early ones   wait, or ignore
+    RUNNING      apply                        apply               apply, if its timer still exists
+    COMPLETED    ignore                       ignore              ignore
+
+An early event waits as a timer of its instance, so it blocks no queue. If that timer fires, its
+delivery is dead-lettered and the timer stays, so a late start still applies the event.
+"""
+
+import datetime as dt
+import json
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, cast
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.message_context import MessageContext, caused_by
+from pragmatic_ddd.application.metrics import report_saga_ignored
+from pragmatic_ddd.domain import DomainEvent, Saga, uuid7_text
+from pragmatic_ddd.domain.callables import synchronous_result
+from pragmatic_ddd.domain.saga import SagaStep, saga_id
+from pragmatic_ddd.errors import SagaCorrelationError
+from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
+from pragmatic_ddd.ports.timers import IgnoreReason, SagaStatus, TimerChange, TimerKind
+from pragmatic_ddd_sqlalchemy.durable.firing import EARLY_EVENT, TIMER_HEADER
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows, message_in
+from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
+
+_logger = logging.getLogger(__name__)
+
+EARLY_HEADER = "saga-early-event"  # a JSON object with the fields that its timer replaces
+_REPLACED = ("message_id", "aggregate_type", "aggregate_id", "aggregate_version", "event_index")
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class SagaHandler:
+    """Handles the events of one saga class. Thread-safe.
+
+    Attributes:
+        saga: The mapped class.
+        steps: For each event name, the method's name and its mark.
+        timers: The timers and instances of the outbox.
+        decode: Returns the event in a message.
+        start_timeout: How long an early event waits before it is dead-lettered.
+        metrics: Counts the ignored events.
+    """
+
+    saga: type[Saga]
+    steps: Mapping[str, tuple[str, SagaStep]]
+    timers: TimerRows
+    decode: Callable[[OutboxMessage], DomainEvent]
+    start_timeout: dt.timedelta
+    metrics: IEventMetrics
+
+    def id_of(self, event: DomainEvent) -> object:
+        """Return the id of an event's instance, or raise ``SagaCorrelationError``."""
+        if self.timer_name(event) is not None:
+            return saga_id(self.saga, _message_of(event).aggregate_id)
+        return saga_id(self.saga, self.steps[event.event_type][1].key(event))
+
+    def timer_name(self, event: DomainEvent) -> str | None:
+        """Return the name of the timer that has made this delivery, if one has."""
+        message = _message_of(event)
+        is_own = message.aggregate_type in (self.saga.aggregate_name, EARLY_EVENT)
+        return message.headers.get(TIMER_HEADER) if is_own else None
+
+    def handle(self, session: Session, event: DomainEvent) -> None:
+        """Lock the event's instance, and apply, keep or ignore the event."""
+        timers, identity = self.timers, self.id_of(event)
+        connection = session.connection(bind_arguments={"clause": sa.update(timers.tables.sagas)})
+        now = timers.now(connection)
+        row = timers.sagas.lock(connection, timers.outbox, self.saga, str(identity), now)
+        before = dict(row)
+        _Instance(self, cast("OutboxSession", session), connection, identity, row).handle(event)
+        if row["status"] == SagaStatus.WAITING and not row["early"]:
+            timers.sagas.delete(connection, [row["owner_key"]])
+            return
+        row["updated_at"] = now
+        if row["status"] != before["status"]:
+            row["status_at"] = now
+        changes = {name: value for name, value in row.items() if value is not before[name]}
+        timers.sagas.update(connection, row["owner_key"], **changes)
+
+
+@attrs.frozen(eq=False)
+class _Instance:
+    """A locked instance. The caller stores the changes to its ``row``."""
+
+    handler: SagaHandler
+    session: OutboxSession
+    connection: sa.Connection
+    identity: object
+    row: Row
+
+    def handle(self, event: DomainEvent) -> None:
+        saga, timer = self._load(), self.handler.timer_name(event)
+        if self.row["status"] == SagaStatus.COMPLETED:
+            self._ignore(event, IgnoreReason.COMPLETED)
+        elif timer is not None and not self._take_timer(timer, event):
+            self._ignore(event, IgnoreReason.CANCELLED)
+        elif saga is None:
+            self._handle_before_start(event, has_expired=timer is not None)
+        else:
+            self._apply_early_events(saga)  # if the application itself has added the saga
+            if _message_of(event).aggregate_type != EARLY_EVENT:
+                self._apply(saga, event)
+
+    def _load(self) -> Saga | None:
+        kind, status = self.handler.saga, self.row["status"]
+        if status == SagaStatus.COMPLETED:
+            return None
+        # On MySQL, only a locking read sees the latest version, but it must not lock a missing row.
+        lock: Any = {"of": kind} if status == SagaStatus.RUNNING else None
+        saga = self.session.get(kind, self.identity, with_for_update=lock)
+        if saga is None and lock:
+            raise SagaCorrelationError(
+                f"{self} is running, but its row is missing from {self.row['state_table']}: "
+                "restore the row, or skip the event. Correlation keys must be unique across tenants"
+            )
+        if saga is not None and str(saga.id) != self.row["saga_key"]:
+            raise SagaCorrelationError(
+                f"{self} has loaded the row with the id {saga.id!r}: normalize the key in the key "
+                "function, or give the id column a binary collation"
+            )
+        if saga is not None and not lock:
+            _logger.warning(
+                "%s has a row but no instance, so it counts as completed: it is older than "
+                "durable.saga-retention, or was inserted without a session",
+                self,
+            )
+            self.row["status"] = SagaStatus.COMPLETED.value
+            self._record(kind=TimerKind.TIMEOUT)
+        return saga
+
+    def _take_timer(self, name: str, event: DomainEvent) -> bool:
+        """Return whether the timer is unchanged since it fired."""
+        timer = self.handler.timers.lock(self.connection, self.row["owner_key"], name)
+        if timer is None or timer["message_id"] != event.event_id:
+            return False
+        if timer["kind"] == TimerKind.TIMEOUT:
+            self.handler.timers.delete(self.connection, [timer])
+        return True
+
+    def _handle_before_start(self, event: DomainEvent, *, has_expired: bool) -> None:
+        if has_expired:
+            raise SagaCorrelationError(
+                f"{self} has not started within durable.saga-start-timeout "
+                f"({self.handler.start_timeout}) of {event.event_type}: deliver its starting event "
+                "and replay this one, or skip it. If that is expected, use "
+                '@handles(..., if_missing="ignore")'
+            )
+        action = self.handler.steps[event.event_type][1].if_missing
+        self.row["correlation_id"] = MessageContext.of(event, "").correlation_id
+        if action == "ignore":
+            self._ignore(event, IgnoreReason.MISSING)
+        elif action == "wait":
+            self._keep(_message_of(event))
+        else:
+            saga = self.session.outbox_work.started = self.handler.saga.for_key(self.identity)
+            self.row["status"] = SagaStatus.RUNNING.value
+            self._apply(saga, event)
+            self.session.add(saga)
+            self._apply_early_events(saga)
+
+    def _keep(self, message: OutboxMessage) -> None:
+        self.row["early"] += 1
+        replaced = json.dumps({name: getattr(message, name) for name in _REPLACED})
+        kept = attrs.evolve(
+            message,
+            message_id=uuid7_text(),  # the delivery with its own id is DONE
+            aggregate_type=self.row["saga_type"],
+            aggregate_id=self.row["saga_key"],
+            headers={**message.headers, EARLY_HEADER: replaced},
+        )
+        name, timeout = _early_name(self.row["early"]), self.handler.start_timeout
+        self._record(name=name, message=kept, due=timeout, kind=TimerKind.EARLY)
+
+    def _apply_early_events(self, saga: Saga) -> None:
+        count, self.row["early"], timers = self.row["early"], 0, self.handler.timers
+        for number in range(1, count + 1):
+            timer = timers.lock(self.connection, self.row["owner_key"], _early_name(number))
+            if timer is None:  # an operator has cancelled or skipped it
+                continue
+            timers.delete(self.connection, [timer])
+            self.session.flush()  # the method sees generated values, as it would if it came later
+            try:
+                event = self.handler.decode(_original(message_in(timer)))
+                with caused_by(event, saga):
+                    self._apply(saga, event)
+            except Exception as error:
+                error.add_note(
+                    f"raised for {timer['event_type']}, which was waiting for the start of {self} "
+                    f"as timer {timer['message_id']}"
+                )
+                raise
+
+    def _apply(self, saga: Saga, event: DomainEvent) -> None:
+        if saga.is_completing:
+            self._ignore(event, IgnoreReason.COMPLETED)
+            return
+        method = getattr(saga, self.handler.steps[event.event_type][0])
+        if isinstance(synchronous_result(method.__qualname__, method(event)), DomainEvent):
+            raise TypeError(f"{method.__qualname__} returned an event: pass it to collect_event()")
+        if str(saga.id) != self.row["saga_key"]:
+            raise SagaCorrelationError(f"{method.__qualname__} must not change the saga's id")
+        self.row["handled"] += 1
+
+    def _ignore(self, event: DomainEvent, reason: IgnoreReason) -> None:
+        self.row["ignored"] += 1
+        _logger.info(
+            "event %s (%s): %s ignores it (%s)", event.event_id, event.event_type, self, reason
+        )
+        report_saga_ignored(self.handler.metrics, self.row["saga_type"], event.event_type, reason)
+
+    def _record(self, **change: Any) -> None:  # noqa: ANN401  # the fields of TimerChange
+        owner = self.row["saga_type"], self.row["saga_key"]
+        self.session.outbox_work.record(self.session, TimerChange(owner=owner, **change))
+
+    def __str__(self) -> str:
+        return f"saga {self.row['saga_type']} {self.row['saga_key']!r}"
+
+
+def _message_of(event: DomainEvent) -> OutboxMessage:
+    return cast("OutboxMessage", origin_of(event))  # every delivery has one
+
+
+def _early_name(number: int) -> str:
+    return f"(early event {number})"
+
+
+def _original(kept: OutboxMessage) -> OutboxMessage:
+    headers = dict(kept.headers)
+    replaced = json.loads(headers.pop(EARLY_HEADER))
+    return attrs.evolve(kept, headers=headers, **replaced)

@@ -1,0 +1,117 @@
+"""The saga instances table: the lock of each instance, and the operator's list."""
+
+import datetime as dt
+from collections.abc import Collection
+
+import sqlalchemy as sa
+from sqlalchemy.orm import class_mapper
+
+from pragmatic_ddd.domain import Saga
+from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.tables import hashed_key
+from pragmatic_ddd_sqlalchemy.rows import utc
+
+_READ = "SELECT * FROM {table} WHERE owner_key = :owner_key {for_update}"
+
+
+class SagaRows:
+    """Reads and changes instances in the caller's transaction."""
+
+    def __init__(self, table: sa.Table) -> None:
+        self._table, sql = table, BatchSql(table)
+        self._upsert = sql.insert(" ".join(table.c.keys()), or_add_to="handled")
+        self._read = TableSql.portable(table, _READ)
+        self._try_lock = sql.select("owner_key status updated_at", by="owner_key", skip_locked=True)
+        self._delete = sql.delete()
+        self._update = sa.update(table).where(table.c.owner_key == sa.bindparam("key"))
+
+    def lock(
+        self, connection: sa.Connection, outbox: str, saga: type[Saga], key: str, now: dt.datetime
+    ) -> Row:
+        """Lock an instance, and create it as WAITING if it is missing.
+
+        It is an upsert, because locking a missing row and then inserting it deadlocks on MySQL.
+        """
+        mapper, at = class_mapper(saga), time_text(connection, now)
+        name, table = saga.aggregate_name, mapper.base_mapper.local_table
+        row = {
+            "owner_key": hashed_key(outbox, name, key),
+            "outbox": outbox,
+            "saga_type": name,
+            "saga_key": key,
+            "state_schema": table.schema,
+            "state_table": table.description,
+            "status": SagaStatus.WAITING.value,
+            "correlation_id": None,
+            **dict.fromkeys(("handled", "ignored", "early"), 0),
+            **dict.fromkeys(("created_at", "updated_at", "status_at"), at),
+        }
+        self._upsert.execute(connection, [row])
+        return as_dicts(self._read.on(connection).execute(connection, row))[0]
+
+    def update(self, connection: sa.Connection, owner_key: str, **values: object) -> None:
+        """Set columns of an instance."""
+        connection.execute(self._update, {"key": owner_key, **values})
+
+    def complete(self, connection: sa.Connection, owner_key: str, now: dt.datetime) -> None:
+        """Mark an instance as COMPLETED."""
+        status = SagaStatus.COMPLETED.value
+        unfinished = self._update.where(self._table.c.status != status)
+        values = {"status": status, "status_at": now, "updated_at": now, "early": 0}
+        connection.execute(unfinished, {"key": owner_key, **values})
+
+    def delete(self, connection: sa.Connection, owner_keys: Collection[str]) -> None:
+        """Delete instances."""
+        self._delete.execute(connection, [{"owner_key": key} for key in owner_keys])
+
+    def backlogs(
+        self, connection: sa.Connection, outbox: str, names: Collection[str], now: dt.datetime
+    ) -> list[SagaBacklog]:
+        """Count the unfinished instances of each saga."""
+        columns = self._table.c
+        keys = columns.saga_type, columns.status
+        query = sa.select(*keys, sa.func.count(), sa.func.min(columns.status_at)).where(
+            columns.outbox == outbox,
+            columns.saga_type.in_(names),
+            columns.status.in_([SagaStatus.RUNNING.value, SagaStatus.WAITING.value]),
+        )
+        found = {(name, status): (0, now) for name in names for status in SagaStatus}
+        for name, status, count, since in connection.execute(query.group_by(*keys)):
+            found[name, status] = count, utc(since)
+        return [
+            SagaBacklog(
+                name=name,
+                running=found[name, SagaStatus.RUNNING][0],
+                waiting=found[name, SagaStatus.WAITING][0],
+                oldest_running_age=now - min(now, found[name, SagaStatus.RUNNING][1]),
+            )
+            for name in sorted(names)
+        ]
+
+    def purge(
+        self,
+        connection: sa.Connection,
+        outbox: str,
+        names: Collection[str],
+        *,
+        timers: sa.Table,
+        before: dt.datetime,
+        limit: int,
+    ) -> int:
+        """Delete old instances that have completed, or for which no event waits any longer."""
+        columns = self._table.c
+        query = sa.select(columns.owner_key).where(
+            columns.outbox == outbox,
+            columns.saga_type.in_(names),
+            columns.status.in_([SagaStatus.COMPLETED.value, SagaStatus.WAITING.value]),
+            columns.status_at <= before,
+            columns.updated_at <= before,
+            ~sa.exists().where(timers.c.owner_key == columns.owner_key),
+        )
+        locked = self._try_lock.fetch(connection, as_dicts(connection.execute(query.limit(limit))))
+        keys = [one["owner_key"] for one in locked if utc(one["updated_at"]) <= before]
+        self.delete(connection, keys)
+        return len(keys)

@@ -1,0 +1,183 @@
+"""Sets and cancels timers in the caller's transaction.
+
+On MySQL, deleting a missing row locks a gap. Timers are therefore set before others are deleted:
+two transactions that lock the same gap and then insert into it would deadlock.
+"""
+
+import datetime as dt
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.errors import UnitOfWorkError
+from pragmatic_ddd.ports.outbox_message import OutboxMessage, OutboxMode
+from pragmatic_ddd.ports.timers import TimerBacklog, TimerChange, TimerKind
+from pragmatic_ddd_sqlalchemy.connections.limits import check_character_set, check_packet_size
+from pragmatic_ddd_sqlalchemy.connections.rollbacks import check_not_rolled_back
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
+from pragmatic_ddd_sqlalchemy.dialects.table_sql import TableSql
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.sagas import SagaRows
+from pragmatic_ddd_sqlalchemy.durable.tables import DurableTables, hashed_key
+from pragmatic_ddd_sqlalchemy.errors import translated
+from pragmatic_ddd_sqlalchemy.rows import message_of, row_of, utc
+from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
+from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
+from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
+
+MAX_RETRY_DELAY = dt.timedelta(minutes=1)
+
+_CLOCK = {
+    "postgresql": "SELECT {now}, current_schema()",
+    "mysql": "SELECT {now}, DATABASE()",
+    "sqlite": "SELECT {now}, NULL",
+}
+_BY_KEY = "FROM {table} WHERE owner_key = :owner_key AND name = :name"
+
+
+class TimerRows:
+    """The timers of one outbox. Thread-safe.
+
+    Attributes:
+        outbox: The name of the outbox table, which separates the services in a database.
+        timeouts: For each saga of the application, the names of the events that it handles.
+        clock: Maps the database time to the time in use. The pytest plugin replaces it.
+        wake: Called after a commit with the time until its first timer is due.
+    """
+
+    def __init__(self, tables: DurableTables, store: SqlAlchemyOutboxStore) -> None:
+        self.tables, self.store, self.outbox = tables, store, store.table.name
+        self.sagas = SagaRows(tables.sagas)
+        self.timeouts: dict[str, Collection[str]] = {}
+        self.clock: Callable[[dt.datetime], dt.datetime] = lambda now: now
+        self.wake: Callable[[dt.timedelta], None] = lambda _: None
+        table, sql = tables.timers, BatchSql(tables.timers)
+        self._location = TableLocation(store.engine, table)
+        self._clock = TableSql(table, _CLOCK)
+        names = table.c.keys()
+        values = " ".join(one.name for one in table.c if not one.primary_key)
+        self._set = sql.insert(" ".join(names), or_replace=values)
+        self._add = sql.insert(" ".join(names), or_replace="kind")
+        self._delete, self._delete_all = sql.delete(), sql.delete(by="owner_key")
+        self._lock = TableSql.portable(table, f"SELECT * {_BY_KEY} {{for_update}}")
+
+    def key_of(self, owner: tuple[str, str]) -> str:
+        """Return the ``owner_key`` for an aggregate's type and id."""
+        return hashed_key(self.outbox, *owner)
+
+    def now(self, connection: sa.Connection) -> dt.datetime:
+        """Return the time, after checking that the connection uses the table that is polled."""
+        self._location.check_translation(connection)
+        now, schema = self._clock.on(connection).execute(connection).one()
+        self._location.check_default_schema(connection, schema)
+        return self.clock(utc(now))
+
+    def apply(
+        self, connection: sa.Connection, changes: Sequence[TimerChange]
+    ) -> dt.timedelta | None:
+        """Apply changes in order. Return the time until the first new timer is due, if any."""
+        latest: dict[tuple[str, str], dict[str | None, TimerChange]] = {}
+        for one in changes:
+            self._check_handled(one)
+            if one.name is None:
+                latest.pop(one.owner, None)
+            latest.setdefault(one.owner, {})[one.name] = one
+        with translated(connection, self.tables.timers):
+            check_not_rolled_back(connection)
+            check_character_set(connection)
+            return self._write(connection, [c for it in latest.values() for c in it.values()])
+
+    def put(self, connection: sa.Connection, rows: Sequence[Row], *, replace: bool = True) -> None:
+        """Insert rows, and replace or keep existing ones. Columns that they omit become NULL."""
+        empty = dict.fromkeys(self.tables.timers.c.keys()) | {"outbox": self.outbox}
+        statement = self._set if replace else self._add
+        statement.execute(connection, [empty | one for one in rows])
+
+    def lock(self, connection: sa.Connection, owner_key: str, name: str) -> Row | None:
+        """Lock and return the latest version of a timer, at any isolation level."""
+        key = {"owner_key": owner_key, "name": name}
+        return next(iter(as_dicts(self._lock.on(connection).execute(connection, key))), None)
+
+    def delete(self, connection: sa.Connection, rows: Sequence[Row]) -> None:
+        """Delete timers by ``owner_key`` and ``name``."""
+        self._delete.execute(connection, [primary_key_of(one) for one in rows])
+
+    def backlog(self, connection: sa.Connection) -> TimerBacklog:
+        """Count the overdue timers. It reads none that are due in more than a minute."""
+        now, columns = self.now(connection), self.tables.timers.c
+        query = sa.select(sa.func.count(), sa.func.min(columns.due_at)).where(
+            columns.kind.in_([one.value for one in TimerKind]),
+            columns.fire_at <= now + MAX_RETRY_DELAY,
+            columns.outbox == self.outbox,
+            columns.due_at <= now,
+        )
+        count, oldest = connection.execute(query).one()
+        return TimerBacklog(overdue=count, oldest_overdue_age=now - utc(oldest or now))
+
+    def _write(
+        self, connection: sa.Connection, changes: Sequence[TimerChange]
+    ) -> dt.timedelta | None:
+        now, rows, cancelled, cleared, times = self.now(connection), [], [], [], []
+        for one in sorted(changes, key=lambda one: (one.owner, one.name or "")):
+            key: Row = {"owner_key": self.key_of(one.owner), "name": one.name}
+            if one.message is not None:
+                # A time in the past would be reported as overdue.
+                times.append(due := max(now, due_time(one.due, now)))
+                at, created_at = time_text(connection, due), time_text(connection, now)
+                row = self._checked_row(connection, one.message, one.kind) | key
+                rows.append(row | {"due_at": at, "fire_at": at, "created_at": created_at})
+            elif one.name is not None:
+                cancelled.append(key)
+            else:
+                cleared.append(key)
+                if one.kind is TimerKind.TIMEOUT:
+                    self.sagas.complete(connection, key["owner_key"], now)
+        recreated = {row["owner_key"] for row in rows}
+        self._delete_all.execute(connection, [k for k in cleared if k["owner_key"] in recreated])
+        self.put(connection, rows)
+        self.delete(connection, cancelled)
+        self._delete_all.execute(
+            connection, [key for key in cleared if key["owner_key"] not in recreated]
+        )
+        return min(times) - now if times else None
+
+    def _checked_row(
+        self, connection: sa.Connection, message: OutboxMessage, kind: TimerKind
+    ) -> dict[str, Any]:
+        """Reject now what the outbox would reject when the timer fires."""
+        row = row_of(message)
+        check_packet_size(connection, [row])
+        if kind is TimerKind.EVENT and self.store.mode is not OutboxMode.RELAY:
+            check_record_size(row, self.store.largest_record_bytes)
+        return row | {"kind": kind.value}
+
+    def _check_handled(self, change: TimerChange) -> None:
+        if change.kind is not TimerKind.TIMEOUT or change.message is None:
+            return
+        saga, event_type = change.owner[0], change.message.event_type
+        if saga not in self.timeouts:
+            raise UnitOfWorkError(f"saga {saga} sets a timer: add it to Application(sagas=[...])")
+        if event_type not in self.timeouts[saga]:
+            raise UnitOfWorkError(
+                f"saga {saga} schedules {event_type}, but does not handle it, and timeouts are not "
+                "published: add a @handles method, which can collect an event for others"
+            )
+
+
+def due_time(due: dt.datetime | dt.timedelta, now: dt.datetime) -> dt.datetime:
+    """Return a due time or the end of a delay, in UTC."""
+    return now + due if isinstance(due, dt.timedelta) else utc(due)
+
+
+def primary_key_of(row: Row) -> Row:
+    """Return a timer's primary key."""
+    return {"owner_key": row["owner_key"], "name": row["name"]}
+
+
+def message_in(row: Row) -> OutboxMessage:
+    """Return a timer's message, or raise ``ValueError`` if its row is unreadable."""
+    identity = row["message_id"], row["aggregate_type"], row["aggregate_id"], None, 0
+    return message_of(
+        [*identity, row["event_type"], row["event_version"], row["payload"], row["headers"]]
+    )

@@ -1,0 +1,141 @@
+"""Sagas: aggregates that react to the events of other aggregates, and to their own timeouts."""
+
+import contextlib
+import inspect
+import uuid
+from collections.abc import Callable
+from typing import Any, Literal, Self, TypeVar
+
+import attrs
+
+from pragmatic_ddd.domain.aggregate import AggregateRoot, add_pending
+from pragmatic_ddd.domain.callables import check_synchronous, takes_arguments
+from pragmatic_ddd.domain.events import MAX_ID_LENGTH
+from pragmatic_ddd.domain.scheduling import Completion
+from pragmatic_ddd.errors import SagaCorrelationError
+
+MethodT = TypeVar("MethodT", bound=Callable[..., None])
+KeyFunction = Callable[[Any], object]
+
+_STEP = "_pragmatic_ddd_saga_step"
+
+
+@attrs.frozen
+class SagaStep:
+    """How an event finds its instance, and what happens if there is none."""
+
+    key: KeyFunction
+    if_missing: Literal["start", "wait", "ignore"]
+
+
+def starts_with(key: KeyFunction) -> Callable[[MethodT], MethodT]:
+    """Mark a saga method that creates the instance, unless it exists. See ``handles``."""
+    return _marker(SagaStep(key, "start"))
+
+
+def handles(
+    key: KeyFunction, *, if_missing: Literal["wait", "ignore"] = "wait"
+) -> Callable[[MethodT], MethodT]:
+    """Mark a saga method that handles the events that its parameter's annotation names.
+
+    Args:
+        key: Takes the event and returns the saga's id: a string, an integer or a UUID.
+        if_missing: Whether an event that arrives before the start waits for it, or is counted and
+            dropped.
+    """
+    if if_missing not in ("wait", "ignore"):
+        raise ValueError(f'if_missing must be "wait" or "ignore", got {if_missing!r}')
+    return _marker(SagaStep(key, if_missing))
+
+
+class Saga(AggregateRoot):
+    """A process that spans transactions. Its ``id`` is the correlation key.
+
+    Its methods take one event, change its state, and call ``collect_event``, ``schedule_event`` or
+    ``complete``. An event that it schedules is a timeout, which only this instance receives.
+    """
+
+    @classmethod
+    def for_key(cls, key: object) -> Self:
+        """Return a new instance with its columns' defaults, as a starting method receives it."""
+        saga = cls(id=saga_id(cls, key))
+        columns = getattr(getattr(cls, "__mapper__", None), "columns", {})
+        for name, column in columns.items():
+            default = getattr(column, "default", None)
+            if default is None or name == "version" or getattr(saga, name) is not None:
+                continue
+            if default.is_scalar:
+                setattr(saga, name, default.arg)
+            elif default.is_callable:
+                with contextlib.suppress(AttributeError):  # it needs the context of the INSERT
+                    setattr(saga, name, default.arg(None))
+        return saga
+
+    @property
+    def is_completing(self) -> bool:
+        """Whether ``complete`` has been called since the last commit or rollback."""
+        return Completion() in self.triggered_events.mark()
+
+    def complete(self) -> None:
+        """End the saga with the next commit: cancel its timers, and ignore later events."""
+        add_pending(self, Completion())
+
+
+def steps_of(saga: type[Saga]) -> dict[str, SagaStep]:
+    """Return the marked methods by name. An override keeps the mark that it inherits."""
+    return {
+        name: step
+        for owner in reversed(saga.__mro__)
+        for name, value in vars(owner).items()
+        if inspect.isfunction(value) and (step := getattr(value, _STEP, None))
+    }
+
+
+def saga_id(saga: type[Saga], key: object) -> object:
+    """Convert a correlation key to the type of the id column, or raise ``SagaCorrelationError``."""
+    mapper = getattr(saga, "__mapper__", None)
+    column_type = None if mapper is None else mapper.primary_key[0].type
+    length = min(getattr(column_type, "length", None) or MAX_ID_LENGTH, MAX_ID_LENGTH)
+    kind: type = type(key)
+    with contextlib.suppress(AttributeError, NotImplementedError):  # unmapped, or a custom type
+        kind = column_type.python_type  # type: ignore[union-attr]
+    if isinstance(key, str | int | uuid.UUID) and not isinstance(key, bool):
+        text = str.__str__(key) if isinstance(key, str) else str(key)
+        with contextlib.suppress(ValueError):
+            if kind in (int, uuid.UUID):
+                return kind(text)
+            if 0 < len(text) <= length and text == text.strip() and text.isprintable():
+                return text if kind is str else key
+    expected = {int: "an integer", uuid.UUID: "a UUID"}.get(
+        kind, f"1 to {length} printable characters without surrounding spaces"
+    )
+    raise SagaCorrelationError(
+        f"the correlation key of {saga.__qualname__} must be {expected}, got {key!r:.250}: correct "
+        "the key function and replay the event, or skip it"
+    )
+
+
+def _marker(step: SagaStep) -> Callable[[MethodT], MethodT]:
+    if isinstance(step.key, type) or not takes_arguments(step.key, 1):
+        raise TypeError(
+            "expected a function that returns the saga's id, as in "
+            f"@handles(lambda event: event.order_id), got {step.key!r}"
+        )
+    check_synchronous("a saga's key function", step.key)
+
+    def mark(method: MethodT) -> MethodT:
+        name = getattr(method, "__qualname__", repr(method))
+        check_synchronous(name, method)
+        if not inspect.isfunction(method) or not takes_arguments(method, 2):
+            raise TypeError(
+                f"{name} must take only self and the event: to call a service, collect an event "
+                "and handle it in a subscriber"
+            )
+        if hasattr(Saga, method.__name__):
+            raise TypeError(f"{name} would replace Saga.{method.__name__}: rename it")
+        if hasattr(method, _STEP):
+            raise TypeError(f"{name} is marked twice: use one method for each key function")
+        setattr(method, _STEP, step)
+        return method
+
+    return mark
