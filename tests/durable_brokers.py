@@ -17,6 +17,8 @@ from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_app import Application
 from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.faults.children import wait_for
+from tests.adapters.durable.service import Echo
+from tests.adapters.durable.workflow import EVENTS, Begun, TimedOut, Trip
 
 _PATIENCE_SECONDS = 100
 _DELAYS = {"rocketmq": {"rocketmq.default-delay-level": 3}}  # ten seconds
@@ -35,14 +37,15 @@ class Service:
     name: str = attrs.field(factory=lambda: f"app-durable-{secrets.token_hex(6)}")
 
     def application(
-        self, *, durable: bool, has_delay: bool = False, settings=None
+        self, *, durable: bool, has_delay: bool = False, settings=None, events=(Counted,), sagas=()
     ) -> Application[sa.Engine]:
         over, metadata = broker(self.over), sa.MetaData()
         delay = _DELAYS.get(self.over, {f"{self.over.replace('_', '-')}.delay": "10s"})
         app = Application(
             sa.create_engine(f"sqlite:///{self.folder}/shop.db", poolclass=sa.NullPool),
             metadata=metadata,
-            events=[Counted],
+            events=events,
+            sagas=sagas,
             broker=over.url,
             topic=self.name,
             group=f"{self.name}-group",
@@ -129,6 +132,22 @@ class DurableBrokerTests:
         by_aggregate = sorted(handled, key=lambda one: one.aggregate_id)
         assert [one.number for one in by_aggregate] == sorted(range(24), key=lambda one: one % 4)
         assert [one.message_id for one in letters] == [unstorable.event_id]
+
+    @pytest.mark.slow
+    def test_a_scheduled_event_starts_a_saga_that_times_out(self, tmp_path) -> None:
+        service, seen = Service(self.over, tmp_path), []
+        app = service.application(durable=True, events=EVENTS, sagas=[Trip])
+        Trip.__table__.create(app.engine)
+        app.subscriber("journal", event_type=Echo | TimedOut)(seen.append)
+        with service.with_topics(app):
+            with app.engine.begin() as connection:
+                event, recorder = (
+                    Begun(aggregate_id="a", label="now"),
+                    app.outbox.recorder(connection),
+                )
+                recorder.schedule_event("order", "a", event, name="start", after=dt.timedelta())
+            wait_for(lambda: bool(seen), _PATIENCE_SECONDS, "the saga's event")
+        assert [(type(one), one.label) for one in seen] == [(Echo, "timeout+echo")]
 
     @pytest.mark.slow
     @pytest.mark.timeout(300)

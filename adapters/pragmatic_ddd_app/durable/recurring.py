@@ -50,7 +50,10 @@ class RecurringEvent:
     def __attrs_post_init__(self) -> None:
         check_type("cron", self.cron, str)
         check_type("timezone", self.timezone, str)
-        self.cron = " ".join(self.cron.split())
+        fields = self.cron.split()
+        if fields[:-5] == ["0"]:  # cronsim adjusts only five fields to daylight saving time
+            del fields[0]
+        self.cron = " ".join(fields)
         if self.missed not in ("latest", "all"):
             raise self._error(f'missed must be "latest" or "all", got {safe_repr(self.missed)}')
         try:

@@ -8,7 +8,7 @@ import attrs
 
 ROOT = Path(__file__).parents[3]
 LIST = Path(__file__).with_name("guards.toml")
-PROMISES = tuple(f"G{number}" for number in range(1, 18))
+PROMISES = tuple(f"G{number}" for number in range(1, 20))
 
 
 @attrs.frozen(kw_only=True)
