@@ -1,4 +1,4 @@
-"""The pages that read the outbox: overview, blocked aggregates, search and message."""
+"""The pages that read the outbox: overview, blocked aggregates, search, message and chain."""
 
 import datetime as dt
 from http import HTTPStatus
@@ -8,11 +8,13 @@ from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from pragmatic_ddd.ports import OutboxMode, OutboxStatus
+from pragmatic_ddd.ports.message_headers import MAX_HEADER_LENGTH
 from pragmatic_ddd_console.charts import latency_chart, throughput_chart
-from pragmatic_ddd_console.rendering import Routes, Visit
-from pragmatic_ddd_console.subscriber_pages import SubscriberPages
+from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
+from pragmatic_ddd_console.subscriber_pages import SubscriberPages, if_permitted
 from pragmatic_ddd_console.workers import Workers
 from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations.correlation import find_chain
 
 _WINDOWS = {
     "5min": dt.timedelta(minutes=5),
@@ -40,6 +42,7 @@ class OutboxPages:
             ("GET", "/blocked"): self.workers.page(self._blocked),
             ("GET", "/messages"): self.workers.page(self._search),
             ("GET", "/message"): self.workers.page(self._message),
+            ("GET", "/chain"): self.workers.page(self._chain),
         }
 
     def _overview(self, visit: Visit) -> Response:
@@ -81,3 +84,14 @@ class OutboxPages:
         return visit.render(
             "message", entry=detail.entry, timeline=detail.timeline, subscriber=None
         )
+
+    def _chain(self, visit: Visit) -> Response:
+        any_id, until_id = visit.query("id"), visit.number("until_id")
+        if not any_id:
+            return visit.render("chain", chain=None)
+        store, subscribers = self.operations.store, self.subscribers.operations
+        if len(any_id) > MAX_HEADER_LENGTH:
+            raise bad_request(f"id must have at most {MAX_HEADER_LENGTH:,} characters")
+        whole = if_permitted(lambda: find_chain(store, subscribers, any_id, until_id=until_id))
+        chain = whole or find_chain(store, None, any_id, until_id=until_id)
+        return visit.render("chain", chain=chain, is_denied=whole is None)

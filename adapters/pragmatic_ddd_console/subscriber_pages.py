@@ -1,7 +1,9 @@
 """The pages of durable subscribers. The query names the subscriber and its consumer group."""
 
 import functools
+from collections.abc import Callable
 from http import HTTPStatus
+from typing import TypeVar
 
 import attrs
 from starlette.exceptions import HTTPException
@@ -20,7 +22,19 @@ from pragmatic_ddd_sqlalchemy.operations import (
 from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING
 
+T = TypeVar("T")
+
 _TABS = {"errors": BLOCKING, **{one.lower(): (one,) for one in DeliveryStatus}, "all": ()}
+
+
+def if_permitted(read: Callable[[], T]) -> T | None:
+    """Return what ``read`` returns, or ``None`` if the user may not read its tables."""
+    try:
+        return read()
+    except OutboxStoreError as error:
+        if is_permission_error(error):  # they may belong to another service
+            return None
+        raise
 
 
 @attrs.frozen
@@ -44,12 +58,7 @@ class SubscriberPages:
 
     def readable(self, limit: int) -> list[SubscriberStatus] | None:
         """Return the subscribers, or ``None`` if the user may not read their tables."""
-        try:
-            return self._statuses(limit)
-        except OutboxStoreError as error:
-            if is_permission_error(error):  # they may belong to another service
-                return None
-            raise
+        return if_permitted(lambda: self._statuses(limit))
 
     def _statuses(self, limit: int) -> list[SubscriberStatus]:
         return [] if self.operations is None else self.operations.status(limit=limit)
