@@ -32,6 +32,7 @@ from tests.benchmarks import (
     rocketmq,
     statements,
     store,
+    timers,
 )
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.marks import missed
@@ -60,6 +61,7 @@ _PARTS: dict[str, Part] = {
     "latency": lambda quick: latency.run(quick=quick),
     "durable": lambda quick: durable.run(quick=quick),
     "durable_scale": lambda quick: durable_scale.run(quick=quick),
+    "timers": lambda quick: timers.run(quick=quick),
     "rocketmq": lambda quick: rocketmq.run(quick=quick),
     "brokers": lambda quick: brokers.run(quick=quick),
     "hot": lambda quick: hot_aggregates.run(quick=quick),
