@@ -4,6 +4,7 @@ Only the scheduler and the clock are replaced. The rows belong to a consumer gro
 own, so that other tests and processes never claim them.
 """
 
+import contextlib
 import datetime as dt
 import functools
 import secrets
@@ -38,6 +39,7 @@ from pragmatic_ddd_app.subscribers import Subscription
 from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_pytest.joining import handler_commits_rejected
 from pragmatic_ddd_pytest.rows import RecordedRows, Transactions
+from pragmatic_ddd_pytest.timers import ManualTimers
 from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_dicts
 from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
 from pragmatic_ddd_sqlalchemy.durable.subscriptions import Group, SubscriptionRows
@@ -46,6 +48,7 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberSql
 from pragmatic_ddd_sqlalchemy.rows import utc
 
 _MAX_STEPS = 2000
+_MAX_FIRINGS = 100  # at one instant
 _MAX_UNCOUNTED = 200  # RetryLater and pause_on have no limit of their own
 
 
@@ -83,6 +86,9 @@ class DurableDeliveries:
         self._store = SqlAlchemyDeliveryStore(self._transactions, tables, self._group, MAX_DELAY)
         self._clock = _ManualClock(tables.subscriptions, self._group)
         self._store._subscriptions = self._clock  # noqa: SLF001
+        self._timers = ManualTimers(setup, rows, lambda: self.now)
+        self._decode = wiring.outbox.encoding.decode
+        self._is_registered = False
         self._processor = DeliveryProcessor(
             store=self._store,
             serializer=wiring.messaging.serializer,
@@ -95,6 +101,16 @@ class DurableDeliveries:
         self._errors: list[Exception] = []
         self._batch_errors: list[Exception] = []
         self._postponed: set[str] = set()  # subscribers with an uncounted failure in this step
+
+    @property
+    def now(self) -> dt.datetime:
+        """The test's time."""
+        return self._clock.now
+
+    def scheduled(self) -> list[DomainEvent]:
+        """Return the events of the waiting timers."""
+        self._rows.check_unlocked()
+        return [self._decode(one) for one in self._timers.scheduled()]
 
     def subscribe(self, context: HandlerContext, declared: Sequence[Subscription]) -> None:
         """Build the subscribers without using the database, or raise ``SubscriptionError``."""
@@ -114,7 +130,7 @@ class DurableDeliveries:
     def store(self, events: Events) -> None:
         """Store events that were decoded from messages, ignoring duplicates."""
         if events and self._subscribers:
-            self._store.register(self._registrations)
+            self._register()
             self._events |= {one.event_id: one for one in events}
             messages = filter(None, map(origin_of, events))
             self._store.store([ReceivedEvent(message=one) for one in messages])
@@ -124,8 +140,23 @@ class DurableDeliveries:
         # Always the longest backoff, so that the number of attempts in a period is fixed.
         without_jitter = mock.patch.object(backoff, "random", SimpleNamespace(uniform=max))
         with without_jitter, handler_commits_rejected():
-            while self._events and sum(map(self._run_claim, self._subscribers)):
+            while self._is_registered and sum(map(self._run_claim, self._subscribers)):
                 pass
+
+    def fire_timers(self) -> Iterator[None]:
+        """Fire the due timers, and yield after each batch, so that its events are delivered."""
+        __tracebackhide__ = True
+        for _ in range(_MAX_FIRINGS):
+            if (due := self._timers.next_due()) is None or due > self.now:
+                return
+            self._register()
+            self._timers.fire(self._store)
+            self.run()
+            yield
+        raise RuntimeError(
+            f"timers fired {_MAX_FIRINGS} times at one instant: check for a cycle. advance() does "
+            "not change datetime.now(), so a handler should schedule with after= instead of at="
+        )
 
     def take_error(self) -> Exception | None:
         """Return the first error since the last call. That of a single event takes precedence."""
@@ -136,8 +167,10 @@ class DurableDeliveries:
         """Move the clock forward, and yield whenever something becomes due."""
         end = self._clock.now + duration
         uncounted: Counter[str] = Counter()
+        self._timers.register_recurring()
         for _ in range(_MAX_STEPS):
-            due = self._transactions.read(self._next_due) if self._events else None
+            due = self._transactions.read(self._next_due) if self._is_registered else None
+            due = min(filter(None, [due, self._timers.next_due()]), default=None)
             if due is None or due > end:
                 self._clock.now = end
                 return
@@ -153,8 +186,8 @@ class DurableDeliveries:
                         "retry without limit: advance by less, or let the handler succeed first"
                     )
         raise RuntimeError(
-            f"deliveries became due {_MAX_STEPS} times within {duration}: advance by less, or "
-            "check outbox.retries for a handler that never succeeds"
+            f"deliveries or timers became due {_MAX_STEPS} times within {duration}: advance by "
+            "less, or check outbox.retries for a handler that never succeeds"
         )
 
     def replay(self, name: str) -> int:
@@ -172,13 +205,21 @@ class DurableDeliveries:
         ]
         return count
 
-    def close(self) -> None:
-        """Delete the test's rows."""
-        if self._events:
+    @contextlib.contextmanager
+    def isolated(self) -> Iterator[None]:
+        """Take over the application's timers, and delete the test's rows afterwards."""
+        with self._timers.scoped_to(self._group):
+            yield
+        if self._is_registered:
             tables = self._setup.tables
             self._rows.clean_up(
                 [sa.delete(one).where(one.c.consumer_group == self._group) for one in tables[:3]]
             )
+
+    def _register(self) -> None:
+        if self._subscribers:
+            self._store.register(self._registrations)
+            self._is_registered = True
 
     def _for_test(self, subscriber: DurableSubscriber) -> DurableSubscriber:
         # Event names that share a handler must still do so, because they share batches.
@@ -216,7 +257,8 @@ class DurableDeliveries:
         return True
 
     def _record(self, item: Item, error: Exception) -> None:
-        result, event = item.queue.result, self._events[item.delivery.message.message_id]
+        result, message = item.queue.result, item.delivery.message
+        event = self._events.get(message.message_id) or self._decode(message)  # a saga's timer
         retry_in = result.retry_in if result and result.status is DeliveryStatus.RETRYING else None
         name, attempt = item.queue.subscriber, item.delivery.attempts + 1
         if result and not result.counted:

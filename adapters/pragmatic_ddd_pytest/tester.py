@@ -19,13 +19,13 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
-from pragmatic_ddd.application.durable.config import MAX_DELAY
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
 from pragmatic_ddd.application.events.dispatch import summary
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import is_async
+from pragmatic_ddd.domain.scheduling import MAX_SCHEDULE
 from pragmatic_ddd.ports import OutboxMode, StoredMessage
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.lifecycle import Lifecycle
@@ -89,11 +89,16 @@ class OutboxTester:
         self._durable: DurableDeliveries | None = None
         if own.subscriptions.durable is not None:
             self._durable = DurableDeliveries(own.wiring, own.subscriptions.durable, self._rows)
-            self._cleanup.callback(self._durable.close)
+            self._cleanup.enter_context(self._durable.isolated())
         messenger = cast("ApplicationMessenger", app.messenger)
         recorder = InMemoryBroadcastMessenger()
         self.broadcasts, messenger.replacement = recorder.sent, recorder
         self._cleanup.callback(setattr, messenger, "replacement", None)
+
+    @property
+    def now(self) -> dt.datetime:
+        """The time for timers, delays and retries: the tester's creation plus every ``advance``."""
+        return self._durable_for("now").now
 
     @property
     def retries(self) -> list[FailedAttempt]:
@@ -113,6 +118,10 @@ class OutboxTester:
         """Return the committed events that have not been delivered, in order."""
         return self._events(self._run("pending", self._rows.pending))
 
+    def scheduled(self) -> list[DomainEvent]:
+        """Return the scheduled events and saga timeouts that have not fired, earliest first."""
+        return self._run("scheduled", self._durable_for("scheduled").scheduled)
+
     def deliver(
         self,
         *events: DomainEvent,
@@ -123,7 +132,7 @@ class OutboxTester:
         """Deliver the pending events in order, then those that the handlers raise.
 
         With ``durable=True``, an event counts as delivered once it is stored for its subscribers.
-        Those that are due then run; delays and retries wait for ``advance``.
+        Those that are due then run; delays, retries and future timers wait for ``advance``.
 
         Args:
             *events: Events from other services, which are delivered after the pending ones.
@@ -137,7 +146,7 @@ class OutboxTester:
 
         Raises:
             RuntimeError: The handlers raise events endlessly, the test holds SQLite's write lock,
-                or ``events`` were passed during an outage.
+                a timer cannot fire, or ``events`` were passed during an outage.
             Exception: The first error of a handler or a condition. Its event stays pending. With
                 ``durable=True``, the retry policy applies, and ``RetryLater`` is not raised.
         """
@@ -151,8 +160,9 @@ class OutboxTester:
         )
 
     def advance(self, duration: dt.timedelta, *, raise_errors: bool = True) -> list[DomainEvent]:
-        """Call ``deliver``, then move the clock of durable subscribers and run what becomes due.
+        """Call ``deliver``, then move the clock and run what becomes due, in time order.
 
+        That includes scheduled and recurring events, saga timeouts, delays and retries.
         Only this method moves that clock, and backoff has no jitter. If it raises a handler's
         error, the clock stays at the time of that attempt.
 
@@ -161,7 +171,7 @@ class OutboxTester:
             raise_errors: See ``deliver``.
 
         Returns:
-            The events that were delivered for the first time.
+            The events that were delivered for the first time, without saga timeouts.
         """
         __tracebackhide__ = True
         self._check_can_block("advance")
@@ -187,6 +197,10 @@ class OutboxTester:
     async def pending_async(self) -> list[DomainEvent]:
         """Like ``pending``, for an async test."""
         return self._events(await self._run_async(self._rows.pending))
+
+    async def scheduled_async(self) -> list[DomainEvent]:
+        """Like ``scheduled``, for an async test."""
+        return await self._run_async(self._durable_for("scheduled").scheduled)
 
     async def deliver_async(
         self,
@@ -263,8 +277,8 @@ class OutboxTester:
     def _durable_for(self, feature: str) -> DurableDeliveries:
         if self._durable is None:
             raise RuntimeError(
-                f"{feature} needs Application(durable=True): without it, check a handler's error "
-                "with pytest.raises around deliver()"
+                f"{feature} needs Application(durable=True): without it, there is no clock, and "
+                "deliver() raises a handler's error"
             )
         return self._durable
 
@@ -310,8 +324,10 @@ class OutboxTester:
     def _advance(self, duration: dt.timedelta, *, raise_errors: bool) -> list[DomainEvent]:
         __tracebackhide__ = True
         check_type("duration", duration, dt.timedelta)
-        if not dt.timedelta() <= duration <= MAX_DELAY:
-            raise ValueError(f"duration must be from 0 to {MAX_DELAY.days} days, got {duration!r}")
+        if not dt.timedelta() <= duration <= MAX_SCHEDULE:
+            raise ValueError(
+                f"duration must be from 0 to {MAX_SCHEDULE.days} days, got {duration!r}"
+            )
         start = len(self._delivered)
         self._deliver((), None, duplicates=False, raise_errors=raise_errors)
         if self._durable is not None:
@@ -374,6 +390,12 @@ class OutboxTester:
         return [items] if items and self._durable else [[one] for one in items]
 
     def _drain(self, dispatcher: Dispatcher | DurableDeliveries) -> None:
+        __tracebackhide__ = True
+        self._deliver_pending(dispatcher)
+        for _ in self._durable.fire_timers() if self._durable else ():
+            self._deliver_pending(dispatcher)
+
+    def _deliver_pending(self, dispatcher: Dispatcher | DurableDeliveries) -> None:
         __tracebackhide__ = True
         for _ in range(_MAX_ROUNDS):
             if self._is_broker_down or not (rows := self._rows.pending()):

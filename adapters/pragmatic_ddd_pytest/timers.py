@@ -1,0 +1,106 @@
+"""Fires one test's timers with the production code, on the test's clock."""
+
+import contextlib
+import datetime as dt
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from unittest import mock
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.timers import TimerChange, TimerKind
+from pragmatic_ddd_app.durable.setup import DurableSetup
+from pragmatic_ddd_pytest.rows import RecordedRows, Transactions
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import as_dicts
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.timers import message_in
+from pragmatic_ddd_sqlalchemy.rows import utc
+
+
+class ManualTimers:
+    """The timers and saga instances of one test. No table is read until the test has used one."""
+
+    def __init__(
+        self, setup: DurableSetup, rows: RecordedRows, now: Callable[[], dt.datetime]
+    ) -> None:
+        self._setup, self._rows, self._table = setup, rows, setup.tables.timers
+        self._transactions = Transactions(rows, self._table)
+        self._now, self._started_at = now, now()
+        self._real_apply = setup.timers.apply
+        self._is_used = False
+
+    @contextlib.contextmanager
+    def scoped_to(self, outbox: str) -> Iterator[None]:
+        """Store the rows under an outbox name that no process serves, and then delete them."""
+        timers = self._setup.timers
+        with mock.patch.multiple(timers, outbox=outbox, clock=self._clock, apply=self._apply):
+            yield
+        if self._is_used:
+            tables = self._table, timers.tables.sagas
+            self._rows.clean_up([sa.delete(one).filter_by(outbox=outbox) for one in tables])
+
+    def register_recurring(self) -> None:
+        """Create the missing timers of recurring events. Call it before the clock moves."""
+        if self._setup.recurring:
+            self._transactions.write(self._setup.register_recurring)
+
+    def scheduled(self) -> list[OutboxMessage]:
+        """Return the scheduled events and timeouts that have not fired."""
+        kinds = self._table.c.kind.in_([TimerKind.EVENT.value, TimerKind.TIMEOUT.value])
+        return [message_in(row) for row in self._waiting(kinds)]
+
+    def next_due(self) -> dt.datetime | None:
+        """Return when the first timer fires."""
+        return next((utc(row["fire_at"]) for row in self._waiting(limit=1)), None)
+
+    def fire(self, deliveries: SqlAlchemyDeliveryStore) -> None:
+        """Fire the first timer, which must be due, and the due ones of its kind."""
+        __tracebackhide__ = True
+        (first,) = self._waiting(limit=1)
+        fire = self._setup.firing({"relay", "consume"}, deliveries).fire
+        taken = self._transactions.write(functools.partial(fire, kind=TimerKind(first["kind"])))
+        if failed := [row["message_id"] for row in taken or [first] if "lateness" not in row]:
+            (row,) = self._waiting(self._table.c.message_id == failed[0])
+            reason = row["last_error"] or (
+                f"an open transaction has locked it, or {row['event_type']} is missing from "
+                "Application(events=[...])"
+            )
+            raise RuntimeError(
+                f"timer {row['name']!r} of {row['aggregate_type']} {row['aggregate_id']!r} cannot "
+                f"fire: {reason}"
+            )
+
+    def _waiting(self, *where: sa.ColumnElement[bool], limit: int | None = None) -> list[Row]:
+        if not self._is_used:
+            return []
+        columns = self._table.c
+        query = sa.select(self._table).where(
+            columns.outbox == self._setup.timers.outbox, columns.fire_at.is_not(None), *where
+        )
+        query = query.order_by(columns.fire_at, columns.message_id).limit(limit)
+        return self._transactions.read(lambda it: as_dicts(it.execute(query)))
+
+    def _clock(self, _: dt.datetime) -> dt.datetime:
+        self._is_used = True  # every write reads the clock first
+        return self._now()
+
+    def _apply(
+        self, connection: sa.Connection, changes: Sequence[TimerChange]
+    ) -> dt.timedelta | None:
+        """Subtract the test's running time from an ``at`` that came from ``datetime.now()``.
+
+        Otherwise ``advance(delay)`` would stop just short of ``datetime.now(UTC) + delay``. The
+        microseconds identify a fixed date and a time from the test's clock, which stay exact.
+        """
+        now, real = self._now(), dt.datetime.now(dt.UTC)
+        elapsed = max(real - (now if real >= now else self._started_at), dt.timedelta())
+        exact = 0, now.microsecond, self._started_at.microsecond
+        due_in = self._real_apply(connection, changes)
+        for one in changes:
+            at = one.due
+            if one.message and isinstance(at, dt.datetime) and at.microsecond not in exact:
+                update = sa.update(self._table).filter_by(message_id=one.message.message_id)
+                connection.execute(update.values(fire_at=max(now, utc(at) - elapsed)))
+        return due_in
