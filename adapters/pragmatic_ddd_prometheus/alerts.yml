@@ -112,6 +112,14 @@ groups:
           summary: "Subscriber {{ $labels.subscriber }} of {{ $labels.job }} is paused"
           runbook_url: docs/how-to/runbook.md#paused-subscriber
 
+      - alert: TimersOverdue
+        expr: max by (job, outbox) (pragmatic_ddd_timer_oldest_overdue_age_seconds) > 300
+        labels:
+          severity: warning
+        annotations:
+          summary: "A timer of {{ $labels.job }} is overdue by {{ $value | humanizeDuration }}"
+          runbook_url: docs/how-to/runbook.md#overdue-timers
+
       - alert: OutboxRelayStalled
         expr: time() - pragmatic_ddd_relay_last_round_timestamp_seconds > 120
         for: 1m

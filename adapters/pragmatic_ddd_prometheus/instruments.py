@@ -84,6 +84,29 @@ class Instruments:
             ["group", "reason"],
         )
         self.subscriber_gauges = SubscriberGauges(gauge)
+        self.timers_fired = counter("timers_fired", "Fired timers.", ["kind", "event_type"])
+        self.timer_lateness = Histogram(
+            "pragmatic_ddd_timer_lateness_seconds",
+            "Time from a timer's due time to its firing.",
+            ["kind"],
+            buckets=_LATENCY_BUCKETS,
+            registry=registry,
+        )
+        self.timers_overdue = gauge("timers_overdue", "Due timers that have not fired.", ["outbox"])
+        self.oldest_overdue_age = gauge(
+            "timer_oldest_overdue_age_seconds", "How long the oldest timer is overdue.", ["outbox"]
+        )
+        self.sagas = gauge("saga_instances", "Unfinished instances.", ["outbox", "saga", "state"])
+        self.oldest_saga_age = gauge(
+            "saga_oldest_running_age_seconds",
+            "Age of the oldest running instance.",
+            ["outbox", "saga"],
+        )
+        self.saga_ignored = counter(
+            "saga_events_ignored",
+            "Events that reached no saga method.",
+            ["saga", "event_type", "reason"],
+        )
         self._sends = counter("sends", "Sends to the broker.", ["event_type", "path", "result"])
         self._calls = counter(
             "subscriber_calls", "Calls to subscribers.", ["event_type", "subscriber", "result"]

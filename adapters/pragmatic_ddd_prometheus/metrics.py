@@ -1,6 +1,7 @@
 """``IEventMetrics`` for prometheus-client."""
 
 import collections
+import datetime as dt
 import math
 import os
 from collections.abc import Sequence
@@ -20,6 +21,7 @@ from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath, StallReason
 from pragmatic_ddd.ports.outbox_message import Backlog, Delivered
+from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, TimerKind
 from pragmatic_ddd_prometheus.instruments import instruments_of
 
 _DIRECTORY = "PROMETHEUS_MULTIPROC_DIR"
@@ -35,8 +37,8 @@ class PrometheusMetrics(IEventMetrics):
 
     Args:
         registry: Where to register the metrics. Ignored in multiprocess mode.
-        outbox: The ``outbox`` label of the backlog and relay gauges. Set it if one Prometheus job
-            has several outboxes.
+        outbox: The ``outbox`` label of the gauges. Set it if one Prometheus job has
+            several outboxes.
 
     Attributes:
         registry: The registry to serve. In multiprocess mode, it combines all processes.
@@ -129,6 +131,31 @@ class PrometheusMetrics(IEventMetrics):
     def subscriber_backlogs(self, group: str, backlogs: Sequence[SubscriberBacklog]) -> None:
         """Record the backlogs of all durable subscribers of a group."""
         self._instruments.subscriber_gauges.record(group, backlogs, self._combined)
+
+    def timer_fired(self, kind: TimerKind, event_type: str, lateness: dt.timedelta) -> None:
+        """Count a fired timer, and record how late it was."""
+        label = self._instruments.event_types.value(event_type)
+        self._instruments.timers_fired.labels(kind.lower(), label).inc()
+        self._instruments.timer_lateness.labels(kind.lower()).observe(lateness.total_seconds())
+
+    def timer_backlogs(
+        self, outbox: str, timers: TimerBacklog, sagas: Sequence[SagaBacklog]
+    ) -> None:
+        """Record the overdue timers, and the instances of the sagas that this process runs."""
+        del outbox  # the table's name; the label is that of the other gauges
+        instruments, label = self._instruments, self._outbox
+        instruments.timers_overdue.labels(label).set(timers.overdue)
+        instruments.oldest_overdue_age.labels(label).set(timers.oldest_overdue_age.total_seconds())
+        for one in sagas:  # an omitted saga keeps its values, because a relay reports none
+            instruments.sagas.labels(label, one.name, "running").set(one.running)
+            instruments.sagas.labels(label, one.name, "waiting").set(one.waiting)
+            age = one.oldest_running_age.total_seconds()
+            instruments.oldest_saga_age.labels(label, one.name).set(age)
+
+    def saga_event_ignored(self, saga: str, event_type: str, reason: IgnoreReason) -> None:
+        """Count an event that reached no saga method."""
+        label = self._instruments.event_types.value(event_type)
+        self._instruments.saga_ignored.labels(saga, label, reason).inc()
 
 
 def _multiprocess_registry() -> CollectorRegistry | None:

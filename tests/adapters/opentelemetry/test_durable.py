@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd_app import Retry, RetryLater
 from tests.adapters.app.shop import Order, Paid, Shipped, an_app
 from tests.adapters.opentelemetry.test_tracing import ids, parents, pay
+from tests.adapters.pytest_plugin import library
 
 _SOON = dt.timedelta(milliseconds=1)
 
@@ -98,6 +99,24 @@ def test_a_batch_links_to_each_request_and_continues_a_single_one(engine, traces
     assert span.attributes["messaging.batch.message_count"] == 2 * orders
     assert span.attributes["cloudevents.event_type"] == Paid.event_type
     assert "messaging.message.id" not in span.attributes
+
+
+def test_a_timer_continues_the_trace_that_scheduled_it(engine, traces, monkeypatch):
+    monkeypatch.setattr(library, "GRACE", _SOON)
+    app = library.an_app(engine, sagas=[library.Recall])
+    app.subscriber("mail", event_type=library.Fined)(lambda _: None)
+    library.Base.metadata.create_all(engine)
+    with traces.request() as request:
+        library.lend(app, after=_SOON)
+
+    with app:
+        spans = sorted(traces.wait_for("process", 3), key=lambda one: one.start_time)
+
+    events = library.Due, library.Overdue, library.Fined
+    assert [one.name for one in spans] == [f"process {one.event_type}" for one in events]
+    causes = [ids(one.get_span_context()) for one in (request, *spans[:2])]
+    assert [ids(one.parent) for one in spans] == causes
+    assert len(traces.spans("send")) == 2  # the timeout is not published
 
 
 def test_tracing_can_be_turned_off(engine, traces):

@@ -223,6 +223,24 @@ tests:
               runbook_url: docs/how-to/runbook.md#paused-subscriber
       - {alertname: SubscriberPaused, eval_time: 8m}
 
+  - name: two processes report an overdue timer until it fires
+    interval: 1m
+    input_series:
+      - series: pragmatic_ddd_timer_oldest_overdue_age_seconds{job="shop", instance="a", outbox="default"}
+        values: 0+60x7 0
+      - series: pragmatic_ddd_timer_oldest_overdue_age_seconds{job="shop", instance="b", outbox="default"}
+        values: 0+60x7 0
+    alert_rule_test:
+      - {alertname: TimersOverdue, eval_time: 5m}
+      - alertname: TimersOverdue
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: shop, outbox: default, severity: warning}
+            exp_annotations:
+              summary: A timer of shop is overdue by 6m 0s
+              runbook_url: docs/how-to/runbook.md#overdue-timers
+      - {alertname: TimersOverdue, eval_time: 8m}
+
   - name: no relay has ever run
     interval: 1m
     alert_rule_test:

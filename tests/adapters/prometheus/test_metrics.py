@@ -12,6 +12,7 @@ from pragmatic_ddd.application.outbox import OutboxRelay
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import Backlog, Delivered, FailedTry, PublishPath
 from pragmatic_ddd.ports.deliveries import SubscriberBacklog
+from pragmatic_ddd.ports.timers import IgnoreReason, SagaBacklog, TimerBacklog, TimerKind
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from pragmatic_ddd_sqlalchemy import outbox_message
 from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, eventually
@@ -39,6 +40,24 @@ def samples(text, name, **labels):
 
 def total(metrics, name, **labels):
     return sum(samples(metrics.exposition()[0].decode(), name, **labels))
+
+
+def test_timers_and_sagas_are_recorded_and_a_relay_keeps_the_saga_gauges(metrics):
+    saga = SagaBacklog(name="checkout", running=3, waiting=2, oldest_running_age=2 * _MINUTE)
+    metrics.timer_backlogs("outbox_message", TimerBacklog(), [saga])
+    metrics.timer_backlogs(
+        "outbox_message", TimerBacklog(overdue=4, oldest_overdue_age=_MINUTE), []
+    )
+    metrics.timer_fired(TimerKind.TIMEOUT, "overdue", _MINUTE / 2)
+    metrics.saga_event_ignored("checkout", "paid", IgnoreReason.COMPLETED)
+
+    assert total(metrics, "timers_overdue", outbox="default") == 4
+    assert total(metrics, "timer_oldest_overdue_age_seconds") == 60
+    assert total(metrics, "timers_fired_total", kind="timeout", event_type="overdue") == 1
+    assert total(metrics, "timer_lateness_seconds_sum", kind="timeout") == 30
+    assert [total(metrics, "saga_instances", state=one) for one in ("running", "waiting")] == [3, 2]
+    assert total(metrics, "saga_oldest_running_age_seconds", saga="checkout") == 120
+    assert total(metrics, "saga_events_ignored_total", saga="checkout", reason="completed") == 1
 
 
 def test_skipped_and_discarded_events_are_counted(metrics):

@@ -1,6 +1,7 @@
 """The alert rules and the dashboard, with promtool and with a Prometheus that scrapes a relay."""
 
 import contextlib
+import datetime as dt
 import json
 import math
 import re
@@ -20,6 +21,7 @@ from pragmatic_ddd_app import Retry
 from pragmatic_ddd_prometheus import PrometheusMetrics
 from tests import servers
 from tests.adapters.app.shop import FAST_RETRIES, Order, Paid, an_app, database, eventually
+from tests.adapters.pytest_plugin import library
 from tests.script import ROOT, child_environment
 from tests.services import prometheus
 from tests.tcp_gate import TcpGate
@@ -98,6 +100,21 @@ def failing_durable_subscribers(metrics, path):
         engine.dispose()
 
 
+def run_a_saga(metrics, path):
+    """Start a saga from a timer, complete it, and send it one more event."""
+    engine = sa.create_engine(f"sqlite:///{path}")
+    app = library.an_app(engine, metrics=metrics, sagas=[library.Recall])
+    try:
+        library.Base.metadata.create_all(engine)
+        with app:
+            library.lend(app, after=dt.timedelta())
+            for _ in range(2):
+                app.event_manager.publish(library.Returned(aggregate_id="a"))
+            assert app.wait_until_idle()
+    finally:
+        engine.dispose()
+
+
 @pytest.fixture
 def job():
     """A name for the Prometheus job, the topic and the consumer group."""
@@ -158,7 +175,11 @@ def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_
             eventually(lambda: scraped_sends() == 3)
             assert not firing("OutboxRelay.+")
 
-            assert not firing("Subscriber.+")
+            run_a_saga(metrics, tmp_path / "first.db")
+            eventually(lambda: query(f'pragmatic_ddd_timers_fired_total{{job="{job}"}}'))
+            run_a_saga(metrics, tmp_path / "second.db")  # a quantile needs an increase
+
+            assert not firing("Subscriber.+|TimersOverdue")
             with failing_durable_subscribers(metrics, tmp_path / "durable.db"):
                 eventually(lambda: firing("SubscriberDeadLetters") and firing("SubscriberPaused"))
 
@@ -187,7 +208,7 @@ def test_each_alert_links_to_a_section_of_the_runbook():
     printed = export("alerts", "--runbook-url", "https://wiki.example/outbox").stdout
 
     links = re.findall(r"runbook_url: https://wiki\.example/outbox#(\S+)", printed)
-    assert len(links) == printed.count("- alert:") == 13
+    assert len(links) == printed.count("- alert:") == 14
     assert set(links) <= anchors
 
 
