@@ -14,6 +14,7 @@ from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_app.wiring import Wiring
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.errors import DDL
 from pragmatic_ddd_sqlalchemy.operations import SubscriberOperations
 
@@ -42,6 +43,11 @@ class Administration:
             return SubscriberOperations(store, group=durable.group or "", tables=durable.tables)
         group = manager.intake_group if offers(manager, IStoresMessages) else store.table.name
         return SubscriberOperations(store, group=group or "")
+
+    def timer_rows(self) -> TimerRows:
+        if (durable := self.subscriptions.durable) is not None:
+            return durable.timers
+        return TimerRows(self.subscribers().tables, self.wiring.store)
 
     def create_topics(self, options: TopicOptions) -> list[SetupResult]:
         messaging, store = self.wiring.messaging, self.wiring.store

@@ -76,7 +76,12 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_relay import RelayApplication
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore, SqlAlchemyUnitOfWork
 from pragmatic_ddd_sqlalchemy.connections.event_loops import run_main, running_loop, uninterrupted
-from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
+from pragmatic_ddd_sqlalchemy.operations import (
+    OutboxOperations,
+    SagaOperations,
+    SubscriberOperations,
+    TimerOperations,
+)
 from pragmatic_ddd_sqlalchemy.operations.checks import LONG_TRANSACTION, CheckResult
 
 if TYPE_CHECKING:
@@ -144,6 +149,8 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         store: The outbox store, for the backlog and dead letters. Its methods block.
         operations: Status, search, replay, skip and resend for that store. Its methods block.
         subscribers: The same for the durable subscribers of its group, plus pause and removal.
+        timers: Lists, fires and cancels its scheduled events. Its methods block.
+        sagas: Lists its saga instances, with their state, timers and errors. Its methods block.
         service_name: What the console calls it: its group, else a given ``source``, else ``None``.
         messenger: Broadcasts integration events on the broker while the application runs.
         outbox: The outbox, for ``recorder`` and to ``attach`` the sessions of another engine.
@@ -230,6 +237,9 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         self.store, self.outbox = wiring.store, wiring.outbox
         self.operations = OutboxOperations(wiring.store)
         self.subscribers: SubscriberOperations = self._administration.subscribers()
+        timers = self._administration.timer_rows()
+        self.timers = TimerOperations(self.subscribers, timers)
+        self.sagas = SagaOperations(self.subscribers, timers)
         self.service_name = self._messaging.group or (None if source == DEFAULT_SOURCE else source)
         traces = tracing_for(is_enabled=tracing)
         self.messenger: IBroadcastMessenger = ApplicationMessenger(

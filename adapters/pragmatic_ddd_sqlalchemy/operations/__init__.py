@@ -1,4 +1,4 @@
-"""Operating an outbox and durable subscribers: status, search, replay, skip and resend."""
+"""Operating an outbox, durable subscribers, timers and sagas: status, search and repairs."""
 
 from pragmatic_ddd_sqlalchemy.operations.activity import ActivityInterval
 from pragmatic_ddd_sqlalchemy.operations.checks import CheckResult, DatabaseChecks
@@ -13,6 +13,14 @@ from pragmatic_ddd_sqlalchemy.operations.outbox_operations import (
     MessagePage,
     OutboxOperations,
 )
+from pragmatic_ddd_sqlalchemy.operations.saga_operations import (
+    SagaDetail,
+    SagaEntry,
+    SagaFailure,
+    SagaOperations,
+    SagaPage,
+    SagaSummary,
+)
 from pragmatic_ddd_sqlalchemy.operations.status import BlockedAggregate, StatusReport
 from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import (
     DeliveryDetail,
@@ -22,6 +30,13 @@ from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import (
     SubscriberOperations,
 )
 from pragmatic_ddd_sqlalchemy.operations.subscriber_status import SubscriberStatus
+from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
+    TimerDetail,
+    TimerEntry,
+    TimerFilter,
+    TimerOperations,
+    TimerPage,
+)
 
 __all__ = [
     "ActivityInterval",
@@ -38,8 +53,19 @@ __all__ = [
     "MessageFilter",
     "MessagePage",
     "OutboxOperations",
+    "SagaDetail",
+    "SagaEntry",
+    "SagaFailure",
+    "SagaOperations",
+    "SagaPage",
+    "SagaSummary",
     "StatusReport",
     "SubscriberOperations",
     "SubscriberStatus",
+    "TimerDetail",
+    "TimerEntry",
+    "TimerFilter",
+    "TimerOperations",
+    "TimerPage",
     "group_by_error",
 ]

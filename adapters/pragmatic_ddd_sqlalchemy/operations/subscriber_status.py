@@ -1,7 +1,7 @@
 """The status of durable subscribers. No query reads more than a fixed number of finished rows."""
 
 import datetime as dt
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -74,13 +74,13 @@ class SubscriberSql:
     ) -> "sa.Select[Any]":
         """Return a query for columns of its deliveries in these statuses."""
         table = self.tables.deliveries
-        return _by_status(table, statuses, *columns).where(self.owns(table))
+        return by_status(table, statuses, *columns).where(self.owns(table))
 
 
-def has_tables(tables: DurableTables, connection: sa.Connection) -> bool:
-    """Return whether the tables exist."""
+def has_tables(tables: Sequence[sa.Table], connection: sa.Connection) -> bool:
+    """Return whether these tables of one schema exist. MySQL hides those without a grant."""
     # Not has_table, which fails on MySQL for a user whose privileges are granted by table.
-    names = sa.inspect(connection).get_table_names(schema_of(tables.deliveries, connection))
+    names = sa.inspect(connection).get_table_names(schema_of(tables[0], connection))
     return all(one.name in names for one in tables)
 
 
@@ -92,12 +92,12 @@ def known_subscribers(
     statuses: Collection[str] = UNFINISHED,
 ) -> list[tuple[str, str]]:
     """Return the group and name of those that are registered or have deliveries in ``statuses``."""
-    if not has_tables(tables, connection):
+    if not has_tables(tables[:3], connection):
         return []
     key = "consumer_group", "subscriber"
     queries = [sa.select(*tables.subscriptions.c[key])] if registered else []
     if statuses:
-        queries.append(_by_status(tables.deliveries, statuses, *tables.deliveries.c[key]))
+        queries.append(by_status(tables.deliveries, statuses, *tables.deliveries.c[key]))
     rows = (row for one in queries for row in connection.execute(one.distinct()))
     return sorted({(group, name) for group, name in rows})
 
@@ -109,7 +109,7 @@ def subscriber_statuses(
     if group_name is None:
         names = sorted({group for group, _ in known_subscribers(tables, connection)})
     else:
-        names = [group_name] if has_tables(tables, connection) else []
+        names = [group_name] if has_tables(tables[:3], connection) else []
     subscriptions, status_at = tables.subscriptions, tables.deliveries.c.status_at
     for name in names:
         group = SubscriptionRows(subscriptions, name).read(connection)
@@ -133,9 +133,10 @@ def subscriber_statuses(
             )
 
 
-def _by_status(
+def by_status(
     table: sa.Table, statuses: Collection[str], *columns: sa.ColumnElement[Any]
 ) -> "sa.Select[Any]":
+    """Return a query for columns of the deliveries in these statuses."""
     query = sa.select(*columns).where(table.c.status.in_(sorted(map(str, statuses))))
     for name in MYSQL:
         query = query.with_hint(table, f"FORCE INDEX ({STATUS_INDEX})", name)

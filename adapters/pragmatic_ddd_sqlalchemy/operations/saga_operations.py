@@ -1,0 +1,272 @@
+"""The operator's view of saga instances."""
+
+import datetime as dt
+import functools
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, TypeVar
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, safe_repr
+from pragmatic_ddd.ports.timers import SagaBacklog, SagaStatus
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
+from pragmatic_ddd_sqlalchemy.operations.cursors import Position, cursor_of, is_after, position_of
+from pragmatic_ddd_sqlalchemy.operations.saga_state import read_state
+from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import BLOCKING, by_status, has_tables
+from pragmatic_ddd_sqlalchemy.operations.timer_operations import (
+    TimerEntry,
+    TimerFilter,
+    TimerOperations,
+)
+from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
+
+T = TypeVar("T")
+
+_UNFINISHED = (SagaStatus.RUNNING, SagaStatus.WAITING)
+_TIMES = ("created_at", "updated_at", "status_at")
+_UNSTARTED = {"status": SagaStatus.WAITING, "correlation_id": None, "handled": 0, "ignored": 0}
+_MAX_DETAILS = 1000
+
+
+@attrs.frozen(kw_only=True)
+class SagaSummary(SagaBacklog):
+    """The backlog of one saga. ``failing`` counts the keys with a retry or a dead letter."""
+
+    failing: int = 0
+
+
+@attrs.frozen(kw_only=True)
+class SagaEntry:
+    """A saga instance. A key whose starting event fails counts as WAITING.
+
+    Attributes:
+        age: The time since ``status_at``, when it entered its status.
+        correlation_id: That of its starting event.
+        handled: The number of events that it has applied.
+        ignored: The number of those that it has not.
+        last_error: The error of its newest delivery that is RETRYING or FAILED.
+    """
+
+    saga_type: str
+    key: str
+    status: SagaStatus
+    age: dt.timedelta
+    correlation_id: str | None
+    handled: int
+    ignored: int
+    created_at: dt.datetime
+    updated_at: dt.datetime
+    status_at: dt.datetime
+    last_error: str | None
+
+
+@attrs.frozen(kw_only=True)
+class SagaPage:
+    """One page of a search. ``next_after`` continues it, and is ``None`` on the last page."""
+
+    entries: tuple[SagaEntry, ...]
+    next_after: str | None
+
+
+@attrs.frozen(kw_only=True)
+class SagaFailure:
+    """A RETRYING or FAILED delivery, whose subscriber has the saga's name."""
+
+    group: str
+    message_id: str
+    event_type: str
+    status: str
+    attempts: int
+    last_error: str | None
+
+
+@attrs.frozen(kw_only=True)
+class SagaDetail:
+    """An instance, with up to 1,000 timers and failures each.
+
+    Attributes:
+        state: The columns of its row as JSON values, or ``None`` if they cannot be read.
+        state_problem: The reason for that.
+        failures: The newest first.
+    """
+
+    entry: SagaEntry
+    state: Mapping[str, object] | None
+    state_problem: str | None
+    timers: tuple[TimerEntry, ...]
+    failures: tuple[SagaFailure, ...]
+
+
+class SagaOperations:
+    """Inspects the saga instances of one outbox. It is created and used like ``TimerOperations``.
+
+    Failures are those in the group of ``subscribers``, or in any group if it has none.
+    """
+
+    def __init__(self, subscribers: SubscriberOperations, rows: TimerRows | None = None) -> None:
+        self._timers = TimerOperations(subscribers, rows)
+        self._rows = rows or TimerRows(subscribers.tables, subscribers.store)
+        self._table, self._deliveries = subscribers.tables.sagas, subscribers.tables.deliveries
+        self._group = subscribers.group
+        self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
+
+    def summary(self) -> list[SagaSummary]:
+        """Return the backlog of each saga. Its cost does not grow with completed instances."""
+
+        def read(connection: sa.Connection) -> list[SagaSummary]:
+            rows, failing = self._rows, self._failing(connection).values()
+            counts = Counter(one["saga_type"] for one in failing)
+            names = {*self._names(connection), *counts, *rows.timeouts}
+            found = rows.sagas.backlogs(connection, rows.outbox, names, rows.now(connection))
+            return [SagaSummary(**attrs.asdict(one), failing=counts[one.name]) for one in found]
+
+        return self._read(read) or []
+
+    def search(
+        self,
+        saga_type: str | None = None,
+        *,
+        statuses: Collection[SagaStatus] = (),
+        older_than: dt.timedelta | None = None,
+        failing: bool = False,
+        limit: int = 50,
+        after: str | None = None,
+    ) -> SagaPage:
+        """Return up to ``limit`` instances, oldest first.
+
+        Args:
+            saga_type: The saga's name. By default, all sagas.
+            statuses: By default RUNNING and WAITING, or with ``failing`` any.
+            older_than: The minimum time in the current status.
+            failing: Only those with a retry or a dead letter.
+            limit: The size of the page.
+            after: The ``next_after`` of the previous page.
+        """
+        check_count("limit", limit)
+        if saga_type is not None:
+            check_type("saga_type", saga_type, str)
+        if older_than is not None:
+            check_type("older_than", older_than, dt.timedelta)
+            if older_than < dt.timedelta():
+                raise ValueError(f"older_than must not be negative, got {safe_repr(older_than)}")
+        chosen = {SagaStatus(one) for one in checked_ids("statuses", statuses)}
+        chosen = chosen or set(SagaStatus if failing else _UNFINISHED)
+        position, order = position_of(after), (self._table.c.status_at, self._table.c.owner_key)
+        query = sa.select(self._table).where(is_after(*order, position)).order_by(*order)
+
+        def read(connection: sa.Connection) -> SagaPage:
+            now, failures = self._rows.now(connection), self._failing(connection)
+            found = self._instances(connection, failures, failures)
+            names = self._names(connection) if saga_type is None else distinct_keys([saga_type])
+            for name in () if failing else names:
+                for status in chosen:  # the index is ordered within each
+                    one = query.filter_by(outbox=self._rows.outbox, saga_type=name)
+                    first = connection.execute(one.filter_by(status=status.value).limit(limit + 1))
+                    found |= {row["owner_key"]: row for row in as_dicts(first)}
+            rows = [
+                row
+                for row in sorted(found.values(), key=_position)
+                if saga_type in (None, row["saga_type"]) and row["status"] in chosen
+                if _position(row) > position and _age(row, now) >= (older_than or dt.timedelta())
+            ]
+            return SagaPage(
+                entries=tuple(self._entries(connection, rows[:limit], failures, now)),
+                next_after=cursor_of(_position(rows[limit - 1])) if len(rows) > limit else None,
+            )
+
+        return self._read(read) or SagaPage(entries=(), next_after=None)
+
+    def find(self, saga_type: str, key: str) -> SagaDetail | None:
+        """Return an instance with its current state, or ``None`` if it is unknown or purged."""
+        check_type("saga_type", saga_type, str)
+        check_type("key", key, str)
+        if not all(one and distinct_keys([one]) for one in (saga_type, key)):
+            return None
+        if (found := self._read(functools.partial(self._find, saga_type, key))) is None:
+            return None
+        row, entry, failures = found
+        state: dict[str, object] | str = "it has not started"
+        if entry.status is not SagaStatus.WAITING:
+            state = self._transactions.read(functools.partial(read_state, row))
+        owned = TimerFilter(aggregate_type=saga_type, aggregate_id=key)
+        return SagaDetail(
+            entry=entry,
+            state=None if isinstance(state, str) else state,
+            state_problem=state if isinstance(state, str) else None,
+            timers=self._timers.search(owned, limit=_MAX_DETAILS).entries,
+            failures=tuple(SagaFailure(**one) for one in failures),
+        )
+
+    def _find(
+        self, name: str, key: str, connection: sa.Connection
+    ) -> tuple[Row, SagaEntry, list[Row]] | None:
+        columns, own = self._deliveries.c, {"subscriber": name, "saga_key": key}
+        failures = self._failing(connection, **own)
+        for row in self._instances(connection, [self._rows.key_of((name, key))], failures).values():
+            (entry,) = self._entries(connection, [row], failures, self._rows.now(connection))
+            copied = columns["message_id", "event_type", "status", "attempts", "last_error"]
+            query = self._select_failures(*copied, columns.consumer_group.label("group"))
+            query = query.filter_by(**own).order_by((columns.id + 0).desc()).limit(_MAX_DETAILS)
+            return row, entry, as_dicts(connection.execute(query))
+        return None
+
+    def _names(self, connection: sa.Connection) -> Iterator[str]:
+        """Step through the index, because DISTINCT would read every instance."""
+        column, name = self._table.c.saga_type, ""
+        query = sa.select(column).filter_by(outbox=self._rows.outbox).order_by(column).limit(1)
+        while name := connection.scalar(query.where(column > name)) or "":
+            yield name
+
+    def _select_failures(self, *columns: sa.ColumnElement[Any]) -> "sa.Select[Any]":
+        table = self._deliveries
+        query = by_status(table, BLOCKING, *columns).where(table.c.saga_key.is_not(None))
+        return query.where(table.c.consumer_group == self._group) if self._group else query
+
+    def _failing(self, connection: sa.Connection, **only: str) -> dict[str, Row]:
+        """Return a stand-in for each failing instance, because a failed start leaves no row."""
+        columns, found = self._deliveries.c, {}
+        keys = columns.subscriber, columns.saga_key
+        totals = sa.func.min(columns.created_at).label("since"), sa.func.max(columns.id).label("id")
+        query = self._select_failures(*keys, *totals).filter_by(**only).group_by(*keys)
+        for row in as_dicts(connection.execute(query)):
+            owner = self._rows.key_of((row["subscriber"], row["saga_key"]))
+            identity = {"owner_key": owner, "saga_type": row["subscriber"]}
+            found[owner] = row | identity | _UNSTARTED | dict.fromkeys(_TIMES, row["since"])
+        return found
+
+    def _instances(
+        self, connection: sa.Connection, keys: Collection[str], failures: dict[str, Row]
+    ) -> dict[str, Row]:
+        select = BatchSql(self._table).select(" ".join(self._table.c.keys()), by="owner_key")
+        rows = select.fetch(connection, [{"owner_key": key} for key in keys])
+        return failures | {row["owner_key"]: row for row in rows}
+
+    def _entries(
+        self, connection: sa.Connection, rows: list[Row], failures: dict[str, Row], now: dt.datetime
+    ) -> Iterator[SagaEntry]:
+        ids = [failures.get(row["owner_key"], {}).get("id") for row in rows]
+        select = BatchSql(self._deliveries).select("id last_error", by="id")
+        found = select.fetch(connection, [{"id": one} for one in ids if one is not None])
+        errors = {one["id"]: one["last_error"] for one in found}
+        for row, delivery in zip(rows, ids, strict=True):
+            values = {it: row[it] for it in ("saga_type", "correlation_id", "handled", "ignored")}
+            values |= {name: utc(row[name]) for name in _TIMES}
+            values |= {"key": row["saga_key"], "status": SagaStatus(row["status"])}
+            yield SagaEntry(age=_age(row, now), last_error=errors.get(delivery), **values)
+
+    def _read(self, work: Callable[[sa.Connection], T]) -> T | None:
+        tables = self._table, self._deliveries
+        return self._transactions.read(lambda it: work(it) if has_tables(tables, it) else None)
+
+
+def _position(row: Row) -> Position:
+    return utc(row["status_at"]), row["owner_key"]
+
+
+def _age(row: Row, now: dt.datetime) -> dt.timedelta:
+    return max(now - utc(row["status_at"]), dt.timedelta())

@@ -1,0 +1,58 @@
+"""Reads the state of a saga instance from the application's table, without its class."""
+
+import contextlib
+import datetime as dt
+import math
+import uuid
+from typing import Any
+
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.events.retries import error_line
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+
+
+def read_state(instance: Row, connection: sa.Connection) -> dict[str, object] | str:
+    """Return the columns of an instance's row as JSON values, or why they cannot be read."""
+    name, schema, key = instance["state_table"], instance["state_schema"], instance["saga_key"]
+    try:
+        table = sa.Table(
+            name, sa.MetaData(), schema=schema, autoload_with=connection, resolve_fks=False
+        )
+        if len(table.primary_key) != 1:
+            return f"table {name} does not have a primary key of one column"
+        (column,) = table.primary_key
+        for value in _stored_forms(column, key):
+            for row in connection.execute(sa.select(table).where(column == value)).mappings().all():
+                return {str(field): _json_value(one) for field, one in row.items()}
+    except sa.exc.NoSuchTableError:
+        return f"table {name} does not exist"
+    except (sa.exc.SQLAlchemyError, TypeError, ValueError) as error:
+        return f"cannot read table {name}: {error_line(getattr(error, 'orig', None) or error)}"
+    return f"table {name} has no row with the id {key!r}"
+
+
+def _stored_forms(column: sa.Column[Any], key: str) -> list[object]:
+    kind: type = str
+    with contextlib.suppress(NotImplementedError):
+        kind = column.type.python_type
+    if kind is bytes:
+        return [uuid.UUID(key).bytes]
+    if kind in (int, uuid.UUID):
+        return [kind(key)]
+    with contextlib.suppress(ValueError):  # without a native type, a UUID is stored as CHAR(32)
+        return [key, uuid.UUID(key).hex]
+    return [key]
+
+
+def _json_value(value: object) -> object:
+    if isinstance(value, dict):
+        return {name: _json_value(one) for name, one in value.items()}
+    if isinstance(value, list):
+        return list(map(_json_value, value))
+    if isinstance(value, dt.date | dt.time):
+        return value.isoformat()
+    if isinstance(value, bytes):
+        return value.hex()
+    is_number = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
+    return value if value is None or is_number else str(value)

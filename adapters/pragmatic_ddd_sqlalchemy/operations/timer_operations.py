@@ -1,0 +1,290 @@
+"""The operator's view of timers: scheduled events, recurring events and the timeouts of sagas."""
+
+import datetime as dt
+import functools
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import attrs
+import sqlalchemy as sa
+
+from pragmatic_ddd.application.arguments import check_count, check_type, checked_ids, of_type
+from pragmatic_ddd.ports.timers import TimerBacklog, TimerKind
+from pragmatic_ddd_sqlalchemy.dialects.batch_sql import BatchSql, as_dicts, time_text
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.tables import TIMER_INDEX
+from pragmatic_ddd_sqlalchemy.durable.timers import (
+    MAX_RETRY_DELAY,
+    TimerRows,
+    message_in,
+    primary_key_of,
+)
+from pragmatic_ddd_sqlalchemy.operations.cursors import START, cursor_of, is_after, position_of
+from pragmatic_ddd_sqlalchemy.operations.filters import MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.outbox_operations import Progress, no_progress
+from pragmatic_ddd_sqlalchemy.operations.subscriber_operations import SubscriberOperations
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.outbox_indexes import MYSQL
+from pragmatic_ddd_sqlalchemy.rows import distinct_keys, utc
+
+_logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_KEYS = ("event_type", "aggregate_type", "aggregate_id")
+_COPIED = ("name", *_KEYS, "cron", "timezone", "last_error")
+_TIMES = ("created_at", "due_at", "fire_at")
+
+
+@attrs.frozen(kw_only=True)
+class TimerFilter:
+    """Selects the timers that meet all given conditions.
+
+    Attributes:
+        overdue: Only those that are due but have not fired.
+        kind: Only those of this kind.
+        event_type: The exact event name.
+        aggregate_type: The exact name of the aggregate or saga.
+        aggregate_id: Its exact id. Together with ``aggregate_type``, it uses an index.
+    """
+
+    overdue: bool = attrs.field(default=False, validator=of_type(bool))
+    kind: TimerKind | None = attrs.field(
+        default=None, converter=attrs.converters.optional(TimerKind)
+    )
+    event_type: str | None = None
+    aggregate_type: str | None = None
+    aggregate_id: str | None = None
+
+    def __attrs_post_init__(self) -> None:
+        MessageFilter(**{name: getattr(self, name) for name in _KEYS})  # validates them
+
+
+_EVERYTHING = TimerFilter()
+
+
+@attrs.frozen(kw_only=True)
+class TimerEntry:
+    """A timer, without its payload.
+
+    Attributes:
+        id: Its message id, which changes when the timer is replaced.
+        state: ``waiting``, ``overdue``, or ``fired`` while its saga has yet to handle it.
+        cron: The schedule of a recurring event, in ``timezone``.
+        last_error: Why it could not fire.
+        fire_at: ``due_at``, unless an error or an operator has moved it; ``None`` once fired.
+    """
+
+    id: str
+    kind: TimerKind
+    state: str
+    name: str
+    event_type: str
+    aggregate_type: str
+    aggregate_id: str
+    cron: str | None
+    timezone: str | None
+    created_at: dt.datetime
+    due_at: dt.datetime
+    fire_at: dt.datetime | None
+    last_error: str | None
+
+
+@attrs.frozen(kw_only=True)
+class TimerPage:
+    """One page of a search. ``next_after`` continues it, and is ``None`` on the last page."""
+
+    entries: tuple[TimerEntry, ...]
+    next_after: str | None
+
+
+@attrs.frozen(kw_only=True)
+class TimerDetail:
+    """A timer with its stored event. A recurring one has no payload."""
+
+    entry: TimerEntry
+    payload: str | None
+    headers: Mapping[str, str]
+
+
+class TimerOperations:
+    """Lists, fires and cancels the timers of one outbox. Thread-safe.
+
+    The methods block, with an async engine too, and raise ``OutboxStoreError`` if the database
+    fails. A database without the table has no timers.
+
+    Args:
+        subscribers: Provides the store, the tables and the batch size.
+        rows: Passed by an application, which shares its clock and is woken by ``fire``.
+    """
+
+    def __init__(self, subscribers: SubscriberOperations, rows: TimerRows | None = None) -> None:
+        check_type("subscribers", subscribers, SubscriberOperations)
+        self._rows = rows or TimerRows(subscribers.tables, subscribers.store)
+        self._table, self._batch_size = subscribers.tables.timers, subscribers.batch_size
+        self._transactions = subscribers.store._store_transactions  # noqa: SLF001  # same adapter
+
+    def backlog(self) -> TimerBacklog:
+        """Count the overdue timers. Its cost does not grow with the others."""
+        return self._read(self._rows.backlog) or TimerBacklog()
+
+    def search(
+        self, where: TimerFilter = _EVERYTHING, *, limit: int = 50, after: str | None = None
+    ) -> TimerPage:
+        """Return up to ``limit`` matching timers by ``fire_at``, starting with the fired ones.
+
+        A filter by event name, or by only an aggregate's name or id, may read all timers.
+        """
+        check_type("where", where, TimerFilter)
+        check_count("limit", limit)
+        position, columns = position_of(after), self._table.c
+
+        def read(connection: sa.Connection) -> list[TimerEntry]:
+            now, rows = self._rows.now(connection), []
+            selected = columns[("message_id", "kind", *_COPIED, *_TIMES)]
+            query = select_timers(self._rows, where, now, *selected).limit(limit + 1)
+            order = columns.fire_at, columns.message_id + ""  # not along the index of the ids
+            if position[0] == START[0]:
+                fired = query.where(columns.fire_at.is_(None), order[1] > position[1])
+                rows = as_dicts(connection.execute(fired.order_by(*order)))
+            query = query.where(is_after(*order, position))
+            # The index is ordered within each kind, so find where the page ends before sorting.
+            for kind in [] if _owner_of(where) else [where.kind] if where.kind else TimerKind:
+                times = query.with_only_columns(columns.fire_at).where(columns.kind == kind.value)
+                if end := connection.scalar(times.order_by(columns.fire_at).offset(limit).limit(1)):
+                    query = query.where(columns.fire_at <= end)
+            rows += as_dicts(connection.execute(query.order_by(*order)))
+            return [_entry_of(row, now) for row in rows]
+
+        entries, cursor = self._read(read) or [], None
+        if len(entries) > limit:
+            last = entries[limit - 1]
+            cursor = cursor_of((last.fire_at or START[0], last.id))
+        return TimerPage(entries=tuple(entries[:limit]), next_after=cursor)
+
+    def ids(self, where: TimerFilter) -> list[str]:
+        """Return the ids of all matching timers by due time, for ``fire`` or ``cancel``."""
+        check_type("where", where, TimerFilter)
+
+        def read(connection: sa.Connection) -> list[str]:
+            now, columns = self._rows.now(connection), self._table.c
+            query = select_timers(self._rows, where, now, columns.message_id)
+            return list(connection.scalars(query.order_by(columns.due_at, columns.message_id)))
+
+        return self._read(read) or []
+
+    def find(self, timer_id: str) -> TimerDetail | None:
+        """Return a timer, or ``None`` if it has fired, or was replaced or cancelled."""
+        check_type("timer_id", timer_id, str)
+
+        def read(connection: sa.Connection) -> TimerDetail | None:
+            for row in self._with_ids(connection, [timer_id], *self._table.c):
+                try:
+                    headers = message_in(row).headers if row["payload"] else {}
+                except (TypeError, ValueError):  # edited by hand or by another program
+                    headers = {}
+                entry = _entry_of(row, self._rows.now(connection))
+                return TimerDetail(entry=entry, payload=row["payload"], headers=headers)
+            return None
+
+        return self._read(read)
+
+    def fire(self, ids: Iterable[str], *, on_progress: Progress = no_progress) -> int:
+        """Make timers due now, and return their number. A running process then fires them.
+
+        A recurring event occurs once more and keeps its schedule. An EARLY event is dead-lettered.
+        """
+
+        def make_due(connection: sa.Connection, rows: list[Row]) -> int:
+            now = self._rows.now(connection)
+            due = [
+                primary_key_of(row) | {"fire_at": time_text(connection, min(now, utc(at)))}
+                for row in rows
+                if (at := row["fire_at"]) is not None
+            ]
+            BatchSql(self._table).update("fire_at").execute(connection, due)
+            return len(due)
+
+        changed = self._change(ids, make_due, on_progress)
+        self._rows.wake(dt.timedelta())
+        _logger.info("made %d timers due", changed)
+        return changed
+
+    def cancel(self, ids: Iterable[str], *, on_progress: Progress = no_progress) -> int:
+        """Delete timers with their events, and return their number.
+
+        A recurring event returns when a relay that declares it starts.
+        """
+
+        def delete(connection: sa.Connection, rows: list[Row]) -> int:
+            self._rows.delete(connection, rows)
+            return len(rows)
+
+        changed = self._change(ids, delete, on_progress)
+        _logger.info("cancelled %d timers", changed)
+        return changed
+
+    def _change(
+        self, ids: Iterable[str], change: Callable[[sa.Connection, list[Row]], int], done: Progress
+    ) -> int:
+        def write(batch: Sequence[str], connection: sa.Connection) -> int:
+            if not has_tables([self._table], connection):
+                return 0
+            keys = self._with_ids(connection, batch, *self._table.primary_key)
+            # By the primary key, as the application locks them. It may have replaced one since.
+            locked = (self._rows.lock(connection, **key) for key in keys)
+            return change(connection, [it for it in locked if it and it["message_id"] in batch])
+
+        ids, changed = distinct_keys(checked_ids("ids", ids)), 0
+        for start in range(0, len(ids), self._batch_size):
+            batch = ids[start : start + self._batch_size]
+            done(count := self._transactions.write(functools.partial(write, batch)))
+            changed += count
+        return changed
+
+    def _with_ids(
+        self, connection: sa.Connection, ids: Sequence[str], *columns: sa.ColumnElement[Any]
+    ) -> list[Row]:
+        row = self._table.c
+        query = sa.select(*columns).where(
+            row.message_id.in_(distinct_keys(ids)), row.outbox == self._rows.outbox
+        )
+        return as_dicts(connection.execute(query.order_by(row.owner_key, row.name)))
+
+    def _read(self, work: Callable[[sa.Connection], T]) -> T | None:
+        return self._transactions.read(
+            lambda it: work(it) if has_tables([self._table], it) else None
+        )
+
+
+def select_timers(
+    timers: TimerRows, where: TimerFilter, now: dt.datetime, *columns: sa.ColumnElement[Any]
+) -> "sa.Select[Any]":
+    """Return a query for columns of the matching timers of an outbox."""
+    table = timers.tables.timers
+    keys = [table.c[name] == value for name in _KEYS if (value := getattr(where, name))]
+    kinds = [one.value for one in TimerKind if where.kind in (None, one)]
+    query = sa.select(*columns).where(table.c.outbox == timers.outbox, *keys)
+    if where.overdue:
+        query = query.where(table.c.fire_at <= now + MAX_RETRY_DELAY, table.c.due_at <= now)
+    if owner := _owner_of(where):
+        is_owned = table.c.owner_key == timers.key_of(owner)
+        return query.where(is_owned, (table.c.kind + "").in_(kinds))  # not by the kinds' index
+    for name in MYSQL:
+        query = query.with_hint(table, f"FORCE INDEX ({TIMER_INDEX})", name)
+    return query.where(table.c.kind.in_(kinds))
+
+
+def _owner_of(where: TimerFilter) -> tuple[str, str] | None:
+    name, identity = where.aggregate_type, where.aggregate_id
+    # The key of a recurring event is not derived from its aggregate alone.
+    return (name, identity) if name and identity and not name.startswith("pragmatic-ddd.") else None
+
+
+def _entry_of(row: Row, now: dt.datetime) -> TimerEntry:
+    values = {name: row[name] for name in _COPIED}
+    values |= {name: row[name] and utc(row[name]) for name in _TIMES}
+    unfired = "overdue" if values["due_at"] <= now else "waiting"
+    state = "fired" if row["fire_at"] is None else unfired
+    return TimerEntry(id=row["message_id"], kind=TimerKind(row["kind"]), state=state, **values)
