@@ -1,8 +1,9 @@
-"""The web console on a temporary SQLite database, with live traffic and some failures.
+"""The web console for the checkout example on SQLite, with live traffic and some failures.
 
 Run it with `make demo-console`, or as `python -m examples.console_demo [PORT]`.
 """
 
+import asyncio
 import collections
 import datetime as dt
 import itertools
@@ -14,155 +15,132 @@ import sys
 import tempfile
 import threading
 import time
-from decimal import Decimal
 from pathlib import Path
 
 import sqlalchemy as sa
-from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncEngine
 
-from pragmatic_ddd import AggregateRoot, DomainEvent
+from examples.checkout.composition_root import create_app
+from examples.checkout.contracts import PaymentRequested
+from examples.checkout.database import metadata
+from examples.checkout.orders.domain import (
+    Checkout,
+    Order,
+    OrderEvent,
+    OrderLineAdded,
+    OrderShipped,
+    OrderSubmitted,
+)
+from examples.checkout.payments import Payment
+from examples.checkout.settings import Settings
+from examples.demo import TEACUPS
 from pragmatic_ddd.errors import ConfigurationError
-from pragmatic_ddd_app import Application, Retry
+from pragmatic_ddd_app import Application, AsyncUnitOfWork, Retry
 from pragmatic_ddd_console.server import serve
-from pragmatic_ddd_sqlalchemy import Versioned
 
 ATTEMPTS = 3
-HISTORY_ORDERS = 500
+HISTORY_ORDERS = 300
+FIRST_ORDERS = 14
 HISTORY = dt.timedelta(minutes=15)
 chance = random.Random(7)  # noqa: S311  # sample data
 
 
-class OrderPlaced(DomainEvent, name="shop.order.placed"):
-    sku: str
-    quantity: int
-    note: str
+def one_in(count: int, order_id: str) -> bool:
+    """Select some orders, and more of the first ones, so that there is something to see at once."""
+    number = int(order_id.removeprefix("order-")) - HISTORY_ORDERS
+    return number % (count if number <= FIRST_ORDERS else count * 3) == 0
 
 
-class OrderPaid(DomainEvent, name="shop.order.paid"):
-    total: Decimal
-    currency: str
+def new_order(number: int) -> Order:
+    order = Order.place(f"order-{number}", f"customer-{chance.randrange(100)}", [TEACUPS])
+    order.add_line(TEACUPS)
+    address = "PO Box 7" if one_in(4, order.id) else "1 Main Street. Ring <b>twice</b>"
+    order.submit(address, pay_within=dt.timedelta(seconds=20 if one_in(10, order.id) else 1800))
+    return order
 
 
-class OrderPacked(DomainEvent, name="shop.order.packed"):
-    weight_grams: int
+async def pay(event: PaymentRequested, work: AsyncUnitOfWork) -> None:
+    """Play the customers. Some never pay, so their sagas wait for the timeout."""
+    if not one_in(5, event.aggregate_id):
+        (await work.get(Payment, event.aggregate_id)).receive()
 
 
-class OrderShipped(DomainEvent, name="shop.order.shipped"):
-    tracking_number: str
-
-
-class Base(orm.DeclarativeBase):
-    pass
-
-
-class Order(Base, Versioned, AggregateRoot, name="shop.order"):
-    __tablename__ = "orders"
-    id: orm.Mapped[str] = orm.mapped_column(sa.String(40), primary_key=True)
-
-    @classmethod
-    def fulfil(cls, number: int) -> "Order":
-        key, sku = f"order-{number}", f"SKU-{chance.randrange(1000, 9999)}"
-        total = Decimal(chance.randrange(500, 30_000)).scaleb(-2)
-        order = cls(id=key)
-        for event in (
-            OrderPlaced(aggregate_id=key, sku=sku, quantity=2, note="Ring <b>twice</b>"),
-            OrderPaid(aggregate_id=key, total=total, currency="EUR"),
-            OrderPacked(aggregate_id=key, weight_grams=chance.randrange(100, 5000)),
-            OrderShipped(aggregate_id=key, tracking_number=f"TRK{number:08}"),
-        ):
-            order.collect_event(event)
-        return order
-
-
-def subscribe(app: Application[sa.Engine]) -> None:
-    """Subscribe handlers that fail for some orders, most of them only until a replay."""
+def add_failures(app: Application[AsyncEngine]) -> None:
+    """Make some sagas get stuck, and add subscribers that fail in different ways."""
     tries: collections.Counter[str] = collections.Counter()
-
-    def fails(event: DomainEvent, *, one_in: int, times: float = ATTEMPTS) -> bool:
-        number = int(str(event.aggregate_id).removeprefix("order-"))
-        # The first orders fail more often, so that there is something to see at once.
-        if number % (one_in if number < HISTORY_ORDERS + 25 else one_in * 10):
-            return False
-        tries[event.event_id] += 1
-        return tries[event.event_id] <= times
-
     quickly = Retry(attempts=ATTEMPTS, first_delay=dt.timedelta(milliseconds=200))
+    mail_returns_at = time.monotonic() + 120
+
+    @sa.event.listens_for(Checkout, "before_update")
+    def break_saga(_mapper: object, _connection: object, saga: Checkout) -> None:
+        if saga.is_paid and one_in(7, saga.id):
+            raise ValueError(f"no tax rate for {saga.id}")
 
     @app.subscriber("stock", retry=Retry(give_up_on=[LookupError]))
-    def reserve(event: OrderPlaced) -> None:
-        if fails(event, one_in=13, times=math.inf):
-            raise LookupError(f"no shelf for {event.sku}")
+    def reserve(event: OrderSubmitted) -> None:
+        if one_in(13, event.aggregate_id):
+            raise LookupError(f"no shelf for {TEACUPS.sku}")
 
     @app.subscriber("billing", retry=quickly)
-    def invoice(event: OrderPlaced | OrderPaid | OrderPacked | OrderShipped) -> None:
-        if isinstance(event, OrderPaid) and fails(event, one_in=6):
-            raise TimeoutError(f"no response after {chance.randrange(5000, 5100)} ms")
-
-    @app.subscriber("carrier", retry=Retry(first_delay=dt.timedelta(minutes=1)))
-    def book(event: OrderPacked | OrderShipped) -> None:
-        if isinstance(event, OrderPacked) and fails(event, one_in=11):
-            raise ConnectionError(f"HTTP 503 for {event.aggregate_id}")
-
-
-def subscribe_mail_and_search(app: Application[sa.Engine]) -> None:
-    """Subscribe a handler that an outage pauses, and one that never fails."""
-    mail_returns_at = time.monotonic() + 120
+    def invoice(event: OrderEvent) -> None:
+        if isinstance(event, OrderLineAdded) and one_in(6, event.aggregate_id):
+            tries[event.event_id] += 1
+            if tries[event.event_id] <= ATTEMPTS:  # a replay succeeds
+                raise TimeoutError(f"no response after {chance.randrange(5000, 5100)} ms")
 
     @app.subscriber("mail", retry=Retry(pause_on=[ConnectionRefusedError]))
     def notify(_event: OrderShipped) -> None:
         if time.monotonic() < mail_returns_at:
             raise ConnectionRefusedError("the mail server is down for two minutes")
 
-    @app.subscriber("search", batch_size=100)
-    def index(_events: list[OrderPlaced | OrderShipped]) -> None:
-        pass
 
-
-def add_history(app: Application[sa.Engine]) -> None:
+async def add_history(app: Application[AsyncEngine]) -> None:
     """Store orders and backdate their events as sent, so that the charts are not empty."""
-    with app.session() as session:
-        session.add_all(Order.fulfil(number) for number in range(HISTORY_ORDERS))
-        session.commit()
-    outbox, now = app.store.table, app.operations.database_time().replace(tzinfo=None)
+    async with app.session() as session, session.begin():
+        session.add_all(map(new_order, range(HISTORY_ORDERS)))
+    outbox, now = app.store.table, dt.datetime.now(dt.UTC).replace(tzinfo=None)
     rows = []
-    for index in range(HISTORY_ORDERS * 4):
-        share = 1 - index / (HISTORY_ORDERS * 4)
+    for index in range(HISTORY_ORDERS * 3):
+        share = 1 - index / (HISTORY_ORDERS * 3)
         stored = now - HISTORY * (share + 0.022 * math.sin(share * 4 * math.pi))
         latency = chance.lognormvariate(-3.6, 0.5) * (1 + 5 * math.exp(-((share * 20 - 8) ** 2)))
         sent = stored + dt.timedelta(seconds=latency)
         rows.append({"row": index + 1, "created_at": stored, "sent_at": sent, "status": "SENT"})
-    with app.engine.begin() as connection:
-        connection.execute(sa.update(outbox).where(outbox.c.id == sa.bindparam("row")), rows)
+    by_id = sa.update(outbox).where(outbox.c.id == sa.bindparam("row"))
+    async with app.engine.begin() as connection:
+        await connection.execute(by_id, rows)
 
 
-def take_orders(app: Application[sa.Engine], stop: threading.Event) -> None:
-    for number in itertools.count(HISTORY_ORDERS):
-        with app.session() as session:
-            session.add(Order.fulfil(number))
-            session.commit()
-        if stop.wait(0 if number < HISTORY_ORDERS + 25 else chance.uniform(0.5, 3)):
-            return
+async def prepare(app: Application[AsyncEngine]) -> None:
+    app.subscriber("customers", depends_on=["payments"])(pay)
+    add_failures(app)
+    async with app.engine.begin() as connection:
+        await connection.run_sync(metadata.create_all)
+    await add_history(app)
+    await app.engine.dispose()  # the next event loop opens its own connections
+
+
+async def take_orders(
+    app: Application[AsyncEngine], started: threading.Event, stop: threading.Event
+) -> None:
+    async with app.lifespan():
+        started.set()
+        for number in itertools.count(1):
+            async with app.session() as session, session.begin():
+                session.add(new_order(HISTORY_ORDERS + number))
+            delay = 0 if number < FIRST_ORDERS else chance.uniform(1, 3)
+            if await asyncio.to_thread(stop.wait, delay):
+                return
 
 
 def main(folder: Path, port: int) -> None:
-    engine = sa.create_engine(f"sqlite:///{folder / 'shop.db'}")
-    app = Application(
-        engine,
-        metadata=Base.metadata,
-        events=[OrderPlaced, OrderPaid, OrderPacked, OrderShipped],
-        roles=[],
-        source="shop",
-        durable=True,
-    )
-    Base.metadata.create_all(engine)
-    subscribe(app)
-    subscribe_mail_and_search(app)
-    add_history(app)
-    stop = threading.Event()
-    traffic = threading.Thread(target=take_orders, args=(app, stop))
-    app.start(roles="write,relay,consume")
+    app = create_app(Settings(database_url=f"sqlite+aiosqlite:///{folder}/shop.db"))
+    asyncio.run(prepare(app))
+    started, stop = threading.Event(), threading.Event()
+    traffic = threading.Thread(target=asyncio.run, args=[take_orders(app, started, stop)])
     traffic.start()
     try:
+        assert started.wait(60)
         serve(
             app,
             actor="demo",
@@ -172,12 +150,10 @@ def main(folder: Path, port: int) -> None:
     finally:
         stop.set()
         traffic.join()
-        app.shutdown()
-        engine.dispose()
 
 
 if __name__ == "__main__":
-    logging.getLogger("pragmatic_ddd").setLevel(logging.CRITICAL)  # the console shows the failures
+    logging.disable(logging.ERROR)  # the console shows the failures
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory() as temporary:
         try:

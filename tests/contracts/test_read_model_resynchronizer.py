@@ -8,11 +8,12 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from examples.order_service.application.order_list import OrderSummary
-from examples.order_service.domain import Money, Order, OrderedItem, OrderStatus
-from examples.order_service.infrastructure.mapping import map_orders
-from examples.order_service.infrastructure.order_list import SqlAlchemyOrderList
-from examples.order_service.infrastructure.tables import metadata, order_list
+from examples.checkout.database import metadata
+from examples.checkout.orders.application.order_list import OrderSummary
+from examples.checkout.orders.domain import Money, Order, OrderedItem, OrderStatus
+from examples.checkout.orders.infrastructure.mapping import map_orders
+from examples.checkout.orders.infrastructure.order_list import SqlAlchemyOrderList
+from examples.checkout.orders.infrastructure.tables import order_list
 from pragmatic_ddd.ports import IReadModelResynchronizer, IReadModelVersionResolver
 from pragmatic_ddd.testing.read_model_resynchronizer import (
     IUnheardAggregates,
@@ -36,7 +37,7 @@ class StoredOrders:
             if order is None:
                 session.add(Order.place(aggregate_id, "ann", [_TEACUP]))
             else:
-                order.pay("4711")
+                order.cancel("no more")
             session.commit()
             return session.get_one(Order, aggregate_id).version
 

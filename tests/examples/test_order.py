@@ -1,21 +1,22 @@
 """Rules, operations and events of the example's order aggregate."""
 
+import datetime as dt
 from collections.abc import Callable
 
 import attrs
 import pytest
 
-from examples.order_service.domain import (
+from examples.checkout.orders.domain import (
     EVENTS,
     CurrencyMismatchError,
     Money,
     Order,
     OrderedItem,
+    OrderEvent,
     OrderOperations,
     OrderRules,
 )
-from examples.order_service.domain.order_rules import LINE_RULES, MOST_PIECES, RULES_OF
-from pragmatic_ddd import DomainEvent
+from examples.checkout.orders.domain.order_rules import LINE_RULES, MOST_PIECES, RULES_OF
 from pragmatic_ddd.domain import MessageCode
 from pragmatic_ddd.errors import BrokenRuleAggregateError, BrokenRuleError
 
@@ -42,13 +43,13 @@ def events_of(order: Order) -> list[tuple[str, str | None]]:
 def test_events_record_their_operation() -> None:
     order = an_order()
     order.add_line(SAUCER)
-    order.pay("4711")
+    order.submit("home", dt.timedelta(hours=1))
     order.ship("1Z")
 
     assert events_of(order) == [
         ("placed", "place"),
         ("line-added", "add-line"),
-        ("paid", "pay"),
+        ("submitted", "submit"),
         ("shipped", "ship"),
     ]
     assert str(order.total) == "29.00 EUR"
@@ -64,9 +65,10 @@ def test_cancellation_records_its_cause() -> None:
 
 
 ACTIONS: dict[str, Callable[[Order], None]] = {
-    "pay": lambda order: order.pay("4711"),
+    "submit": lambda order: order.submit("home", dt.timedelta(hours=1)),
     "ship": lambda order: order.ship("1Z"),
     "cancel": lambda order: order.cancel("no more"),
+    "abort": lambda order: order.abort("unpaid"),
     "close": lambda order: order.cancel_with_account(),
     "add": lambda order: order.add_line(SAUCER),
 }
@@ -75,9 +77,9 @@ ACTIONS: dict[str, Callable[[Order], None]] = {
 @pytest.mark.parametrize(
     ("before", "asked", "message"),
     [
-        ("pay", ["pay", "add"], OrderRules.ALREADY_PAID),
-        ("", ["ship"], OrderRules.NOT_PAID),
-        ("pay ship", list(ACTIONS), OrderRules.ALREADY_SHIPPED),
+        ("submit", ["submit", "add", "cancel", "close"], OrderRules.ALREADY_SUBMITTED),
+        ("", ["ship", "abort"], OrderRules.NOT_SUBMITTED),
+        ("submit ship", list(ACTIONS), OrderRules.ALREADY_SHIPPED),
         ("cancel", list(ACTIONS), OrderRules.ALREADY_CANCELLED),
         ("close", list(ACTIONS), OrderRules.ALREADY_CANCELLED),
     ],
@@ -134,13 +136,7 @@ def test_every_message_and_operation_has_a_rule() -> None:
 
 
 def test_all_events_are_registered() -> None:
-    raised = {
-        event_type
-        for event_type in DomainEvent.__subclasses__()
-        if event_type.__module__.startswith("examples.order_service.")
-    }
-
-    assert raised == set(EVENTS)
+    assert set(OrderEvent.__subclasses__()) == set(EVENTS)
 
 
 def test_money_rejects_fractional_cents_and_mixed_currencies() -> None:

@@ -33,10 +33,8 @@ def test_demo_output_fits_on_one_screen(tmp_path: Path) -> None:
     printed = _run("-m", "examples.demo", folder=_ROOT)
 
     assert len(printed.splitlines()) <= 60
-    for state in ("PENDING", "SENT", "FAILED", "SKIPPED"):
-        assert state in printed
-    assert "no shelf for 'teapot'" in printed
-    assert "no duplicates" in printed
+    for text in ("order shipped", "overdue", "payment refunded", "dead letter", "paid out once"):
+        assert text in printed
 
 
 def _run(*arguments: str, folder: Path) -> str:

@@ -1,10 +1,11 @@
-"""The order and shipping services as separate processes on every broker."""
+"""The checkout's three services as separate processes, on every broker and without one."""
 
 import os
 import secrets
 import signal
 import sqlite3
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -14,7 +15,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from examples.order_service.infrastructure.tables import metadata
+from examples.checkout.composition_root import ROUTERS
+from examples.checkout.database import metadata
 from tests import servers
 from tests.acceptance.brokers.catalogue import broker
 
@@ -38,64 +40,48 @@ _URLS: dict[str, Callable[[], str]] = {
 }
 
 
-@pytest.mark.parametrize("name", EVERY_BROKER)
-def test_paid_orders_are_listed_packed_and_shipped(name: str, tmp_path: Path) -> None:
-    """Write orders until one reaches every subscriber: a new group may skip the first events."""
-    orders, shipping = tmp_path / "orders.db", tmp_path / "shipping.db"
-    metadata.create_all(sa.create_engine(f"sqlite:///{orders}", poolclass=sa.NullPool))
-    url, group = _URLS[name](), secrets.token_hex(4)
-    topic = f"orders-{group}"  # without the events and queues of earlier runs
-    broker(name).create_topic(topic)
-    for service in ("warehouse", "fulfilment"):
-        broker(name).create_group(f"{service}-{group}")
-    environment = os.environ | {
-        "SHOP_DATABASE_URL": f"sqlite+aiosqlite:///{orders}",
-        "SHOP_BROKER_URL": url,
-        "SHOP_TOPIC": topic,
-        "SHOP_CONSUMER_GROUP": f"warehouse-{group}",
-        "SHIPPING_DATABASE_URL": f"sqlite:///{shipping}",
-        "SHIPPING_BROKER_URL": url,
-        "SHIPPING_TOPIC": topic,
-        "SHIPPING_CONSUMER_GROUP": f"fulfilment-{group}",
-        "ROCKETMQ_CLIENT_LOG_DIR": str(tmp_path),
-    }
+@pytest.mark.parametrize("name", [*EVERY_BROKER, pytest.param(None, marks=pytest.mark.slow)])
+def test_paid_orders_are_shipped(name: str | None, tmp_path: Path) -> None:
+    """Write orders until one has passed every service: a new group may skip the first events."""
+    topic = f"shop-{secrets.token_hex(4)}"  # without the events and queues of earlier runs
+    shared = os.environ | {"SHOP_TOPIC": topic, "ROCKETMQ_CLIENT_LOG_DIR": str(tmp_path)}
     if (library := servers.rocketmq_library()) is not None:
-        environment["PRAGMATIC_DDD_ROCKETMQ_LIBRARY"] = str(library)
+        shared["PRAGMATIC_DDD_ROCKETMQ_LIBRARY"] = str(library)
+    if name:
+        shared["SHOP_BROKER_URL"] = _URLS[name]()
+        broker(name).create_topic(topic)
+        for service in ROUTERS:
+            broker(name).create_group(f"{topic}-{service}")
+    files = {service: tmp_path / f"{service if name else 'shop'}.db" for service in ROUTERS}
 
-    def delivered() -> set[str]:
-        return (
-            values(orders, "SELECT order_id FROM order_list WHERE status = 'paid'")
-            & values(orders, "SELECT order_id FROM warehouse_packing_list")
-            & values(shipping, "SELECT id FROM shipment")
-        )
+    def shipped() -> set[str]:
+        return values(files["orders"], "SELECT order_id FROM order_list WHERE status = 'shipped'")
 
-    python = broker(name).python
-    commands = {
-        "warehouse": consumer_arguments("order_service", name),
-        "shipping": consumer_arguments("shipping_service", name),
-        "writer": ["-m", "tests.examples.order_writer"],
-    }
     with ExitStack() as stack:
-        processes = [
-            stack.enter_context(running([python, *command], environment, tmp_path / f"{log}.log"))
-            for log, command in commands.items()
-        ]
+        processes = []
+        for service, file in files.items():
+            metadata.create_all(sa.create_engine(f"sqlite:///{file}", poolclass=sa.NullPool))
+            own = {"SHOP_SERVICE": service, "SHOP_DATABASE_URL": f"sqlite+aiosqlite:///{file}"}
+            process = running(command_for(service, name), shared | own, tmp_path / f"{service}.log")
+            processes.append(stack.enter_context(process))
         deadline = time.monotonic() + TIMEOUT_SECONDS
-        while not delivered() and all(process.poll() is None for process in processes):
+        while not shipped() and all(process.poll() is None for process in processes):
             assert time.monotonic() < deadline, f"see the logs in {tmp_path}"
             time.sleep(0.05)
 
-    assert delivered()
-    assert values(shipping, "SELECT labels FROM shipment") == {1}
-    assert values(orders, "SELECT status FROM outbox_message") == {"SENT"}
+    assert shipped()
+    assert shipped() <= values(files["payments"], "SELECT id FROM shop_payment")
+    assert shipped() <= values(files["shipping"], "SELECT id FROM shop_shipment")
 
 
-def consumer_arguments(service: str, broker_name: str) -> list[str]:
-    """Return the interpreter's arguments for running the subscribers of an example."""
-    module = f"examples.{service}.composition_root"
+def command_for(service: str, broker_name: str | None) -> list[str | Path]:
+    python = broker(broker_name).python if broker_name else sys.executable
+    module = "examples.checkout.composition_root"
+    if service != "shipping":
+        return [python, "-m", "tests.examples.customer"]
     if broker_name == "rocketmq_grpc":  # .venv-grpc lacks the cli extra
-        return ["-c", f"from {module} import create_app; create_app().run(roles='consume')"]
-    return ["-m", "pragmatic_ddd_cli", "run", "--app", f"{module}:create_app", "--roles", "consume"]
+        return [python, "-c", f"from {module} import create_app; create_app().run()"]
+    return [python, "-m", "pragmatic_ddd_cli", "run", "--app", f"{module}:create_app"]
 
 
 @contextmanager

@@ -17,7 +17,8 @@ _DATABASES = ("postgresql", "mariadb", "sqlite")
 _WEB = "web"
 _WEB_BROKERS = ("kafka", "redis")
 _DURABLE = "durable"
-_PARTS = (*NAMES, _WEB, _DURABLE)
+_CHECKOUT = "checkout"
+_PARTS = (*NAMES, _WEB, _DURABLE, _CHECKOUT)
 _COLUMNS = (
     "stored",
     "received",
@@ -28,7 +29,7 @@ _COLUMNS = (
     "sent_by_relay",
 )
 
-# By part, database and broker; for the durable part, only by broker.
+# By part, database and broker; for the durable part, only by broker. The checkout is one run.
 Report = dict[str, dict[str, Any]]
 
 
@@ -52,6 +53,8 @@ def main() -> int:
         problems += _run_web(report)
     if _DURABLE in parts:
         problems += _run_durable(report)
+    if _CHECKOUT in parts:
+        problems += _run_checkout(report)
     _REPORT.parent.mkdir(exist_ok=True)
     _REPORT.write_text(json.dumps(report, indent=2) + "\n")
     print(f"written to {_REPORT}")
@@ -111,6 +114,16 @@ def _run_durable(report: Report) -> list[str]:
     with ThreadPoolExecutor(2) as pool:
         runs = report[_DURABLE] = dict(zip(NAMES, pool.map(run, NAMES), strict=True))
     return [f"{_DURABLE} {problem}" for one in runs.values() for problem in one["problems"]]
+
+
+def _run_checkout(report: Report) -> list[str]:
+    from tests.acceptance.e2e.checkout import run as checkout  # slow to import
+
+    for service in services(["postgresql", "rocketmq"]):
+        service.start()
+    figures = report[_CHECKOUT] = checkout.run_checkout()
+    print(f"{_CHECKOUT:16}{json.dumps(figures)}", flush=True)
+    return [f"{_CHECKOUT}: {rule}" for rule in checkout.broken_rules(figures)]
 
 
 def broken_rules(where: str, figures: Figures) -> list[str]:

@@ -98,7 +98,7 @@ def test_a_replayed_dead_letter_and_its_successors_are_handled(page):
 def test_markup_is_text_and_a_foreign_request_changes_nothing(page):
     open_dead_letter(page, "stock", "LookupError")
     message = page.url
-    expect(page.locator(".payload")).to_contain_text('"Ring <b>twice</b>"')
+    expect(page.locator(".payload")).to_contain_text("Ring <b>twice</b>")
     assert page.locator(".payload b").count() == 0
     page.get_by_role("link", name="Skip").click()
     page.wait_for_url("**/confirm?*")

@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 import attrs
 import sqlalchemy as sa
 
-from examples.order_service.infrastructure.tables import (
+from examples.checkout.database import outbox_message
+from examples.checkout.orders.infrastructure.tables import (
     order_list,
-    outbox_message,
-    packing_list,
+    shop_checkout,
     shop_order,
     shop_order_line,
 )
@@ -29,7 +29,7 @@ VIOLATIONS = (
     "accepted_without_event",
     "rejected_with_event",
     "unexpected_responses",
-    "wrong_packing_list_rows",
+    "wrong_checkouts",
     "wrong_order_list_rows",
     "open_transactions",
 )
@@ -52,12 +52,13 @@ class _State:
 def audit(connection: sa.Connection, statuses: Mapping[str, int]) -> dict[str, int]:
     """Return the figures of a finished run, given the HTTP status of each request."""
     events = connection.execute(sa.select(outbox_message).order_by(outbox_message.c.id)).all()
+    of_orders = [event for event in events if event.aggregate_type == "shop.order"]
     return {
-        **_requests(statuses, {_marker(event) for event in events}),
+        **_requests(statuses, {_marker(event) for event in of_orders}),
         "committed": len(events),
         "unsent": sum(event.status != "SENT" for event in events),
         **_deliveries(connection, {event.message_id for event in events}),
-        **_orders(connection, events),
+        **_orders(connection, of_orders),
         "open_transactions": connection.execute(_OPEN_TRANSACTIONS).scalar_one(),
     }
 
@@ -81,7 +82,7 @@ def _requests(statuses: Mapping[str, int], committed: set[str]) -> dict[str, int
 
 
 def _deliveries(connection: sa.Connection, committed: set[str]) -> dict[str, int]:
-    rows = connection.execute(sa.select(journal).order_by(journal.c.order_id, journal.c.id)).all()
+    rows = connection.execute(sa.select(journal).order_by(journal.c.aggregate, journal.c.id)).all()
     applied = {row.event_id for row in rows}
     return {
         "applied": len(rows),
@@ -89,7 +90,7 @@ def _deliveries(connection: sa.Connection, committed: set[str]) -> dict[str, int
         "applied_twice": len(rows) - len(applied),
         "applied_without_event": len(applied - committed),
         "out_of_order": sum(
-            one.order_id == following.order_id and one.version > following.version
+            one.aggregate == following.aggregate and one.version > following.version
             for one, following in itertools.pairwise(rows)
         ),
     }
@@ -107,14 +108,14 @@ def _orders(connection: sa.Connection, events: Sequence[sa.Row]) -> dict[str, in
         for order in orders
     }
     replayed = {order_id: _replay(history) for order_id, history in histories.items()}
-    to_pack = {order.id for order in orders if order.status in ("paid", "shipped")}
+    submitted = {order.id for order in orders if order.status == "submitted"}
     listed = connection.execute(sa.select(order_list.c["order_id", "version", "status"]))
     return {
         "orders": len(orders),
         "orders_unlike_their_events": sum(
             stored.get(order_id) != replayed.get(order_id) for order_id in stored | replayed
         ),
-        "wrong_packing_list_rows": len(to_pack ^ set(connection.scalars(sa.select(packing_list)))),
+        "wrong_checkouts": len(submitted ^ set(connection.scalars(sa.select(shop_checkout.c.id)))),
         "wrong_order_list_rows": len(
             {(order.id, order.version, order.status) for order in orders} ^ set(map(tuple, listed))
         ),

@@ -1,4 +1,4 @@
-"""Concurrent HTTP clients, each of which takes one order at a time from placed to closed."""
+"""Concurrent HTTP clients, each of which takes one order at a time to checkout or cancellation."""
 
 import asyncio
 import itertools
@@ -51,9 +51,8 @@ class Clients:
                 for at_once in (1, 2, 1, 1):  # the pair may conflict
                     lines = (self._post(http, f"{order}/lines", _item) for _ in range(at_once))
                     await asyncio.gather(*lines)
-                await self._post(http, f"{order}/payment", lambda marker: {"reference": marker})
                 if random.random() < 0.5:
-                    await self._post(http, f"{order}/shipment", lambda m: {"tracking_code": m})
+                    await self._post(http, f"{order}/checkout", lambda m: {"address": m})
                 else:
                     await self._post(http, f"{order}/cancellation", lambda m: {"reason": m})
 

@@ -58,9 +58,9 @@ def run_web(over: str) -> dict[str, int]:
             "SHOP_DATABASE_URL": async_url.render_as_string(hide_password=False),
             "SHOP_BROKER_URL": broker(over).url,
             "SHOP_TOPIC": topic,
-            "SHOP_CONSUMER_GROUP": f"{topic}-warehouse",
+            "SHOP_SERVICE": "orders",
         }
-        migrate = ["-m", "alembic", "-c", "examples/order_service/alembic.ini", "upgrade", "head"]
+        migrate = ["-m", "alembic", "-c", "examples/checkout/alembic.ini", "upgrade", "head"]
         subprocess.run([sys.executable, *migrate], cwd=ROOT, env=environment, check=True)
         engine = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
         with engine.connect() as connection, _uvicorn(environment, log) as (server, address):

@@ -14,8 +14,8 @@ from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from examples.order_service.api import create_api
-from examples.order_service.composition_root import create_app
+from examples.checkout.api import create_api
+from examples.checkout.composition_root import create_app
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.durable.intake import Intake
 
@@ -30,7 +30,7 @@ journal = sa.Table(
     sa.MetaData(),
     sa.Column("id", sa.Integer, primary_key=True),
     sa.Column("event_id", sa.Text, nullable=False),
-    sa.Column("order_id", sa.Text, nullable=False),
+    sa.Column("aggregate", sa.Text, nullable=False),
     sa.Column("version", sa.Integer, nullable=False),
     sa.Column("process_id", sa.Integer, nullable=False),
 )
@@ -45,7 +45,7 @@ def create_server() -> ASGIApp:
     async def record(event: DomainEvent, session: AsyncSession) -> None:
         row = sa.insert(journal).values(
             event_id=event.event_id,
-            order_id=event.aggregate_id,
+            aggregate=f"{event.event_type.split('.')[1]} {event.aggregate_id}",  # order or checkout
             version=event.aggregate_version,
             process_id=os.getpid(),
         )

@@ -1,0 +1,1 @@
+"""A checkout across three services: orders, payments and shipping."""

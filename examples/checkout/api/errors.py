@@ -1,0 +1,34 @@
+"""Maps the library's exceptions to HTTP responses, in the format of FastAPI's own 422."""
+
+from http import HTTPStatus
+
+from fastapi import Request
+from fastapi.responses import JSONResponse
+
+from pragmatic_ddd.errors import (
+    AggregateNotFoundError,
+    BrokenRuleAggregateError,
+    BrokenRuleError,
+    ConcurrencyError,
+)
+
+STATUS_OF: dict[type[Exception], HTTPStatus] = {
+    AggregateNotFoundError: HTTPStatus.NOT_FOUND,
+    ConcurrencyError: HTTPStatus.CONFLICT,  # another transaction changed it first
+    BrokenRuleError: HTTPStatus.CONFLICT,  # RULES_OF: the order's status forbids the operation
+    BrokenRuleAggregateError: HTTPStatus.UNPROCESSABLE_ENTITY,  # LINE_RULES
+}
+
+
+async def error_response(_request: Request, error: Exception) -> JSONResponse:
+    status = next(status for kind, status in STATUS_OF.items() if isinstance(error, kind))
+    errors = error.errors if isinstance(error, BrokenRuleAggregateError) else [error]
+    return JSONResponse({"detail": [_detail(one) for one in errors]}, status)
+
+
+def _detail(error: Exception) -> dict[str, str]:
+    if isinstance(error, BrokenRuleError):
+        return {"type": error.code, "msg": error.text}
+    if isinstance(error, ConcurrencyError):  # its own message may name tables
+        return {"type": "conflict", "msg": "a concurrent change came first: try again"}
+    return {"type": "not-found", "msg": str(error)}

@@ -1,0 +1,19 @@
+"""The payment service's route."""
+
+from fastapi import APIRouter
+
+from examples.checkout.api.dependencies import App
+from examples.checkout.api.schemas import Id
+from examples.checkout.payments import Payment, PaymentStatus
+
+router = APIRouter()
+
+
+@router.post("/payments/{order_id}")
+async def receive_payment(order_id: Id, app: App) -> PaymentStatus:
+    """Stand in for a payment provider's webhook, which is repeated until it succeeds."""
+    async with app.unit_of_work() as work:
+        payment = await work.get(Payment, order_id)
+        payment.receive()
+        await work.commit()
+    return payment.status

@@ -1,0 +1,1 @@
+"""The order service, in layers. It owns the checkout saga."""

@@ -1,0 +1,42 @@
+"""The order model and its rules, independent of any database or broker."""
+
+from examples.checkout.orders.domain.checkout import Checkout, PaymentOverdue
+from examples.checkout.orders.domain.money import CurrencyMismatchError, Money
+from examples.checkout.orders.domain.order import Order
+from examples.checkout.orders.domain.order_events import (
+    OrderCancelled,
+    OrderedItem,
+    OrderEvent,
+    OrderLineAdded,
+    OrderPlaced,
+    OrderShipped,
+    OrderSubmitted,
+)
+from examples.checkout.orders.domain.order_line import OrderLine
+from examples.checkout.orders.domain.order_operations import OrderOperations
+from examples.checkout.orders.domain.order_repository import IOrderRepository
+from examples.checkout.orders.domain.order_rules import OrderRules
+from examples.checkout.orders.domain.order_status import OrderStatus
+
+EVENTS = (OrderPlaced, OrderLineAdded, OrderSubmitted, OrderShipped, OrderCancelled)
+
+__all__ = [
+    "EVENTS",
+    "Checkout",
+    "CurrencyMismatchError",
+    "IOrderRepository",
+    "Money",
+    "Order",
+    "OrderCancelled",
+    "OrderEvent",
+    "OrderLine",
+    "OrderLineAdded",
+    "OrderOperations",
+    "OrderPlaced",
+    "OrderRules",
+    "OrderShipped",
+    "OrderStatus",
+    "OrderSubmitted",
+    "OrderedItem",
+    "PaymentOverdue",
+]

@@ -1,0 +1,43 @@
+"""Deployment settings, read from the SHOP_* environment variables that README.md lists."""
+
+import datetime as dt
+from typing import Self
+
+import attrs
+
+from pragmatic_ddd.application.configuration import EnvironmentConfigurationSource, bind
+
+
+@attrs.frozen(kw_only=True)
+class Settings:
+    """The settings of one process.
+
+    Attributes:
+        service: The service to run, or ``all``.
+        database_url: A SQLAlchemy URL with an async driver. May contain a password.
+        broker_url: Broker URL, or ``None`` for in-process subscribers. May contain a password.
+        topic: The topic of all events, and the prefix of the consumer groups.
+        payment_timeout: How long a customer has to pay.
+        roles: What an API process does besides storing events; see ``Application``.
+    """
+
+    service: str = attrs.field(
+        default="all", validator=attrs.validators.in_(("all", "orders", "payments", "shipping"))
+    )
+    database_url: str = attrs.field(default="sqlite+aiosqlite:///shop.db", repr=False)
+    broker_url: str | None = attrs.field(default=None, repr=False)
+    topic: str = "shop"
+    payment_timeout: dt.timedelta = dt.timedelta(minutes=30)
+    roles: str = "write,relay,consume"
+
+    def runs(self, service: str) -> bool:
+        return self.service in ("all", service)
+
+    @classmethod
+    def from_environment(cls) -> Self:
+        """Read the settings from environment variables.
+
+        Raises:
+            ConfigurationError: A setting is missing or invalid.
+        """
+        return bind(cls, EnvironmentConfigurationSource(), prefix="shop")

@@ -1,0 +1,34 @@
+"""The shipping service. Its carrier delivers everywhere except to PO boxes."""
+
+import sqlalchemy as sa
+from sqlalchemy.orm import Mapped, mapped_column
+
+from examples.checkout.contracts import ShipmentDispatched, ShipmentRejected, ShipmentRequested
+from examples.checkout.database import Base
+from pragmatic_ddd import AggregateRoot
+from pragmatic_ddd_app import AsyncUnitOfWork, Router
+from pragmatic_ddd_sqlalchemy import Versioned
+
+router = Router()
+
+
+class Shipment(Base, Versioned, AggregateRoot, name="shop.shipment"):
+    __tablename__ = "shop_shipment"
+    id: Mapped[str] = mapped_column(sa.String(40), primary_key=True)
+    address: Mapped[str] = mapped_column(sa.String(200))
+    tracking_code: Mapped[str | None] = mapped_column(sa.String(50))
+
+    def dispatch(self) -> None:
+        if self.address.startswith("PO Box"):
+            # A business outcome is an event. An exception would be retried.
+            self.collect_event(ShipmentRejected(aggregate_id=self.id, reason="undeliverable"))
+        else:
+            self.tracking_code = code = f"TRK-{self.id}"
+            self.collect_event(ShipmentDispatched(aggregate_id=self.id, tracking_code=code))
+
+
+@router.subscriber("shipping")
+async def ship(event: ShipmentRequested, work: AsyncUnitOfWork) -> None:
+    shipment = Shipment(id=event.aggregate_id, address=event.address)
+    shipment.dispatch()
+    work.add(shipment)

@@ -1,0 +1,1 @@
+"""The service's tests. They need no server: `pytest examples/checkout`."""

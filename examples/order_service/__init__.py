@@ -1,1 +1,0 @@
-"""A layered service that manages orders and publishes their events."""

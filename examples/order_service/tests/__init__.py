@@ -1,1 +1,0 @@
-"""The service's tests. They need no server: `pytest examples/order_service`."""

@@ -1,1 +1,0 @@
-"""A shipping service that prepares exactly one shipment for each paid order."""

@@ -1,0 +1,1 @@
+"""The checkout example as three services on RocketMQ, with kills and late payments."""

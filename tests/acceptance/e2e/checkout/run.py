@@ -1,0 +1,181 @@
+"""Runs each service under uvicorn with its own PostgreSQL database, and plays the customers."""
+
+import asyncio
+import collections
+import contextlib
+import os
+import random
+import secrets
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+import httpx
+import sqlalchemy as sa
+
+from tests import servers
+from tests.acceptance.brokers.catalogue import broker
+from tests.acceptance.e2e.checkout.audit import EXERCISED, TIMEOUT, VIOLATIONS, Plan, audit
+from tests.databases import own_database
+from tests.script import ROOT
+
+ORDERS = 1_000
+
+_BUILD = ROOT / "build" / "e2e"
+_CUSTOMERS = 30
+_DEADLINE_SECONDS = 180
+_ITEM = {"sku": "cup", "quantity": 1, "unit_price": "1.00", "currency": "EUR"}
+_SETTINGS = {
+    "SHOP_PAYMENT_TIMEOUT": f"{TIMEOUT.seconds}s",
+    # Short leases, so that a killed process's events are taken over sooner.
+    "OUTBOX_LEASE": "15s",
+    "OUTBOX_GRACE": "15s",
+    "DURABLE_LEASE": "5s",
+}
+
+
+class Service:
+    """One process at a time: librocketmq 2.1 can stall a queue that it loses and regains."""
+
+    def __init__(self, name: str, database_url: str, topic: str, folder: Path) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as unused:
+            self.port = unused.getsockname()[1]
+        self.engine = sa.create_engine(database_url, poolclass=sa.NullPool)
+        self.log, self.kills = folder / f"{name}.log", 0
+        async_url = self.engine.url.set(drivername="postgresql+asyncpg")
+        self._environment = {
+            **os.environ,
+            **_SETTINGS,
+            "SHOP_SERVICE": name,
+            "SHOP_DATABASE_URL": async_url.render_as_string(hide_password=False),
+            "SHOP_BROKER_URL": broker("rocketmq").url,
+            "SHOP_TOPIC": topic,
+            "ROCKETMQ_CLIENT_LOG_DIR": str(folder),
+        }
+        if (library := servers.rocketmq_library()) is not None:
+            self._environment["PRAGMATIC_DDD_ROCKETMQ_LIBRARY"] = str(library)
+        if self._run("alembic", "-c", "examples/checkout/alembic.ini", "upgrade", "head").wait():
+            raise RuntimeError(f"the migration failed: see {self.log}")
+        self.start()
+
+    def start(self) -> None:
+        options = "--factory", f"--port={self.port}", "--no-access-log"
+        self._process = self._run("uvicorn", *options, "examples.checkout.api:create_api")
+
+    def kill(self) -> None:
+        if self._process.poll() is not None:
+            raise RuntimeError(f"a service exited with {self._process.returncode}: see {self.log}")
+        self._process.kill()
+        self._process.wait()
+        self.kills += 1
+
+    async def crash(self) -> None:
+        await asyncio.sleep(random.uniform(0, 2))
+        self.kill()
+        self.start()
+
+    async def post(self, http: httpx.AsyncClient, path: str, **body: object) -> httpx.Response:
+        """Repeat a request until it has taken effect, as a payment provider does."""
+        deadline = time.monotonic() + _DEADLINE_SECONDS
+        while time.monotonic() < deadline and self._process.poll() is None:
+            with contextlib.suppress(httpx.TransportError):
+                response = await http.post(f"http://127.0.0.1:{self.port}{path}", json=body)
+                if response.is_success or "shop.order.already-" in response.text:
+                    return response
+                if response.status_code != httpx.codes.CONFLICT:
+                    response.raise_for_status()
+            await asyncio.sleep(1)
+        raise TimeoutError(f"POST {path} did not succeed: see {self.log}")
+
+    def _run(self, *arguments: str) -> subprocess.Popen[bytes]:
+        with self.log.open("ab") as log:
+            command = [sys.executable, "-m", *arguments]
+            return subprocess.Popen(
+                command, cwd=ROOT, env=self._environment, stdout=log, stderr=log
+            )
+
+
+def run_checkout(orders: int = ORDERS, kill_rounds: int = 2) -> dict[str, int]:
+    """Run the scenario. The services' logs are kept in ``build/e2e``."""
+    _BUILD.mkdir(parents=True, exist_ok=True)
+    folder = Path(tempfile.mkdtemp(prefix="checkout-", dir=_BUILD))
+    topic = f"e2e-checkout-{secrets.token_hex(6)}"
+    broker("rocketmq").create_topic(topic)
+    services: dict[str, Service] = {}
+    with contextlib.ExitStack() as stack:
+        for name in ("shipping", "payments", "orders"):
+            url = stack.enter_context(own_database("postgresql", folder))
+            services[name] = Service(name, url, topic, folder)
+            stack.callback(services[name].kill)
+        plans = asyncio.run(_shop(services, orders, kill_rounds))
+        engines = {name: one.engine for name, one in services.items()}
+        deadline, last = time.monotonic() + _DEADLINE_SECONDS, None
+        while time.monotonic() < deadline:  # after that, the figures say what is missing
+            figures = audit(engines, plans)
+            if figures == last and not any(figures[name] for name in VIOLATIONS):
+                break
+            last = figures
+            time.sleep(3)
+        return figures | {"kills": sum(one.kills for one in services.values())}
+
+
+def broken_rules(figures: dict[str, int]) -> list[str]:
+    """Return what a run violated or failed to exercise."""
+    expected = dict.fromkeys(VIOLATIONS, 0) | {"orders": ORDERS}
+    broken = [
+        f"{name} is {figures[name]}, not {value}"
+        for name, value in expected.items()
+        if figures[name] != value
+    ]
+    return broken + [f"{name} is 0" for name in (*EXERCISED, "kills") if not figures[name]]
+
+
+async def _shop(services: Mapping[str, Service], orders: int, kill_rounds: int) -> dict[str, Plan]:
+    plans: dict[str, Plan] = {}
+    is_requested: dict[str, asyncio.Event] = collections.defaultdict(asyncio.Event)
+    numbers = iter(range(orders))
+    # Kills come in rounds, because the broker keeps a killed consumer's queues locked for a minute.
+    kill_at = {
+        int(orders * (one + random.uniform(0.3, 0.8)) / kill_rounds) for one in range(kill_rounds)
+    }
+
+    async def customer() -> None:
+        for number in numbers:
+            if number in kill_at:
+                await asyncio.gather(*map(Service.crash, services.values()))
+            (pays,) = random.choices(["promptly", "racing", "never"], [4, 5, 1])
+            plan = Plan(pays, is_deliverable=random.random() < 0.8)
+            order = await _submit(http, services["orders"], plan)
+            plans[order] = plan
+            async with asyncio.timeout(_DEADLINE_SECONDS):
+                await is_requested[order].wait()  # its timer has just started
+            if pays == "racing":
+                await asyncio.sleep(TIMEOUT.seconds + random.uniform(-2, 0.5))
+            if pays != "never":
+                await services["payments"].post(http, f"/payments/{order}")
+
+    async def watch_payments() -> None:
+        with services["payments"].engine.connect() as connection:
+            while len(plans) < orders or not all(one.is_set() for one in is_requested.values()):
+                for order in connection.scalars(sa.text("SELECT id FROM shop_payment")):
+                    is_requested[order].set()
+                connection.rollback()
+                await asyncio.sleep(0.25)
+
+    async with httpx.AsyncClient(timeout=60, trust_env=False) as http, asyncio.TaskGroup() as group:
+        group.create_task(watch_payments())
+        for _ in range(_CUSTOMERS):
+            group.create_task(customer())
+    return plans
+
+
+async def _submit(http: httpx.AsyncClient, orders: Service, plan: Plan) -> str:
+    placed = await orders.post(http, "/orders", customer_id="c", items=[_ITEM])
+    order = str(placed.json()["id"])
+    address = "1 Main Street" if plan.is_deliverable else "PO Box 1"
+    await orders.post(http, f"/orders/{order}/checkout", address=address)
+    return order
