@@ -3,8 +3,6 @@
 import contextlib
 import datetime as dt
 import functools
-import re
-from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
 
@@ -20,12 +18,13 @@ from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.java_topic_keys import java_topic_keys
 from pragmatic_ddd.application.outbox import EagerPoolConfig, OutboxRelayConfig
 from pragmatic_ddd.domain import AggregateRoot
-from pragmatic_ddd.errors import ConfigurationError, PragmaticError, UnknownEventTypeError
+from pragmatic_ddd.errors import ConfigurationError, PragmaticError
 from pragmatic_ddd.ports import ConsumerLag, OutboxMode
 from pragmatic_ddd.ports.serialization import IEventTypeCatalogue
 from pragmatic_ddd_app.administration import Administration
 from pragmatic_ddd_app.arguments import checked_roles
 from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
+from pragmatic_ddd_app.decoding_checks import DecodingCheck
 from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_app.durable.handlers import DurableHandlers
 from pragmatic_ddd_app.messaging import ConsumerConfig
@@ -41,12 +40,10 @@ from pragmatic_ddd_local import LocalEventManagerConfig
 from pragmatic_ddd_relay.application import describe_error
 from pragmatic_ddd_sqlalchemy.connections.limits import limits_of
 from pragmatic_ddd_sqlalchemy.errors import DDL
-from pragmatic_ddd_sqlalchemy.operations import delivery_checks, row_checks
+from pragmatic_ddd_sqlalchemy.operations import delivery_checks, row_checks, timer_checks
 from pragmatic_ddd_sqlalchemy.operations.checks import CHECKS, Check, CheckResult, DatabaseChecks
 from pragmatic_ddd_sqlalchemy.operations.server_checks import CheckSkippedError, Problem, warning
-from pragmatic_ddd_sqlalchemy.rows import message_of
 
-_INDEX = re.compile(r"\[[^]]*\]")
 _MIB = 1024 * 1024
 _MAX_COUNTED_LETTERS = 100
 
@@ -93,6 +90,7 @@ class ApplicationChecks:
             "cdc": self._cdc,
             "subscribers": self._subscribers,
             "deliveries": self._deliveries,
+            "timers": self._timers,
             "consumer-lag": self._consumer_lag,
         }
         if not self._asks_broker:
@@ -211,6 +209,14 @@ class ApplicationChecks:
         )
         return self.database.read_if_permitted(find, subscribers.tables, subscribers.group)
 
+    def _timers(self) -> list[Problem]:
+        timers = self.administration.timer_rows()
+        if self.subscriptions.durable is not None:
+            return self.database.read_if_permitted(timer_checks.overdue_timers, timers)
+        if "relay" in self.roles:
+            return self.database.read_if_permitted(timer_checks.abandoned_timers, timers)
+        return []
+
     def _consumer_lag(self) -> list[Problem]:
         manager, group = self.manager, self.messaging.group
         if not (self.consumers and group):
@@ -293,31 +299,8 @@ class ApplicationChecks:
             raise skipped
 
     def _decoding(self) -> Iterator[Problem]:
-        table = self.database.store.table
-        pages = self.database.read(row_checks.unsent_pages, table)
-        done, total = 0, sum(map(len, pages))
-        counts: Counter[tuple[object, ...]] = Counter()
-        examples: dict[tuple[object, ...], tuple[str, str]] = {}
-        for page in pages:
-            for values in self.database.read(row_checks.unsent_messages, table, page):
-                try:
-                    self.wiring.outbox.encoding.decode(message_of(values))
-                except Exception as error:  # noqa: BLE001  # reported; a serializer is user code
-                    message_id, *_, name, version, _, _ = values
-                    # Not the error's text, which may contain each row's own value.
-                    field = _INDEX.sub("[]", str(getattr(error, "field", "")))
-                    key: tuple[object, ...] = name, version, type(error), field
-                    counts[key] += 1
-                    examples.setdefault(key, (f"{message_id}: {error}", _decoding_fix(error)))
-            done += len(page)
-            if self.on_progress is not None:
-                self.on_progress(done, total)
-        for key, count in counts.most_common():
-            example, fix = examples[key]
-            events = row_checks.counted(count, "unsent event")
-            yield Problem(
-                f"cannot decode {events} of {key[0]} version {key[1]}, such as {example}", fix
-            )
+        decode, durable = self.wiring.outbox.encoding.decode, self.subscriptions.durable
+        return DecodingCheck(self.database, decode, durable, self.on_progress).problems()
 
 
 def _with_command(finding: Finding) -> Finding:
@@ -344,15 +327,3 @@ def _packet_problems(largest_payload_bytes: int, connection: sa.Connection) -> I
             "so the commit of a large event fails",
             f"set max_allowed_packet to {enough} on the server, or lower largest_payload_bytes",
         )
-
-
-def _decoding_fix(error: Exception) -> str:
-    if isinstance(error, UnknownEventTypeError):
-        return (
-            "add its class to Application(events=[...]), keep its old name as an alias, or let "
-            "the running release send these events first"
-        )
-    return (
-        "give a new field a default, or increase the event's version and add an upcaster; if the "
-        "row itself is wrong, inspect it with `pragmatic-ddd show`, and repair or skip it"
-    )

@@ -18,7 +18,7 @@ from pragmatic_ddd.ports.timers import TimerKind
 from pragmatic_ddd_app.cdc import confirmation_for, database_problem
 from pragmatic_ddd_app.durable.runtime import DurableRuntime
 from pragmatic_ddd_app.durable.setup import DurableSetup
-from pragmatic_ddd_app.durable.stranded import warn_of_stranded_deliveries
+from pragmatic_ddd_app.durable.stranded import warn_of_stranded_deliveries, warn_of_stranded_timers
 from pragmatic_ddd_app.durable.timer_loop import TimerLoop
 from pragmatic_ddd_app.inbox_groups import InboxGroupMonitor
 from pragmatic_ddd_app.notifier import Senders
@@ -95,6 +95,8 @@ class Runtime:
                 stack.callback(self._transactions.close)
                 if setup.recurring and "relay" in roles:
                     self._transactions.write(setup.register_recurring)
+            elif "relay" in roles:
+                warn_of_stranded_timers(wiring)
             if self.durable is not None:
                 self.durable.register()
             if roles and not self._checks_only:

@@ -3,10 +3,11 @@
 import asyncio
 import datetime as dt
 import enum
+import functools
 import os
 import sys
-from collections.abc import Sequence
-from typing import Annotated, cast
+from collections.abc import Callable, Sequence
+from typing import Annotated, TypeVar, cast
 
 import attrs
 import sqlalchemy as sa
@@ -15,13 +16,12 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 import pragmatic_ddd_sqlalchemy
 from pragmatic_ddd.application.arguments import check_non_blank
-from pragmatic_ddd.application.configuration.setting_types import duration
 from pragmatic_ddd.application.configuration.urls import without_credentials
 from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError, OutboxStoreError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_cli import cdc, dead_letters, options, subscribers, topics, views
+from pragmatic_ddd_cli import cdc, dead_letters, options, sagas, subscribers, timers, topics, views
 from pragmatic_ddd_cli.changes import Advance, BulkChange
 from pragmatic_ddd_cli.console import console
 from pragmatic_ddd_cli.doctor import doctor
@@ -59,7 +59,9 @@ from pragmatic_ddd_sqlalchemy.operations import (
     MessagePage,
 )
 from pragmatic_ddd_sqlalchemy.operations.server_checks import is_permission_error
-from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
+from pragmatic_ddd_sqlalchemy.operations.timer_checks import OVERDUE_AFTER
+
+T = TypeVar("T")
 
 _cli = typer.Typer(
     help="Run the relay and the consumers, and inspect and repair the outbox and subscribers.",
@@ -69,6 +71,8 @@ _cli = typer.Typer(
 )
 _cli.add_typer(dead_letters.cli, name="dead-letters")
 _cli.add_typer(subscribers.cli, name="subscribers")
+_cli.add_typer(timers.cli, name="timers")
+_cli.add_typer(sagas.cli, name="sagas")
 _cli.add_typer(topics.cli, name="topics")
 _cli.add_typer(cdc.cli, name="cdc")
 _cli.command()(doctor)
@@ -169,7 +173,7 @@ def status(
     *,
     limit: options.Limit = 20,
     check: Annotated[
-        bool, typer.Option("--check", help="Exit with 1 on a dead letter or inactive subscriber.")
+        bool, typer.Option("--check", help="Exit with 1 if an event, subscriber or timer is stuck.")
     ] = False,
     group: options.Group = None,
     app: options.App = None,
@@ -180,20 +184,22 @@ def status(
     """Show the backlog, and what is blocked and why."""
     with opened(app, database, table) as target:
         report = target.operations.status(limit=limit)
-        try:
-            durable = target.subscribers(group).status(limit=limit)
-        except OutboxStoreError as error:
-            if check or not is_permission_error(error):  # they may be another service's tables
-                raise
-            durable = None
-            print_remark("warning: this user may not read the tables of durable subscribers")
-        if durable == [] and target.is_durable:
-            _check_durable_tables(target)
+        of_group = functools.partial(target.subscribers(group).status, limit=limit)
+        durable = _if_permitted("durable subscribers", of_group, is_required=check)
+        backlog = _if_permitted("timers", target.timers.backlog, is_required=check)
+        summaries = _if_permitted("sagas", target.sagas(group).summary, is_required=False)
+        if durable is not None and target.is_durable:
+            target.require(*target.subscribers().tables[:4])  # durable_saga may need no grant
     if group is not None and not durable:
         raise CommandError(f"found no durable subscriber in group {group!r}")
     if as_json:
         items = None if durable is None else list(map(views.subscriber_json, durable))
-        print_json(views.status_json(report) | {"subscribers": items})
+        others = {
+            "subscribers": items,
+            "timers": backlog and views.with_seconds(backlog),
+            "sagas": None if summaries is None else list(map(views.with_seconds, summaries)),
+        }
+        print_json(views.status_json(report) | others)
     else:
         if durable:
             print_line("Outbox")
@@ -204,16 +210,20 @@ def status(
             views.print_subscribers(durable)
         else:
             print_remark("consumers are not included: see `pragmatic-ddd dead-letters list`")
+        views.print_timer_status(backlog, summaries or ())
+    is_late = backlog is not None and backlog.oldest_overdue_age >= OVERDUE_AFTER
     is_stuck = any(one.failed or one.unserved or one.state != "active" for one in durable or ())
-    return FAILURE if check and (report.failed or is_stuck) else SUCCESS
+    return FAILURE if check and (report.failed or is_stuck or is_late) else SUCCESS
 
 
-def _check_durable_tables(target: Target) -> None:
-    if not target.transaction(lambda it: has_tables(target.subscribers().tables, it)):
-        raise CommandError(
-            "a table of durable subscribers is missing, or hidden from this user: apply your "
-            "migrations, or run `pragmatic-ddd schema --create`"
-        )
+def _if_permitted(subject: str, read: Callable[[], T], *, is_required: bool) -> T | None:
+    try:
+        return read()
+    except OutboxStoreError as error:
+        if is_required or not is_permission_error(error):  # they may be another service's tables
+            raise
+        print_remark(f"warning: this user may not read the tables of {subject}")
+        return None
 
 
 @_cli.command("list")
@@ -478,10 +488,7 @@ def purge(
     as_json: options.Json = False,
 ) -> None:
     """Delete old messages or inbox rows."""
-    try:
-        age = duration(older_than)
-    except ValueError as error:
-        raise CommandError(f"--older-than: {error}, got {older_than!r}", USAGE_ERROR) from None
+    age = options.parse_age("--older-than", older_than)
     change = BulkChange("purge", "purged", dry_run=dry_run, is_confirmed=yes, as_json=as_json)
     with opened(app, database, table) as target:
         cutoff = parse_time("--older-than", older_than, target.operations.database_time)
@@ -495,7 +502,7 @@ def schema(
         bool, typer.Option("--create", help="Create missing tables, and validate all.")
     ] = False,
     durable: Annotated[
-        bool, typer.Option("--durable", help="Include the tables of durable subscribers.")
+        bool, typer.Option("--durable", help="Include the tables of durable=True.")
     ] = False,
     dialect: Annotated[
         str | None, typer.Option(help="postgresql, mysql, mariadb or sqlite; needs no database.")

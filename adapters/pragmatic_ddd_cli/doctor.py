@@ -99,11 +99,11 @@ def _results(
                 roles=roles, skip=skip, long_transaction=threshold, on_progress=on_progress
             )
     taken = checked_roles(ALL_ROLES if roles is None else roles, has_broker=True)
+    durable = target.subscribers().tables
+    consumed = [*target.tables[1:], *durable[:3]] if "consume" in taken else []
     checks = DatabaseChecks(
         target.operations.store,
-        optional_tables=[*target.tables[1:], *target.subscribers().tables]
-        if "consume" in taken
-        else (),
+        optional_tables=[*consumed, durable.timers, durable.sagas],
         roles=taken,
         long_transaction=threshold,
     )

@@ -10,6 +10,7 @@ from pragmatic_ddd.application.configuration.setting_types import duration
 from pragmatic_ddd_cli.targets import APP_VARIABLE, DATABASE_VARIABLE
 from pragmatic_ddd_cli.terminal import USAGE_ERROR, CommandError
 from pragmatic_ddd_sqlalchemy.operations import MessageFilter
+from pragmatic_ddd_sqlalchemy.operations.cursors import position_of
 
 TIME_FORMAT = "ISO 8601 (UTC unless it has an offset), or an age such as 2h"
 
@@ -59,6 +60,29 @@ Since = Annotated[
     str | None, typer.Option("--since", metavar="TIME", help=f"Stored since: {TIME_FORMAT}.")
 ]
 Until = Annotated[str | None, typer.Option("--until", metavar="TIME", help="Stored until.")]
+
+
+def _checked_cursor(value: str | None) -> str | None:
+    try:
+        position_of(value)
+    except ValueError:
+        problem = f"--after: expected the value that the previous page printed, got {value!r}"
+        raise CommandError(problem, USAGE_ERROR) from None
+    return value
+
+
+After = Annotated[
+    str | None,
+    typer.Option(metavar="CURSOR", callback=_checked_cursor, help="Continue after a page."),
+]
+
+
+def parse_age(option: str, text: str) -> dt.timedelta:
+    """Parse a duration, or raise ``CommandError``."""
+    try:
+        return duration(text)
+    except ValueError as error:
+        raise CommandError(f"{option}: {error}, got {text!r}", USAGE_ERROR) from None
 
 
 def parse_time(option: str, text: str, now: Callable[[], dt.datetime]) -> dt.datetime:

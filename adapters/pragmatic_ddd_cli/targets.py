@@ -1,6 +1,7 @@
 """The outbox that a command works on, from ``--app`` or ``--database``."""
 
 import contextlib
+import functools
 import os
 import re
 import sys
@@ -39,8 +40,11 @@ from pragmatic_ddd_sqlalchemy.errors import translated
 from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryOperations,
     OutboxOperations,
+    SagaOperations,
     SubscriberOperations,
+    TimerOperations,
 )
+from pragmatic_ddd_sqlalchemy.operations.subscriber_status import has_tables
 
 T = TypeVar("T")
 
@@ -84,6 +88,26 @@ class Target:
         """Return the durable subscribers of a group; by default the application's, or all."""
         found = self.app.subscribers if self.app else SubscriberOperations(self.operations.store)
         return found if group is None else attrs.evolve(found, group=group)
+
+    @property
+    def timers(self) -> TimerOperations:
+        """The timers of the outbox."""
+        return TimerOperations(self.subscribers())
+
+    def sagas(self, group: str | None) -> SagaOperations:
+        """Return the sagas of the outbox, with the failures in a group."""
+        if self.app is not None and group is None:
+            return self.app.sagas  # also knows the sagas that have no instance
+        return SagaOperations(self.subscribers(group))
+
+    def require(self, *tables: sa.Table) -> None:
+        """Raise ``CommandError`` unless the outbox and these durable tables exist."""
+        for table in (self.operations.store.table, *tables):
+            if not self.transaction(functools.partial(has_tables, [table])):
+                raise CommandError(
+                    f"table {table.fullname} is missing, or hidden from this user: check the URL, "
+                    "apply your migrations, or run `pragmatic-ddd schema --create --durable`"
+                )
 
     def messages(
         self, subscriber: str | None, group: str | None

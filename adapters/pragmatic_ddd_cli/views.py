@@ -6,6 +6,7 @@ from collections.abc import Sequence
 import attrs
 
 from pragmatic_ddd.ports import ConsumerDeadLetter, OutboxEntry
+from pragmatic_ddd.ports.timers import TimerBacklog
 from pragmatic_ddd_app.display import without_preamble
 from pragmatic_ddd_cli.terminal import print_fields, print_line, print_table
 from pragmatic_ddd_sqlalchemy.operations import (
@@ -13,8 +14,12 @@ from pragmatic_ddd_sqlalchemy.operations import (
     DeliveryDetail,
     DeliveryEntry,
     MessageDetail,
+    SagaDetail,
+    SagaEntry,
+    SagaSummary,
     StatusReport,
     SubscriberStatus,
+    TimerEntry,
 )
 
 _MAX_ERROR_LENGTH = 200
@@ -38,8 +43,8 @@ def status_json(report: StatusReport) -> dict[str, object]:
 
 def print_status(report: StatusReport) -> None:
     """Print the backlog and the blocked aggregates."""
-    age = dt.timedelta(seconds=round(report.oldest_unsent_age.total_seconds()))
-    lag = dt.timedelta(seconds=round(report.oldest_unconfirmed_age.total_seconds()))
+    age = _rounded(report.oldest_unsent_age)
+    lag = _rounded(report.oldest_unconfirmed_age)
     cdc = {"unconfirmed": report.unconfirmed, "oldest unconfirmed": lag}
     print_fields(
         {
@@ -82,7 +87,7 @@ def print_subscribers(statuses: Sequence[SubscriberStatus]) -> None:
     rows, blocked = [], []
     for one in statuses:
         key = [one.group, one.name] if has_groups else [one.name]
-        age = dt.timedelta(seconds=round(one.oldest_pending_age.total_seconds()))
+        age = _rounded(one.oldest_pending_age)
         state = f"paused by {_shortened(one.pause_error)}" if one.pause_error else one.state
         if one.unserved and one.state == "active":
             state += f"; unserved for {', '.join(one.unserved)}"
@@ -212,6 +217,72 @@ def print_letter(letter: ConsumerDeadLetter) -> None:
     """Print a dead letter with its headers and payload."""
     headers = {f"header {name}": value for name, value in letter.headers.items()}
     print_fields(letter_json(letter) | headers | {"payload": letter_detail_json(letter)["payload"]})
+
+
+def with_seconds(result: TimerBacklog | SagaSummary | SagaEntry) -> dict[str, object]:
+    """Return the fields of a result, with ages in seconds."""
+    return dict(
+        (f"{name.removesuffix('_age')}_seconds", round(value.total_seconds(), 3))
+        if isinstance(value, dt.timedelta)
+        else (name, value)
+        for name, value in attrs.asdict(result).items()
+    )
+
+
+def print_timer_status(timers: TimerBacklog | None, sagas: Sequence[SagaSummary]) -> None:
+    """Print the overdue timers and the sagas, if there are any."""
+    if timers and timers.overdue:
+        print_line()
+        age = _rounded(timers.oldest_overdue_age)
+        print_fields({"overdue timers": timers.overdue, "oldest overdue": age})
+    rows = []
+    for one in sagas:
+        oldest = _rounded(one.oldest_running_age) if one.running else None
+        rows.append([one.name, one.running, one.waiting, one.failing, oldest])
+    if rows:
+        print_line()
+        print_table(["SAGA", "RUNNING", "WAITING", "FAILING", "OLDEST"], rows)
+
+
+def print_timers(entries: Sequence[TimerEntry]) -> None:
+    """Print one line per timer."""
+    rows = []
+    for one in entries:
+        event = one.name, one.event_type, f"{one.aggregate_type} {one.aggregate_id}"
+        rows.append([one.id, one.due_at, one.state, one.kind, *event, _shortened(one.last_error)])
+    print_table(["ID", "DUE", "STATE", "KIND", "NAME", "TYPE", "AGGREGATE", "ERROR"], rows)
+
+
+def print_instances(entries: Sequence[SagaEntry]) -> None:
+    """Print one line per saga instance."""
+    rows = [
+        [it.saga_type, it.key, it.status, _rounded(it.age), it.handled, _shortened(it.last_error)]
+        for it in entries
+    ]
+    print_table(["SAGA", "KEY", "STATUS", "AGE", "EVENTS", "ERROR"], rows)
+
+
+def instance_json(detail: SagaDetail) -> dict[str, object]:
+    """Return the result of ``sagas show``."""
+    return with_seconds(detail.entry) | attrs.asdict(detail, filter=attrs.filters.exclude("entry"))
+
+
+def print_instance(detail: SagaDetail) -> None:
+    """Print a saga instance with its state, timers and failures."""
+    fields = attrs.asdict(detail.entry) | {"age": _rounded(detail.entry.age)}
+    state = {f"state {name}": value for name, value in (detail.state or {}).items()}
+    print_fields(fields | (state or {"state": f"({detail.state_problem})"}))
+    if detail.timers:
+        print_line()
+        print_timers(detail.timers)
+    if detail.failures:
+        print_line()
+        rows = [[*attrs.astuple(one)[:-1], _shortened(one.last_error)] for one in detail.failures]
+        print_table(["GROUP", "MESSAGE", "TYPE", "STATUS", "ATTEMPTS", "ERROR"], rows)
+
+
+def _rounded(age: dt.timedelta) -> dt.timedelta:
+    return dt.timedelta(seconds=round(age.total_seconds()))
 
 
 def _blocked_cells(one: BlockedAggregate) -> list[object]:

@@ -1,4 +1,4 @@
-"""Warns at the start of deliveries left behind by a new group name, or by ``durable=False``."""
+"""Warns at the start of what a new group name or ``durable=False`` has left behind."""
 
 import logging
 
@@ -11,9 +11,25 @@ from pragmatic_ddd_app.wiring import Wiring
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.dialects.table_sql import database_time
 from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
+from pragmatic_ddd_sqlalchemy.operations.timer_checks import abandoned_timers
 from pragmatic_ddd_sqlalchemy.rows import utc
 
 _logger = logging.getLogger(__name__)
+
+
+def warn_of_stranded_timers(wiring: Wiring) -> None:
+    """Call it for a relay without ``durable=True``."""
+    timers = TimerRows(durable_tables(sa.MetaData(), wiring.store.table.schema), wiring.store)
+
+    def warn(connection: sa.Connection) -> None:
+        for one in abandoned_timers(timers, connection):
+            _logger.warning("%s: %s", one.problem, one.fix)
+
+    try:
+        wiring.limited_store().inspect(warn)
+    except PragmaticError as error:  # it needs no grant
+        _logger.debug("could not look for timers: %s", error)
 
 
 def warn_of_stranded_deliveries(wiring: Wiring, subscriptions: Subscriptions) -> None:

@@ -24,8 +24,14 @@ from pragmatic_ddd_sqlalchemy.connections.store_pool import StorePool
 from pragmatic_ddd_sqlalchemy.connections.timeouts import interruptible
 from pragmatic_ddd_sqlalchemy.dialects.sql import schema_of
 from pragmatic_ddd_sqlalchemy.durable.tables import durable_tables
+from pragmatic_ddd_sqlalchemy.durable.timers import TimerRows
 from pragmatic_ddd_sqlalchemy.errors import DDL, translated
-from pragmatic_ddd_sqlalchemy.operations import delivery_checks, row_checks, server_checks
+from pragmatic_ddd_sqlalchemy.operations import (
+    delivery_checks,
+    row_checks,
+    server_checks,
+    timer_checks,
+)
 from pragmatic_ddd_sqlalchemy.operations.server_checks import CheckSkippedError, Problem, warning
 from pragmatic_ddd_sqlalchemy.outbox_indexes import OUTBOX_DDL
 from pragmatic_ddd_sqlalchemy.schema import validate_schema
@@ -40,8 +46,8 @@ LONG_TRANSACTION = dt.timedelta(minutes=5)
 
 CHECKS = (
     *("schema", "grants", "isolation", "long-transactions", "relay", "retries", "dead-letters"),
-    *("deliveries", "aggregates", "settings", "broker", "topics", "size-limits", "decoding"),
-    *("cdc", "subscribers", "consumer-lag"),
+    *("deliveries", "timers", "aggregates", "settings", "broker", "topics", "size-limits"),
+    *("decoding", "cdc", "subscribers", "consumer-lag"),
 )
 # A deploy must not pass its gate because these could not be completed.
 _ESSENTIAL = ("schema", "decoding")
@@ -61,6 +67,8 @@ _CHECK_CONNECTOR = (
     "see `pragmatic-ddd cdc status`, and check that a process has the relay role and reaches Kafka "
     "Connect; if the connector is no longer used, run `pragmatic-ddd cdc release`"
 )
+# Every role changes these tables, but they may exist only for another service.
+_NEEDED_WITH = {"durable_timer": "durable=True", "durable_saga": "sagas"}
 _UNREADABLE = "cannot read the outbox table: see schema and grants"
 _CREATE = "run your migrations, or `pragmatic-ddd schema --create`"
 
@@ -136,6 +144,7 @@ class DatabaseChecks:
         :meta private:
         """
         table = self.store.table
+        durable = durable_tables(sa.MetaData(), table.schema)
         checks: dict[str, Check] = {
             "schema": self._schema,
             "grants": self._grants,
@@ -147,7 +156,10 @@ class DatabaseChecks:
             "retries": lambda: self.read(row_checks.retry_problems, table, self._overdue_after),
             "dead-letters": lambda: self.read(row_checks.dead_letter_problems, table),
             "deliveries": lambda: self.read_if_permitted(
-                delivery_checks.delivery_problems, durable_tables(sa.MetaData(), table.schema), None
+                delivery_checks.delivery_problems, durable, None
+            ),
+            "timers": lambda: self.read_if_permitted(
+                timer_checks.overdue_timers, TimerRows(durable, self.store)
             ),
             **others,
         }
@@ -265,6 +277,9 @@ class DatabaseChecks:
                     self._why_unreadable = "this consumer's user may not read the outbox table"
                     continue
                 self._why_unreadable = _UNREADABLE
+            if table in self.optional_tables and (feature := _NEEDED_WITH.get(table.name)):
+                condition = f", which an application with {feature} needs"
+                problems = [warning(one.problem + condition, one.fix) for one in problems]
             yield from problems
         if skipped is not None:
             raise skipped
@@ -274,13 +289,14 @@ class DatabaseChecks:
         kind = table.info.get(DDL)
         if kind == OUTBOX_DDL:
             is_relay = "relay" in self.roles
-            # The confirmation inserts resent rows again.
-            inserts = is_writer or (is_relay and self.store.mode is not OutboxMode.RELAY)
+            # A relay inserts the events of timers, and the confirmation inserts resent rows again.
+            fires = any(one.info.get(DDL) == DURABLE_DDL for one in self.tables)
+            inserts = is_writer or (is_relay and (fires or self.store.mode is not OutboxMode.RELAY))
             is_needed = (True, inserts, is_relay or "write" in self.roles, is_relay)
             return [one for one, needed in zip(_PRIVILEGES, is_needed, strict=True) if needed]
         if kind == DURABLE_DDL:  # only an operator deletes subscriptions
             deletes = "consume" in self.roles and table.name != "durable_subscription"
-            return _PRIVILEGES if deletes else _PRIVILEGES[:-1]
+            return _PRIVILEGES if deletes or table.name in _NEEDED_WITH else _PRIVILEGES[:-1]
         if kind == ARCHIVE_DDL:
             return ["INSERT"]
         if kind in ("inbox_ddl", "watermark_ddl"):

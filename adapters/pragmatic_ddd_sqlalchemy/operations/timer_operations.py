@@ -145,12 +145,18 @@ class TimerOperations:
             selected = columns[("message_id", "kind", *_COPIED, *_TIMES)]
             query = select_timers(self._rows, where, now, *selected).limit(limit + 1)
             order = columns.fire_at, columns.message_id + ""  # not along the index of the ids
+            is_fired = columns.fire_at.is_(None) & (order[1] > position[1])
+            if not _uses_due_index(where):
+                is_later = is_after(*order, position)
+                if position[0] == START[0]:
+                    is_later |= is_fired
+                query = query.where(is_later).order_by(columns.fire_at.is_not(None), *order)
+                return [_entry_of(row, now) for row in as_dicts(connection.execute(query))]
             if position[0] == START[0]:
-                fired = query.where(columns.fire_at.is_(None), order[1] > position[1])
-                rows = as_dicts(connection.execute(fired.order_by(*order)))
+                rows = as_dicts(connection.execute(query.where(is_fired).order_by(*order)))
             query = query.where(is_after(*order, position))
             # The index is ordered within each kind, so find where the page ends before sorting.
-            for kind in [] if _owner_of(where) else [where.kind] if where.kind else TimerKind:
+            for kind in [where.kind] if where.kind else TimerKind:
                 times = query.with_only_columns(columns.fire_at).where(columns.kind == kind.value)
                 if end := connection.scalar(times.order_by(columns.fire_at).offset(limit).limit(1)):
                     query = query.where(columns.fire_at <= end)
@@ -163,16 +169,17 @@ class TimerOperations:
             cursor = cursor_of((last.fire_at or START[0], last.id))
         return TimerPage(entries=tuple(entries[:limit]), next_after=cursor)
 
-    def ids(self, where: TimerFilter) -> list[str]:
-        """Return the ids of all matching timers by due time, for ``fire`` or ``cancel``."""
+    def matching(self, where: TimerFilter) -> dict[str, TimerKind]:
+        """Return the id and kind of every match by due time, for ``fire`` or ``cancel``."""
         check_type("where", where, TimerFilter)
 
-        def read(connection: sa.Connection) -> list[str]:
+        def read(connection: sa.Connection) -> dict[str, TimerKind]:
             now, columns = self._rows.now(connection), self._table.c
-            query = select_timers(self._rows, where, now, columns.message_id)
-            return list(connection.scalars(query.order_by(columns.due_at, columns.message_id)))
+            query = select_timers(self._rows, where, now, columns.message_id, columns.kind)
+            rows = connection.execute(query.order_by(columns.due_at, columns.message_id))
+            return {row.message_id: TimerKind(row.kind) for row in rows}
 
-        return self._read(read) or []
+        return self._read(read) or {}
 
     def find(self, timer_id: str) -> TimerDetail | None:
         """Return a timer, or ``None`` if it has fired, or was replaced or cancelled."""
@@ -268,18 +275,21 @@ def select_timers(
     query = sa.select(*columns).where(table.c.outbox == timers.outbox, *keys)
     if where.overdue:
         query = query.where(table.c.fire_at <= now + MAX_RETRY_DELAY, table.c.due_at <= now)
-    if owner := _owner_of(where):
-        is_owned = table.c.owner_key == timers.key_of(owner)
-        return query.where(is_owned, (table.c.kind + "").in_(kinds))  # not by the kinds' index
-    for name in MYSQL:
-        query = query.with_hint(table, f"FORCE INDEX ({TIMER_INDEX})", name)
+    name, identity = where.aggregate_type, where.aggregate_id
+    # The key of a recurring event is not derived from its aggregate alone.
+    if name and identity and not name.startswith("pragmatic-ddd."):
+        query = query.where(table.c.owner_key == timers.key_of((name, identity)))
+    if not _uses_due_index(where):
+        return query.where((table.c.kind + "").in_(kinds))
+    for dialect in MYSQL:
+        query = query.with_hint(table, f"FORCE INDEX ({TIMER_INDEX})", dialect)
     return query.where(table.c.kind.in_(kinds))
 
 
-def _owner_of(where: TimerFilter) -> tuple[str, str] | None:
-    name, identity = where.aggregate_type, where.aggregate_id
-    # The key of a recurring event is not derived from its aggregate alone.
-    return (name, identity) if name and identity and not name.startswith("pragmatic-ddd.") else None
+def _uses_due_index(where: TimerFilter) -> bool:
+    """Searching all rows through that index is much slower than scanning the table."""
+    is_few = where.overdue or where.kind in (TimerKind.RECURRING, TimerKind.EARLY)
+    return is_few or not any(getattr(where, name) for name in _KEYS)
 
 
 def _entry_of(row: Row, now: dt.datetime) -> TimerEntry:

@@ -221,7 +221,7 @@ def test_doctor_checks_the_pool_and_the_settings(new_engine, monkeypatch):
 
 
 @on_postgresql
-def test_a_user_without_grants_still_sees_the_outbox(run, shop):
+def test_a_user_without_grants_still_sees_the_outbox(run, shop, new_engine):
     role = f"ops_{secrets.token_hex(4)}"
     url = shop.engine.url.set(username=role, password=role).render_as_string(hide_password=False)
 
@@ -235,12 +235,23 @@ def test_a_user_without_grants_still_sees_the_outbox(run, shop):
         execute(f"GRANT ALL ON outbox_message, durable_delivery TO {role}")
         assert run("status --json --database", url).json["subscribers"] is None
         report = run("doctor --database", url).out
+        execute(f"REVOKE INSERT ON outbox_message FROM {role}")
+        execute(f"GRANT SELECT, INSERT, UPDATE ON durable_timer TO {role}")
+        relay = problems(an_app(new_engine(url), roles=["relay", "consume"]), "grants")
+        execute(f"GRANT SELECT ON durable_queue, durable_subscription TO {role}")
+        without_sagas = run("status --check --json --database", url)
     finally:
         execute(f"DROP OWNED BY {role}; DROP USER {role}")
 
     assert "lacks SELECT, INSERT, UPDATE, DELETE on durable_queue" in report
     assert "durable_delivery_id_seq" in report
     assert "skipped  deliveries" in report
+    assert "skipped  timers" in report
+    assert "on durable_saga, which an application with sagas needs" in report
+    assert "lacks INSERT on outbox_message" in relay
+    assert "lacks DELETE on durable_timer" in relay
+    assert "durable_saga" not in relay
+    assert (without_sagas.code, without_sagas.json["sagas"]) == (0, None)
 
 
 def test_run_once_handles_due_deliveries_and_the_events_that_they_raise(shop, tmp_path):

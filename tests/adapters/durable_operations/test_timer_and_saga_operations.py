@@ -65,7 +65,7 @@ def paged(search):
 def test_timers_are_paged_and_filtered_across_kinds(app):
     remind(app, "abcdef")
     remind(app, "gx", 2)
-    foreign = app.timers.ids(TimerFilter())[-1]
+    foreign = list(app.timers.matching(TimerFilter()))[-1]
     change_timer(app, "x", outbox="other")
     change_timer(app, "b", kind="TIMEOUT", event_type="late")
     make_overdue(app, "d")
@@ -77,6 +77,8 @@ def test_timers_are_paged_and_filtered_across_kinds(app):
 
     entries = paged(app.timers.search)
     assert "".join(one.name for one in entries) == names() == "efdabcg"
+    of_parcels = TimerFilter(aggregate_type="durable.parcel")
+    assert paged(functools.partial(app.timers.search, of_parcels)) == entries
     assert [one.state for one in entries[1:4]] == ["fired", "overdue", "waiting"]
     assert (names(overdue=True), app.timers.backlog().overdue) == ("d", 1)
     assert (names(kind="TIMEOUT"), names(event_type="late")) == ("efb", "b")

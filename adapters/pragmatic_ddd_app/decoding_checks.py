@@ -1,0 +1,126 @@
+"""The ``decoding`` check of ``doctor``: whether this code can use the stored events."""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+import attrs
+
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.errors import UnknownEventTypeError
+from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_app.durable.setup import DurableSetup
+from pragmatic_ddd_sqlalchemy.durable.queues import Row
+from pragmatic_ddd_sqlalchemy.durable.timers import message_in
+from pragmatic_ddd_sqlalchemy.operations import DatabaseChecks, row_checks, timer_checks
+from pragmatic_ddd_sqlalchemy.operations.server_checks import Problem, warning
+from pragmatic_ddd_sqlalchemy.rows import message_of
+
+_Key = tuple[object, ...]  # equal for the rows that share a finding
+
+_INDEX = re.compile(r"\[[^]]*\]")
+_REGISTER = "add its class to Application(events=[...]), keep its old name as an alias"
+_UPCAST = "give a new field a default, or increase the event's version and add an upcaster"
+
+
+@attrs.define
+class DecodingCheck:
+    """Decodes the unsent events and the timers, once."""
+
+    database: DatabaseChecks
+    decode: Callable[[OutboxMessage], DomainEvent]
+    durable: DurableSetup | None
+    on_progress: Callable[[int, int], object] | None
+    _done: int = 0
+    _total: int = 0
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield one problem for each event name, version and cause."""
+        read, table, durable = self.database.read, self.database.store.table, self.durable
+        pages = read(row_checks.unsent_pages, table)
+        timers = sum(read(timer_checks.count_timers, durable.timers)) if durable else 0
+        self._total = sum(map(len, pages)) + timers
+        counts: Counter[_Key] = Counter()
+        examples: dict[_Key, tuple[str, str]] = {}
+        for page in pages:
+            for values in read(row_checks.unsent_messages, table, page):
+                try:
+                    self.decode(message_of(values))
+                except Exception as error:  # noqa: BLE001  # reported; a serializer is user code
+                    message_id, *_, name, version, _, _ = values
+                    key = (name, version, *_cause_of(error))
+                    counts[key] += 1
+                    examples.setdefault(key, (f"{message_id}: {error}", _outbox_fix(error)))
+            self._advance(len(page))
+        for key, count in counts.most_common():
+            example, fix = examples[key]
+            events = row_checks.counted(count, "unsent event")
+            yield Problem(
+                f"cannot decode {events} of {key[0]} version {key[1]}, such as {example}", fix
+            )
+        if durable and timers:
+            yield from self._timer_problems(durable)
+
+    def _timer_problems(self, durable: DurableSetup) -> Iterator[Problem]:
+        counts: Counter[_Key] = Counter()
+        examples: dict[_Key, tuple[Row, Problem]] = {}
+        last = ""
+        while rows := self.database.read(timer_checks.timers_after, durable.timers, last):
+            for row in rows:
+                try:
+                    problem = self._undeclared(durable, row)
+                    key: _Key = (problem,)
+                except Exception as error:  # noqa: BLE001  # reported; a serializer is user code
+                    fix = _REGISTER if isinstance(error, UnknownEventTypeError) else _UPCAST
+                    problem, key = Problem(str(error), fix), _cause_of(error)
+                if problem is not None:
+                    key += row["kind"], row["event_type"], row["event_version"]
+                    counts[key] += 1
+                    examples.setdefault(key, (row, problem))
+            last = rows[-1]["message_id"]
+            self._advance(len(rows))
+        for key, count in counts.most_common():
+            row, problem = examples[key]
+            timers, example = timer_checks.describe(row, count), row["message_id"]
+            yield Problem(
+                f"cannot fire {timers}, such as {example}: {problem.problem}",
+                f"{problem.fix}, or drop each one, as in `pragmatic-ddd timers cancel {example}`",
+                problem.severity,
+            )
+
+    def _undeclared(self, durable: DurableSetup, row: Row) -> Problem | None:
+        """Return what the role that fires a timer lacks, or raise the error of decoding it."""
+        name, saga, timers = row["name"], row["aggregate_type"], durable.timers
+        if row["kind"] == TimerKind.EVENT:
+            self.decode(message_in(row))
+        elif row["kind"] == TimerKind.RECURRING:
+            keys = [one.key_in(timers) for one in durable.recurring.values()]
+            if "relay" in self.database.roles and row["owner_key"] not in keys:
+                problem = f"recurring event {name!r} is not declared with this event"
+                return warning(problem, "restore its app.recurring(...)")
+        elif saga in timers.timeouts:
+            if self.decode(message_in(row)).event_type not in timers.timeouts[saga]:
+                return Problem(f"saga {saga} no longer handles it", "restore its @handles method")
+        elif "consume" in self.database.roles:
+            return Problem(f"saga {saga} is not declared", "add it to Application(sagas=[...])")
+        return None
+
+    def _advance(self, count: int) -> None:
+        self._done += count
+        if self.on_progress is not None:
+            self.on_progress(min(self._done, self._total), self._total)
+
+
+def _cause_of(error: Exception) -> _Key:
+    # Not the error's text, which may contain each row's own value.
+    return type(error), _INDEX.sub("[]", str(getattr(error, "field", "")))
+
+
+def _outbox_fix(error: Exception) -> str:
+    if isinstance(error, UnknownEventTypeError):
+        return f"{_REGISTER}, or let the running release send these events first"
+    return (
+        f"{_UPCAST}; if the row itself is wrong, inspect it with `pragmatic-ddd show`, and repair "
+        "or skip it"
+    )

@@ -1,0 +1,84 @@
+"""The ``sagas`` commands. Their docstrings are the help text."""
+
+from typing import Annotated
+
+import typer
+
+from pragmatic_ddd.ports.timers import SagaStatus
+from pragmatic_ddd_cli import options, views
+from pragmatic_ddd_cli.targets import opened
+from pragmatic_ddd_cli.terminal import CommandError, print_json, print_remark
+from pragmatic_ddd_sqlalchemy.operations import SagaOperations
+
+cli = typer.Typer(help="List and inspect saga instances.", rich_markup_mode=None)
+
+
+@cli.command("list")
+def list_sagas(
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]")] = None,
+    *,
+    statuses: Annotated[
+        list[SagaStatus] | None,
+        typer.Option("--status", case_sensitive=False, help="Repeatable. Default: unfinished."),
+    ] = None,
+    older_than: Annotated[
+        str, typer.Option(metavar="AGE", help="The minimum time in the status, such as 2h.")
+    ] = "0s",
+    failing: Annotated[
+        bool, typer.Option("--failing", help="Only those with a retry or a dead letter.")
+    ] = False,
+    limit: options.Limit = 50,
+    after: options.After = None,
+    group: options.Group = None,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """List the instances of one saga or all, oldest first."""
+    age = options.parse_age("--older-than", older_than)
+    with opened(app, database, table) as target:
+        target.require(target.subscribers().tables.sagas)
+        sagas = target.sagas(group)
+        page = sagas.search(
+            name, statuses=statuses or (), older_than=age, failing=failing, limit=limit, after=after
+        )
+        if not page.entries:
+            print_remark(f"no instances match{_name_hint(sagas, name)}")
+    if as_json:
+        items = list(map(views.with_seconds, page.entries))
+        print_json({"instances": items, "next_after": page.next_after})
+    elif page.entries:
+        views.print_instances(page.entries)
+        if page.next_after is not None:
+            print_remark(f"next page: --after {page.next_after}")
+
+
+@cli.command()
+def show(
+    name: Annotated[str, typer.Argument(metavar="NAME")],
+    key: Annotated[str, typer.Argument(metavar="KEY")],
+    *,
+    group: options.Group = None,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """Show an instance with its state, timers and errors."""
+    with opened(app, database, table) as target:
+        target.require(target.subscribers().tables.sagas)
+        sagas = target.sagas(group)
+        if (detail := sagas.find(name, key)) is None:
+            raise CommandError(f"saga {name} has no instance {key!r}{_name_hint(sagas, name)}")
+    if as_json:
+        print_json(views.instance_json(detail))
+    else:
+        views.print_instance(detail)
+        if detail.failures:
+            print_remark(f"pass --subscriber {name} to `pragmatic-ddd show`, `replay` or `skip`")
+
+
+def _name_hint(sagas: SagaOperations, name: str | None) -> str:
+    names = [] if name is None else [one.name for one in sagas.summary()]
+    return f"; the known sagas are {', '.join(names)}" if names and name not in names else ""

@@ -1,0 +1,143 @@
+"""The ``timers`` commands. Their docstrings are the help text."""
+
+from typing import Annotated
+
+import attrs
+import typer
+
+from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_cli import options, views
+from pragmatic_ddd_cli.changes import BulkChange, report_ignored
+from pragmatic_ddd_cli.targets import opened
+from pragmatic_ddd_cli.terminal import (
+    USAGE_ERROR,
+    CommandError,
+    print_fields,
+    print_json,
+    print_remark,
+)
+from pragmatic_ddd_sqlalchemy.operations import TimerFilter
+
+cli = typer.Typer(help="List, fire or cancel scheduled events.", rich_markup_mode=None)
+
+Overdue = Annotated[bool, typer.Option("--overdue", help="Only those that should have fired.")]
+Kind = Annotated[TimerKind | None, typer.Option(case_sensitive=False, help="Filter by kind.")]
+
+_NOT_FOUND = "was not found: it may have fired, or been replaced or cancelled"
+_EFFECTS = {
+    ("fire", TimerKind.RECURRING): "a RECURRING timer also keeps its schedule",
+    ("fire", TimerKind.EARLY): "firing an EARLY timer dead-letters its event",
+    ("cancel", TimerKind.RECURRING): "a RECURRING timer stops until a relay declares it again",
+    ("cancel", TimerKind.EARLY): "cancelling an EARLY timer drops an event that waits for its saga",
+}
+
+
+@cli.command("list")
+def list_timers(
+    *,
+    overdue: Overdue = False,
+    kind: Kind = None,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    limit: options.Limit = 50,
+    after: options.After = None,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """List timers in the order in which they fire."""
+    where = _filter(kind, event_type, aggregate_type, aggregate_id, overdue=overdue)
+    with opened(app, database, table) as target:
+        target.require(target.subscribers().tables.timers)
+        page = target.timers.search(where, limit=limit, after=after)
+    if as_json:
+        print_json({"timers": list(map(attrs.asdict, page.entries)), "next_after": page.next_after})
+    elif not page.entries:
+        print_remark("no timers match")
+    else:
+        views.print_timers(page.entries)
+        if page.next_after is not None:
+            print_remark(f"next page: --after {page.next_after}")
+
+
+@cli.command()
+def show(
+    timer_id: Annotated[str, typer.Argument(metavar="ID")],
+    *,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> None:
+    """Show a timer with its headers and payload."""
+    with opened(app, database, table) as target:
+        target.require(target.subscribers().tables.timers)
+        detail = target.timers.find(timer_id)
+    if detail is None:
+        raise CommandError(f"timer {timer_id} {_NOT_FOUND}")
+    fields = attrs.asdict(detail.entry) | {"payload": detail.payload}
+    if as_json:
+        print_json(fields | {"headers": dict(detail.headers)})
+    else:
+        print_fields(fields | {f"header {name}": value for name, value in detail.headers.items()})
+
+
+@cli.command("cancel", help="Delete timers and their events, by id or by filter.")
+@cli.command("fire", help="Make timers due now, by id or by filter.")
+def change(
+    context: typer.Context,
+    timer_ids: Annotated[list[str] | None, typer.Argument(metavar="[ID]...")] = None,
+    *,
+    overdue: Overdue = False,
+    kind: Kind = None,
+    event_type: options.EventType = None,
+    aggregate_type: options.AggregateType = None,
+    aggregate_id: options.AggregateId = None,
+    dry_run: options.DryRun = False,
+    yes: options.Yes = False,
+    app: options.App = None,
+    database: options.Database = None,
+    table: options.Table = None,
+    as_json: options.Json = False,
+) -> int:
+    """Run ``fire`` or ``cancel``, which take the same options."""
+    verb = str(context.info_name)
+    where = _filter(kind, event_type, aggregate_type, aggregate_id, overdue=overdue)
+    if bool(timer_ids) == (where != TimerFilter()):
+        raise CommandError(f"{verb} needs either ids, or a filter (such as --type)", USAGE_ERROR)
+    with opened(app, database, table) as target:
+        target.require(target.subscribers().tables.timers)
+        timers, ignored = target.timers, {}
+        chosen = {} if timer_ids else timers.matching(where)
+        for one in timer_ids or ():
+            if (found := timers.find(one)) is None:
+                ignored[one] = _NOT_FOUND
+            elif verb == "fire" and found.entry.fire_at is None:
+                ignored[one] = "has fired, and waits for its saga: see `pragmatic-ddd sagas show`"
+            else:
+                chosen[one] = found.entry.kind
+        for key in sorted(_EFFECTS.keys() & {(verb, one) for one in chosen.values()}):
+            print_remark(_EFFECTS[key])
+        apply, done = (timers.fire, "made due") if verb == "fire" else (timers.cancel, "cancelled")
+        is_confirmed = yes or bool(timer_ids)
+        bulk = BulkChange(verb, done, dry_run=dry_run, is_confirmed=is_confirmed, as_json=as_json)
+        changed = bulk.run(
+            len(chosen),
+            "timer" if len(chosen) == 1 else "timers",
+            lambda advance: apply(chosen, on_progress=advance),
+            details={"ids": list(chosen), "ignored": ignored},
+        )
+    code = report_ignored("timer", ignored)
+    if timer_ids and changed < len(chosen) and not dry_run:
+        raise CommandError(f"{len(chosen) - changed} of these timers just fired or changed")
+    return code
+
+
+def _filter(kind: TimerKind | None, *keys: str | None, overdue: bool) -> TimerFilter:
+    named = dict(zip(("event_type", "aggregate_type", "aggregate_id"), keys, strict=True))
+    try:
+        return TimerFilter(overdue=overdue, kind=kind, **named)
+    except ValueError as problem:
+        raise CommandError(f"invalid filter: {problem}", USAGE_ERROR) from None
