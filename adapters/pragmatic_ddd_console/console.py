@@ -21,10 +21,17 @@ from pragmatic_ddd_console import security
 from pragmatic_ddd_console.dead_letters import ConsumerSide, DeadLetterPages, OutboxSide
 from pragmatic_ddd_console.outbox_pages import OutboxPages
 from pragmatic_ddd_console.rendering import Visit
+from pragmatic_ddd_console.saga_pages import SagaPages
 from pragmatic_ddd_console.security import LOOPBACK, Auth
 from pragmatic_ddd_console.subscriber_pages import SubscriberPages
+from pragmatic_ddd_console.timer_pages import TimerPages
 from pragmatic_ddd_console.workers import Workers
-from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, SubscriberOperations
+from pragmatic_ddd_sqlalchemy.operations import (
+    OutboxOperations,
+    SagaOperations,
+    SubscriberOperations,
+    TimerOperations,
+)
 
 _logger = logging.getLogger(__name__)
 
@@ -41,7 +48,8 @@ class Console:
             ``HTTPException``. A plain ``def`` runs in a thread.
         allowed_hosts: The host names under which the console may be opened.
         read_only: Whether to hide and reject all actions.
-        subscribers: The durable subscribers to show; by default those of the application.
+        subscribers: The durable subscribers, timers and sagas to show. By default, those of
+            the application.
 
     Raises:
         TypeError: An argument has the wrong type.
@@ -71,16 +79,20 @@ class Console:
         check_type("read_only", read_only, bool)
         self._auth, self._read_only = auth, read_only
         self._hosts = security.checked_hosts(allowed_hosts)
+        timers = sagas = None
         if subscribers is not None:
             check_type("subscribers", subscribers, SubscriberOperations)
+            timers, sagas = TimerOperations(subscribers), SagaOperations(subscribers)
         elif app is not None:
-            subscribers = app.subscribers
+            subscribers, timers, sagas = app.subscribers, app.timers, app.sagas
         database_name = PurePath(operations.store.engine.url.database or "").name
         self._service = (app.service_name if app else None) or database_name
         database = Workers("database")
         subscriber_pages = SubscriberPages(subscribers, database)
         self._routes = (
-            OutboxPages(operations, database, subscriber_pages).routes()
+            OutboxPages(operations, database, subscriber_pages, timers).routes()
+            | TimerPages(timers, operations.database_time, database).routes()
+            | SagaPages(sagas, operations.database_time, database).routes()
             | subscriber_pages.routes()
             | DeadLetterPages(OutboxSide(operations), database).routes()
             | DeadLetterPages(ConsumerSide(app), Workers("broker")).routes()

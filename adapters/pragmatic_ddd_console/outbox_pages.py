@@ -13,7 +13,7 @@ from pragmatic_ddd_console.charts import latency_chart, throughput_chart
 from pragmatic_ddd_console.rendering import Routes, Visit, bad_request
 from pragmatic_ddd_console.subscriber_pages import SubscriberPages, if_permitted
 from pragmatic_ddd_console.workers import Workers
-from pragmatic_ddd_sqlalchemy.operations import OutboxOperations
+from pragmatic_ddd_sqlalchemy.operations import OutboxOperations, TimerOperations
 from pragmatic_ddd_sqlalchemy.operations.correlation import find_chain
 
 _WINDOWS = {
@@ -34,6 +34,7 @@ class OutboxPages:
     operations: OutboxOperations
     workers: Workers
     subscribers: SubscriberPages
+    timers: TimerOperations | None
 
     def routes(self) -> Routes:
         """Return the pages by method and path."""
@@ -53,6 +54,7 @@ class OutboxPages:
             "overview",
             status=status,
             subscribers=self.subscribers.readable(1),
+            timers=self.timers and if_permitted(self.timers.backlog),
             uses_cdc=self.operations.store.mode is not OutboxMode.RELAY,
             intervals=intervals,
             throughput=throughput_chart(intervals),

@@ -1,8 +1,9 @@
 """A request to a page: its input, its links and its rendering."""
 
+import contextlib
 import datetime as dt
 import functools
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from http import HTTPStatus
 from http.client import responses
 from urllib.parse import urlencode
@@ -53,6 +54,15 @@ def _is_scoped(path: str) -> bool:
 def bad_request(problem: str) -> HTTPException:
     """Return the error for invalid input."""
     return HTTPException(HTTPStatus.BAD_REQUEST, problem)
+
+
+@contextlib.contextmanager
+def checking_input() -> Iterator[None]:
+    """Report a ``ValueError`` as invalid input."""
+    try:
+        yield
+    except ValueError as error:
+        raise bad_request(str(error)) from None
 
 
 @attrs.define
@@ -130,7 +140,7 @@ class Visit:
 
     def message_filter(self, status: str | None = None) -> MessageFilter:
         """Return the filter in the query."""
-        try:
+        with checking_input():
             return MessageFilter(
                 statuses=[OutboxStatus(status)] if status else [],
                 event_type=self.query("event_type") or None,
@@ -140,8 +150,6 @@ class Visit:
                 since=self._time("since"),
                 until=self._time("until"),
             )
-        except ValueError as error:
-            raise bad_request(str(error)) from None
 
     def check_writable(self) -> None:
         """Raise ``HTTPException`` in read-only mode."""

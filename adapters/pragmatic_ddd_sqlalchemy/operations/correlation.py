@@ -100,7 +100,9 @@ def find_chain(
     """
 
     def read(connection: sa.Connection) -> Chain:
-        is_durable = subscribers is not None and has_tables(subscribers.tables, connection)
+        is_durable = subscribers is not None and has_tables(
+            [subscribers.tables.timers, subscribers.tables.deliveries], connection
+        )
         chain = Chain(correlation_id=any_id, max_rows=max_rows, max_events=max_events)
         _Search(connection, store.table, subscribers if is_durable else None, chain).run(until_id)
         return chain

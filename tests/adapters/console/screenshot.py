@@ -5,20 +5,21 @@ Needs Chromium and pdftocairo (Debian: poppler-utils, and fonts-inter for the sa
 
 import re
 import subprocess
-import time
 import xml.etree.ElementTree as ET
 
 from tests.adapters.console.browser import chromium, demo
 from tests.script import ROOT
 
-_WIDTH, _HEIGHT = 1280, 832
+_WIDTH, _HEIGHT = 1280, 980
 
 
 def main() -> None:
     with demo() as address, chromium() as browser:
         page = browser.new_page(viewport={"width": _WIDTH, "height": _HEIGHT})
-        time.sleep(5)  # until the first events have failed
         page.goto(address)
+        for failure in ("td a.bad", "td a.warn"):  # the page reloads by itself
+            page.locator(failure).first.wait_for(timeout=60_000)
+        page.reload()
         page.emulate_media(media="screen", color_scheme="light")
         # Nothing overflows, but each glyph in a clipped box would get its own clip path.
         unclip = "all => all.forEach(it => it.style.overflow = 'visible')"

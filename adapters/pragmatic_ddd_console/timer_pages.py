@@ -1,0 +1,95 @@
+"""The pages of timers: list, show, confirm, and fire or cancel."""
+
+import datetime as dt
+from collections.abc import Callable
+from http import HTTPStatus
+
+import attrs
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from pragmatic_ddd.ports.timers import TimerKind
+from pragmatic_ddd_console.dead_letters import audit
+from pragmatic_ddd_console.rendering import Routes, Visit, bad_request, checking_input
+from pragmatic_ddd_console.text import decoded_id
+from pragmatic_ddd_console.workers import Workers
+from pragmatic_ddd_sqlalchemy.operations import TimerDetail, TimerFilter, TimerOperations
+
+_RESULTS = {
+    "fire": "The event is due now. A running process fires it.",
+    "cancel": "Cancelled the event.",
+    "none": "Nothing was changed: the event has fired, or was replaced or cancelled.",
+}
+
+
+@attrs.frozen
+class TimerPages:
+    """The pages of one outbox's timers. A replaced timer has a new id, so an action misses it."""
+
+    operations: TimerOperations | None
+    now: Callable[[], dt.datetime]
+    workers: Workers
+
+    def routes(self) -> Routes:
+        """Return the pages by method and path."""
+        return {
+            ("GET", "/timers"): self.workers.page(self._list),
+            ("GET", "/timer"): self.workers.page(self._timer),
+            ("GET", "/timer/confirm"): self.workers.page(self._confirm),
+            ("POST", "/timer/confirm"): self._act,
+        }
+
+    def _list(self, visit: Visit) -> Response:
+        tab, keys = visit.choice("show", ["overdue", *TimerKind]), visit.message_filter()
+        where = TimerFilter(
+            overdue=tab == "overdue",
+            kind=TimerKind.__members__.get(tab or ""),
+            event_type=keys.event_type,
+            aggregate_type=keys.aggregate_type,
+            aggregate_id=keys.aggregate_id,
+        )
+        with checking_input():
+            after = visit.query("after") or None
+            page = self.operations and self.operations.search(where, after=after)
+        result = _RESULTS.get(visit.query("result"))
+        return visit.render("timers", page=page, tab=tab, result=result, now=self.now())
+
+    def _timer(self, visit: Visit) -> Response:
+        return visit.render("timer", detail=self._find(visit), now=self.now())
+
+    def _confirm(self, visit: Visit) -> Response:
+        visit.check_writable()
+        action, timer = _action(visit.query("action")), self._find(visit).entry
+        return visit.render_form("timer_confirm", action=action, timer=timer, now=self.now())
+
+    async def _act(self, visit: Visit) -> Response:
+        action, timers = _action(visit.form.get("action", "")), self.operations
+        with checking_input():
+            timer_id = decoded_id(visit.form.get("id", ""))
+
+        def change() -> int:
+            if timers is None or (found := timers.find(timer_id)) is None:
+                return 0
+            one = found.entry
+            with audit(visit, action, "timer") as log:  # a cancelled timer leaves no other record
+                owner = f"{one.aggregate_type!r} {one.aggregate_id!r}"
+                log(f"requested for {timer_id!r}: {one.event_type!r} as {one.name!r} of {owner}")
+                changed = (timers.fire if action == "fire" else timers.cancel)([timer_id])
+                log(f"changed {changed} of 1 timers")
+            return changed
+
+        changed = await self.workers.change(change)
+        return visit.redirect("/timers", result=action if changed else "none")
+
+    def _find(self, visit: Visit) -> TimerDetail:
+        timer_id = visit.query("id")
+        if self.operations is None or (detail := self.operations.find(timer_id)) is None:
+            problem = f"There is no timer {timer_id!r}. It may have fired, or been cancelled."
+            raise HTTPException(HTTPStatus.NOT_FOUND, problem)
+        return detail
+
+
+def _action(action: str) -> str:
+    if action not in ("fire", "cancel"):
+        raise bad_request(f"action must be fire or cancel, got {action!r}")
+    return action
