@@ -40,7 +40,7 @@ from pragmatic_ddd_console.server import serve
 
 ATTEMPTS = 3
 HISTORY_ORDERS = 300
-FIRST_ORDERS = 14
+FIRST_ORDERS = 7
 HISTORY = dt.timedelta(minutes=15)
 chance = random.Random(7)  # noqa: S311  # sample data
 
@@ -48,14 +48,14 @@ chance = random.Random(7)  # noqa: S311  # sample data
 def one_in(count: int, order_id: str) -> bool:
     """Select some orders, and more of the first ones, so that there is something to see at once."""
     number = int(order_id.removeprefix("order-")) - HISTORY_ORDERS
-    return number % (count if number <= FIRST_ORDERS else count * 3) == 0
+    return number % (count if number <= FIRST_ORDERS else count * 5) == 0
 
 
 def new_order(number: int) -> Order:
     order = Order.place(f"order-{number}", f"customer-{chance.randrange(100)}", [TEACUPS])
     order.add_line(TEACUPS)
     address = "PO Box 7" if one_in(4, order.id) else "1 Main Street. Ring <b>twice</b>"
-    order.submit(address, pay_within=dt.timedelta(seconds=20 if one_in(10, order.id) else 1800))
+    order.submit(address, pay_within=dt.timedelta(minutes=30))
     return order
 
 
@@ -78,12 +78,12 @@ def add_failures(app: Application[AsyncEngine]) -> None:
 
     @app.subscriber("stock", retry=Retry(give_up_on=[LookupError]))
     def reserve(event: OrderSubmitted) -> None:
-        if one_in(13, event.aggregate_id):
+        if one_in(3, event.aggregate_id):
             raise LookupError(f"no shelf for {TEACUPS.sku}")
 
     @app.subscriber("billing", retry=quickly)
     def invoice(event: OrderEvent) -> None:
-        if isinstance(event, OrderLineAdded) and one_in(6, event.aggregate_id):
+        if isinstance(event, OrderLineAdded) and one_in(2, event.aggregate_id):
             tries[event.event_id] += 1
             if tries[event.event_id] <= ATTEMPTS:  # a replay succeeds
                 raise TimeoutError(f"no response after {chance.randrange(5000, 5100)} ms")
@@ -128,6 +128,7 @@ async def take_orders(
         for number in itertools.count(1):
             async with app.session() as session, session.begin():
                 session.add(new_order(HISTORY_ORDERS + number))
+            await asyncio.to_thread(app.wait_until_idle)  # do not overload a slow machine
             delay = 0 if number < FIRST_ORDERS else chance.uniform(1, 3)
             if await asyncio.to_thread(stop.wait, delay):
                 return

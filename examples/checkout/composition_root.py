@@ -17,7 +17,7 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
     """Return the application, without starting it. Settings default to the environment."""
     settings = settings or Settings.from_environment()
     map_orders()
-    return Application(
+    app = Application(
         create_async_engine(settings.database_url),
         metadata=metadata,
         events=[*contracts.EVENTS, *domain.EVENTS, domain.PaymentOverdue],
@@ -29,3 +29,7 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
         durable=True,
         routers=[router for name, router in ROUTERS.items() if settings.runs(name)],
     )
+    if settings.runs("orders"):
+        has_one_writer = app.engine.dialect.name == "sqlite"
+        app.saga(domain.Checkout, concurrency=1 if has_one_writer else 4)
+    return app

@@ -4,12 +4,11 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from examples.checkout.contracts import CheckoutFailed, CheckoutSucceeded
-from examples.checkout.orders.domain import Checkout, Order, OrderEvent
+from examples.checkout.orders.domain import Order, OrderEvent
 from examples.checkout.orders.infrastructure.order_list import SqlAlchemyOrderList
 from pragmatic_ddd_app import AsyncUnitOfWork, Router
 
 router = Router()
-router.saga(Checkout, concurrency=4)
 
 
 @router.subscriber("orders")
