@@ -107,6 +107,11 @@ class Messaging:
         size = getattr(self.config, "largest_body_bytes", None)
         return (size, "increase largest_body_bytes and the broker's own limit") if size else None
 
+    def allow_without_topic(self, timeout: type[DomainEvent]) -> None:
+        """Remove an event from ``routed`` if it has no topic."""
+        if timeout in self.routed:
+            self.routed = routed(self.routed, [timeout], getattr(self.inspected, "topics", None))
+
     def new_event_manager(self) -> IEventManager:
         """Return the event manager for one start."""
         threshold = ConsumerConfig.bind(self.settings).slow_handler_threshold

@@ -201,6 +201,8 @@ class Subscriptions:
             raise declared.error("pass Application(durable=True), and create its tables")
         for one in self.durable.saga_subscriptions(declared):
             (event,) = one.event_types
+            if one.is_local:
+                self._messaging.allow_without_topic(event)
             if one.topics or one.is_local or event in self._messaging.routed:
                 self.add(one)
                 continue

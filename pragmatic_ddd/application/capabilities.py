@@ -96,9 +96,8 @@ class IStoresMessages(Protocol):
     """Supports ``durable=True``."""
 
     @property
-    @abstractmethod
     def intake_group(self) -> str | None:
-        """The consumer group, if there is one."""
+        """The consumer group, if any. Not abstract, because ``offers`` rejects a ``None``."""
 
     @abstractmethod
     def store_with(self, intake: IIntake) -> None:

@@ -1,6 +1,7 @@
 """Sagas: aggregates that react to the events of other aggregates, and to their own timeouts."""
 
 import contextlib
+import copy
 import inspect
 import uuid
 from collections.abc import Callable
@@ -65,7 +66,7 @@ class Saga(AggregateRoot):
             if default is None or name == "version" or getattr(saga, name) is not None:
                 continue
             if default.is_scalar:
-                setattr(saga, name, default.arg)
+                setattr(saga, name, copy.deepcopy(default.arg))
             elif default.is_callable:
                 with contextlib.suppress(AttributeError):  # it needs the context of the INSERT
                     setattr(saga, name, default.arg(None))
@@ -96,6 +97,8 @@ def saga_id(saga: type[Saga], key: object) -> object:
     mapper = getattr(saga, "__mapper__", None)
     column_type = None if mapper is None else mapper.primary_key[0].type
     length = min(getattr(column_type, "length", None) or MAX_ID_LENGTH, MAX_ID_LENGTH)
+    if "process_bind_param" in vars(type(column_type)):  # its length is that of the converted value
+        length = MAX_ID_LENGTH
     kind: type = type(key)
     with contextlib.suppress(AttributeError, NotImplementedError):  # unmapped, or a custom type
         kind = column_type.python_type  # type: ignore[union-attr]

@@ -6,6 +6,7 @@ has a transaction of its own and drops the repetition after a crash.
 """
 
 import contextlib
+import datetime as dt
 import functools
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -40,6 +41,7 @@ Deliveries = Sequence[ClaimedDelivery]
 Span = Callable[[str, Events], AbstractContextManager[object]]
 
 _MAX_CONFLICTS = 8
+_CONTENTION_DELAY = dt.timedelta(milliseconds=500)
 _PER_MESSAGE_HEADERS = OWN_HEADERS | {
     message_headers.CORRELATION_ID,
     message_headers.CAUSATION_ID,
@@ -149,7 +151,10 @@ class DurableHandlers:
                 if new:
                     _check_result(prepared.handle(_argument(one, new), work))
 
-            _repeat_after_conflict(lambda: transactions.run(mark, handle, (events[0].event_id,)))
+            _repeat_after_conflict(
+                lambda: transactions.run(mark, handle, (events[0].event_id,)),
+                is_saga=bool(one.saga),
+            )
 
         if one.is_async:
             return lambda events, deliveries: run(greenlet_spawn(transact, events, deliveries))
@@ -195,15 +200,17 @@ def _argument(one: Subscription, events: Events) -> DomainEvent | list[DomainEve
     return events[0] if one.options.batch_size is None else list(events)
 
 
-def _repeat_after_conflict(transact: Callable[[], object]) -> None:
+def _repeat_after_conflict(transact: Callable[[], object], *, is_saga: bool) -> None:
     """Use no attempt for a deadlock or a serialization failure, which concurrency causes."""
     for number in range(1, _MAX_CONFLICTS + 1):
         try:
             transact()
         except Exception as error:
-            if number == _MAX_CONFLICTS or not any(
-                map(is_aborted_by_peer, (error, error.__cause__))
-            ):
+            if not any(map(is_aborted_by_peer, (error, error.__cause__))):
+                raise
+            if number == _MAX_CONFLICTS:
+                if is_saga:  # many aggregates contend for one instance by design
+                    raise RetryLater(_CONTENTION_DELAY) from error
                 raise
             back_off(number)
         else:

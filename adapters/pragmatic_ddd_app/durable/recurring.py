@@ -46,6 +46,7 @@ class RecurringEvent:
     missed: Missed
     encoding: EventEncoding
     event_type: str = attrs.field(init=False)
+    _aliases: tuple[str, ...] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
         check_type("cron", self.cron, str)
@@ -70,15 +71,25 @@ class RecurringEvent:
                 'expected a cron expression (minute, hour, day, month, weekday) such as "0 3 * * '
                 f'*", got {self.cron!r}: {str(error) or "it never matches"}'
             ) from None
-        self.event_type = self._message(first).event_type
+        event = self.encoding.decode(self._message(first))
+        self.event_type, self._aliases = event.event_type, event.event_aliases
 
-    def key_in(self, timers: TimerRows) -> str:
+    def key_in(self, timers: TimerRows, alias: str = "") -> str:
         """Return the ``owner_key`` of its timer."""
-        return timers.key_of((AGGREGATE_TYPE, f"{self.event_type} {self.name}"))
+        return timers.key_of((AGGREGATE_TYPE, f"{alias or self.event_type} {self.name}"))
 
     def register(self, timers: TimerRows, connection: sa.Connection) -> None:
         """Create its timer, or move it to the next tick of a changed schedule."""
         key, now = {"owner_key": self.key_in(timers), "name": self.name}, timers.now(connection)
+        for alias in self._aliases:
+            if (
+                former := timers.lock(connection, self.key_in(timers, alias), self.name)
+            ) is not None:
+                timers.delete(connection, [former])
+                for column in ("created_at", "due_at", "fire_at"):
+                    former[column] = time_text(connection, utc(former[column]))
+                moved = former | key | {"event_type": self.event_type}
+                timers.put(connection, [moved], replace=False)
         row = timers.lock(connection, **key)
         if row is not None and (row["cron"], row["timezone"]) == (self.cron, self.timezone):
             return

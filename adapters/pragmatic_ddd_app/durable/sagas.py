@@ -1,6 +1,7 @@
 """Turns a saga class into the subscriptions of one durable subscriber."""
 
 import functools
+import inspect
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import attrs
@@ -46,6 +47,14 @@ class SagaDeclaration:
                 "it has no starting method: mark one with "
                 "@starts_with(lambda event: event.aggregate_id)"
             )
+        fields = {name for owner in saga.__mro__ for name in inspect.get_annotations(owner)}
+        if both := sorted(fields.intersection(steps_of(saga))):
+            raise self.error(f"{both[0]} is both a field and a method: rename one of them")
+        try:
+            inspect.signature(saga.__init__).bind(None, id=None)
+        except TypeError as error:
+            fix = "it is created with only id, so give its other fields defaults"
+            raise self.error(f"{fix} ({error})") from error
         if problem := self.options.problem():
             raise self.error(problem)
 

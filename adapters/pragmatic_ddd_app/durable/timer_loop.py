@@ -6,6 +6,8 @@ import logging
 import time
 from collections.abc import Callable
 
+import sqlalchemy as sa
+
 from pragmatic_ddd.application.durable.config import DurableConfig
 from pragmatic_ddd.application.events.retries import error_line
 from pragmatic_ddd.application.health import ComponentHealth
@@ -16,11 +18,11 @@ from pragmatic_ddd.ports import IEventMetrics
 from pragmatic_ddd.ports.timers import TimerBacklog, TimerKind
 from pragmatic_ddd_sqlalchemy.durable.firing import TimerFiring
 from pragmatic_ddd_sqlalchemy.durable.transactions import ITransactions
+from pragmatic_ddd_sqlalchemy.operations.timer_checks import OVERDUE_AFTER
 
 _logger = logging.getLogger(__name__)
 
-OVERDUE_AFTER = dt.timedelta(minutes=1)
-
+_CATCH_UP_SECONDS = 60.0
 _LOCKED_SECONDS = 0.1
 _RETRY_SECONDS = 1.0
 _MEASURE_SECONDS = 10.0
@@ -51,6 +53,7 @@ class TimerLoop:
         self._config, self._metrics, self._on_fired = config, metrics, on_fired
         self._backlog = TimerBacklog()
         self._failing_since: float | None = None
+        self._created_at = time.monotonic()
         self._log_at: dict[str, float] = {}
         self._is_stopping, self._wake_up = False, WakeUp()
         self._thread = JoinableThread("durable-timers", self._run)
@@ -120,6 +123,9 @@ class TimerLoop:
             if due_in > dt.timedelta():
                 waits.append(due_in.total_seconds())
                 continue
+            if kind in (TimerKind.TIMEOUT, TimerKind.EARLY) and self._is_catching_up():
+                waits.append(_RETRY_SECONDS / 2)
+                continue
             self.activity = object()
             rows = self._transactions.write(functools.partial(self._firing.fire, kind=kind))
             waits.append(0.0 if rows else _LOCKED_SECONDS)
@@ -129,6 +135,21 @@ class TimerLoop:
                 report_timer_fired(self._metrics, kind, row["event_type"], row["lateness"])
         self._failing_since = None
         return min(waits)
+
+    def _is_catching_up(self) -> bool:
+        """Return whether a relay has events from before its start, which may have been in time."""
+        uptime, outbox = time.monotonic() - self._created_at, self._timers.store.table.c
+        if not self._firing.event_types or uptime > _CATCH_UP_SECONDS:
+            return False
+
+        def find(connection: sa.Connection) -> bool:
+            is_older = outbox.created_at < self._timers.now(connection) - dt.timedelta(0, uptime)
+            # Literal values, which match the partial index.
+            is_unsent = sa.text("status IN ('PENDING', 'PROCESSING')")
+            query = sa.select(outbox.id).where(is_unsent, is_older).limit(1)
+            return connection.scalar(query) is not None
+
+        return self._transactions.read(find)
 
     def _measure(self) -> float:
         started, timers, names = time.monotonic(), self._timers, self._firing.sagas

@@ -14,6 +14,7 @@ import attrs
 import sqlalchemy as sa
 
 from pragmatic_ddd.application.events.retries import error_line
+from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import OutboxStoreError, SubscriptionError
 from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -64,7 +65,7 @@ class TimerFiring:
     """
 
     timers: TimerRows
-    decode: Callable[[OutboxMessage], object]
+    decode: Callable[[OutboxMessage], DomainEvent]
     event_types: Collection[str] = ()
     recurring: Mapping[str, IRecurringEvent] = attrs.Factory(dict)
     sagas: Collection[str] = ()
@@ -150,21 +151,24 @@ class TimerFiring:
         self, connection: sa.Connection, kind: TimerKind, rows: Sequence[Row], now: dt.datetime
     ) -> None:
         if kind is TimerKind.RECURRING:
-            message, due = self.recurring[rows[0]["owner_key"]].tick(rows[0], now)
+            try:
+                message, due = self.recurring[rows[0]["owner_key"]].tick(rows[0], now)
+            except Exception as error:  # whatever its class, it is not an outage of this database
+                raise RuntimeError(f"cannot build the event: {error_line(error)}") from error
             self.timers.store.store_in(connection, [message])
             self._update(connection, rows[0], due_at=due, fire_at=due, last_error=None)
             return
         messages = [message_in(row) for row in rows]
-        for message in messages:
-            self.decode(message)
+        events = list(map(self.decode, messages))
         if kind is TimerKind.EVENT:
             self.timers.store.store_in(connection, messages)
             self.timers.delete(connection, rows)
         elif self.deliveries is not None:
             received = list(map(_for_saga, rows, messages))
             subscribers = self.deliveries.store_in(connection, received)
-            for one in messages:
-                if one.aggregate_type not in subscribers.get(one.event_type, ()):
+            for one, event in zip(messages, events, strict=True):
+                is_handled = event.event_type in self.timers.timeouts[one.aggregate_type]
+                if not is_handled or one.aggregate_type not in subscribers.get(one.event_type, ()):
                     raise SubscriptionError(
                         f"saga {one.aggregate_type} no longer handles {one.event_type}: restore "
                         "its method, or cancel the timer"

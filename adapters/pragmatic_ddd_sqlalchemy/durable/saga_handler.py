@@ -11,23 +11,26 @@ An early event waits as a timer of its instance, so it blocks no queue. If that 
 delivery is dead-lettered and the timer stays, so a late start still applies the event.
 """
 
+import contextlib
+import copy
 import datetime as dt
 import json
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, cast
 
 import attrs
 import sqlalchemy as sa
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, attributes
 
+from pragmatic_ddd.application.durable.config import RetryLater
 from pragmatic_ddd.application.event_origin import origin_of
 from pragmatic_ddd.application.message_context import MessageContext, caused_by
 from pragmatic_ddd.application.metrics import report_saga_ignored
 from pragmatic_ddd.domain import DomainEvent, Saga, uuid7_text
 from pragmatic_ddd.domain.callables import synchronous_result
 from pragmatic_ddd.domain.saga import SagaStep, saga_id
-from pragmatic_ddd.errors import SagaCorrelationError
+from pragmatic_ddd.errors import SagaCorrelationError, UnknownEventTypeError
 from pragmatic_ddd.ports import IEventMetrics, OutboxMessage
 from pragmatic_ddd.ports.timers import IgnoreReason, SagaStatus, TimerChange, TimerKind
 from pragmatic_ddd_sqlalchemy.durable.firing import EARLY_EVENT, TIMER_HEADER
@@ -38,6 +41,7 @@ from pragmatic_ddd_sqlalchemy.session.tracking import OutboxSession
 _logger = logging.getLogger(__name__)
 
 EARLY_HEADER = "saga-early-event"  # a JSON object with the fields that its timer replaces
+_UNKNOWN_EVENT_DELAY = dt.timedelta(seconds=30)
 _REPLACED = ("message_id", "aggregate_type", "aggregate_id", "aggregate_version", "event_index")
 
 
@@ -105,6 +109,8 @@ class _Instance:
         saga, timer = self._load(), self.handler.timer_name(event)
         if self.row["status"] == SagaStatus.COMPLETED:
             self._ignore(event, IgnoreReason.COMPLETED)
+            if timer is not None:  # the application may have set it after the completion
+                self._take_timer(timer, event)
         elif timer is not None and not self._take_timer(timer, event):
             self._ignore(event, IgnoreReason.CANCELLED)
         elif saga is None:
@@ -132,13 +138,11 @@ class _Instance:
                 "function, or give the id column a binary collation"
             )
         if saga is not None and not lock:
-            _logger.warning(
-                "%s has a row but no instance, so it counts as completed: it is older than "
-                "durable.saga-retention, or was inserted without a session",
-                self,
+            raise SagaCorrelationError(
+                f"{self} has a row but no instance. If it completed before durable.saga-retention, "
+                "skip the event. Otherwise restore the former name of the saga or the outbox, or "
+                "add the row through a session instead of SQL, and replay the event"
             )
-            self.row["status"] = SagaStatus.COMPLETED.value
-            self._record(kind=TimerKind.TIMEOUT)
         return saga
 
     def _take_timer(self, name: str, event: DomainEvent) -> bool:
@@ -193,22 +197,31 @@ class _Instance:
             timers.delete(self.connection, [timer])
             self.session.flush()  # the method sees generated values, as it would if it came later
             try:
-                event = self.handler.decode(_original(message_in(timer)))
+                event = self._early_event(timer)
                 with caused_by(event, saga):
                     self._apply(saga, event)
             except Exception as error:
                 error.add_note(
                     f"raised for {timer['event_type']}, which was waiting for the start of {self} "
-                    f"as timer {timer['message_id']}"
+                    f"as timer {timer['message_id']}; cancel that timer to start without it"
                 )
                 raise
+
+    def _early_event(self, timer: Row) -> DomainEvent:
+        with contextlib.suppress(UnknownEventTypeError):
+            event = self.handler.decode(_original(message_in(timer)))
+            if event.event_type in self.handler.steps:
+                return event
+        raise RetryLater(_UNKNOWN_EVENT_DELAY)  # another release has kept it
 
     def _apply(self, saga: Saga, event: DomainEvent) -> None:
         if saga.is_completing:
             self._ignore(event, IgnoreReason.COMPLETED)
             return
         method = getattr(saga, self.handler.steps[event.event_type][0])
-        if isinstance(synchronous_result(method.__qualname__, method(event)), DomainEvent):
+        with _tracking_mutations(saga):
+            result = synchronous_result(method.__qualname__, method(event))
+        if isinstance(result, DomainEvent):
             raise TypeError(f"{method.__qualname__} returned an event: pass it to collect_event()")
         if str(saga.id) != self.row["saga_key"]:
             raise SagaCorrelationError(f"{method.__qualname__} must not change the saga's id")
@@ -227,6 +240,18 @@ class _Instance:
 
     def __str__(self) -> str:
         return f"saga {self.row['saga_type']} {self.row['saga_key']!r}"
+
+
+@contextlib.contextmanager
+def _tracking_mutations(saga: Saga) -> Iterator[None]:
+    """Store the JSON and array values that the block changes in place, which the ORM misses."""
+    values, columns = vars(saga), attributes.instance_state(saga).mapper.column_attrs
+    names = [one.key for one in columns if type(values.get(one.key)) in (dict, list, set)]
+    before = {name: copy.deepcopy(values[name]) for name in names}
+    yield
+    for name in names:
+        if name in values and values[name] != before[name]:
+            attributes.flag_modified(saga, name)
 
 
 def _message_of(event: DomainEvent) -> OutboxMessage:

@@ -185,9 +185,11 @@ class _Attempt:
 
     def fail(self, item: Item, error: Exception, result: DeliveryResult) -> None:
         text = "".join(traceback.format_exception(error))
+        # A saga notes which event has failed, if that is not the delivered one.
+        notes = getattr(error, "__notes__", ()) if self.saga_key else ()
         item.queue.result = attrs.evolve(
             result,
-            error=error_line(error),
+            error="; ".join([error_line(error), *notes]),
             traceback=text,
             is_gap=isinstance(error, EventGapError),
             failed_at=time.monotonic(),

@@ -6,7 +6,8 @@ import sys
 
 import pytest
 
-from pragmatic_ddd.errors import ConfigurationError, EventSerializationError
+from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.errors import ConfigurationError, EventSerializationError, OutboxStoreError
 from pragmatic_ddd.ports.timers import TimerKind
 from tests.adapters.app.shop import eventually
 from tests.adapters.durable.service import Step, an_app, on_every_database, rows
@@ -76,10 +77,26 @@ def test_an_edited_schedule_starts_at_its_next_tick(new_engine):
     assert run(an_app(new_engine()), "0 2 * * *", "01-02 02:30") == ["02 02:00+0100"]
 
 
+def test_an_event_that_is_renamed_with_an_alias_keeps_its_timer(app, database):
+    class Renamed(DomainEvent, name="durable.renamed", aliases=("durable.step",)):
+        label: str = "renamed"
+
+    assert not run(app, "0 3 * * *", "01-01 00:00")
+    newer = an_app(app.engine, events=[Renamed])
+    assert run(newer, "0 3 * * *", "01-01 02:00", event=Renamed) == ["renamed"]
+    assert rows(database, "SELECT event_type FROM durable_timer") == [("durable.renamed",)]
+
+
 def test_a_failing_function_keeps_its_tick(app, database):
-    results = iter([True, False, True])
+    failures = iter([False, True, False])
+
+    def event(tick):
+        if next(failures):
+            raise OutboxStoreError("another database is down")
+        return step(tick)
+
     times = "01-01 00:00", "01-01 02:00", "01-01 02:05"
-    found = run(app, "0 3 * * *", *times, event=lambda at: next(results) and step(at))
+    found = run(app, "0 3 * * *", *times, event=event)
     assert found == ["01 03:00+0100"]
     assert rows(database, "SELECT last_error FROM durable_timer") == [(None,)]
 

@@ -230,7 +230,54 @@ def test_a_purged_instance_does_not_start_again(app, database):
         eventually(lambda: [one[0] for one in instances(database)] == ["RUNNING", "WAITING"])
         send(app, Begun, "again")
         idle(app)
-    assert (logs(database)["k"], instances(database)[0]) == ("end", ("COMPLETED", 0, 1))
+    assert logs(database)["k"] == "end"
+    assert "has a row but no instance" in dead_letters(database)[0][2]
+
+
+def test_a_list_that_is_changed_in_place_is_stored_and_not_shared(app):
+    with app:
+        for key, source in ["ka", "lb", "kc"]:
+            send(app, Begun, "x", key, source)
+            idle(app)
+    with app.session() as session:
+        assert [session.get(Trip, key).sources for key in "kl"] == [["a", "c"], ["b"]]
+
+
+def test_after_a_downtime_timeouts_wait_for_the_events_in_the_outbox(app, database):
+    with app:
+        send(app, Begun, "later")
+        idle(app)
+    send(app, Moved, "end")
+    make_due(database)
+    change(database, app.store.table, due_at=dt.datetime.now(dt.UTC) + dt.timedelta(seconds=1))
+    with app:
+        idle(app)
+    assert logs(database) == {"k": "later end"}
+
+
+def test_a_start_that_fails_for_an_early_event_names_it(app, database):
+    with app:
+        send(app, Moved, "fail")
+        send(app, Begun, "x")
+        idle(app)
+    assert "raised for durable.moved, which was waiting" in dead_letters(database)[0][2]
+
+
+def test_a_release_without_their_method_keeps_timeouts_and_early_events(app, database, monkeypatch):
+    with app:
+        send(app, Begun, "later")
+        idle(app)
+    make_due(database)
+    monkeypatch.setitem(Trip.follow.__annotations__, "event", Moved)
+    with a_saga_app(app.engine) as other:
+        send(other, Moved, "x", "early")
+        idle(other)
+    assert "no longer handles" in str(rows(database, "SELECT last_error FROM durable_timer"))
+    monkeypatch.setitem(Trip.follow.__annotations__, "event", TimedOut)
+    with a_saga_app(app.engine) as other:
+        send(other, Begun, "x", "early")
+        idle(other)
+    assert states(database, "saga_key = 'early'") == [("RETRYING", 0)]
 
 
 @on_every_database
@@ -287,6 +334,14 @@ class Unmapped(NeverStarts):
     def begun(self, event: Begun): ...
 
 
+class Clashing(Unmapped):
+    moved: bool
+
+
+class Incomplete(Unmapped):
+    total: int
+
+
 class Ambiguous(Unmapped):
     @handles(repr)
     def again(self, event: Moved): ...
@@ -301,6 +356,8 @@ class Ambiguous(Unmapped):
         ({"sagas": [Parcel]}, "subclass of Saga"),
         ({"sagas": [Trip, Trip]}, "declare it once"),
         ({"sagas": [NeverStarts]}, "no starting method"),
+        ({"sagas": [Clashing]}, "moved is both a field and a method"),
+        ({"sagas": [Incomplete]}, "give its other fields defaults"),
         ({"sagas": [Unmapped]}, "map it first"),
         ({"sagas": [Ambiguous]}, "moved and again both handle Moved"),
     ],

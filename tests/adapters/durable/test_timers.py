@@ -204,6 +204,7 @@ def test_with_change_data_capture_a_fired_event_is_left_to_the_connector(new_eng
     add(app, "a")
     assert fired(app) == ["a"]
     assert app.store.backlog().unconfirmed == 1
+    assert not app.subscribers.group  # it only publishes
     app.store.close()
 
 

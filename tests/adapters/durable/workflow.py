@@ -55,6 +55,7 @@ class Trip(Base, Versioned, Saga, name="durable.trip"):
     __tablename__ = "trips"
     id: orm.Mapped[str] = orm.mapped_column(sa.String(10), primary_key=True)
     log: orm.Mapped[str] = orm.mapped_column(sa.Text, default="")
+    sources: orm.Mapped[list[str]] = orm.mapped_column(sa.JSON, default=[])
 
     @starts_with(lambda event: event.key)
     def begun(self, event: Begun) -> None:
@@ -67,6 +68,7 @@ class Trip(Base, Versioned, Saga, name="durable.trip"):
     @handles(lambda event: event.key)
     def follow(self, event: Moved | TimedOut) -> None:
         self.log = f"{self.log} {event.label}".strip()
+        self.sources.append(event.aggregate_id)
         for word in event.label.split("+"):
             if word in ("now", "later"):
                 timeout = TimedOut(aggregate_id=self.id, key=None, label="timeout+echo")
