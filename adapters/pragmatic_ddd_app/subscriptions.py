@@ -108,6 +108,9 @@ class Subscriptions:
         self._check_topics(new)
         self._describe(messaging.inspected, [*self._declared, new])
         self._declared.append(new)
+        takes_all = len(new.event_types) == len(messaging.events)
+        if self.durable is not None and new.saga is None and not takes_all:
+            self.durable.timers.subscribed |= dict.fromkeys(subscribed_names([new]), new.name)
 
     def prepare(self, manager: IEventManager, roles: Collection[str]) -> None:
         """Name the consumed events to an event manager, and register the roles' subscribers."""

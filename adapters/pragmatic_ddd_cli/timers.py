@@ -23,7 +23,10 @@ cli = typer.Typer(help="List, fire or cancel scheduled events.", rich_markup_mod
 Overdue = Annotated[bool, typer.Option("--overdue", help="Only those that should have fired.")]
 Kind = Annotated[TimerKind | None, typer.Option(case_sensitive=False, help="Filter by kind.")]
 
-_NOT_FOUND = "was not found: it may have fired, or been replaced or cancelled"
+_NOT_FOUND = (
+    "was not found: it may have fired, or been replaced or cancelled. "
+    "Pass a timer's id, not its name"
+)
 _EFFECTS = {
     ("fire", TimerKind.RECURRING): "a RECURRING timer also keeps its schedule",
     ("fire", TimerKind.EARLY): "firing an EARLY timer dead-letters its event",

@@ -30,6 +30,7 @@ class ManualTimers:
         self._now, self._started_at = now, now()
         self._real_apply = setup.timers.apply
         self._is_used = False
+        self._shifted: dict[dt.datetime, dt.datetime] = {}  # so that equal times stay equal
 
     @contextlib.contextmanager
     def scoped_to(self, outbox: str) -> Iterator[None]:
@@ -96,11 +97,12 @@ class ManualTimers:
         """
         now, real = self._now(), dt.datetime.now(dt.UTC)
         elapsed = max(real - (now if real >= now else self._started_at), dt.timedelta())
-        exact = 0, now.microsecond, self._started_at.microsecond
+        exact = 0, dt.time.max.microsecond, now.microsecond, self._started_at.microsecond
         due_in = self._real_apply(connection, changes)
         for one in changes:
             at = one.due
             if one.message and isinstance(at, dt.datetime) and at.microsecond not in exact:
                 update = sa.update(self._table).filter_by(message_id=one.message.message_id)
-                connection.execute(update.values(fire_at=max(now, utc(at) - elapsed)))
+                shifted = self._shifted.setdefault(at, utc(at) - elapsed)
+                connection.execute(update.values(fire_at=max(now, shifted)))
         return due_in

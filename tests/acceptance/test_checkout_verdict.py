@@ -13,6 +13,7 @@ def at(second):
 
 TIMED_OUT = {
     "checkout.payment-requested": at(10),
+    "timer fired": at(15),
     "checkout.failed": at(15),
     "order.cancelled": at(16),
     "payment.refunded": at(16),
@@ -26,6 +27,8 @@ TIMED_OUT = {
         ({"order.cancelled": []}, ["unfinished"]),
         ({"checkout.succeeded": at(16)}, ["ended_twice"]),
         ({"checkout.failed": at(14.999)}, ["fired_early"]),
+        ({"timer fired": at(14.999)}, ["fired_early"]),
+        ({"checkout.shipment-requested": at(14)}, ["wrong_outcome"]),
         ({"payment.refunded": []}, ["wrong_outcome"]),
         ({"payment.refunded": at(16) * 2}, ["ended_twice", "wrong_outcome"]),
     ],

@@ -5,6 +5,7 @@ two transactions that lock the same gap and then insert into it would deadlock.
 """
 
 import datetime as dt
+import logging
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
@@ -26,6 +27,8 @@ from pragmatic_ddd_sqlalchemy.store.cdc import check_record_size
 from pragmatic_ddd_sqlalchemy.store.inserts import TableLocation
 from pragmatic_ddd_sqlalchemy.store.outbox_store import SqlAlchemyOutboxStore
 
+_logger = logging.getLogger(__name__)
+
 MAX_RETRY_DELAY = dt.timedelta(minutes=1)
 
 _CLOCK = {
@@ -42,6 +45,7 @@ class TimerRows:
     Attributes:
         outbox: The name of the outbox table, which separates the services in a database.
         timeouts: For each saga of the application, the names of the events that it handles.
+        subscribed: A subscriber for each event name, to warn once if that is used as a timeout.
         clock: Maps the database time to the time in use. The pytest plugin replaces it.
         wake: Called after a commit with the time until its first timer is due.
     """
@@ -50,6 +54,7 @@ class TimerRows:
         self.tables, self.store, self.outbox = tables, store, store.table.name
         self.sagas = SagaRows(tables.sagas)
         self.timeouts: dict[str, Collection[str]] = {}
+        self.subscribed: dict[str, str] = {}
         self.clock: Callable[[dt.datetime], dt.datetime] = lambda now: now
         self.wake: Callable[[dt.timedelta], None] = lambda _: None
         table, sql = tables.timers, BatchSql(tables.timers)
@@ -162,6 +167,12 @@ class TimerRows:
             raise UnitOfWorkError(
                 f"saga {saga} schedules {event_type}, but does not handle it, and timeouts are not "
                 "published: add a @handles method, which can collect an event for others"
+            )
+        if subscriber := self.subscribed.pop(event_type, None):
+            _logger.warning(
+                "subscriber %r will not receive the %s that saga %s schedules, because timeouts "
+                "are not published: collect another event in the saga's method",
+                *(subscriber, event_type, saga),
             )
 
 

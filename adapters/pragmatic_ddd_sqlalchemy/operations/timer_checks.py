@@ -61,7 +61,8 @@ def abandoned_timers(timers: TimerRows, connection: sa.Connection) -> Iterator[P
         yield Problem(
             f"outbox {timers.outbox} has timers, such as one of {name}, which this application "
             "will not fire without durable=True",
-            "run it with durable=True, or cancel what `pragmatic-ddd timers list` shows",
+            "run it with durable=True, unless another process fires them; "
+            "`pragmatic-ddd timers list --overdue` shows those that none does",
         )
 
 

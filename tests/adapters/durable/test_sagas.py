@@ -174,7 +174,7 @@ def test_a_timeout_that_is_withdrawn_after_it_has_fired_stays_silent(
 
 @on_every_database
 @pytest.mark.parametrize("kind", [Begun, Moved])
-def test_a_timeout_keeps_its_context_and_is_not_published(new_engine, database, kind):
+def test_a_timeout_keeps_its_context_and_is_not_published(new_engine, database, kind, caplog):
     app, seen = a_saga_app(new_engine(), propagate=["tenant"]), []
 
     @app.subscriber("other")
@@ -188,6 +188,7 @@ def test_a_timeout_keeps_its_context_and_is_not_published(new_engine, database, 
         idle(app)
     assert seen == [(Echo, cause.event_id, "acme")]
     assert [type(one) for one in outbox_events(app)] == [kind, Begun, Echo]
+    assert "subscriber 'other' will not receive the durable.timed-out" in caplog.text
     assert not timer_names(database)
 
 

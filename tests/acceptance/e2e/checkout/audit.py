@@ -19,6 +19,8 @@ _STATES = {
     "shipping": "SELECT id, tracking_code IS NOT NULL FROM shop_shipment",
 }
 _EVENTS = "SELECT aggregate_id, event_type, payload FROM outbox_message"
+# A timeout is the only delivery without a topic, and is created when its timer fires.
+_FIRED = "SELECT aggregate_id, created_at FROM durable_delivery WHERE topic = ''"
 _LEFTOVERS = """SELECT (SELECT count(*) FROM durable_timer)
     + (SELECT count(*) FROM durable_saga WHERE status <> 'COMPLETED')
     + (SELECT count(*) FROM durable_delivery WHERE status <> 'DONE')
@@ -45,6 +47,8 @@ def audit(engines: Mapping[str, sa.Engine], plans: Mapping[str, Plan]) -> dict[s
             figures["leftover_rows"] += connection.exec_driver_sql(_LEFTOVERS).scalar_one()
             for order, name, payload in connection.exec_driver_sql(_EVENTS):
                 events[order][name.removeprefix("shop.")].append(json.loads(payload))
+            for order, at in connection.exec_driver_sql(_FIRED):
+                events[order]["timer fired"].append({"occurred_at": at.isoformat()})
     for order, plan in plans.items():
         figures.update(judge(plan, events[order], tuple(one.get(order) for one in states)))
     return dict(figures)
@@ -71,9 +75,12 @@ def judge(plan: Plan, events: Events, states: tuple[object, ...]) -> dict[str, b
         # The saga creates its request just before it schedules the timeout.
         "fired_early": any(
             _time(one) - _time(events["checkout.payment-requested"][0]) < TIMEOUT
-            for one in timeouts
+            for one in timeouts + events["timer fired"]
         ),
-        "wrong_outcome": states != expected or refunds != ("refunded" in expected),
+        "wrong_outcome": states != expected
+        or refunds != ("refunded" in expected)
+        or bool(timeouts and (events["checkout.shipment-requested"] or not events["timer fired"])),
+        "prompt_but_timed_out": plan.pays == "promptly" and bool(timeouts),
         "races_won_by_payment": plan.pays == "racing"
         and bool(events["checkout.shipment-requested"]),
         "races_won_by_timeout": plan.pays == "racing" and bool(timeouts),

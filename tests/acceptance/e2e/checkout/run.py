@@ -131,6 +131,8 @@ def broken_rules(figures: dict[str, int]) -> list[str]:
         for name, value in expected.items()
         if figures[name] != value
     ]
+    if (late := figures["prompt_but_timed_out"]) > ORDERS // 5:  # half of the prompt payments
+        broken.append(f"{late} prompt payments timed out, which the kills do not explain")
     return broken + [f"{name} is 0" for name in (*EXERCISED, "kills") if not figures[name]]
 
 
