@@ -18,6 +18,7 @@ import time
 from pathlib import Path
 
 import sqlalchemy as sa
+from sqlalchemy.event import listens_for
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from examples.checkout.composition_root import create_app
@@ -71,7 +72,7 @@ def add_failures(app: Application[AsyncEngine]) -> None:
     quickly = Retry(attempts=ATTEMPTS, first_delay=dt.timedelta(milliseconds=200))
     mail_returns_at = time.monotonic() + 120
 
-    @sa.event.listens_for(Checkout, "before_update")
+    @listens_for(Checkout, "before_update")
     def break_saga(_mapper: object, _connection: object, saga: Checkout) -> None:
         if saga.is_paid and one_in(7, saga.id):
             raise ValueError(f"no tax rate for {saga.id}")
