@@ -160,7 +160,7 @@ class Subscriptions:
         if durable.group is None:
             return tables
         if self.run_by(roles) or (roles and not self._messaging.has_broker):
-            return [*durable.tables[:3], *tables]
+            return [*durable.tables.of_subscribers, *tables]
         return [durable.tables.subscriptions, *tables] if self.declared else tables
 
     def inbox_tables(self, roles: Collection[str]) -> list[sa.Table]:

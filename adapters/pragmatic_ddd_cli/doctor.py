@@ -100,7 +100,7 @@ def _results(
             )
     taken = checked_roles(ALL_ROLES if roles is None else roles, has_broker=True)
     durable = target.subscribers().tables
-    consumed = [*target.tables[1:], *durable[:3]] if "consume" in taken else []
+    consumed = [*target.tables[1:], *durable.of_subscribers] if "consume" in taken else []
     checks = DatabaseChecks(
         target.operations.store,
         optional_tables=[*consumed, durable.timers, durable.sagas],

@@ -213,7 +213,10 @@ class DurableDeliveries:
         if self._is_registered:
             tables = self._setup.tables
             self._rows.clean_up(
-                [sa.delete(one).where(one.c.consumer_group == self._group) for one in tables[:3]]
+                [
+                    sa.delete(one).where(one.c.consumer_group == self._group)
+                    for one in tables.of_subscribers
+                ]
             )
 
     def _register(self) -> None:

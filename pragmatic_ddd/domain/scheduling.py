@@ -53,6 +53,12 @@ class ScheduledEvent:
         return self._event if isinstance(self._event, DomainEvent) else self._event()
 
     @property
+    def occurs_at(self) -> dt.datetime:
+        """The event's ``occurred_at``. The database clock decides when the timer fires."""
+        at = self.at or dt.datetime.now(dt.UTC) + (self.after or dt.timedelta())
+        return at.astimezone(dt.UTC)
+
+    @property
     def is_deferred(self) -> bool:
         """Whether a factory builds the event."""
         return not isinstance(self._event, DomainEvent)

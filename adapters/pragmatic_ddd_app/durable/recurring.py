@@ -80,7 +80,10 @@ class RecurringEvent:
 
     def register(self, timers: TimerRows, connection: sa.Connection) -> None:
         """Create its timer, or move it to the next tick of a changed schedule."""
-        key, now = {"owner_key": self.key_in(timers), "name": self.name}, timers.now(connection)
+        key, now = (
+            {"owner_key": self.key_in(timers), "name": self.name},
+            timers.database_time(connection),
+        )
         for alias in self._aliases:
             if (
                 former := timers.lock(connection, self.key_in(timers, alias), self.name)

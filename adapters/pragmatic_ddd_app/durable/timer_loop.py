@@ -143,7 +143,9 @@ class TimerLoop:
             return False
 
         def find(connection: sa.Connection) -> bool:
-            is_older = outbox.created_at < self._timers.now(connection) - dt.timedelta(0, uptime)
+            is_older = outbox.created_at < self._timers.database_time(connection) - dt.timedelta(
+                0, uptime
+            )
             # Literal values, which match the partial index.
             is_unsent = sa.text("status IN ('PENDING', 'PROCESSING')")
             query = sa.select(outbox.id).where(is_unsent, is_older).limit(1)
@@ -156,7 +158,9 @@ class TimerLoop:
         self._backlog, sagas = self._transactions.read(
             lambda it: (
                 timers.backlog(it),
-                timers.sagas.backlogs(it, timers.outbox, names, timers.now(it)) if names else [],
+                timers.sagas.backlogs(it, timers.outbox, names, timers.database_time(it))
+                if names
+                else [],
             )
         )
         report_timer_backlogs(self._metrics, timers.outbox, self._backlog, sagas)
@@ -176,7 +180,7 @@ class TimerLoop:
                 timers.outbox,
                 names,
                 timers=timers.tables.timers,
-                before=timers.now(connection) - self._config.saga_retention,
+                before=timers.database_time(connection) - self._config.saga_retention,
                 limit=_PURGE_BATCH_SIZE,
             )
         )

@@ -75,7 +75,7 @@ class TimerFiring:
         self, connection: sa.Connection, within: dt.timedelta
     ) -> dict[TimerKind, dt.timedelta]:
         """Return the time until the next timer of each kind, if that is at most ``within``."""
-        now, column = self.timers.now(connection), self.timers.tables.timers.c.fire_at
+        now, column = self.timers.database_time(connection), self.timers.tables.timers.c.fire_at
         kinds = [kind for kind in TimerKind if self._known(kind)[1]]
         first = [self._due(kind, now + within, column).limit(1).scalar_subquery() for kind in kinds]
         times = connection.execute(sa.select(*first)).one() if kinds else ()
@@ -86,7 +86,7 @@ class TimerFiring:
 
         Each has its ``lateness``, unless it could not fire and was postponed with its error.
         """
-        now = self.timers.now(connection)
+        now = self.timers.database_time(connection)
         rows = self._lock_due(connection, kind, now)
         for batch in [[one] for one in rows] if kind is TimerKind.RECURRING else [rows]:
             if batch:

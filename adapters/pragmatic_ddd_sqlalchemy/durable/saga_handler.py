@@ -81,7 +81,7 @@ class SagaHandler:
         """Lock the event's instance, and apply, keep or ignore the event."""
         timers, identity = self.timers, self.id_of(event)
         connection = session.connection(bind_arguments={"clause": sa.update(timers.tables.sagas)})
-        now = timers.now(connection)
+        now = timers.database_time(connection)
         row = timers.sagas.lock(connection, timers.outbox, self.saga, str(identity), now)
         before = dict(row)
         _Instance(self, cast("OutboxSession", session), connection, identity, row).handle(event)

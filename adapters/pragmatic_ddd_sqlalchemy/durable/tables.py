@@ -37,6 +37,11 @@ class DurableTables(NamedTuple):
     timers: sa.Table
     sagas: sa.Table
 
+    @property
+    def of_subscribers(self) -> tuple[sa.Table, ...]:
+        """The tables of subscribers, whose rows belong to a consumer group."""
+        return self.subscriptions, self.queues, self.deliveries
+
 
 def durable_tables(metadata: sa.MetaData, schema: str | None = None) -> DurableTables:
     """Define the tables of durable subscribers, as ``Application(durable=True)`` does."""

@@ -71,7 +71,7 @@ class TimerRows:
         """Return the ``owner_key`` for an aggregate's type and id."""
         return hashed_key(self.outbox, *owner)
 
-    def now(self, connection: sa.Connection) -> dt.datetime:
+    def database_time(self, connection: sa.Connection) -> dt.datetime:
         """Return the time, after checking that the connection uses the table that is polled."""
         self._location.check_translation(connection)
         now, schema = self._clock.on(connection).execute(connection).one()
@@ -110,7 +110,7 @@ class TimerRows:
 
     def backlog(self, connection: sa.Connection) -> TimerBacklog:
         """Count the overdue timers. It reads none that are due in more than a minute."""
-        now, columns = self.now(connection), self.tables.timers.c
+        now, columns = self.database_time(connection), self.tables.timers.c
         query = sa.select(sa.func.count(), sa.func.min(columns.due_at)).where(
             columns.kind.in_([one.value for one in TimerKind]),
             columns.fire_at <= now + MAX_RETRY_DELAY,
@@ -123,7 +123,7 @@ class TimerRows:
     def _write(
         self, connection: sa.Connection, changes: Sequence[TimerChange]
     ) -> dt.timedelta | None:
-        now, rows, cancelled, cleared, times = self.now(connection), [], [], [], []
+        now, rows, cancelled, cleared, times = self.database_time(connection), [], [], [], []
         for one in sorted(changes, key=lambda one: (one.owner, one.name or "")):
             key: Row = {"owner_key": self.key_of(one.owner), "name": one.name}
             if one.message is not None:

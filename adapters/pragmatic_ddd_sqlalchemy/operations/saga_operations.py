@@ -122,7 +122,9 @@ class SagaOperations:
             rows, failing = self._rows, self._failing(connection).values()
             counts = Counter(one["saga_type"] for one in failing)
             names = {*self._names(connection), *counts, *rows.timeouts}
-            found = rows.sagas.backlogs(connection, rows.outbox, names, rows.now(connection))
+            found = rows.sagas.backlogs(
+                connection, rows.outbox, names, rows.database_time(connection)
+            )
             return [SagaSummary(**attrs.asdict(one), failing=counts[one.name]) for one in found]
 
         return self._read(read) or []
@@ -160,7 +162,7 @@ class SagaOperations:
         query = sa.select(self._table).where(is_after(*order, position)).order_by(*order)
 
         def read(connection: sa.Connection) -> SagaPage:
-            now, failures = self._rows.now(connection), self._failing(connection)
+            now, failures = self._rows.database_time(connection), self._failing(connection)
             found = self._instances(connection, failures, failures)
             names = self._names(connection) if saga_type is None else distinct_keys([saga_type])
             for name in () if failing else names:
@@ -208,7 +210,9 @@ class SagaOperations:
         columns, own = self._deliveries.c, {"subscriber": name, "saga_key": key}
         failures = self._failing(connection, **own)
         for row in self._instances(connection, [self._rows.key_of((name, key))], failures).values():
-            (entry,) = self._entries(connection, [row], failures, self._rows.now(connection))
+            (entry,) = self._entries(
+                connection, [row], failures, self._rows.database_time(connection)
+            )
             copied = columns["message_id", "event_type", "status", "attempts", "last_error"]
             query = self._select_failures(*copied, columns.consumer_group.label("group"))
             query = query.filter_by(**own).order_by((columns.id + 0).desc()).limit(_MAX_DETAILS)

@@ -92,7 +92,7 @@ def known_subscribers(
     statuses: Collection[str] = UNFINISHED,
 ) -> list[tuple[str, str]]:
     """Return the group and name of those that are registered or have deliveries in ``statuses``."""
-    if not has_tables(tables[:3], connection):
+    if not has_tables(tables.of_subscribers, connection):
         return []
     key = "consumer_group", "subscriber"
     queries = [sa.select(*tables.subscriptions.c[key])] if registered else []
@@ -109,7 +109,7 @@ def subscriber_statuses(
     if group_name is None:
         names = sorted({group for group, _ in known_subscribers(tables, connection)})
     else:
-        names = [group_name] if has_tables(tables[:3], connection) else []
+        names = [group_name] if has_tables(tables.of_subscribers, connection) else []
     subscriptions, status_at = tables.subscriptions, tables.deliveries.c.status_at
     for name in names:
         group = SubscriptionRows(subscriptions, name).read(connection)

@@ -33,7 +33,7 @@ def overdue_timers(timers: TimerRows, connection: sa.Connection) -> Iterator[Pro
     """Find the timers that have been due for a minute."""
     if not has_tables([timers.tables.timers], connection):
         return
-    now, row = timers.now(connection), timers.tables.timers.c
+    now, row = timers.database_time(connection), timers.tables.timers.c
     keys = row.kind, row.event_type, row.aggregate_type, row.last_error.is_(None)
     totals = sa.func.count().label("found"), sa.func.min(row.due_at).label("since")
     error = sa.func.min(row.last_error).label("error")

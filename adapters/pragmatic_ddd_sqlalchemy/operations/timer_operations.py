@@ -141,7 +141,7 @@ class TimerOperations:
         position, columns = position_of(after), self._table.c
 
         def read(connection: sa.Connection) -> list[TimerEntry]:
-            now, rows = self._rows.now(connection), []
+            now, rows = self._rows.database_time(connection), []
             selected = columns[("message_id", "kind", *_COPIED, *_TIMES)]
             query = select_timers(self._rows, where, now, *selected).limit(limit + 1)
             order = columns.fire_at, columns.message_id + ""  # not along the index of the ids
@@ -174,7 +174,7 @@ class TimerOperations:
         check_type("where", where, TimerFilter)
 
         def read(connection: sa.Connection) -> dict[str, TimerKind]:
-            now, columns = self._rows.now(connection), self._table.c
+            now, columns = self._rows.database_time(connection), self._table.c
             query = select_timers(self._rows, where, now, columns.message_id, columns.kind)
             rows = connection.execute(query.order_by(columns.due_at, columns.message_id))
             return {row.message_id: TimerKind(row.kind) for row in rows}
@@ -191,7 +191,7 @@ class TimerOperations:
                     headers = message_in(row).headers if row["payload"] else {}
                 except (TypeError, ValueError):  # edited by hand or by another program
                     headers = {}
-                entry = _entry_of(row, self._rows.now(connection))
+                entry = _entry_of(row, self._rows.database_time(connection))
                 return TimerDetail(entry=entry, payload=row["payload"], headers=headers)
             return None
 
@@ -204,7 +204,7 @@ class TimerOperations:
         """
 
         def make_due(connection: sa.Connection, rows: list[Row]) -> int:
-            now = self._rows.now(connection)
+            now = self._rows.database_time(connection)
             due = [
                 primary_key_of(row) | {"fire_at": time_text(connection, min(now, utc(at)))}
                 for row in rows

@@ -45,7 +45,7 @@ def requested_changes(
 
 def start_saga(timers: TimerRows, connection: sa.Connection, saga: Saga) -> None:
     """Record an instance that the application has added, and deliver its early events."""
-    now, table = timers.now(connection), timers.tables.timers
+    now, table = timers.database_time(connection), timers.tables.timers
     row = timers.sagas.lock(connection, timers.outbox, type(saga), str(saga.id), now)
     status = SagaStatus.RUNNING.value
     timers.sagas.update(connection, row["owner_key"], status=status, status_at=now, updated_at=now)

@@ -112,8 +112,7 @@ class EventEncoding:
 
     def encode_scheduled(self, scheduled: ScheduledEvent, owner: tuple[str, str]) -> TimerChange:
         """Encode a scheduled event of the aggregate with this type and id."""
-        delay = scheduled.after or dt.timedelta()
-        at = (scheduled.at or dt.datetime.now(dt.UTC) + delay).astimezone(dt.UTC)
+        at, delay = scheduled.occurs_at, scheduled.after or dt.timedelta()
         message = self.encode_occurrence(scheduled.event, at, aggregate_type=owner[0])
         return TimerChange(
             owner=owner,

@@ -156,7 +156,7 @@ def test_stranded_deliveries_are_reported_at_the_start(app, database, new_engine
         assert "unfinished events" not in caplog.text
     with plain:
         assert "does not handle without durable=True" in caplog.text
-    for table in TABLES[:3]:
+    for table in TABLES.of_subscribers:
         change(database, table, consumer_group="former")
     with app:
         assert "'ship' has unfinished events in group former" in caplog.text

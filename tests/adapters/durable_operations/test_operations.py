@@ -155,7 +155,7 @@ def test_a_removal_waits_for_processes_and_then_leaves_no_rows(shop):
     assert shop.ship.remove(dry_run=True) == 3
     assert shop.ship.remove(on_progress=store_one_more) == 4
 
-    for table in TABLES[:3]:
+    for table in TABLES.of_subscribers:
         assert rows(shop.engine, f"SELECT consumer_group FROM {table}") == [("other",)]
 
 
