@@ -181,16 +181,16 @@ def check_class(name: str, value: object, base: type) -> None:
         raise TypeError(f"{name} = {safe_repr(value)}: expected a subclass of {base.__qualname__}")
 
 
-def check_count(name: str, value: object) -> None:
-    """Check that a value is a positive integer.
+def check_count(name: str, value: object, *, minimum: int = 1) -> None:
+    """Check that a value is an integer of at least ``minimum``.
 
     Raises:
         TypeError: The value is not an integer.
-        ValueError: The value is less than 1.
+        ValueError: The value is less than ``minimum``.
     """
     check_type(name, value, int)
-    if isinstance(value, int) and value < 1:
-        raise ValueError(f"{name} = {safe_repr(value)}: must be at least 1")
+    if isinstance(value, int) and value < minimum:
+        raise ValueError(f"{name} = {safe_repr(value)}: must be at least {minimum}")
 
 
 def check_non_blank(name: str, value: object) -> None:

@@ -30,13 +30,13 @@ from pragmatic_ddd.application.arguments import (
 )
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.configuration.binding import warn_of_unknown_keys
-from pragmatic_ddd.application.configuration.sources import keys_of, origin_of
+from pragmatic_ddd.application.configuration.sources import keys_of, origin_of, variable_of
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports.configuration import IConfigurationSource
 from pragmatic_ddd.ports.feature_toggle import ToggleState
 
 _PREFIX = "feature"
-_NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
+_NAME = re.compile(r"[a-z][a-z0-9]*([.-][a-z0-9]+)*")
 _MAX_PERCENTAGE = 100
 _BUCKETS_PER_PERCENT = 100
 _BUCKETS = _MAX_PERCENTAGE * _BUCKETS_PER_PERCENT
@@ -67,6 +67,9 @@ class FeatureConfig:
     )
 
 
+_SETTINGS = tuple(attrs.fields_dict(FeatureConfig))
+
+
 @attrs.frozen
 class ConfigurableFeatureToggle:
     """An ``IFeatureToggle`` with fixed settings. Create a new instance to apply new settings.
@@ -85,24 +88,23 @@ class ConfigurableFeatureToggle:
 
         Args:
             source: The source of the settings.
-            features: The feature names, in kebab-case. A feature without settings is off.
-                A feature with any setting must also set ``state``.
+            features: The feature names, such as ``new-pricing`` or ``order.discount.v2``. A feature
+                without settings is off. A feature with any setting must also set ``state``.
 
         Raises:
             ConfigurationError: Settings are invalid or belong to an unknown feature. The error
                 lists all of them, each with its value, its origin and the violated rule.
-            ValueError: A name is not in kebab-case.
+            ValueError: A name is invalid, or the settings of two names would collide.
         """
         check_port("source", source, IConfigurationSource)
         names = checked_ids("features", features)
-        for name in names:
-            if not _NAME.fullmatch(name):
-                raise ValueError(f"features: {name!r}: expected lower-case words with hyphens")
+        _check_names(names)
         problems = list(_unknown_keys(source, names))
+        with_keys = {_feature_of(key, names) for key in keys_of(source)}
         configs: dict[str, FeatureConfig] = {}
         for name in names:
             try:
-                configs[name] = _config(source, f"{_PREFIX}.{name}")
+                configs[name] = _config(source, name, has_keys=name in with_keys)
             except ConfigurationError as error:
                 problems.extend(error.problems)
         if problems:
@@ -144,13 +146,50 @@ def bucket(feature: str, subject_id: str) -> int:
     return int.from_bytes(hashlib.sha256(text).digest()[:8]) % _BUCKETS
 
 
-def _config(source: IConfigurationSource, prefix: str) -> FeatureConfig:
+def _check_names(names: Collection[str]) -> None:
+    by_variable: dict[str, str] = {}
+    for name in names:
+        if not _NAME.fullmatch(name):
+            raise ValueError(f"features: {name!r}: expected lower-case words with hyphens or dots")
+        other = by_variable.setdefault(variable_of(name), name)
+        if other != name:
+            raise ValueError(
+                f"features: {other!r} and {name!r} would have the same environment variables: "
+                "rename one of them"
+            )
+        for parent, word in _splits(name):
+            if parent in names and word in _SETTINGS:
+                raise ValueError(
+                    f"features: {name!r} collides with the setting {word} of {parent!r}: "
+                    "rename one of them"
+                )
+
+
+def _splits(name: str) -> list[tuple[str, str]]:
+    """Return the text before each dot with the word after it."""
+    words = name.split(".")
+    return [(".".join(words[:index]), words[index]) for index in range(1, len(words))]
+
+
+def _feature_of(key: str, names: Collection[str]) -> str | None:
+    """Return the feature that a key belongs to, even if its setting is misspelled."""
+    start, _, rest = key.partition(".")
+    if start != _PREFIX:
+        return None
+    for name, word in reversed(_splits(rest)):
+        if name in names:
+            # With the features a and a.b, the key a.c.state is not a setting of a.
+            is_direct = rest == f"{name}.{word}" and rest not in names
+            is_own = is_direct or not any(other.startswith(f"{name}.") for other in names)
+            return name if is_own else None
+    return None
+
+
+def _config(source: IConfigurationSource, name: str, *, has_keys: bool) -> FeatureConfig:
     """Read the config of one feature; without any setting it is off."""
-    start = f"{prefix}."
-    keys = [f"{start}{field.name}" for field in attrs.fields(FeatureConfig)]
-    if any(source.get(key) is not None for key in keys) or any(
-        key.startswith(start) for key in keys_of(source)
-    ):
+    prefix = f"{_PREFIX}.{name}"
+    keys = [f"{prefix}.{setting}" for setting in _SETTINGS]
+    if has_keys or any(source.get(key) is not None for key in keys):
         return bind(FeatureConfig, source, prefix=prefix)
     warn_of_unknown_keys(source, prefix, keys)
     return FeatureConfig(state=ToggleState.OFF)
@@ -160,13 +199,13 @@ def _unknown_keys(source: IConfigurationSource, names: Collection[str]) -> Itera
     """Report keys of unknown features, and keys that consist of only a feature name."""
     for key in keys_of(source):
         start, _, rest = key.partition(".")
-        name, dot, _ = rest.partition(".")
-        if start != _PREFIX or (name in names and dot):
+        if start != _PREFIX or _feature_of(key, names) is not None:
             continue
         where = origin_of(source, key)
-        if name in names:
+        if rest in names:
             yield f"{key}{where}: unknown setting; did you mean {key}.state?"
         else:
+            name = rest.rsplit(".", 1)[0]
             near = difflib.get_close_matches(name.lower(), names, n=1)
             hint = (
                 f"did you mean {near[0]}?"

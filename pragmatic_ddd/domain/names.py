@@ -50,15 +50,20 @@ class ICoded(Protocol):
 CodedT = TypeVar("CodedT", bound=ICoded)
 
 
-def coded_attributes(registry: type, kind: type[CodedT]) -> dict[str, CodedT]:
+def coded_attributes(
+    registry: type, kind: type[CodedT], *, skip: type | None = None
+) -> dict[str, CodedT]:
     """Return the class attributes of type ``kind`` by code, in order, inherited ones first.
+
+    The attributes of the base class ``skip`` are left out.
 
     Raises:
         TypeError: Two attributes have the same code.
     """
     attributes: dict[str, object] = {}
     for owner in reversed(registry.__mro__):
-        attributes.update(vars(owner))
+        if owner is not skip:
+            attributes.update(vars(owner))
     found: dict[str, CodedT] = {}
     for name, value in attributes.items():
         if not isinstance(value, kind):

@@ -36,23 +36,34 @@ class OperationRegistry:
             CANCEL = EntityOperation("shop.order.cancel", "the customer withdraws")
 
     A duplicate code raises ``TypeError`` when the class is defined.
+
+    Every registry also accepts the built-in operations ``NEW`` and ``DELETE``, whose codes are
+    their names. A registry may use these names or codes for operations of its own.
     """
 
+    NEW = EntityOperation("NEW", "created")
+    DELETE = EntityOperation("DELETE", "deleted")
+
+    __built_in: ClassVar[Mapping[str, EntityOperation]] = {"NEW": NEW, "DELETE": DELETE}
     _operations: ClassVar[Mapping[str, EntityOperation]] = {}
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
-        cls._operations = coded_attributes(cls, EntityOperation)
+        cls._operations = coded_attributes(cls, EntityOperation, skip=OperationRegistry)
+        for name, built_in in cls.__built_in.items():
+            # Do not hide the attribute of a mixin that is listed after this class.
+            if getattr(cls, name) is built_in and hasattr(super(), name):
+                setattr(cls, name, getattr(super(), name))
 
     @classmethod
     def operations(cls) -> tuple[EntityOperation, ...]:
-        """Return all operations in definition order, inherited ones first."""
+        """Return the declared operations in order, inherited ones first, but no built-in ones."""
         return tuple(cls._operations.values())
 
     @classmethod
     def find(cls, code: str) -> EntityOperation | None:
-        """Return the operation with the given code, or ``None``."""
-        return cls._operations.get(code)
+        """Return the declared or built-in operation with the given code, or ``None``."""
+        return cls._operations.get(code, cls.__built_in.get(code))
 
 
 @attrs.define(eq=False)

@@ -26,7 +26,12 @@ from pragmatic_ddd.ports.events import (
     Receipt,
 )
 from pragmatic_ddd.ports.feature_toggle import IFeatureToggle, ToggleState
-from pragmatic_ddd.ports.identifiers import IdSegment, IIdGenerator, IIdSegmentAllocator
+from pragmatic_ddd.ports.identifiers import (
+    IBatchIdGenerator,
+    IdSegment,
+    IIdGenerator,
+    IIdSegmentAllocator,
+)
 from pragmatic_ddd.ports.inbox import (
     Arrival,
     EventGap,
@@ -103,6 +108,7 @@ __all__ = [
     "GapDecision",
     "Handling",
     "IAggregateVersionResolver",
+    "IBatchIdGenerator",
     "IBroadcastMessenger",
     "IClock",
     "ICommandExecutor",

@@ -7,6 +7,7 @@ A process reserves a segment in one short transaction, then issues its ids from 
 """
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from typing import Protocol, TypeVar
 
 import attrs
@@ -26,6 +27,20 @@ class IIdGenerator(Protocol[T_co]):
 
         Raises:
             IdAllocationError: No id is currently available.
+        """
+
+
+class IBatchIdGenerator(IIdGenerator[T_co], Protocol[T_co]):
+    """An ``IIdGenerator`` that also generates several ids at once, as the built-in ones do."""
+
+    @abstractmethod
+    def next_ids(self, count: int) -> Sequence[T_co]:
+        """Return ``count`` new ids, which need not be consecutive.
+
+        Raises:
+            IdAllocationError: Not enough ids are currently available.
+            TypeError: ``count`` is not an integer.
+            ValueError: ``count`` is negative.
         """
 
 

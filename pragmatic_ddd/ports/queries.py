@@ -43,7 +43,8 @@ class PageRequest:
 
     Attributes:
         number: The page number, starting at 1.
-        size: Rows per page, at least 1. Enforce a maximum if the value comes from a client.
+        size: Rows per page, at least 1. If the value comes from a client, enforce a maximum,
+            such as the ``max_size`` of an ``OrderedQuery``.
         with_total: Whether to count all matching rows, which costs as much as finding them all.
 
     Raises:

@@ -313,6 +313,11 @@ def _check_no_limit_or_distinct(
             raise ValueError(f"{attribute.name} has {clause}: select from its subquery() instead")
 
 
+def _check_max_size(_: object, attribute: "attrs.Attribute[Any]", value: int | None) -> None:
+    if value is not None:
+        check_count(attribute.name, value)
+
+
 @attrs.frozen(eq=False)
 class OrderedQuery(Generic[RowT]):
     """A SELECT with a total order and a row mapper, for pagination and scrolling.
@@ -325,10 +330,12 @@ class OrderedQuery(Generic[RowT]):
             through a grouped query, make it a subquery and sort by the subquery's columns.
         order: The sort keys.
         project: Converts each row into a result item.
+        max_size: The largest page size or scroll limit to accept. By default there is none.
 
     Raises:
         TypeError: An argument has the wrong type.
-        ValueError: The statement has LIMIT, OFFSET or DISTINCT. Select from its subquery instead.
+        ValueError: ``max_size`` is less than 1, or the statement has LIMIT, OFFSET or DISTINCT.
+            Select from its subquery instead.
     """
 
     statement: sa.Select[Any] = attrs.field(
@@ -336,6 +343,7 @@ class OrderedQuery(Generic[RowT]):
     )
     order: Keyset = attrs.field(validator=of_type(Keyset))
     project: Callable[[AnyRow], RowT] = attrs.field(validator=is_callable())
+    max_size: int | None = attrs.field(default=None, kw_only=True, validator=_check_max_size)
 
     def page(
         self,
@@ -354,9 +362,11 @@ class OrderedQuery(Generic[RowT]):
         Raises:
             OutboxStoreError: The database failed.
             TypeError: An argument has the wrong type. No query was run.
-            ValueError: Two rows have the same sort keys, or a NOT NULL key is NULL.
+            ValueError: The size exceeds ``max_size``, two rows have the same sort keys, or a
+                NOT NULL key is NULL.
         """
         check_type("request", request, PageRequest)
+        self._check_size("size", request.size)
         statement = self._where(where)
         with translated(), conflicts_translated():
             rows, _ = self._rows(session, statement.offset(request.offset), request.size)
@@ -395,9 +405,11 @@ class OrderedQuery(Generic[RowT]):
             ScrollPositionError: The position belongs to a different sort order. No query was run.
             TypeError: An argument has the wrong type, or a sort key is inexact: a ``Numeric`` on
                 SQLite or a quotient on MySQL.
-            ValueError: Two rows have the same sort keys, or a NOT NULL key is NULL.
+            ValueError: The limit exceeds ``max_size``, two rows have the same sort keys, or a
+                NOT NULL key is NULL.
         """
         check_count("limit", limit)
+        self._check_size("limit", limit)
         statement = self._where(where)
         if after is not None:
             statement = statement.where(self.order.behind(after))
@@ -410,6 +422,10 @@ class OrderedQuery(Generic[RowT]):
             position=self.order.position(keys[len(rows) - 1]) if rows else after,
             has_next=len(keys) > limit,
         )
+
+    def _check_size(self, name: str, size: int) -> None:
+        if self.max_size is not None and size > self.max_size:
+            raise ValueError(f"{name} = {size}: must be at most {self.max_size}")
 
     def _where(self, condition: Condition | None) -> sa.Select[Any]:
         if condition is None:

@@ -109,9 +109,23 @@ class SegmentIdGenerator:
         with self._changed:
             self._wait_for_ids(1)
             number = self._take()
-            if self._left <= self.segment_size // 2:
-                self._prefetch()
+            self._prefetch_if_low()
             return number
+
+    def next_ids(self, count: int) -> list[int]:
+        """Return ``count`` increasing ids. Any shortfall is reserved as one larger segment.
+
+        Raises:
+            IdAllocationError: See ``next_id``. No id was used.
+            TypeError: ``count`` is not an integer.
+            ValueError: ``count`` is negative.
+        """
+        check_count("count", count, minimum=0)
+        with self._changed:
+            self._wait_for_ids(count)
+            numbers = [self._take() for _ in range(count)]
+            self._prefetch_if_low()
+            return numbers
 
     def reserve(self, count: int = 1) -> None:
         """Ensure that ``count`` ids are reserved, at startup or before a large unit of work.
@@ -168,8 +182,9 @@ class SegmentIdGenerator:
         finally:
             fetch.waiting -= 1
 
-    def _prefetch(self) -> None:
-        if self._fetch is None and self.monotonic() >= self._backoff_until:
+    def _prefetch_if_low(self) -> None:
+        is_low = self._left <= self.segment_size // 2
+        if is_low and self._fetch is None and self.monotonic() >= self._backoff_until:
             self._begin_fetch(self.segment_size)
 
     def _begin_fetch(self, count: int) -> _Fetch:

@@ -1,11 +1,13 @@
 """String id generators: human-readable numbers and UUIDs."""
 
+from collections.abc import Sequence
+
 import attrs
 
-from pragmatic_ddd.application.arguments import check_type, implements, of_type
+from pragmatic_ddd.application.arguments import check_count, implements, of_type, offers
 from pragmatic_ddd.domain.identifiers import uuid7_text
 from pragmatic_ddd.errors import IdSequenceExhaustedError
-from pragmatic_ddd.ports.identifiers import IIdGenerator
+from pragmatic_ddd.ports.identifiers import IBatchIdGenerator, IIdGenerator
 
 
 @attrs.frozen(kw_only=True)
@@ -27,9 +29,7 @@ class TextIdGenerator:
     digits: int = 0
 
     def __attrs_post_init__(self) -> None:
-        check_type("digits", self.digits, int)
-        if self.digits < 0:
-            raise ValueError(f"digits = {self.digits}: must be at least 0")
+        check_count("digits", self.digits, minimum=0)
 
     def next_id(self) -> str:
         """Return the next id.
@@ -38,7 +38,18 @@ class TextIdGenerator:
             IdSequenceExhaustedError: The number is wider than ``digits``. It is discarded.
             IdAllocationError: No number is currently available.
         """
-        number = str(self.numbers.next_id())
+        return self._format(self.numbers.next_id())
+
+    def next_ids(self, count: int) -> list[str]:
+        """Return ``count`` ids. See ``next_id`` and ``IBatchIdGenerator`` for the errors."""
+        check_count("count", count, minimum=0)
+        if offers(self.numbers, IBatchIdGenerator):
+            numbers: Sequence[int] = self.numbers.next_ids(count)
+            return [self._format(number) for number in numbers]
+        return [self.next_id() for _ in range(count)]
+
+    def _format(self, value: int) -> str:
+        number = str(value)
         if 0 < self.digits < len(number):
             raise IdSequenceExhaustedError(
                 self.prefix, f"{number} has more than {self.digits} digits"
@@ -53,3 +64,8 @@ class Uuid7IdGenerator:
     def next_id(self) -> str:
         """Return a new UUID. This needs no database and never fails."""
         return uuid7_text()
+
+    def next_ids(self, count: int) -> list[str]:
+        """Return ``count`` new UUIDs. See ``IBatchIdGenerator``."""
+        check_count("count", count, minimum=0)
+        return [self.next_id() for _ in range(count)]

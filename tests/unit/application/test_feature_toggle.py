@@ -5,7 +5,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pragmatic_ddd.application.configuration import MappingConfigurationSource
+from pragmatic_ddd.application.configuration import (
+    EnvironmentConfigurationSource,
+    MappingConfigurationSource,
+)
 from pragmatic_ddd.application.feature_toggle import (
     ConfigurableFeatureToggle,
     FeatureConfig,
@@ -185,7 +188,7 @@ def test_an_unknown_feature_raises_value_error() -> None:
         ConfigurableFeatureToggle({}).state_of("a")
 
 
-@pytest.mark.parametrize("name", ["New", "a.b", "a_b", "-a", "a-", "", "1a", "a b"])
+@pytest.mark.parametrize("name", ["New", "a..b", "a.", ".a", "a_b", "-a", "a-", "", "1a", "a b"])
 def test_an_invalid_feature_name_is_rejected(name: str) -> None:
     with pytest.raises(ValueError, match="lower-case words with hyphens"):
         ConfigurableFeatureToggle.bind(MappingConfigurationSource({}), [name])
@@ -201,3 +204,38 @@ def test_the_id_of_a_subject_is_text() -> None:
 
     with pytest.raises(TypeError, match=r"^subject_id = 5: expected a str$"):
         toggle(state="on").is_enabled("new-pricing", subject_id=wrong)
+
+
+@pytest.mark.parametrize("enabled", ["order", "order.discount", "order.discount.v2"])
+def test_dotted_names_are_independent_features(enabled, monkeypatch, caplog):
+    names = ["order", "order.discount", "order.discount.v2"]
+    monkeypatch.setenv(f"FEATURE_{enabled.replace('.', '_').upper()}_STATE", "on")
+    mapping = MappingConfigurationSource({f"feature.{enabled}.state": "on"})
+
+    for source in (mapping, EnvironmentConfigurationSource()):
+        features = ConfigurableFeatureToggle.bind(source, names)
+        assert list(filter(features.is_enabled, names)) == [enabled]
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("parents", [[], ["order"]])
+@pytest.mark.parametrize(
+    ("key", "problem"),
+    [
+        ("feature.order.discont.state", "unknown feature; did you mean order.discount?"),
+        ("feature.order.discount", "unknown setting; did you mean feature.order.discount.state?"),
+    ],
+)
+def test_a_misspelt_key_of_a_dotted_name_is_rejected(parents, key, problem):
+    source = MappingConfigurationSource({key: "on"})
+
+    with pytest.raises(ConfigurationError) as caught:
+        ConfigurableFeatureToggle.bind(source, [*parents, "order.discount"])
+
+    assert caught.value.problems == (f"{key}: {problem}",)
+
+
+@pytest.mark.parametrize("names", [["a.b", "a-b"], ["a", "a.state"], ["a.allow.all", "a"]])
+def test_names_whose_settings_would_collide_are_rejected(names):
+    with pytest.raises(ValueError, match="rename one of them"):
+        ConfigurableFeatureToggle.bind(MappingConfigurationSource({}), names)

@@ -205,3 +205,32 @@ def test_an_observer_is_notified_before_an_operation() -> None:
     order.record_operation(OrderOperations.PAY)
 
     assert seen == [0]
+
+
+def test_every_registry_accepts_new_and_delete() -> None:
+    order = Order(id="1")
+    order.record_operation(OrderOperations.NEW)
+    order.collect_event(a_payment())
+    order.collect_event(a_payment(), operation=OperationRegistry.DELETE)
+
+    assert causes(order) == ["NEW", "DELETE"]
+
+
+def test_a_registry_can_reuse_a_built_in_name_or_code() -> None:
+    class Own(OperationRegistry):
+        REMOVE = EntityOperation("DELETE", "removed by the customer")
+        NEW = EntityOperation("shop.order.new")
+
+    assert [one.code for one in Own.operations()] == ["DELETE", "shop.order.new"]
+    assert Own.find("DELETE") is Own.REMOVE
+
+
+def test_a_built_in_operation_does_not_hide_that_of_a_mixin() -> None:
+    class Shared:
+        NEW = EntityOperation("shop.new")
+
+    class Own(OrderOperations, Shared):
+        pass
+
+    assert Own.NEW is Own.find("shop.new") is Shared.NEW
+    assert OrderOperations.NEW.code == "NEW"

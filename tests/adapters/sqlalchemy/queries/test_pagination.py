@@ -430,3 +430,23 @@ def test_an_invalid_request_is_rejected() -> None:
             by_id().page(unused, PageRequest(), where=wrong)
         with pytest.raises(TypeError, match=r"^where = .*: expected a ColumnElement$"):
             by_id().scroll(unused, limit=1, where=wrong)
+
+
+def test_max_size_limits_pages_and_scrolls(parcels: sa.Engine) -> None:
+    put(parcels, 1, 2, 3)
+    query = OrderedQuery(sa.select(_p.id), Keyset([_p.id]), lambda row: row.id, max_size=2)
+
+    with parcels.connect() as connection:
+        with pytest.raises(ValueError, match=r"^size = 3: must be at most 2$"):
+            query.page(connection, PageRequest(size=3))
+        with pytest.raises(ValueError, match=r"^limit = 3: must be at most 2$"):
+            query.scroll(connection, limit=3)
+        assert not connection.in_transaction()
+        assert query.page(connection, PageRequest(size=2)).rows == (1, 2)
+        assert query.scroll(connection, limit=2).rows == (1, 2)
+
+
+@pytest.mark.parametrize(("size", "error"), [(0, ValueError), ("200", TypeError)])
+def test_an_invalid_max_size_is_rejected(size, error):
+    with pytest.raises(error, match=f"max_size = {size!r}"):
+        OrderedQuery(sa.select(_p.id), Keyset([_p.id]), tuple, max_size=size)
