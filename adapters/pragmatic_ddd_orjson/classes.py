@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import attrs
-from cattrs import ClassValidationError, Converter
+from cattrs import ClassValidationError
 from cattrs.gen import make_dict_structure_fn_from_attrs, make_dict_unstructure_fn_from_attrs
 
 from pragmatic_ddd.domain import Entity
@@ -18,6 +18,7 @@ from pragmatic_ddd_orjson.containers import checked_hooks
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
     ConversionError,
+    HookConverter,
     Hooks,
     Read,
     Tagged,
@@ -31,9 +32,18 @@ from pragmatic_ddd_orjson.hooks import (
     with_arguments,
 )
 from pragmatic_ddd_orjson.members import is_typed_dict, members_of, model_hooks
+from pragmatic_ddd_orjson.schemas import (
+    TAG,
+    Definitions,
+    Describe,
+    Schema,
+    any_of,
+    merged,
+    object_schema,
+)
 
-_TAG, _VALUE = "_type", "_value"
-_UNTAGGED = (str, bool, int, float)
+_VALUE = "_value"
+_UNTAGGED = {str: "string", bool: "boolean", int: "integer", float: "number"}
 
 _Field = Any  # an attribute of attrs, or a field of a dataclass
 
@@ -43,14 +53,13 @@ def has_fields(kind: object) -> bool:
     return isinstance(kind, type) and (attrs.has(kind) or dataclasses.is_dataclass(kind))
 
 
-def class_hooks(annotation: Annotation, converter: Converter) -> Hooks:
+def class_hooks(annotation: Annotation, converter: HookConverter) -> Hooks:
     """Return hooks that convert a class to and from a JSON object with one member per field."""
     owner = origin_of(annotation)
     if is_pydantic_model(owner):
         return _exact_class_hooks(owner, *model_hooks(owner, converter))
     fields = fields_of(annotation)
-    for field in fields:
-        checked_hooks(field.type, converter, f".{field.name}")
+    parts = {one.name: checked_hooks(one.type, converter, f".{one.name}") for one in fields}
     # cattrs names its functions after the arguments; the fields have their types already
     names = {each.__name__: each for each in getattr(owner, "__parameters__", ())}
     write_fields = make_dict_unstructure_fn_from_attrs(fields, owner, converter, names)
@@ -63,10 +72,18 @@ def class_hooks(annotation: Annotation, converter: Converter) -> Hooks:
                 return field.at(f".{name}")
         return written
 
-    return _exact_class_hooks(owner, write_exact, read_fields)
+    def describe(definitions: Definitions) -> Schema:
+        return object_schema(
+            {name: hooks.describe(definitions) for name, hooks in parts.items()},
+            (field.name for field in fields if field.default is attrs.NOTHING),
+        )
+
+    return _exact_class_hooks(owner, write_exact, read_fields, describe)
 
 
-def _exact_class_hooks(owner: type, write_exact: Write, read_fields: Read) -> Hooks:
+def _exact_class_hooks(
+    owner: type, write_exact: Write, read_fields: Read, describe: Describe
+) -> Hooks:
     # Writing takes one stack frame more than reading, so what was written can be read back.
     def write(value: object) -> object:
         if type(value) is owner:
@@ -84,7 +101,7 @@ def _exact_class_hooks(owner: type, write_exact: Write, read_fields: Read) -> Ho
             failure = first_read_error(error)
         raise failure  # outside the handler, so the errors of the other fields are not kept
 
-    return Hooks(write, read)
+    return Hooks(write, read, describe)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -163,7 +180,7 @@ def _subclass_error(owner: type, kind: type) -> ConversionError:
     )
 
 
-def union_hooks(arguments: tuple[Annotation, ...], converter: Converter) -> Hooks:
+def union_hooks(arguments: tuple[Annotation, ...], converter: HookConverter) -> Hooks:
     """Return the hooks for a union.
 
     ``X | None`` needs no tag. Values of a union such as ``Card | Transfer`` are written as::
@@ -176,18 +193,18 @@ def union_hooks(arguments: tuple[Annotation, ...], converter: Converter) -> Hook
     """
     others = [each for each in arguments if each is not type(None)]
     if len(others) == 1:
-        write = converter.get_unstructure_hook(others[0])
-        hooks = Hooks(write, converter.get_structure_hook(others[0]))
+        hooks = converter.hooks(others[0])
     else:
         hooks = _tagged_hooks([_member(each, converter) for each in others])
     return hooks if len(others) == len(arguments) else _optional_hooks(hooks, others[0])
 
 
 def _optional_hooks(hooks: Hooks, annotation: Annotation) -> Hooks:
-    write, read = hooks
+    write, read, describe = hooks
     return Hooks(
         lambda value: None if value is None else write(value),
         lambda raw, _: None if raw is None else read(raw, annotation),
+        lambda definitions: any_of([describe(definitions), {"type": "null"}]),
     )
 
 
@@ -212,50 +229,70 @@ def _tagged_hooks(members: list[tuple[type, Hooks]]) -> Hooks:
     def read(raw: Any, _: object) -> object:  # noqa: ANN401  # parsed JSON
         if type(raw) in _UNTAGGED and type(raw) in by_kind:
             return by_kind[type(raw)].read({_VALUE: raw}, None)
-        if type(raw) is dict and _TAG not in raw:
+        if type(raw) is dict and TAG not in raw:
             raise ConversionError(
-                f"expected an object whose {_TAG} is {expected}, got one without it"
+                f"expected an object whose {TAG} is {expected}, got one without it"
             )
-        tag = raw.get(_TAG) if type(raw) is dict else raw
+        tag = raw.get(TAG) if type(raw) is dict else raw
         if type(raw) is dict and isinstance(tag, str) and tag in by_tag:
             return by_tag[tag].read(raw, None)
         raise unexpected(tag, expected)
 
-    return Hooks(write, read)
+    return Hooks(
+        write, read, lambda definitions: any_of(one.describe(definitions) for _, one in members)
+    )
 
 
-def _member(annotation: Annotation, converter: Converter) -> tuple[type, Hooks]:
+def _member(annotation: Annotation, converter: HookConverter) -> tuple[type, Hooks]:
     """Return the class of a union member, and hooks that add its tag."""
     kind = origin_of(unwrap(annotation))
     if not isinstance(kind, type):
         raise ConversionError(f"{annotation!r} cannot be part of a union")
-    write = converter.get_unstructure_hook(annotation)
-    read = converter.get_structure_hook(annotation)
+    write, read, describe = converter.hooks(annotation)
     if is_typed_dict(kind):
         kind = dict
-    # A model is written as a string if it has a TextFormat. Its fields cannot clash with the tag.
-    if is_pydantic_model(kind) and kind not in getattr(converter, "scalar_types", ()):
-        return kind, Hooks(lambda value: _with_fields(kind, write(value)), read)
-    if has_fields(kind):
-        if any(field.name == _TAG for field in fields_of(unwrap(annotation))):
+    # A class is written as a string if it has a TextFormat.
+    if (has_fields(kind) or is_pydantic_model(kind)) and kind not in converter.scalar_types:
+        if has_fields(kind) and any(one.name == TAG for one in fields_of(unwrap(annotation))):
             raise ConversionError(
-                f"{kind.__name__}.{_TAG} conflicts with the union's tag: rename the field"
+                f"{kind.__name__}.{TAG} conflicts with the union's tag: rename the field"
             )
-        return kind, Hooks(lambda value: _with_fields(kind, write(value)), read)
+        return kind, Hooks(
+            lambda value: _with_fields(kind, write(value)),
+            read,
+            lambda definitions: merged(_tag_schema(kind), describe(definitions)),
+        )
 
     def read_value(raw: dict[str, object], _: object) -> object:
         if _VALUE not in raw:
             raise ConversionError(f"{_VALUE} is missing")
         return read(raw[_VALUE], annotation)
 
-    return kind, Hooks(lambda value: _with_value(kind, write(value)), read_value)
+    return kind, Hooks(
+        lambda value: _with_value(kind, write(value)),
+        read_value,
+        lambda definitions: _value_schema(kind, describe(definitions)),
+    )
 
 
 def _with_fields(kind: type, written: Any) -> object:  # noqa: ANN401  # a dict or an error
-    return {_TAG: kind.__name__, **written} if type(written) is dict else written
+    return {TAG: kind.__name__, **written} if type(written) is dict else written
 
 
 def _with_value(kind: type, written: object) -> object:
     if isinstance(written, ConversionError) or (type(written) is kind and kind in _UNTAGGED):
         return written
-    return Tagged({_TAG: kind.__name__, _VALUE: written})
+    return Tagged({TAG: kind.__name__, _VALUE: written})
+
+
+def _tag_schema(kind: type) -> Schema:
+    return object_schema({TAG: {"type": "string", "enum": [kind.__name__]}}, [TAG])
+
+
+def _value_schema(kind: type, schema: Schema) -> Schema:
+    """Return the schema of what ``_with_value`` returns."""
+    tagged = merged(_tag_schema(kind), object_schema({_VALUE: schema}, [_VALUE]))
+    if kind not in _UNTAGGED:
+        return tagged
+    is_always_untagged = schema["type"] == _UNTAGGED[kind]
+    return schema if is_always_untagged else any_of([{"type": _UNTAGGED[kind]}, tagged])

@@ -6,12 +6,12 @@ from operator import eq
 from typing import Any
 
 import attrs
-from cattrs import Converter
 
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
     ConversionError,
     Entries,
+    HookConverter,
     Hooks,
     Write,
     exact_hooks,
@@ -19,6 +19,7 @@ from pragmatic_ddd_orjson.hooks import (
     unexpected,
 )
 from pragmatic_ddd_orjson.scalars import SCALARS
+from pragmatic_ddd_orjson.schemas import Definitions, Schema, fixed
 
 CONTAINERS = (list, tuple, set, frozenset, dict)
 
@@ -30,7 +31,7 @@ class Key:
     annotation: Annotation
 
 
-def container_hooks(annotation: Annotation, converter: Converter) -> Hooks:
+def container_hooks(annotation: Annotation, converter: HookConverter) -> Hooks:
     """Return the hooks for a container type such as ``list[int]`` or ``dict[str, int]``."""
     kind, arguments = origin_of(annotation), typing.get_args(annotation)
     if kind is dict:
@@ -40,17 +41,16 @@ def container_hooks(annotation: Annotation, converter: Converter) -> Hooks:
     return _items_hooks(converter, kind, arguments[0] if arguments else Any)
 
 
-def checked_hooks(annotation: Annotation, converter: Converter, segment: str) -> Hooks:
+def checked_hooks(annotation: Annotation, converter: HookConverter, segment: str) -> Hooks:
     """Return the hooks for a nested type, adding ``segment`` to the path of any error."""
     try:
-        write = converter.get_unstructure_hook(annotation)
-        return Hooks(write, converter.get_structure_hook(annotation))
+        return converter.hooks(annotation)
     except ConversionError as error:
         raise error.at(segment)  # noqa: B904  # re-raises the same error
 
 
-def _items_hooks(converter: Converter, kind: type[Any], item: Annotation) -> Hooks:
-    write_item, read_item = checked_hooks(item, converter, "[]")
+def _items_hooks(converter: HookConverter, kind: type[Any], item: Annotation) -> Hooks:
+    write_item, read_item, describe_item = checked_hooks(item, converter, "[]")
 
     def write(value: Iterable[object]) -> object:
         written = _written_items(map(write_item, value))
@@ -66,7 +66,10 @@ def _items_hooks(converter: Converter, kind: type[Any], item: Annotation) -> Hoo
             raise
         return items if kind is list else kind(items)
 
-    return exact_hooks(kind, write, list, read)
+    def describe(definitions: Definitions) -> Schema:
+        return {"type": "array", "items": describe_item(definitions)}
+
+    return exact_hooks(kind, write, list, read, describe)
 
 
 def _written_items(results: Iterable[object]) -> list[object] | ConversionError:
@@ -78,7 +81,7 @@ def _written_items(results: Iterable[object]) -> list[object] | ConversionError:
     return items
 
 
-def _fixed_tuple_hooks(converter: Converter, items: tuple[Annotation, ...]) -> Hooks:
+def _fixed_tuple_hooks(converter: HookConverter, items: tuple[Annotation, ...]) -> Hooks:
     parts = [checked_hooks(each, converter, f"[{i}]") for i, each in enumerate(items)]
 
     def write(value: tuple[object, ...]) -> object:
@@ -98,12 +101,16 @@ def _fixed_tuple_hooks(converter: Converter, items: tuple[Annotation, ...]) -> H
             raise
         return tuple(row)
 
-    return exact_hooks(tuple, write, list, read)
+    def describe(definitions: Definitions) -> Schema:
+        row = {"items": [part.describe(definitions) for part in parts]} if parts else {}
+        return {"type": "array", **row, "minItems": len(parts), "maxItems": len(parts)}
+
+    return exact_hooks(tuple, write, list, read, describe)
 
 
-def _dict_hooks(converter: Converter, key: Annotation, item: Annotation) -> Hooks:
-    write_key, read_key = checked_hooks(Key(key), converter, "[key]")
-    write_item, read_item = checked_hooks(item, converter, "[]")
+def _dict_hooks(converter: HookConverter, key: Annotation, item: Annotation) -> Hooks:
+    write_key, read_key, describe_key = checked_hooks(Key(key), converter, "[key]")
+    write_item, read_item, describe_item = checked_hooks(item, converter, "[]")
 
     def read(raw: dict[str, object], _: object) -> object:
         entries = {}
@@ -115,7 +122,16 @@ def _dict_hooks(converter: Converter, key: Annotation, item: Annotation) -> Hook
                 raise
         return entries
 
-    return exact_hooks(dict, lambda value: _entries(value, write_key, write_item), dict, read)
+    def describe(definitions: Definitions) -> Schema:
+        return {
+            "type": "object",
+            "propertyNames": describe_key(definitions),
+            "additionalProperties": describe_item(definitions),
+        }
+
+    return exact_hooks(
+        dict, lambda value: _entries(value, write_key, write_item), dict, read, describe
+    )
 
 
 def _sorted(items: list[Any]) -> object:
@@ -156,4 +172,6 @@ def _write_plain(value: Any) -> object:  # noqa: ANN401  # any value
 
 
 # Untyped fields accept only the exact JSON types, not their subclasses.
-PLAIN: dict[Any, Hooks] = dict.fromkeys((Any, object), Hooks(_write_plain, lambda raw, _: raw))
+PLAIN: dict[Any, Hooks] = dict.fromkeys(
+    (Any, object), Hooks(_write_plain, lambda raw, _: raw, fixed())
+)

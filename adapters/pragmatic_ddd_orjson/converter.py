@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 import attrs
-from cattrs import Converter
 
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.domain.model import is_pydantic_model
@@ -24,14 +23,17 @@ from pragmatic_ddd_orjson.containers import CONTAINERS, PLAIN, Key, container_ho
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
     ConversionError,
+    HookConverter,
     Hooks,
     first_write_error,
+    is_type_alias,
     origin_of,
     unwrap,
 )
 from pragmatic_ddd_orjson.limits import TOO_DEEP
 from pragmatic_ddd_orjson.members import is_typed_dict, typed_dict_hooks, url_hooks
 from pragmatic_ddd_orjson.scalars import KEYS, SCALARS, enum_hooks, literal_hooks, text_hooks
+from pragmatic_ddd_orjson.schemas import Definitions, Schema
 
 T = TypeVar("T")
 
@@ -55,7 +57,7 @@ class TextFormat:
         check_synchronous("TextFormat.read", self.read)
 
 
-class ValueCodecs(Converter):
+class ValueCodecs(HookConverter):
     """A strict, thread-safe cattrs converter.
 
     Args:
@@ -139,7 +141,8 @@ class ValueCodecs(Converter):
         try:
             # A placeholder for recursive types, such as a tree node.
             self._hooks[annotation] = _forward_hooks(made)
-            made.append(self._make(unwrap(annotation)))
+            hooks = self._make(unwrap(annotation))
+            made.append(_named(annotation, hooks) if is_type_alias(annotation) else hooks)
         except BaseException:  # even an interrupt must not leave the placeholder in the cache
             self._hooks = dict(self._base_hooks)  # other cached hooks may refer to the failed one
             raise
@@ -158,7 +161,7 @@ class ValueCodecs(Converter):
             return literal_hooks(arguments)
         if owner in CONTAINERS:
             return container_hooks(annotation, self)
-        return self._class(annotation, owner)
+        return _named(annotation, self._class(annotation, owner))
 
     def _key(self, annotation: Annotation) -> Hooks:
         if annotation in self._keys:
@@ -200,6 +203,14 @@ def _value_error(error: ConversionError) -> ValueError:
     return ValueError(": ".join(filter(None, (error.path.removeprefix("."), error.reason))))
 
 
+def _named(annotation: Annotation, hooks: Hooks) -> Hooks:
+    """Add a title to the schema of a class or a type alias. Only these can be recursive."""
+    title = origin_of(annotation).__name__
+    return hooks._replace(
+        describe=lambda definitions: definitions.named(annotation, title, hooks.describe)
+    )
+
+
 def _forward_hooks(made: list[Hooks]) -> Hooks:
     def write(value: object) -> object:
         return made[0].write(value)
@@ -207,4 +218,7 @@ def _forward_hooks(made: list[Hooks]) -> Hooks:
     def read(raw: object, kind: object) -> object:
         return made[0].read(raw, kind)
 
-    return Hooks(write, read)
+    def describe(definitions: Definitions) -> Schema:
+        return made[0].describe(definitions)
+
+    return Hooks(write, read, describe)

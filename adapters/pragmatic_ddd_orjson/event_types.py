@@ -21,6 +21,22 @@ from pragmatic_ddd_orjson.hooks import ConversionError
 Upcaster = Callable[[dict[str, Any]], dict[str, Any]]
 
 
+class MissingUpcastersError(EventTypeError):
+    """Some older versions cannot be read.
+
+    Attributes:
+        missing: Each class and version without an upcaster.
+    """
+
+    def __init__(self, missing: list[tuple[type[DomainEvent], int]]) -> None:
+        super().__init__(missing)
+        self.missing = missing
+
+    def __str__(self) -> str:
+        names = (f"{one.__qualname__} from version {version}" for one, version in self.missing)
+        return f"missing upcasters: {', '.join(names)}"
+
+
 @attrs.define(init=False)
 class EventTypeRegistry:
     """The event classes that this process can deserialize. Populate it at startup.
@@ -44,6 +60,11 @@ class EventTypeRegistry:
     def __init__(self, *event_types: type[DomainEvent], codecs: ValueCodecs | None = None) -> None:
         self.__attrs_init__(ValueCodecs() if codecs is None else codecs)
         self.register(*event_types)
+
+    @property
+    def event_types(self) -> tuple[type[DomainEvent], ...]:
+        """The registered classes, in order of registration."""
+        return tuple(dict.fromkeys(self._types.values()))
 
     def register(self, *event_types: type[DomainEvent]) -> None:
         """Register classes under their names and aliases.
@@ -105,13 +126,13 @@ class EventTypeRegistry:
             EventTypeError: Upcasters are missing. The message lists all of them.
         """
         missing = [
-            f"{event_type.__qualname__} from version {version}"
-            for event_type in dict.fromkeys(self._types.values())
+            (event_type, version)
+            for event_type in self.event_types
             for version in range(1, event_type.event_version)
             if (event_type, version) not in self._upcasters
         ]
         if missing:
-            raise EventTypeError(f"missing upcasters: {', '.join(missing)}")
+            raise MissingUpcastersError(missing)
 
     def check_writable(self, event_type: type[DomainEvent]) -> None:
         """Check that events of a class would not be decoded as a different class.

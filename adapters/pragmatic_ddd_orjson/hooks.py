@@ -4,13 +4,16 @@ A reader raises a ``ConversionError`` and a writer returns one. Each container s
 error and adds its part of the path, so rejecting a value costs no more than accepting it.
 """
 
+import abc
 import datetime as dt
 import reprlib
 import typing
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, Self
 
-from cattrs import ClassValidationError
+from cattrs import ClassValidationError, Converter
+
+from pragmatic_ddd_orjson.schemas import Describe
 
 # A class or a ``typing`` construct; they have no common static type.
 Annotation = Any
@@ -29,18 +32,34 @@ _PYDANTIC_ALIASES = {
 
 
 class Hooks(NamedTuple):
-    """The writer and reader of one type.
+    """The writer, reader and schema of one type.
 
     Attributes:
         write: Converts a value to JSON-compatible data, or returns a ``ConversionError``.
         read: Converts parsed JSON and its annotation to a value.
+        describe: Returns the JSON Schema of what ``write`` returns and ``read`` requires.
     """
 
     write: Write
     read: Read
+    describe: Describe
 
 
-def exact_hooks(kind: type, write: Write, raw_kind: type, read: Read) -> Hooks:
+class HookConverter(Converter, abc.ABC):
+    """A cattrs converter that provides the hooks of nested types.
+
+    Attributes:
+        scalar_types: The types that contain no other type, including those with a ``TextFormat``.
+    """
+
+    scalar_types: frozenset[Annotation]
+
+    @abc.abstractmethod
+    def hooks(self, annotation: Annotation) -> Hooks:
+        """Return the hooks for an annotation, or raise ``ConversionError``."""
+
+
+def exact_hooks(kind: type, write: Write, raw_kind: type, read: Read, describe: Describe) -> Hooks:
     """Return hooks that accept only values of exactly ``kind`` and JSON of ``raw_kind``."""
 
     def write_exact(value: object) -> object:
@@ -51,7 +70,7 @@ def exact_hooks(kind: type, write: Write, raw_kind: type, read: Read) -> Hooks:
             return read(raw, annotation)
         raise unexpected(raw, kind.__name__)
 
-    return Hooks(write_exact, read_exact)
+    return Hooks(write_exact, read_exact, describe)
 
 
 class ConversionError(Exception):
@@ -119,6 +138,11 @@ def origin_of(annotation: Annotation) -> Annotation:
     return annotation if origin is None else origin
 
 
+def is_type_alias(annotation: Annotation) -> bool:
+    """Return whether it was declared by a ``type`` statement, which needs Python 3.12."""
+    return type(annotation).__name__ == "TypeAliasType"
+
+
 def unwrap(annotation: Annotation) -> Annotation:
     """Return the type behind ``Annotated``, ``Final``, a ``NewType`` or a ``type`` statement."""
     while True:
@@ -126,7 +150,7 @@ def unwrap(annotation: Annotation) -> Annotation:
             annotation = typing.get_args(annotation)[0]
         elif isinstance(annotation, typing.NewType):
             annotation = annotation.__supertype__
-        elif type(annotation).__name__ == "TypeAliasType":  # from Python 3.12
+        elif is_type_alias(annotation):
             annotation = annotation.__value__
         elif isinstance(annotation, type):
             return _PYDANTIC_ALIASES.get((annotation.__module__, annotation.__name__), annotation)

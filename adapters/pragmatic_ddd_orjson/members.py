@@ -11,13 +11,12 @@ import typing
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from cattrs import Converter
-
 from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd_orjson.containers import checked_hooks
 from pragmatic_ddd_orjson.hooks import (
     Annotation,
     ConversionError,
+    HookConverter,
     Hooks,
     exact_hooks,
     origin_of,
@@ -26,6 +25,7 @@ from pragmatic_ddd_orjson.hooks import (
     with_arguments,
 )
 from pragmatic_ddd_orjson.scalars import text_hooks
+from pragmatic_ddd_orjson.schemas import OMITTABLE, Definitions, Schema, object_schema
 
 
 class Member(NamedTuple):
@@ -58,11 +58,11 @@ def members_of(annotation: Annotation) -> list[Member]:
     return _fields(annotation) if is_pydantic_model(annotation) else _keys(annotation)
 
 
-def typed_dict_hooks(annotation: Annotation, converter: Converter) -> Hooks:
+def typed_dict_hooks(annotation: Annotation, converter: HookConverter) -> Hooks:
     """Return the hooks for a ``TypedDict``. A key that it does not declare cannot be written."""
     members = _keys(annotation)
     names = {member.name for member in members}
-    write_members, read_members = _member_hooks(members, converter)
+    write_members, read_members, describe_members = _member_hooks(members, converter)
 
     def write(value: dict[object, object]) -> object:
         for key in value:
@@ -71,10 +71,14 @@ def typed_dict_hooks(annotation: Annotation, converter: Converter) -> Hooks:
                 return ConversionError(problem).at_key(key)
         return write_members(value)
 
-    return exact_hooks(dict, write, dict, read_members)
+    def describe(definitions: Definitions) -> Schema:
+        omittable = [member.name for member in members if not member.is_required]
+        return describe_members(definitions) | ({OMITTABLE: omittable} if omittable else {})
+
+    return exact_hooks(dict, write, dict, read_members, describe)
 
 
-def model_hooks(model: Annotation, converter: Converter) -> Hooks:
+def model_hooks(model: Annotation, converter: HookConverter) -> Hooks:
     """Return the hooks for the fields of a pydantic model.
 
     Reading runs the model's validators. Writing runs them too, and rejects a value that they would
@@ -83,7 +87,7 @@ def model_hooks(model: Annotation, converter: Converter) -> Hooks:
     Raises:
         ConversionError: A field cannot be restored from a payload.
     """
-    write_members, read_members = _member_hooks(_fields(model), converter)
+    write_members, read_members, describe = _member_hooks(_fields(model), converter)
     _check_schema(model, model.__pydantic_core_schema__)
     names = tuple(model.model_fields)
 
@@ -98,7 +102,7 @@ def model_hooks(model: Annotation, converter: Converter) -> Hooks:
         except ConversionError as error:
             return error
 
-    return Hooks(write, lambda raw, kind: _validated(model, read_members(raw, kind)))
+    return Hooks(write, lambda raw, kind: _validated(model, read_members(raw, kind)), describe)
 
 
 def url_hooks(kind: Annotation) -> Hooks | None:
@@ -109,9 +113,18 @@ def url_hooks(kind: Annotation) -> Hooks | None:
     return text_hooks(kind, str, kind) if is_url else None
 
 
-def _member_hooks(members: list[Member], converter: Converter) -> Hooks:
+def _member_hooks(members: list[Member], converter: HookConverter) -> Hooks:
     parts = [(one, checked_hooks(one.type, converter, f".{one.name}")) for one in members]
-    return Hooks(functools.partial(_write_members, parts), functools.partial(_read_members, parts))
+
+    def describe(definitions: Definitions) -> Schema:
+        return object_schema(
+            {member.name: hooks.describe(definitions) for member, hooks in parts},
+            (member.name for member in members if member.is_required),
+        )
+
+    return Hooks(
+        functools.partial(_write_members, parts), functools.partial(_read_members, parts), describe
+    )
 
 
 def _write_members(parts: list[tuple[Member, Hooks]], values: Mapping[str, object]) -> object:

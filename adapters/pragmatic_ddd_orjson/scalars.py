@@ -20,6 +20,7 @@ instant, although ``==`` is false for times that a DST transition repeats or ski
 import base64
 import datetime as dt
 import enum
+import functools
 import math
 import operator
 import re
@@ -29,9 +30,12 @@ from decimal import Decimal
 from typing import Any
 
 from pragmatic_ddd_orjson.hooks import ConversionError, Hooks, unexpected
+from pragmatic_ddd_orjson.schemas import BITS, Definitions, Schema, fixed
 
 _MAX_SAFE_INTEGER = 2**53 - 1
 _INTEGER = re.compile(r"-?[0-9]+")
+_DIGITS = f"^{_INTEGER.pattern}$"
+_JSON_TYPES = {str: "string", bool: "boolean", int: "integer", float: "number", type(None): "null"}
 _SECONDS = re.compile(r"(-?)PT([0-9]+)(?:\.([0-9]{1,6}))?S")
 
 
@@ -40,6 +44,8 @@ def text_hooks(
     write: Callable[[Any], str],
     read: Callable[[str], Any],
     equal: Callable[[Any, Any], bool] = operator.eq,
+    *,
+    form: str | None = None,
 ) -> Hooks:
     """Return the hooks for a class with a lossless string representation.
 
@@ -48,6 +54,7 @@ def text_hooks(
         write: Converts a value to a string, or raises ``ValueError``.
         read: Converts the string back to an equal value, or raises ``ValueError``.
         equal: Compares a subclass instance with its round-tripped value.
+        form: The ``format`` in its schema. By default it is named after the class.
     """
     invalid = (
         f"expected a valid {kind.__name__}{' with a time zone' if kind is dt.datetime else ''}"
@@ -74,7 +81,7 @@ def text_hooks(
                 f"{raw[:60]!r:.60} is not a valid {kind.__name__}{detail}", redacted=invalid
             ) from error
 
-    return Hooks(write_text, read_text)
+    return Hooks(write_text, read_text, fixed(type="string", format=form or f"x-{kind.__name__}"))
 
 
 def _exact_hooks(kind: type) -> Hooks:
@@ -86,7 +93,7 @@ def _exact_hooks(kind: type) -> Hooks:
             return raw
         raise unexpected(raw, kind.__name__)
 
-    return Hooks(write, read)
+    return Hooks(write, read, fixed(type=_JSON_TYPES[kind]))
 
 
 def _write_int(value: object) -> object:
@@ -173,28 +180,37 @@ def _read_bytes(text: str) -> bytes:
 
 TEXTS: dict[Any, Hooks] = {
     str: _exact_hooks(str),
-    Decimal: text_hooks(Decimal, lambda v: str(_finite(v)), lambda text: _finite(Decimal(text))),
+    Decimal: text_hooks(
+        Decimal, lambda v: str(_finite(v)), lambda text: _finite(Decimal(text)), form="decimal"
+    ),
     dt.datetime: text_hooks(
         dt.datetime,
         lambda value: _aware(value).isoformat(),
         lambda text: _aware(dt.datetime.fromisoformat(text)),
         _is_same_moment,
+        form="date-time",
     ),
-    dt.date: text_hooks(dt.date, dt.date.isoformat, dt.date.fromisoformat),
-    dt.time: text_hooks(dt.time, _write_time, dt.time.fromisoformat),
-    dt.timedelta: text_hooks(dt.timedelta, _write_timedelta, _read_timedelta),
-    uuid.UUID: text_hooks(uuid.UUID, str, uuid.UUID),
+    dt.date: text_hooks(dt.date, dt.date.isoformat, dt.date.fromisoformat, form="date"),
+    # The standard format "time" requires an offset, and "duration" has no sign or fraction.
+    dt.time: text_hooks(dt.time, _write_time, dt.time.fromisoformat, form="iso-time"),
+    dt.timedelta: text_hooks(dt.timedelta, _write_timedelta, _read_timedelta, form="iso-duration"),
+    uuid.UUID: text_hooks(uuid.UUID, str, uuid.UUID, form="uuid"),
 }
 SCALARS: dict[Any, Hooks] = {
     **TEXTS,
     bool: _exact_hooks(bool),
-    int: Hooks(_write_int, _read_int),
-    float: Hooks(_write_float, _read_float),
-    bytes: text_hooks(bytes, lambda value: base64.b64encode(value).decode(), _read_bytes),
+    int: Hooks(_write_int, _read_int, fixed(type=["integer", "string"], pattern=_DIGITS)),
+    float: Hooks(_write_float, _read_float, fixed(type=["number", "string"], pattern=_DIGITS)),
+    bytes: text_hooks(
+        bytes, lambda value: base64.b64encode(value).decode(), _read_bytes, form="byte"
+    ),
     None: _exact_hooks(type(None)),
     type(None): _exact_hooks(type(None)),
 }
-KEYS: dict[Any, Hooks] = {**TEXTS, int: Hooks(_write_digits, _read_int)}
+KEYS: dict[Any, Hooks] = {
+    **TEXTS,
+    int: Hooks(_write_digits, _read_int, fixed(type="string", pattern=_DIGITS)),
+}
 
 
 def enum_hooks(kind: type[enum.Enum], *, as_keys: bool = False) -> Hooks:
@@ -242,7 +258,12 @@ def _choice_hooks(encoded: dict[tuple[type, object], object], name: str) -> Hook
         except (KeyError, TypeError):
             raise unexpected(raw, name) from None
 
-    return Hooks(write, read)
+    def describe(_: Definitions) -> Schema:
+        values = [each for kind, each in choices if kind in _JSON_TYPES]
+        kinds = {_JSON_TYPES[type(each)] for each in values}
+        return {"type": kinds.pop(), "enum": values} if len(kinds) == 1 else {"enum": values}
+
+    return Hooks(write, read, describe)
 
 
 def _flag_hooks(kind: type[enum.Flag]) -> Hooks:
@@ -263,4 +284,13 @@ def _flag_hooks(kind: type[enum.Flag]) -> Hooks:
                 str(error), redacted=f"expected a valid {kind.__name__}"
             ) from error
 
-    return Hooks(write, read)
+    def describe(definitions: Definitions) -> Schema:
+        schema = number.describe(definitions)
+        mask = functools.reduce(operator.or_, (one.value for one in kind.__members__.values()), 0)
+        try:
+            kind(1 << mask.bit_length())  # an IntFlag accepts unknown bits
+        except (TypeError, ValueError):
+            schema[BITS] = [bit for bit in range(mask.bit_length()) if mask >> bit & 1]
+        return schema
+
+    return Hooks(write, read, describe)

@@ -15,6 +15,7 @@ from pragmatic_ddd_orjson.converter import reportable
 from pragmatic_ddd_orjson.event_types import EventTypeRegistry
 from pragmatic_ddd_orjson.hooks import ConversionError, first_write_error
 from pragmatic_ddd_orjson.limits import TOO_DEEP, exceeds_size
+from pragmatic_ddd_orjson.schemas import document
 
 # orjson reports a failed allocation as invalid JSON. The wording depends on its version.
 _OUT_OF_MEMORY = re.compile(r"\bmemory\b")
@@ -83,6 +84,19 @@ class OrjsonEventSerializer:
 
     def knows(self, event_type: str) -> bool:
         return self.registry.knows(event_type)
+
+    def schema_of(self, event_class: type[DomainEvent]) -> dict[str, Any]:
+        """Return the JSON Schema (draft-07) of an event's payload. Added in 0.3.
+
+        ``required`` lists the fields without a default. Recursive types are in ``definitions``,
+        and all others are described in place. Validators are not described.
+
+        Raises:
+            EventTypeError: It is not a named event class, or a field has an unsupported type.
+        """
+        codecs = self.registry.codecs
+        EventTypeRegistry(event_class, codecs=codecs)  # validates a class that is not registered
+        return document(codecs.hooks(event_class).describe)
 
     def _too_deep(self, event: DomainEvent) -> ConversionError | None:
         """Return the error of the field that is nested too deeply to be written."""

@@ -1,0 +1,209 @@
+"""``pragmatic-ddd events lock`` and ``events check``: protection against breaking changes."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import attrs
+import typer
+
+from pragmatic_ddd_cli import options
+from pragmatic_ddd_cli.targets import required_application
+from pragmatic_ddd_cli.terminal import (
+    FAILURE,
+    SUCCESS,
+    USAGE_ERROR,
+    CommandError,
+    print_json,
+    print_line,
+    print_remark,
+)
+from pragmatic_ddd_orjson import OrjsonEventSerializer
+from pragmatic_ddd_orjson.contracts.checker import Break, ContractChecker, Direction
+from pragmatic_ddd_orjson.contracts.lock_file import Lock, format_lock, parse_lock
+from pragmatic_ddd_orjson.event_types import MissingUpcastersError
+
+_DEFAULT_FILE = Path("events.lock.json")
+_HEADINGS = {
+    Direction.STORED: "breaks stored events",
+    Direction.CONSUMERS: "breaks deployed consumers",
+    Direction.PRODUCER: "cannot read the producer's events",
+}
+
+_File = Annotated[Path | None, typer.Option(help=f"The lock file. Default: {_DEFAULT_FILE}.")]
+
+
+def lock(
+    *,
+    file: _File = None,
+    consumers_ready: Annotated[
+        list[str] | None,
+        typer.Option(metavar="EVENT", help="Its consumers can handle the change. Repeatable."),
+    ] = None,
+    forget: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="EVENT", help="Its unreadable schemas are not stored anywhere. Repeatable."
+        ),
+    ] = None,
+    app: options.App = None,
+) -> int:
+    """Record the events' schemas in a file to commit. Rejects breaking changes."""
+    path = file or _DEFAULT_FILE
+    locked = _read(path) if path.exists() else None
+    try:
+        checker = _checker(app, "events lock")
+    except MissingUpcastersError as error:
+        return _report(_missing_upcasters(error, Direction.STORED))
+    breaks = checker.check(locked or {})
+    breaks = _without(breaks, Direction.CONSUMERS, consumers_ready or (), "--consumers-ready")
+    breaks = _without(breaks, Direction.STORED, forget or (), "--forget")
+    if breaks:
+        _report(breaks)
+        raise CommandError(f"{path} was not changed")
+    updated = checker.updated(locked or {}, forget or ())
+    if updated == locked:
+        print_line(f"{path} is up to date")
+        return SUCCESS
+    _write(path, updated)
+    if locked is None:
+        print_line(f"created {path}: commit it")
+        print_remark("a new file has no earlier schemas: if you had one, restore it and lock again")
+    else:
+        print_line(f"updated {path}: {', '.join(_changed(locked, updated))}")
+    return SUCCESS
+
+
+def check(
+    *,
+    file: _File = None,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Also fail if a compatible change is not locked.")
+    ] = False,
+    producer: Annotated[
+        Path | None, typer.Option(help="Check against this lock file of another service.")
+    ] = None,
+    latest: Annotated[
+        bool, typer.Option("--latest", help="Ignore the producer's earlier schemas.")
+    ] = False,
+    app: options.App = None,
+    as_json: options.Json = False,
+) -> int:
+    """Exit with 1 if a change breaks stored events or deployed consumers."""
+    if producer and (file or strict):
+        raise CommandError("--producer cannot be combined with --file or --strict", USAGE_ERROR)
+    if latest and not producer:
+        raise CommandError("--latest needs --producer FILE", USAGE_ERROR)
+    path = producer or file or _DEFAULT_FILE
+    locked = _read(path)
+    try:
+        checker = _checker(app, "events check")
+    except MissingUpcastersError as error:
+        direction = Direction.PRODUCER if producer else Direction.STORED
+        return _report(_missing_upcasters(error, direction), as_json=as_json)
+    if producer is None:
+        unlocked = _changed(locked, checker.updated(locked))
+        return _report(checker.check(locked), unlocked, is_strict=strict, as_json=as_json)
+    if not checker.consumed(locked):
+        raise CommandError(f"{path} has none of this application's events: check their names")
+    if others := checker.absent_from(locked):
+        print_remark(f"not in {path}, so not checked: {', '.join(others)}")
+    return _report(checker.check_producer(locked, is_latest_only=latest), as_json=as_json)
+
+
+def _checker(app: str | None, command: str) -> ContractChecker:
+    try:
+        serializer = required_application(app, command).outbox.encoding.serializer
+    except CommandError as error:
+        cause: BaseException | None = error
+        while cause is not None and not isinstance(cause, MissingUpcastersError):
+            cause = cause.__cause__
+        if cause is None:
+            raise
+        raise cause from None
+    if not isinstance(serializer, OrjsonEventSerializer) or any(
+        getattr(type(serializer), name) is not getattr(OrjsonEventSerializer, name)
+        for name in ("serialize", "deserialize")
+    ):
+        raise CommandError(
+            f"{command} needs the format of OrjsonEventSerializer, got the custom serializer "
+            f"{type(serializer).__name__}: test it by decoding stored payloads instead",
+            USAGE_ERROR,
+        )
+    return ContractChecker(serializer)
+
+
+def _missing_upcasters(error: MissingUpcastersError, direction: Direction) -> list[Break]:
+    return [
+        Break(
+            event.event_type,
+            direction,
+            f"version {version} has no upcaster, so the application cannot start",
+            f"call register_upcaster({event.__name__}, {version}, ...) on an EventTypeRegistry, "
+            "and pass serializer=OrjsonEventSerializer(registry)",
+        )
+        for event, version in error.missing
+    ]
+
+
+def _without(
+    breaks: list[Break], direction: Direction, names: Sequence[str], option: str
+) -> list[Break]:
+    """Remove accepted breaks. An unneeded option is an error, so it cannot stay in a script."""
+    accepted = [one for one in breaks if one.direction is direction and one.event in names]
+    if unneeded := sorted(set(names) - {one.event for one in accepted}):
+        problem = f"{option}: no change to {unneeded[0]!r} {_HEADINGS[direction]}"
+        raise CommandError(problem, USAGE_ERROR)
+    return [one for one in breaks if one not in accepted]
+
+
+def _changed(before: Lock, after: Lock) -> list[str]:
+    return sorted(name for name in before | after if before.get(name) != after.get(name))
+
+
+def _report(
+    breaks: Sequence[Break],
+    unlocked: Sequence[str] = (),
+    *,
+    is_strict: bool = False,
+    as_json: bool = False,
+) -> int:
+    is_ok = not breaks and not (is_strict and unlocked)
+    if as_json:
+        print_json({"ok": is_ok, "breaks": list(map(attrs.asdict, breaks)), "unlocked": unlocked})
+    elif breaks:
+        for one in breaks:
+            print_line(f"{one.event}: {_HEADINGS[one.direction]}: {one.problem}")
+            print_line(f"  fix: {one.fix}")
+    else:
+        print_line("no breaking changes")
+        if unlocked:
+            print_line(f"not locked yet: {', '.join(unlocked)}; run `pragmatic-ddd events lock`")
+    return SUCCESS if is_ok else FAILURE
+
+
+def _read(path: Path) -> Lock:
+    try:
+        return parse_lock(path.read_bytes())
+    except FileNotFoundError:
+        problem = "does not exist: check the path, or create it with `pragmatic-ddd events lock`"
+        raise CommandError(f"{path} {problem}", USAGE_ERROR) from None
+    except OSError as error:
+        raise CommandError(f"cannot read {path}: {error.strerror}", USAGE_ERROR) from None
+    except (ValueError, RecursionError) as error:
+        raise CommandError(f"{path}: {error}", USAGE_ERROR) from None
+
+
+def _write(path: Path, contracts: Lock) -> None:
+    """Replace the file atomically, because it holds schemas that the code no longer has."""
+    target = path.resolve()
+    temporary = target.with_name(f"{target.name}.{os.getpid()}.tmp")
+    try:
+        temporary.write_bytes(format_lock(contracts))
+        temporary.replace(target)
+    except OSError as error:
+        raise CommandError(f"cannot write {path}: {error.strerror}", USAGE_ERROR) from None
+    finally:
+        if temporary.exists():
+            temporary.unlink()

@@ -1,0 +1,1 @@
+"""Event contracts: what ``pragmatic-ddd events lock`` records and ``events check`` compares."""

@@ -1,0 +1,184 @@
+"""Compares an application's event classes with a lock file, and updates the lock."""
+
+import enum
+import json
+from collections.abc import Collection, Iterator
+
+import attrs
+
+from pragmatic_ddd.application.integration_event import IntegrationEvent
+from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd_orjson.contracts.compatibility import mismatches
+from pragmatic_ddd_orjson.contracts.lock_file import Contract, Lock, Revision, canonical
+from pragmatic_ddd_orjson.contracts.samples import samples_of
+from pragmatic_ddd_orjson.serializer import OrjsonEventSerializer
+
+
+class Direction(enum.StrEnum):
+    """Which code cannot read which events."""
+
+    STORED = "stored"  # this code, the events that older code wrote
+    CONSUMERS = "consumers"  # the deployed code, the events that this code writes
+    PRODUCER = "producer"  # this code, the events of another service
+
+
+@attrs.frozen
+class Break:
+    """An incompatibility of one event name, and how to resolve it."""
+
+    event: str
+    direction: Direction
+    problem: str
+    fix: str
+
+
+class ContractChecker:
+    """Checks the classes of one serializer.
+
+    Attributes:
+        written: The current contracts, without integration events, which other services own.
+    """
+
+    def __init__(self, serializer: OrjsonEventSerializer) -> None:
+        self._serializer = serializer
+        self.written: Lock = {}
+        self._readers: dict[str, Revision] = {}
+        for one in serializer.registry.event_types:
+            revision = Revision(one.event_version, canonical(serializer.schema_of(one)))
+            aliases = sorted(set(one.event_aliases) - {one.event_type})
+            self._readers |= dict.fromkeys([one.event_type, *aliases], revision)
+            if not issubclass(one, IntegrationEvent):
+                self.written[one.event_type] = Contract(aliases, [revision])
+
+    def check(self, lock: Lock) -> list[Break]:
+        """Return what this code breaks, in both directions."""
+        breaks = dict.fromkeys([*self._stored_breaks(lock), *self._consumer_breaks(lock)])
+        return sorted(breaks, key=lambda one: one.event)
+
+    def consumed(self, lock: Lock) -> list[str]:
+        """Return all names of the locked events that this code knows under any name."""
+        owners = _owners(lock)
+        known = {owner for name, owner in owners.items() if name in self._readers}
+        return sorted(name for name, owner in owners.items() if owner in known)
+
+    def absent_from(self, lock: Lock) -> list[str]:
+        """Return the events of this code that the lock has under no name."""
+        names = _owners(lock).keys()
+        return sorted(
+            one.event_type
+            for one in self._serializer.registry.event_types
+            if names.isdisjoint([one.event_type, *one.event_aliases])
+        )
+
+    def check_producer(self, lock: Lock, *, is_latest_only: bool) -> list[Break]:
+        """Return why this code cannot read the events that it shares with another service."""
+        owners = _owners(lock)
+        fix = "declare the field as the producer does, or give a missing one a default"
+        breaks = []
+        for name in self.consumed(lock):
+            revisions = lock[name].revisions if name in lock else []
+            for revision in reversed(revisions):
+                is_latest = owners[name] == name and revision is revisions[-1]
+                if is_latest or not is_latest_only:
+                    other = "" if is_latest else "; if such old events cannot arrive, pass --latest"
+                    breaks += [
+                        Break(name, Direction.PRODUCER, problem, (advice or fix) + other)
+                        for problem, advice in self._unreadable(name, revision)
+                    ]
+        distinct: dict[tuple[str, str], Break] = {}
+        for one in breaks:
+            distinct.setdefault((one.event, one.problem), one)
+        return list(distinct.values())
+
+    def updated(self, lock: Lock, forget: Collection[str] = ()) -> Lock:
+        """Add the current schemas, and drop the unreadable ones of the names in ``forget``."""
+        result = {}
+        for name in lock | self.written:
+            revisions = lock[name].revisions if name in lock else []
+            if name in forget:
+                revisions = [one for one in revisions if not any(self._unreadable(name, one))]
+            if name in self.written:
+                (current,) = self.written[name].revisions
+                # A locked revision is kept instead of an equal one, because it may have examples.
+                latest = [one for one in revisions if one == current] or [current]
+                older = [one for one in revisions if one != current]
+                result[name] = Contract(self.written[name].aliases, older + latest)
+            elif revisions:
+                result[name] = Contract([], revisions)
+        return result
+
+    def _stored_breaks(self, lock: Lock) -> Iterator[Break]:
+        fix = "keep the type, give a new field a default, or add a version with an upcaster"
+        for name, owner in _owners(lock).items():
+            if name not in lock and name in self._readers:
+                continue  # an alias from before the first lock has no schema
+            other = f"; if no such event is stored any more, run `events lock --forget {name}`"
+            for revision in lock.get(name, lock[owner]).revisions:
+                for problem, advice in self._unreadable(name, revision):
+                    yield Break(name, Direction.STORED, problem, (advice or fix) + other)
+
+    def _unreadable(self, name: str, revision: Revision) -> Iterator[tuple[str, str | None]]:
+        """Yield each problem, with a fix unless it is a mismatch of fields."""
+        reader, version = self._readers.get(name), revision.version
+        if reader is None:
+            advice = f"add {name!r} to the aliases of the class that should read it"
+            yield "no class has this name or alias", advice
+        elif version > reader.version:
+            problem = f"version {version} is newer than the class's version {reader.version}"
+            yield problem, f"declare version={version}, with upcasters"
+        elif version == reader.version and (found := mismatches(revision.schema, reader.schema)):
+            yield from ((f"version {version}, {one}", None) for one in found)
+        elif revision.examples:
+            if error := self._decoding_error(name, version, revision.examples):
+                yield f"version {version}, {error}", "correct the upcaster, validator or example"
+        elif version < reader.version and (
+            error := self._decoding_error(name, version, samples_of(revision.schema))
+        ):
+            advice = 'correct the upcaster, or add realistic "examples" to the locked revision'
+            yield f"version {version}, {error}", advice
+
+    def _decoding_error(self, name: str, version: int, payloads: Collection[object]) -> str | None:
+        for payload in map(json.dumps, payloads):
+            try:
+                self._serializer.deserialize(
+                    payload.encode(), event_type=name, event_version=version
+                )
+            except EventDeserializationError as error:
+                field = f"field {error.field}: " if error.field else ""
+                return f"{field}{error.reason}, for the sample {payload}"
+        return None
+
+    def _consumer_breaks(self, lock: Lock) -> Iterator[Break]:
+        owners = _owners(lock)
+        for name in lock | self.written:
+            accept = f"then run `events lock --consumers-ready {name}`"
+            for problem, fix in self._consumer_problems(name, lock, owners):
+                yield Break(name, Direction.CONSUMERS, problem, f"{fix}, {accept}")
+
+    def _consumer_problems(
+        self, name: str, lock: Lock, owners: dict[str, str]
+    ) -> Iterator[tuple[str, str]]:
+        if name not in self.written:
+            if owners[name] == name and name not in self._readers:
+                yield "they no longer receive it", "update the consumers that subscribe to it"
+            return
+        (current,) = self.written[name].revisions
+        formers = [one for one in self.written[name].aliases if owners.get(one) == one]
+        for former in formers:
+            if owners.get(name) != former:
+                problem = f"they know it as {former}, and skip the new name"
+                yield problem, f"first deploy consumers that have the alias {name!r}"
+        for owner in [owners[name]] if name in owners else formers:
+            deployed = lock[owner].revisions[-1]
+            if current.version > deployed.version:
+                problem = f"they read up to version {deployed.version}, not {current.version}"
+                yield problem, f"first deploy consumers that read version {current.version}"
+            elif current.version == deployed.version:
+                for problem in mismatches(current.schema, deployed.schema):
+                    yield problem, "first deploy consumers that accept this"
+
+
+def _owners(lock: Lock) -> dict[str, str]:
+    """Map every name and alias to the name under which the locked code writes that event."""
+    aliases = {alias: name for name, contract in lock.items() for alias in contract.aliases}
+    return {name: name for name in lock} | aliases

@@ -1,0 +1,134 @@
+"""Whether the reader of one schema accepts everything that the writer of another produces.
+
+It understands only the schemas that the hooks produce, in which a value's JSON type and tag select
+at most one member of a union.
+"""
+
+import json
+import re
+from collections.abc import Iterator
+
+from pragmatic_ddd_orjson.schemas import BITS, OMITTABLE, REFERENCE_PREFIX, TAG, Schema, merged
+
+
+def mismatches(writer: Schema, reader: Schema) -> list[str]:
+    """Describe each field that the reader may reject."""
+    return list(dict.fromkeys(_Comparison(writer, reader).compare(writer, reader, "")))
+
+
+class _Comparison:
+    def __init__(self, writer: Schema, reader: Schema) -> None:
+        self._writer, self._reader = writer, reader
+        # Ends the recursion. It keeps the schemas alive, so that their ids are not reused.
+        self._compared: dict[tuple[int, int], object] = {}
+
+    def compare(self, writer: Schema, reader: Schema, path: str) -> Iterator[str]:
+        if (id(writer), id(reader)) in self._compared:
+            return
+        self._compared[id(writer), id(reader)] = writer, reader
+        accepted = _alternatives(reader, self._reader)
+        if {} in accepted:
+            return
+        rejected = []
+        for written in _alternatives(writer, self._writer):
+            read = next((one for one in accepted if _accepts(one, written)), None)
+            if read is None:
+                rejected.append(written)
+            elif written.get("type") == "array":
+                yield from self._arrays(written, read, path)
+            elif written.get("type") == "object":
+                yield from self._objects(written, read, path)
+        if rejected:
+            yield f"field {path[1:]}: expected {_names(accepted)}, may get {_names(rejected)}"
+
+    def _arrays(self, writer: Schema, reader: Schema, path: str) -> Iterator[str]:
+        written, read = writer.get("items", []), reader.get("items", [])
+        if isinstance(written, dict):
+            yield from self.compare(written, read, f"{path}[]")
+            return
+        for index, item in enumerate(written):
+            expected = read if isinstance(read, dict) else read[index]
+            yield from self.compare(item, expected, f"{path}[{index}]")
+
+    def _objects(self, writer: Schema, reader: Schema, path: str) -> Iterator[str]:
+        fields, entries = writer.get("properties", {}), writer.get("additionalProperties")
+        for name in reader.get("required", ()):
+            if name not in fields or name in writer.get(OMITTABLE, ()):
+                yield f"field {f'{path}.{name}'[1:]}: is missing and has no default"
+        for name, read in reader.get("properties", {}).items():
+            if (written := fields.get(name, entries)) is not None:
+                yield from self.compare(written, read, f"{path}.{name}")
+        if "propertyNames" in reader:
+            keys = writer.get("propertyNames", {"enum": list(fields)})
+            yield from self.compare(keys, reader["propertyNames"], f"{path}[key]")
+            for written in fields.values() if entries is None else [entries]:
+                yield from self.compare(written, reader["additionalProperties"], f"{path}[]")
+
+
+def _alternatives(schema: Schema, root: Schema) -> list[Schema]:
+    """Split a schema into those of one JSON type or one value."""
+    if "$ref" in schema:
+        name = schema["$ref"].removeprefix(REFERENCE_PREFIX)
+        return _alternatives(root["definitions"][name], root)
+    if "allOf" in schema:
+        tag, fields = schema["allOf"]
+        return [merged(tag, one) for one in _alternatives(fields, root)]
+    if "anyOf" in schema:
+        return [one for member in schema["anyOf"] for one in _alternatives(member, root)]
+    if "enum" in schema:
+        return [{"type": "null"} if one is None else {"const": one} for one in schema["enum"]]
+    if isinstance(schema.get("type"), list):
+        return [schema | {"type": one} for one in schema["type"]]
+    return [schema]
+
+
+def _accepts(reader: Schema, writer: Schema) -> bool:
+    """Compare two alternatives, without their items or members."""
+    if "const" in writer:
+        return _accepts_value(reader, writer["const"])
+    kind = writer.get("type")
+    if kind is None or reader.get("type") not in (kind, "number" if kind == "integer" else kind):
+        return False
+    if BITS in reader and not (BITS in writer and set(writer[BITS]) <= set(reader[BITS])):
+        return False
+    constraints = ("format", "pattern") if kind == "string" else ("maxItems",)
+    is_within = all(reader[key] == writer.get(key) for key in constraints if key in reader)
+    return is_within and _tag(reader) in (None, _tag(writer))
+
+
+def _accepts_value(reader: Schema, value: object) -> bool:
+    if "const" in reader:
+        return json.dumps(reader["const"]) == json.dumps(value)  # 1, 1.0 and true differ
+    if BITS in reader:
+        return type(value) is int and not value & ~sum(1 << bit for bit in reader[BITS])
+    if isinstance(value, str):
+        is_text = reader["type"] == "string" and "format" not in reader
+        return is_text and re.search(reader.get("pattern", ""), value) is not None
+    kinds: dict[type, tuple[str, ...]] = {bool: ("boolean",), int: ("integer", "number")}
+    return reader["type"] in kinds.get(type(value), ("number",))
+
+
+def _tag(schema: Schema) -> str | None:
+    values = schema.get("properties", {}).get(TAG, {}).get("enum", ())
+    return str(values[0]) if len(values) == 1 else None
+
+
+def _names(alternatives: list[Schema]) -> str:
+    names = dict.fromkeys(map(_name, alternatives))
+    if "integer" in names or "number" in names:
+        names.pop("large integer", None)
+    return " or ".join(names)
+
+
+def _name(schema: Schema) -> str:
+    if "const" in schema:
+        return json.dumps(schema["const"], ensure_ascii=False)
+    if BITS in schema:
+        return f"flags {'|'.join(str(1 << bit) for bit in schema[BITS])}"
+    if "maxItems" in schema:
+        return f"array of {schema['maxItems']}"
+    if tag := _tag(schema):
+        return f"object with {TAG} {tag}"
+    if schema.get("type") == "string" and "pattern" in schema:
+        return "large integer"
+    return str(schema.get("format") or schema.get("type", "any value"))

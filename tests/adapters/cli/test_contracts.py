@@ -1,0 +1,279 @@
+"""``pragmatic-ddd events lock`` and ``events check``."""
+
+import enum
+import json
+import sys
+import types
+from decimal import Decimal
+from pathlib import Path
+
+import attrs
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.broadcast import IntegrationEvent
+from pragmatic_ddd.errors import EventDeserializationError, EventTypeError, UnknownEventTypeError
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from tests.adapters.cli.test_commands import cli
+
+__all__ = ["cli"]
+
+pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
+
+FILE = Path("events.lock.json")
+Two = enum.StrEnum("Two", "CARD CASH")
+Three = enum.StrEnum("Three", "CARD CASH WIRE")
+Reordered = enum.StrEnum("Reordered", "CASH CARD")
+Line = attrs.make_class("Line", {"sku": attrs.field(type=str)})
+CountedLine = attrs.make_class("Line", {"count": attrs.field(type=int)}, bases=(Line,))
+VALUES = {
+    str: ["a b"],
+    int: [5],
+    float: [1.5],
+    Decimal: [Decimal("1.5")],
+    int | None: [5, None],
+    list[Line]: [[Line("a")]],
+    list[CountedLine]: [[CountedLine("a", 1)]],
+    **{one: list(one) for one in (Two, Three, Reordered)},
+}
+
+
+class Code:
+    """One release of a service. A field is a type, or a type and its default."""
+
+    serializer_class = OrjsonEventSerializer
+
+    def __init__(
+        self, name="shop.paid", *, version=1, aliases=(), up=None, base=DomainEvent, **fields
+    ):
+        self.types = {key: one[0] if type(one) is tuple else one for key, one in fields.items()}
+        defaults = {key: one[1] for key, one in fields.items() if type(one) is tuple}
+        namespace = {"__annotations__": self.types, **defaults}
+        self.event = type("Paid", (base,), namespace, name=name, version=version, aliases=aliases)
+        self.upcaster = up
+
+    def serializer(self):
+        registry = EventTypeRegistry(self.event)
+        if self.upcaster:
+            registry.register_upcaster(self.event, 1, self.upcaster)
+        return self.serializer_class(registry)
+
+    def app(self):
+        engine = sa.create_engine("sqlite:///missing/shop.db")  # connecting would fail
+        return Application(
+            engine, metadata=sa.MetaData(), events=[self.event], serializer=self.serializer()
+        )
+
+    def reads(self, writer):
+        for index in range(3):
+            values = {key: (VALUES[one] * 3)[index] for key, one in writer.types.items()}
+            event = writer.event(aggregate_id="1", **values)
+            payload = writer.serializer().serialize(event)
+            try:
+                self.serializer().deserialize(
+                    payload, event_type=event.event_type, event_version=event.event_version
+                )
+            except (EventDeserializationError, UnknownEventTypeError):
+                return False
+        return True
+
+
+@pytest.fixture
+def events(cli, monkeypatch):
+    def run(code, words):
+        monkeypatch.setitem(sys.modules, "shop", types.SimpleNamespace(app=code.app))
+        return cli(f"events {words} --app shop:app")
+
+    return run
+
+
+def directions(result):
+    found = {one["direction"] for one in json.loads(result.out)["breaks"]}
+    assert result.code == bool(found)
+    return found
+
+
+def in_cents(raw):
+    return raw | {"cents": raw["a"] * 100}
+
+
+STORED, CONSUMERS, NEITHER = {"stored"}, {"consumers"}, set()
+BOTH = STORED | CONSUMERS
+RENAMED = Code("shop.settled", aliases=("shop.paid",))
+CHANGES = {
+    "removed field": (Code(a=int), Code(), CONSUMERS),
+    "removed field with a default": (Code(a=(int, 0)), Code(), NEITHER),
+    "new field with a default": (Code(), Code(a=(int, 0)), NEITHER),
+    "new required field": (Code(), Code(a=int), STORED),
+    "removed default of a stored field": (Code(a=(int, 0)), Code(a=int), NEITHER),
+    "renamed field": (Code(a=int), Code(b=int), BOTH),
+    "retyped field": (Code(a=int), Code(a=Decimal), BOTH),
+    "widened field": (Code(a=int), Code(a=float), CONSUMERS),
+    "field no longer optional": (Code(a=int | None), Code(a=int), STORED),
+    "new nested field": (Code(a=list[Line]), Code(a=list[CountedLine]), STORED),
+    "removed enum member": (Code(a=Three), Code(a=Two), STORED),
+    "new enum member": (Code(a=Two), Code(a=Three), CONSUMERS),
+    "renamed event": (Code(), Code("shop.settled"), BOTH),
+    "renamed event with an alias": (Code(), RENAMED, CONSUMERS),
+    "renamed event with a deployed alias": (Code(aliases=("shop.settled",)), RENAMED, NEITHER),
+    "version with an upcaster": (Code(a=int), Code(version=2, up=in_cents, cents=int), CONSUMERS),
+    "upcaster that omits a field": (Code(a=int), Code(version=2, up=dict, cents=int), BOTH),
+    "upcaster that fails on null": (Code(a=int | None), Code(version=2, up=in_cents), BOTH),
+    "upcaster that misses a member": (Code(a=Three), Code(version=2, up=dict, a=Two), BOTH),
+    "lowered version": (Code(version=2, up=dict), Code(), STORED),
+}
+
+
+@pytest.mark.parametrize(("old", "new", "expected"), CHANGES.values(), ids=CHANGES)
+def test_the_verdict_matches_what_old_and_new_code_decode(events, old, new, expected):
+    decodes = {"stored": new.reads(old), "consumers": old.reads(new)}
+    events(old, "lock")
+
+    verdict = directions(events(new, "check --json"))
+
+    assert verdict == {name for name, succeeds in decodes.items() if not succeeds} == expected
+
+
+def test_a_version_without_an_upcaster_breaks_stored_events(events):
+    old, new = Code(), Code(version=2)
+    events(old, "lock")
+
+    with pytest.raises(EventTypeError, match="missing upcasters: Paid from version 1"):
+        new.reads(old)
+    assert directions(events(new, "check --json")) == STORED
+    result = events(new, "lock")
+    assert result.code == 1
+    assert "register_upcaster(Paid, 1, ...)" in result.out
+
+
+def test_the_file_does_not_depend_on_order_or_class_names(events):
+    events(Code(a=Two, b=int, aliases=("shop.a", "shop.b")), "lock")
+    events(Code(b=int, a=Reordered, aliases=("shop.b", "shop.a")), "lock --file other.json")
+
+    assert FILE.read_bytes() == Path("other.json").read_bytes()
+
+
+def test_each_direction_of_a_break_must_be_accepted_by_name(events):
+    events(Code(a=int), "lock")
+    before, new = FILE.read_bytes(), Code(a=Decimal)
+
+    result = events(new, "lock --consumers-ready shop.paid")
+    assert "stored events: version 1, field a: expected decimal, may get integer\n" in result.out
+    assert result.code == events(new, "lock --forget shop.paid").code == 1
+    assert FILE.read_bytes() == before
+    assert events(new, "lock --forget shop.paid --consumers-ready shop.paid").code == 0
+    assert events(new, "check --strict").code == 0
+    events(new, "lock --forget shop.paid").assert_error(2, "no change to 'shop.paid' breaks stored")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "options", "third"),
+    [
+        (Code(), Code(a=(int, 0)), "", Code(a=int)),
+        (Code(a=(str, "")), Code(), "", Code(a=(int, 0))),
+        (Code(), RENAMED, "--consumers-ready shop.settled", Code("shop.settled")),
+        (
+            Code(a=int),
+            Code(version=2, up=in_cents, cents=int),
+            "--consumers-ready shop.paid",
+            Code(version=2, up=dict, cents=int),
+        ),
+    ],
+    ids=["removed default", "reused field name", "removed alias", "changed upcaster"],
+)
+def test_earlier_schemas_stay_protected(events, first, second, options, third):
+    events(first, "lock")
+    assert events(second, f"lock {options}").code == 0
+
+    assert (third.reads(first), third.reads(second)) == (False, True)
+    assert directions(events(third, "check --json")) == STORED
+    assert events(third, "lock --forget shop.paid").code == 0
+    (contract,) = json.loads(FILE.read_bytes())["events"].values()
+    assert len(contract["revisions"]) == (1 if options else 2)
+
+
+def test_an_alias_from_before_the_first_lock_is_protected(events):
+    events(RENAMED, "lock")
+
+    assert directions(events(Code("shop.settled"), "check --json")) == STORED
+
+
+def test_only_a_strict_check_fails_on_a_compatible_change(events):
+    events(Code(), "lock")
+
+    result = events(Code(a=(int, 0)), "check --strict")
+
+    assert result.code == 1
+    assert "not locked yet: shop.paid" in result.out
+
+
+def test_examples_replace_the_samples_and_are_kept(events):
+    events(Code(a=str), "lock")
+    new = Code(version=2, up=lambda raw: raw | {"b": raw["a"].split()[1]}, b=str)
+    assert '"examples"' in events(new, "check").out
+    examples = '"examples": [{"aggregate_id": "1", "a": "x y"}]'
+    FILE.write_text(FILE.read_text().replace('"version": 1', f'"version": 1, {examples}'))
+
+    assert events(new, "lock --consumers-ready shop.paid").code == 0
+    assert examples in FILE.read_text()
+    assert directions(events(Code(version=2, up=dict, b=str), "check --json")) == STORED
+
+
+def test_a_consumer_checks_its_classes_against_the_producers_file(events):
+    events(Code(a=Two), "lock")
+    events(Code(a=Two, b=(int, 0)), "lock")
+    check = f"check --json --producer {FILE}"
+    of_a, of_b = Code(base=IntegrationEvent, a=str), Code(base=IntegrationEvent, b=int)
+
+    assert not directions(events(of_a, check))
+    assert directions(events(of_b, check)) == {"producer"}
+    assert not directions(events(of_b, f"{check} --latest"))
+    events(Code("shop.typo"), check).assert_error(1, "none of this application's events")
+    events(Code("shop.new", aliases=("shop.paid",), a=Two), "lock --consumers-ready shop.new")
+    assert "add 'shop.new' to the aliases" in events(of_a, f"{check} --latest").out
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_with_a_bom_and_crlf_reads_like_a_clean_one(events, encoding):
+    events(Code(a=int), "lock")
+    FILE.write_text(FILE.read_text(), encoding=encoding, newline="\r\n")
+
+    assert events(Code(a=int), "lock").out == f"{FILE} is up to date\n"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ('  "events"', '<<<<<<< HEAD\n  "events"', "line 3: unresolved merge conflict"),
+        ('"format": 1,', '"format": 1,,', "line 2: invalid JSON"),
+        ('"format": 1', '"format": 2', "upgrade pragmatic-ddd"),
+        ('"events": {', '"events": {"shop.paid": {},', "'shop.paid' occurs twice"),
+        ('"version": 1', '"version": "1"', "revisions[0].version: expected an integer"),
+        ('"version": 1', '"version": 1, "example": []', "got 'example'"),
+        ('"type": "null"', '"$ref": "other.json"', "$ref: unsupported"),
+    ],
+)
+def test_a_damaged_file_is_reported_and_never_overwritten(events, old, new, message):
+    events(Code(), "lock")
+    FILE.write_text(damaged := FILE.read_text().replace(old, new))
+
+    events(Code(), "lock").assert_error(2, message)
+    assert FILE.read_text() == damaged
+
+
+def test_a_wrong_path_is_an_error(events):
+    events(Code(), "check").assert_error(2, f"{FILE} does not exist")
+    events(Code(), "lock --file missing/a.json").assert_error(2, "cannot write")
+
+
+def test_a_custom_serializer_is_an_error(events):
+    class Reversing(OrjsonEventSerializer):
+        def serialize(self, event):
+            return super().serialize(event)[::-1]
+
+    code = Code()
+    code.serializer_class = Reversing
+
+    events(code, "lock").assert_error(2, "got the custom serializer Reversing")
