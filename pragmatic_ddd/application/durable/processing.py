@@ -158,10 +158,15 @@ class _Attempt:
         except OutboxStoreError as error:
             self.fail(item, error, _waiting(item.delivery))
             return
-        if is_held:
-            self.run([item])
-        else:
-            item.queue.deadline = 0.0
+        queue, finished = item.queue, item.queue.finished
+        if not is_held:
+            queue.deadline = 0.0
+            return
+        self.run([item])
+        if queue.finished == finished and queue.result is None and not queue.unmarked:
+            # Without a result, the next claim would take the recorded start for a crash.
+            expired = ClaimLostError("the lease expired before the handler was called")
+            self.fail(item, expired, _waiting(item.delivery))
 
     def run(self, batch: Sequence[Item]) -> None:
         # Decoded for each call, because a failed one may have changed its events.

@@ -15,6 +15,9 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only
 
 from pragmatic_ddd.application.durable.intake import Intake
+from pragmatic_ddd.application.durable.processing import DeliveryProcessor, Item
+from pragmatic_ddd.application.durable.subscribers import DurableHandler, DurableSubscriber
+from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.errors import (
     ClaimLostError,
     EventDeserializationError,
@@ -195,6 +198,22 @@ def test_a_crash_is_attributed_only_to_the_started_delivery(store, database):
         "a2": False,
         "b1": False,
     }
+
+
+@on_every_database
+def test_a_lease_that_expires_before_the_call_is_not_a_crash(store, database):
+    store.store(events("a1"))
+    claim(store)
+    pass_time(database)
+    (queue,) = claim(store) or claim(store)
+    queue.deadline = 1e-9  # it has passed while the start was being recorded
+    subscriber = DurableSubscriber(name="ship", handlers={"step": DurableHandler(call=pytest.fail)})
+    processor = DeliveryProcessor(store=store, serializer=None, metrics=NoMetrics())
+    processor.process(subscriber, [Item(queue, queue.deliveries[0])])
+    store.release([queue])
+    pass_time(database)
+    (delivery,) = claim(store)[0].deliveries
+    assert (delivery.has_crashed, delivery.attempts) == (False, 0)
 
 
 @on_servers
