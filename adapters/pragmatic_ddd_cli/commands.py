@@ -21,7 +21,17 @@ from pragmatic_ddd.errors import ConfigurationError, MissingDependencyError, Out
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd.ports.deliveries import DeliveryStatus
 from pragmatic_ddd_app import Application
-from pragmatic_ddd_cli import cdc, dead_letters, options, sagas, subscribers, timers, topics, views
+from pragmatic_ddd_cli import (
+    cdc,
+    dead_letters,
+    events,
+    options,
+    sagas,
+    subscribers,
+    timers,
+    topics,
+    views,
+)
 from pragmatic_ddd_cli.changes import Advance, BulkChange
 from pragmatic_ddd_cli.console import console
 from pragmatic_ddd_cli.doctor import doctor
@@ -73,6 +83,7 @@ _cli.add_typer(dead_letters.cli, name="dead-letters")
 _cli.add_typer(subscribers.cli, name="subscribers")
 _cli.add_typer(timers.cli, name="timers")
 _cli.add_typer(sagas.cli, name="sagas")
+_cli.add_typer(events.cli, name="events")
 _cli.add_typer(topics.cli, name="topics")
 _cli.add_typer(cdc.cli, name="cdc")
 _cli.command()(doctor)
@@ -189,7 +200,8 @@ def status(
         backlog = _if_permitted("timers", target.timers.backlog, is_required=check)
         summaries = _if_permitted("sagas", target.sagas(group).summary, is_required=False)
         if durable is not None and target.is_durable:
-            target.require(*target.subscribers().tables[:4])  # durable_saga may need no grant
+            tables = target.subscribers().tables
+            target.require(*tables.of_subscribers, tables.timers)  # durable_saga may need no grant
     if group is not None and not durable:
         raise CommandError(f"found no durable subscriber in group {group!r}")
     if as_json:

@@ -197,6 +197,14 @@ def default_tables(outbox_name: str | None) -> list[sa.Table]:
     return [outbox_table(metadata, name), inbox_table(metadata), watermark_table(metadata)]
 
 
+def required_application(option: str | None, command: str) -> Application[Any]:
+    """Load the application that ``--app`` or the environment names, or raise ``CommandError``."""
+    if not (name := option or os.environ.get(APP_VARIABLE)):
+        problem = f"{command} needs --app MODULE:NAME, which defines the events and the broker"
+        raise CommandError(problem, USAGE_ERROR)
+    return load_application(name)
+
+
 def load_application(text: str) -> Application[Any]:
     """Import ``module:name``, which is an ``Application`` or a factory without arguments.
 

@@ -8,7 +8,7 @@ import typer
 
 from pragmatic_ddd.application.topic_setup import SetupStatus
 from pragmatic_ddd_cli import options
-from pragmatic_ddd_cli.targets import APP_VARIABLE, load_application
+from pragmatic_ddd_cli.targets import APP_VARIABLE, required_application
 from pragmatic_ddd_cli.terminal import (
     FAILURE,
     SUCCESS,
@@ -50,18 +50,16 @@ def create(
     as_json: options.Json = False,
 ) -> int:
     """Create missing topics and groups on RocketMQ or Kafka. Existing ones are never changed."""
-    if not (name := app or os.environ.get(APP_VARIABLE)):
-        problem = "topics create needs --app MODULE:NAME, which defines the events and the broker"
-        raise CommandError(problem, USAGE_ERROR)
     if not all(one.strip() for one in broker_names or ()):
         raise CommandError("--broker-name must not be blank", USAGE_ERROR)
-    results = load_application(name).create_topics(
+    results = required_application(app, "topics create").create_topics(
         queues=queues, replication=replication, broker_names=broker_names or (), dry_run=dry_run
     )
     is_ok = all(one.status is not SetupStatus.FAILED for one in results)
     if as_json:
         print_json({"ok": is_ok, "dry_run": dry_run, "results": list(map(attrs.asdict, results))})
     elif not results:
+        name = app or os.environ[APP_VARIABLE]
         print_remark(
             f"nothing to create: {name} has no broker, or one that needs no topics in advance. "
             f"If you expected RocketMQ or Kafka, check its broker argument"

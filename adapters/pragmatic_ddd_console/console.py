@@ -18,6 +18,7 @@ from pragmatic_ddd.errors import PragmaticError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_console import security
+from pragmatic_ddd_console.catalogue_page import CataloguePage
 from pragmatic_ddd_console.dead_letters import ConsumerSide, DeadLetterPages, OutboxSide
 from pragmatic_ddd_console.outbox_pages import OutboxPages
 from pragmatic_ddd_console.rendering import Visit
@@ -93,6 +94,7 @@ class Console:
             OutboxPages(operations, database, subscriber_pages, timers).routes()
             | TimerPages(timers, operations.database_time, database).routes()
             | SagaPages(sagas, operations.database_time, database).routes()
+            | CataloguePage(app, Workers("application")).routes()
             | subscriber_pages.routes()
             | DeadLetterPages(OutboxSide(operations), database).routes()
             | DeadLetterPages(ConsumerSide(app), Workers("broker")).routes()

@@ -31,5 +31,9 @@ def create_app(settings: Settings | None = None) -> Application[AsyncEngine]:
     )
     if settings.runs("orders"):
         has_one_writer = app.engine.dialect.name == "sqlite"
-        app.saga(domain.Checkout, concurrency=1 if has_one_writer else 4)
+        app.saga(
+            domain.Checkout,
+            topic={domain.PaymentOverdue: None},  # a timeout comes from no topic
+            concurrency=1 if has_one_writer else 4,
+        )
     return app

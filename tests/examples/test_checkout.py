@@ -30,6 +30,7 @@ from examples.checkout.tests.customer import pay, place, submit  # noqa: E402
 from examples.checkout.tests.test_api import *  # noqa: E402, F403
 from examples.checkout.tests.test_api import error_types  # noqa: E402
 from examples.checkout.tests.test_checkout import *  # noqa: E402, F403
+from examples.checkout.tests.test_contracts import *  # noqa: E402, F403
 from examples.checkout.tests.test_migrations import *  # noqa: E402, F403
 from examples.checkout.tests.test_saga import *  # noqa: E402, F403
 

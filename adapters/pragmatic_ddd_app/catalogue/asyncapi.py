@@ -1,0 +1,153 @@
+"""A catalogue as an AsyncAPI 3.0 document."""
+
+import hashlib
+import json
+import re
+
+from pragmatic_ddd.application.events import wire_format
+from pragmatic_ddd_app.catalogue.json_schema import embedded
+from pragmatic_ddd_app.catalogue.model import Catalogue, CatalogueEvent, Json
+
+# The protocol, and the prefix of CloudEvents attributes. The adapters need not be installed.
+_BROKERS = {
+    "kafka": ("kafka", "ce_"),
+    "rabbitmq": ("amqp", "cloudEvents_"),
+    "redis": ("redis", "ce_"),
+    "rocketmq": ("rocketmq", "ce_"),
+    "rocketmq-grpc": ("rocketmq", "ce_"),
+}
+_FOREIGN = (
+    "This topic also carries messages in a foreign format, which the schemas do not describe."
+)
+
+
+def asyncapi_of(catalogue: Catalogue) -> Json:
+    """Return the document. Its version is a hash of its content."""
+    builder = _Builder(catalogue)
+    for event in catalogue.events:
+        builder.add(event)
+    content = builder.content()
+    version = hashlib.sha256(json.dumps(content).encode()).hexdigest()[:12]
+    info = {"title": catalogue.service, "version": version}
+    return {"asyncapi": "3.0.0", "info": info, **content}
+
+
+class _Builder:
+    def __init__(self, catalogue: Catalogue) -> None:
+        self._catalogue = catalogue
+        self._protocol, self._prefix = _BROKERS.get(catalogue.broker, ("", ""))
+        self._channel_keys: dict[tuple[str | None, bool], str] = {}
+        self._channels: Json = {}
+        self._operations: Json = {}
+        self._messages: Json = {}
+
+    def add(self, event: CatalogueEvent) -> None:
+        key = _new_key(event.name, self._messages)
+        self._messages[key] = self._message(event, key)
+        if event.is_published:
+            reasons = [f"Recurs as `{one}`." for one in event.schedules]
+            reasons += [f"Broadcast by subscriber `{one}`." for one in event.broadcast_by]
+            summary = f"The application {'publishes' if reasons else 'may publish'} {event.name}."
+            send = {"action": "send", "summary": summary, "description": " ".join(reasons)}
+            self._add_operation("send", send, self._channel(event.topic), key)
+        for one in event.receivers:
+            kind, verb = (
+                "Saga" if one.is_saga else "Subscriber",
+                "starts with" if one.starts else "handles",
+            )
+            receive = {
+                "action": "receive",
+                "title": one.name,
+                "summary": f"{kind} {one.name} {verb} {event.name}.",
+                "description": one.description,
+                "x-consumer-group": None if one.is_timeout else self._catalogue.group,
+            }
+            topics: list[str | None] = [*one.topics]
+            for topic in topics or [None]:
+                channel = self._channel(topic, is_timeout=one.is_timeout)
+                self._add_operation(f"{one.name}.receive", receive, channel, key)
+
+    def content(self) -> Json:
+        server = {
+            "host": "{host}",
+            "protocol": self._protocol,
+            "variables": {"host": {"description": "The broker's host and port."}},
+        }
+        return {
+            **({"servers": {"broker": server}} if self._protocol else {}),
+            "channels": self._channels,
+            "operations": self._operations,
+            "components": {"messages": self._messages},
+        }
+
+    def _message(self, event: CatalogueEvent, key: str) -> Json:
+        pointer = f"#/components/messages/{key}/payload"
+        return _without_empty(
+            {
+                "name": event.name,
+                "description": event.description,
+                "contentType": (event.schema or event.broadcast_by) and "application/json",
+                "headers": self._prefix and event.topics and self._headers(event),
+                "payload": event.schema and embedded(event.schema, pointer),
+                "x-version": event.version,
+                "x-aliases": list(event.aliases),
+            }
+        )
+
+    def _headers(self, event: CatalogueEvent) -> Json:
+        attributes: Json = {
+            wire_format.SPECVERSION: {"const": "1.0"},
+            wire_format.ID: {"description": "The event id, for deduplication."},
+            wire_format.SOURCE: {"description": "The sender."},
+            wire_format.TYPE: {"enum": [event.name, *event.aliases]},
+            wire_format.SUBJECT: {"description": "The aggregate's key."},
+            wire_format.EVENTVERSION: {"const": str(event.version)},
+        }
+        required = (wire_format.SPECVERSION, wire_format.ID, wire_format.TYPE)
+        return {
+            "type": "object",
+            "description": "CloudEvents attributes in binary mode.",
+            "properties": {
+                self._prefix + name: {"type": "string", **rule} for name, rule in attributes.items()
+            },
+            "required": [self._prefix + name for name in required],
+        }
+
+    def _channel(self, topic: str | None, *, is_timeout: bool = False) -> str:
+        """Return the key of a channel, which is added on first use."""
+        if key := self._channel_keys.get((topic, is_timeout)):
+            return key
+        if topic is not None:
+            name, description = topic, _FOREIGN if topic in self._catalogue.foreign_topics else ""
+        elif is_timeout:
+            name, description = "timeouts", "A timeout reaches only the saga instance that set it."
+        elif self._catalogue.has_broker:
+            name, description = "events", "The event manager does not name its topics."
+        else:
+            name, description = "local", "These events are delivered without a broker."
+        key = self._channel_keys[topic, is_timeout] = _new_key(name, self._channels)
+        details = _without_empty({"description": description})
+        # AsyncAPI reads these characters as a parameter, a query or a fragment.
+        address = topic and re.sub(r"[{}?#]", lambda it: f"%{ord(it[0]):X}", topic)
+        self._channels[key] = {"address": address, **details, "messages": {}}
+        return key
+
+    def _add_operation(self, name: str, operation: Json, channel: str, message: str) -> None:
+        self._channels[channel]["messages"][message] = {"$ref": f"#/components/messages/{message}"}
+        self._operations[_new_key(f"{name}.{message}", self._operations)] = {
+            **_without_empty(operation),
+            "channel": {"$ref": f"#/channels/{channel}"},
+            "messages": [{"$ref": f"#/channels/{channel}/messages/{message}"}],
+        }
+
+
+def _new_key(name: str, taken: Json) -> str:
+    """Return an unused key that is valid for a component, and needs no escaping in a reference."""
+    key = re.sub(r"[^A-Za-z0-9._-]", "_", name)
+    while key in taken:
+        key += "_"
+    return key
+
+
+def _without_empty(members: Json) -> Json:
+    return {name: value for name, value in members.items() if value}

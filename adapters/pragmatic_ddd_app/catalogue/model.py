@@ -1,0 +1,185 @@
+"""What an application declares about its events.
+
+The model holds no server address and no setting other than topics and the group, so no export can
+contain a password.
+"""
+
+import functools
+import inspect
+import re
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+import attrs
+
+from pragmatic_ddd.application.broadcast import BroadcastSubscriber, IntegrationEvent
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd_app.application import Application
+from pragmatic_ddd_app.brokers import routed
+from pragmatic_ddd_app.messaging import Messaging
+from pragmatic_ddd_app.subscribers import Subscription
+from pragmatic_ddd_app.subscriptions import Subscriptions
+from pragmatic_ddd_orjson import OrjsonEventSerializer
+
+Json = dict[str, Any]
+
+
+@attrs.frozen(kw_only=True)
+class Receiver:
+    """A subscriber or a saga, as the handler of one event.
+
+    Attributes:
+        description: The docstring of the handler, or else of its saga.
+        topics: Where it takes the event from; empty for a timeout, or if there are no topics.
+        starts: Whether the event starts the saga.
+    """
+
+    name: str
+    description: str
+    topics: Sequence[str]
+    is_saga: bool
+    starts: bool
+    is_timeout: bool
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class CatalogueEvent:
+    """An event class, or the message of a broadcast.
+
+    Attributes:
+        schema: The JSON Schema of its payload, if the serializer has one.
+        is_published: Whether the application may publish it. No declaration says that it does.
+        topic: Where it would be published, if there are topics.
+        schedules: The name, cron expression and time zone of each recurrence.
+        broadcast_by: The subscribers that send it, if it is a broadcast.
+    """
+
+    name: str
+    version: int
+    is_published: bool
+    topic: str | None
+    description: str = ""
+    aliases: Sequence[str] = ()
+    schema: Json | None = None
+    receivers: Sequence[Receiver] = ()
+    schedules: Sequence[str] = ()
+    broadcast_by: Sequence[str] = ()
+
+    @property
+    def topics(self) -> list[str]:
+        """The topics to which it is published or from which it is received."""
+        received = [topic for one in self.receivers for topic in one.topics]
+        return sorted({one for one in (self.topic, *received) if one})
+
+
+@attrs.frozen(kw_only=True)
+class Catalogue:
+    """The events of one application, sorted by name.
+
+    Attributes:
+        broker: The prefix of the broker's settings, such as ``kafka``; empty if there is none.
+        has_broker: Whether events leave the process.
+        foreign_topics: The topics that also carry messages in a foreign format.
+    """
+
+    service: str
+    group: str | None
+    broker: str
+    has_broker: bool
+    foreign_topics: Collection[str]
+    events: Sequence[CatalogueEvent]
+
+
+def catalogue_of(app: Application[Any]) -> Catalogue:
+    """Read an application's declarations, without connecting to anything."""
+    messaging, subscriptions = app._messaging, app._subscriptions  # noqa: SLF001  # same package
+    events = [_event(one, messaging, subscriptions) for one in dict.fromkeys(messaging.events)]
+    events += _broadcasts(subscriptions.declared)
+    # The name may be the source: a URI, which can have credentials or a query.
+    plain_name = re.fullmatch(r"[\w./:-]+", app.service_name or "")
+    return Catalogue(
+        service=messaging.group or (plain_name[0] if plain_name else "Events"),
+        group=messaging.group,
+        broker=getattr(messaging.inspected, "config_prefix", ""),
+        has_broker=messaging.has_broker,
+        foreign_topics=frozenset(messaging.formats),
+        events=sorted(events, key=lambda one: one.name),
+    )
+
+
+def _event(
+    event: type[DomainEvent], messaging: Messaging, subscriptions: Subscriptions
+) -> CatalogueEvent:
+    handlers = [one for one in subscriptions.declared if event in one.event_types]
+    recurring = subscriptions.durable.recurring.values() if subscriptions.durable else ()
+    schedules = sorted(
+        f"{one.name}: {one.cron} ({one.timezone})"
+        for one in recurring
+        if one.event_type == event.event_type
+    )
+    resolver = getattr(messaging.inspected, "topics", None)
+    has_route = bool(routed([event], [event], resolver))
+    topic = resolver.resolve(event.event_type, subscriber=None) if resolver and has_route else None
+    receivers = [_receiver(one, event, subscriptions) for one in handlers]
+    elsewhere = [one.is_timeout or (one.topics and topic not in one.topics) for one in receivers]
+    is_only_received = issubclass(event, IntegrationEvent) or (elsewhere and all(elsewhere))
+    is_published = has_route and bool(schedules or not is_only_received)
+    return CatalogueEvent(
+        name=event.event_type,
+        version=event.event_version,
+        is_published=is_published,
+        topic=topic if is_published else None,
+        description=_docstring(event),
+        aliases=event.event_aliases,
+        schema=_schema(messaging.serializer, event),
+        receivers=sorted(receivers, key=lambda one: one.name),
+        schedules=schedules,
+    )
+
+
+def _schema(serializer: object, event: type[DomainEvent]) -> Json | None:
+    kind = type(serializer)
+    if (
+        issubclass(kind, OrjsonEventSerializer)
+        and kind.schema_of is OrjsonEventSerializer.schema_of
+        and kind.serialize is not OrjsonEventSerializer.serialize
+    ):
+        return None  # the subclass may compress, encrypt or rename
+    schema_of = getattr(serializer, "schema_of", None)
+    return None if schema_of is None else schema_of(event)
+
+
+def _receiver(one: Subscription, event: type[DomainEvent], owner: Subscriptions) -> Receiver:
+    if one.saga is None:
+        description, starts = _docstring(one.handler), False
+    else:
+        method, step = one.saga.steps[event.event_type]
+        description = _docstring(getattr(one.saga.saga, method)) or _docstring(one.saga.saga)
+        starts = step.if_missing == "start"
+    return Receiver(
+        name=one.name,
+        description=description,
+        topics=sorted(set(owner._topics_of(attrs.evolve(one, event_types=[event])))),  # noqa: SLF001
+        is_saga=one.saga is not None,
+        starts=starts,
+        is_timeout=one.is_local,
+    )
+
+
+def _broadcasts(declared: Sequence[Subscription]) -> Iterator[CatalogueEvent]:
+    senders: dict[tuple[str, int, str], set[str]] = {}
+    for one in declared:
+        if isinstance(it := one.handler, BroadcastSubscriber):
+            senders.setdefault((it.message_type, it.message_version, it.topic), set()).add(one.name)
+    for (name, version, topic), names in sorted(senders.items()):
+        yield CatalogueEvent(
+            name=name, version=version, is_published=True, topic=topic, broadcast_by=sorted(names)
+        )
+
+
+def _docstring(owner: object) -> str:
+    """Return what the user wrote, rather than the docstring of a base class or a wrapper."""
+    if isinstance(owner, functools.partial):
+        return _docstring(owner.func)
+    is_ours = type(owner).__module__.startswith("pragmatic_ddd") and not isinstance(owner, type)
+    return "" if is_ours else inspect.cleandoc(owner.__doc__ or "")
