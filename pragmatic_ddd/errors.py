@@ -450,6 +450,8 @@ class EventDeserializationError(_EventFieldError):
     """
 
     def __str__(self) -> str:
+        if not self.event_type and not self.field:
+            return f"cannot deserialize a message: {self.reason}"
         return f"cannot deserialize {self.event_type}, field {self.field or '(all)'}: {self.reason}"
 
 

@@ -21,7 +21,7 @@ _BUILD = _ROOT / "build"
 _GRPC_TESTS = Path(__file__).parent / "adapters" / "rocketmq_grpc"
 _HAS_GRPC_CLIENT = any(importlib.metadata.distributions(name="rocketmq-python-client"))
 
-pytest.register_assert_rewrite("pragmatic_ddd.testing")
+pytest.register_assert_rewrite("pragmatic_ddd.testing", "tests.foreign_topics")
 
 # By default, Hypothesis fails a test if one example takes 200 ms, as it may on a loaded machine.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])

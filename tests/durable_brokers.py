@@ -12,7 +12,7 @@ import sqlalchemy as sa
 
 from pragmatic_ddd import DomainEvent
 from pragmatic_ddd.application.durable.intake import Intake
-from pragmatic_ddd.application.events.broker import direct_message
+from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_app import Application
 from tests.acceptance.brokers.catalogue import broker

@@ -6,6 +6,7 @@
 try:
     from pragmatic_ddd.application.durable.config import Retry, RetryLater
     from pragmatic_ddd.application.message_context import MessageContext
+    from pragmatic_ddd.ports.foreign_message import ForeignMessage
     from pragmatic_ddd_app.application import Application
     from pragmatic_ddd_app.async_bridges import (
         AsyncProjectionMaterializer,
@@ -16,6 +17,7 @@ try:
     from pragmatic_ddd_app.commands import AsyncCommandExecutor, commands_in
     from pragmatic_ddd_app.dead_letters import ConsumerDeadLetters
     from pragmatic_ddd_app.router import Router
+    from pragmatic_ddd_orjson.java_format import JavaBroadcastFormat, JavaFormat
 except ImportError as error:
     if (error.name or "").startswith("pragmatic_ddd"):
         raise
@@ -30,6 +32,9 @@ __all__ = [
     "AsyncRepository",
     "AsyncUnitOfWork",
     "ConsumerDeadLetters",
+    "ForeignMessage",
+    "JavaBroadcastFormat",
+    "JavaFormat",
     "MessageContext",
     "Retry",
     "RetryLater",

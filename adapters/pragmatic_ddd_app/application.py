@@ -33,6 +33,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from pragmatic_ddd.application.arguments import check_type
 from pragmatic_ddd.application.diagnosis import Finding
+from pragmatic_ddd.application.events.formats import Formats
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.application.health import HealthReport
 from pragmatic_ddd.application.outbox.encoding import LARGEST_PAYLOAD_BYTES, HeaderSource
@@ -110,6 +111,8 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         topic: The broker's default topic, or an ``ITopicResolver``.
         group: The broker's consumer group, one per service. Required for subscribers.
         source: The CloudEvents ``source`` of its messages on the broker, such as ``/shop``.
+        formats: For each topic whose messages are not CloudEvents, a function that turns a
+            ``ForeignMessage`` into an event, a ``JavaFormat`` or a ``JavaBroadcastFormat``.
         roles: What this process does once started, as a collection or a comma-separated string:
             ``write`` publishes its own events right after their commit, ``relay`` publishes any
             that are due, and ``consume`` runs the subscribers. Events are stored in every role.
@@ -171,6 +174,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
         topic: str | ITopicResolver | None = None,
         group: str | None = None,
         source: str = DEFAULT_SOURCE,
+        formats: Formats | None = None,
         roles: Roles = ALL_ROLES,
         durable: bool = False,
         sagas: Iterable[type[Saga]] = (),
@@ -203,6 +207,7 @@ class Application(DeclaresSubscribers, Generic[EngineT]):
             topic=topic,
             group=group,
             source=source,
+            formats=formats,
             event_manager=event_manager,
             declared=itertools.chain(*declared),
         )

@@ -175,6 +175,7 @@ class ApplicationChecks:
         yield from unknown_settings(settings, valid)
 
     def _subscribers(self) -> Iterator[Problem]:
+        yield from (Problem(*one) for one in self.subscriptions.format_problems(self.roles))
         if (durable := self.subscriptions.durable) is None:
             yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
         else:

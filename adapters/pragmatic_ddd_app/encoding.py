@@ -1,5 +1,7 @@
 """An event encoding that rejects, before the commit, an event that could not be delivered."""
 
+from collections.abc import Callable
+
 import attrs
 
 from pragmatic_ddd.application.outbox import EventEncoding
@@ -15,16 +17,21 @@ class ApplicationEncoding(EventEncoding):
     Attributes:
         event_names: The stable names of the application's events.
         size_remedy: How to send a larger event.
+        check: Raises ``EventSerializationError`` for a message that cannot be sent.
     """
 
     event_names: frozenset[str]
     size_remedy: str
+    check: Callable[[OutboxMessage], None] | None = None
 
     def encode(self, event: DomainEvent, *, aggregate_type: str) -> OutboxMessage:
         if event.event_type not in self.event_names:
             reason = f"add {type(event).__qualname__} to Application(events=[...])"
             raise EventSerializationError(event.event_type, "", reason)
-        return super().encode(event, aggregate_type=aggregate_type)
+        message = super().encode(event, aggregate_type=aggregate_type)
+        if self.check is not None:
+            self.check(message)
+        return message
 
     def _size_advice(self) -> str:
         return f"make the event smaller, or {self.size_remedy}"

@@ -10,16 +10,19 @@ from pragmatic_ddd.application.arguments import check_port, of_type
 from pragmatic_ddd.application.configuration import bind
 from pragmatic_ddd.application.events import BrokerEventManager
 from pragmatic_ddd.application.events.consumption import SLOW_HANDLER_THRESHOLD
+from pragmatic_ddd.application.events.formats import Formats, checked_formats
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.domain import DomainEvent
-from pragmatic_ddd.errors import ConfigurationError
+from pragmatic_ddd.errors import ConfigurationError, EventSerializationError
 from pragmatic_ddd.ports import (
     IConfigurationSource,
     IEventManager,
     IEventMetrics,
     IEventSerializer,
     ITopicResolver,
+    OutboxMessage,
 )
+from pragmatic_ddd.ports.consumer import EVERYBODY
 from pragmatic_ddd_app.arguments import checked_events, serializer_for, settings_source
 from pragmatic_ddd_app.brokers import Broker, broker_at, routed
 from pragmatic_ddd_app.durable.sagas import possible_timeouts
@@ -57,6 +60,7 @@ class Messaging:
         has_broker: Whether events leave the process.
         misses_broker: Whether a topic or a group was passed without a broker.
         routed: The events, except the timeouts of sagas that have no topic.
+        formats: The format of each topic that has foreign messages.
     """
 
     def __init__(
@@ -72,12 +76,16 @@ class Messaging:
         source: str,
         event_manager: IEventManager | Callable[[IEventSerializer], IEventManager] | None,
         declared: Iterable[object] = (),
+        formats: Formats | None = None,
     ) -> None:
         self.events, self.settings = checked_events(events), settings_source(settings)
         self.serializer = serializer_for(serializer, self.events)
         self.metrics = NoMetrics() if metrics is None else metrics
         check_port("metrics", self.metrics, IEventMetrics)
         self._source, self._given = source, event_manager
+        self.formats = checked_formats({} if formats is None else formats)
+        for one in self.formats.values():
+            one.check(self.serializer)
         timeouts = possible_timeouts(declared, self.events)
         self.is_custom = event_manager is not None
         self.broker: Broker | None = None
@@ -98,6 +106,10 @@ class Messaging:
         self.group: str | None = getattr(self.config, "consumer_group", None)
         self.has_broker = not isinstance(manager, InMemoryEventManager | ThreadPoolEventManager)
         self.misses_broker = broker is None and event_manager is None and bool(topic or group)
+        if issubclass(type(manager), BrokerEventManager):
+            self.formats = cast("BrokerEventManager", manager).formats
+        elif self.formats and self.has_broker:
+            raise ConfigurationError([f"{type(manager).__name__} does not support formats"])
 
     @property
     def size_limit(self) -> tuple[int, str] | None:
@@ -133,7 +145,18 @@ class Messaging:
             return self.inspected
         config = attrs.evolve(self.broker.config, consumer_group=None)
         publisher = attrs.evolve(self.broker, config=config)
-        return publisher.event_manager(self.serializer, self.metrics, self._source)
+        manager = publisher.event_manager(self.serializer, self.metrics, self._source)
+        cast("BrokerEventManager", manager).formats = self.formats
+        return manager
+
+    def check_format(self, message: OutboxMessage) -> None:
+        """Raise ``EventSerializationError`` if the format of its topic cannot send an event."""
+        for topic in self.formats.keys() & self.topics([(message.event_type, None)]):
+            bodies = self.formats[topic].encode(message, EVERYBODY, self.serializer)
+            size, limit = max(map(len, bodies or ()), default=0), self.size_limit
+            if limit is not None and size > limit[0]:
+                reason = f"expected at most {limit[0]} bytes in the format of {topic}, got {size}"
+                raise EventSerializationError(message.event_type, "", reason)
 
     def topics(self, routes: Iterable[tuple[str, str | None]]) -> list[str]:
         """Return the topics for pairs of event name and subscriber, or raise ``PragmaticError``."""
@@ -146,3 +169,5 @@ class Messaging:
             manager.slow_handler_threshold = threshold
         if type(manager.metrics) is NoMetrics:
             manager.metrics = self.metrics
+        manager.formats = {**self.formats, **manager.formats}
+        manager.check_formats()

@@ -14,11 +14,12 @@ from pragmatic_ddd.application.arguments import check_type, offers
 from pragmatic_ddd.application.capabilities import IConsumesFromTopics, IExpectsSubscribers
 from pragmatic_ddd.application.events import BrokerEventManager, SubscriberRegistry
 from pragmatic_ddd.application.inbox import OnceSubscriber
-from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd.errors import ConfigurationError, SubscriptionError
 from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, ISubscriberRegistry
 from pragmatic_ddd_app.arguments import checked_propagate
 from pragmatic_ddd_app.durable.sagas import SagaDeclaration
 from pragmatic_ddd_app.durable.setup import DurableSetup
+from pragmatic_ddd_app.format_checks import subscriber_problem, topic_problems
 from pragmatic_ddd_app.handlers import HandlerContext, name_in
 from pragmatic_ddd_app.inbox_groups import InboxUse, inbox_uses
 from pragmatic_ddd_app.middleware import Middleware, checked_middleware
@@ -106,6 +107,10 @@ class Subscriptions:
         if self.inbox.namespace and (new.inbox or isinstance(new.handler, OnceSubscriber)):
             name_in(self.inbox.namespace, getattr(new.handler, "subscriber", new.name))
         self._check_topics(new)
+        if messaging.formats:
+            topics, is_durable = self._topics_of(new), self.durable is not None
+            if problem := subscriber_problem(new, topics, messaging.formats, is_durable=is_durable):
+                raise SubscriptionError(f"subscriber {new.name!r}: {problem}")
         self._describe(messaging.inspected, [*self._declared, new])
         self._declared.append(new)
         takes_all = len(new.event_types) == len(messaging.events)
@@ -114,6 +119,8 @@ class Subscriptions:
 
     def prepare(self, manager: IEventManager, roles: Collection[str]) -> None:
         """Name the consumed events to an event manager, and register the roles' subscribers."""
+        if problems := self.format_problems(roles):
+            raise ConfigurationError([f"{problem}: {fix}" for problem, fix in problems])
         self._describe(manager, self.declared)
         if self.durable is not None:  # a start that will fail must not register its subscribers
             self._register_topics(trial := SubscriberRegistry())
@@ -127,6 +134,12 @@ class Subscriptions:
             else:
                 _logger.warning("durable.receive is false, so new events stay on the broker")
             self._registered_with = manager
+
+    def format_problems(self, roles: Collection[str]) -> list[tuple[str, str]]:
+        """Return each problem of ``formats`` with its fix, if all subscribers are known."""
+        if not (self._messaging.formats and self._messaging.has_broker and "consume" in roles):
+            return []
+        return list(topic_problems(self._messaging.formats, self.topics(roles, published=True)))
 
     def log(self, roles: Collection[str]) -> None:
         """Log what a process with these roles consumes."""

@@ -20,6 +20,7 @@ from pragmatic_ddd.ports import (
     IEventManager,
     IEventMetrics,
     IOutboxStore,
+    OutboxMessage,
     OutboxMode,
     PublishPath,
 )
@@ -180,4 +181,10 @@ class Wiring:
             largest_payload_bytes=limit,
             event_names=frozenset(one.event_type for one in self.messaging.events),
             size_remedy=remedy,
+            check=self._check_format if self.messaging.formats else None,
         )
+
+    def _check_format(self, message: OutboxMessage) -> None:
+        timeouts = {} if self.outbox.timers is None else self.outbox.timers.timeouts
+        if message.event_type not in timeouts.get(message.aggregate_type, ()):  # never published
+            self.messaging.check_format(message)

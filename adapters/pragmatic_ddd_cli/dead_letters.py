@@ -133,9 +133,10 @@ def _removing_command(verb: str, participle: str) -> Callable[..., int]:
     return command
 
 
-cli.command("redrive", help="Deliver dead letters again, to their group only.")(
-    _removing_command("redrive", "redrove")
-)
+cli.command(
+    "redrive",
+    help="Deliver dead letters again, to their group only. Other libraries may see a duplicate.",
+)(_removing_command("redrive", "redrove"))
 cli.command("discard", help="Remove dead letters without delivering them.")(
     _removing_command("discard", "discarded")
 )

@@ -25,7 +25,13 @@ from pragmatic_ddd_kafka.config import KafkaConfig
 from pragmatic_ddd_kafka.dead_letter_writer import DeadLetterWriter
 from pragmatic_ddd_kafka.delayed_delivery import DelayedCopies
 from pragmatic_ddd_kafka.errors import start_error
-from pragmatic_ddd_kafka.messages import PartitionId, ReceivedRecord, event_type_of, received
+from pragmatic_ddd_kafka.messages import (
+    PartitionId,
+    ReceivedRecord,
+    as_foreign,
+    event_type_of,
+    received,
+)
 from pragmatic_ddd_kafka.offsets import AssignedPartition, OffsetCommitter
 
 _logger = logging.getLogger(__name__)
@@ -170,6 +176,7 @@ class KafkaSource:
             description=f"record {record.where}",
             event_type=event_type,
             read=partial(received, record),
+            as_foreign=partial(as_foreign, record),
             not_before=time.monotonic() + delay if delay else 0.0,
             rejection=rejection,
         )

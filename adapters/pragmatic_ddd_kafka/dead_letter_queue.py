@@ -18,6 +18,7 @@ from pragmatic_ddd.application.events.dead_letters import (
     StoredLetter,
     dead_letter_of,
     discard_in_batches,
+    is_foreign,
     redrive_attributes,
     redrive_in_batches,
     required_group,
@@ -35,6 +36,7 @@ from pragmatic_ddd_kafka.messages import (
     ReceivedRecord,
     RecordLocation,
     header_of,
+    is_foreign_header,
 )
 from pragmatic_ddd_kafka.producer import KafkaProducer
 from pragmatic_ddd_kafka.topic_reader import TopicReader, open_reader
@@ -101,7 +103,8 @@ class KafkaDeadLetterQueue:
                 resolved = {one for record in records for one in _resolved_by(record)}
                 for record in reader.records(partition, offsets):
                     if not _resolved_by(record) and _id(record) not in resolved:
-                        yield self._letter(record), attrs.evolve(record, value=None, headers=())
+                        own = [one for one in record.headers if is_foreign_header(one[0])]
+                        yield self._letter(record), attrs.evolve(record, value=None, headers=own)
 
     def _letter(self, record: ReceivedRecord) -> ConsumerDeadLetter:
         values = {name: value for name, value in record.headers if value is not None}
@@ -130,6 +133,7 @@ class KafkaDeadLetterQueue:
             topic=topic,
             details={name: text for name, text in texts.items() if name.startswith("dead_letter_")},
             problem=problem,
+            headers={name: text for name, text in texts.items() if is_foreign_header(name)},
         )
 
     @contextlib.contextmanager
@@ -157,6 +161,8 @@ class KafkaDeadLetterQueue:
     def _copy(self, letter: ConsumerDeadLetter, record: ReceivedRecord) -> OutgoingRecord:
         attributes, failed_at = redrive_attributes(letter, self.group)
         headers = [(header_of(name), value.encode()) for name, value in attributes.items()]
+        if is_foreign(letter):
+            headers += [(name, it or b"") for name, it in record.headers]
         return OutgoingRecord(
             topic=letter.topic,
             key=record.key or letter.aggregate_id.encode(errors="replace"),

@@ -21,6 +21,7 @@ from pragmatic_ddd.application.events import (
     attributes_of,
     received_event,
 )
+from pragmatic_ddd.application.events.formats import restored
 from pragmatic_ddd.application.events.wire_format import (
     ATTRIBUTES,
     DATACONTENTTYPE,
@@ -29,6 +30,7 @@ from pragmatic_ddd.application.events.wire_format import (
     TYPE,
 )
 from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_kafka.errors import RejectedMessageError
 
@@ -206,3 +208,21 @@ def received(record: ReceivedRecord) -> ReceivedEvent:
 def header_of(attribute: str) -> str:
     """Return the name of the header for a CloudEvents attribute."""
     return _HEADER_OF.get(attribute, PREFIX + attribute)
+
+
+def as_foreign(record: ReceivedRecord) -> ForeignMessage:
+    """Return a record as a decoder receives it."""
+    texts = {name: (value or b"").decode(errors="replace") for name, value in record.headers}
+    message = ForeignMessage(
+        body=record.value or b"",
+        topic=record.topic,
+        id=record.identity,
+        key=(record.key or b"").decode(errors="replace"),
+        headers={name: text for name, text in texts.items() if is_foreign_header(name)},
+    )
+    return restored(message, {name: texts[it] for it, name in _ATTRIBUTE_OF.items() if it in texts})
+
+
+def is_foreign_header(name: str) -> bool:
+    """Return whether a header is neither a prefixed attribute nor part of a dead letter."""
+    return not name.startswith((PREFIX, "dead_letter_"))

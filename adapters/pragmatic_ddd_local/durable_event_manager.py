@@ -6,8 +6,8 @@ from collections.abc import Sequence
 import attrs
 
 from pragmatic_ddd.application.events import Lifecycle, SubscriberRegistry
-from pragmatic_ddd.application.events.broker import direct_message
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
+from pragmatic_ddd.application.events.wire_format import direct_message
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
     BrokerUnavailableError,

@@ -107,6 +107,9 @@ class Instruments:
             "Events that reached no saga method.",
             ["saga", "event_type", "reason"],
         )
+        self.unrecognized = counter(
+            "messages_unrecognized", "Ignored messages that no decoder recognized.", ["group"]
+        )
         self._sends = counter("sends", "Sends to the broker.", ["event_type", "path", "result"])
         self._calls = counter(
             "subscriber_calls", "Calls to subscribers.", ["event_type", "subscriber", "result"]

@@ -157,6 +157,10 @@ class PrometheusMetrics(IEventMetrics):
         label = self._instruments.event_types.value(event_type)
         self._instruments.saga_ignored.labels(saga, label, reason).inc()
 
+    def message_unrecognized(self, group: str) -> None:
+        """Count a message that is neither a CloudEvent nor recognized by a decoder."""
+        self._instruments.unrecognized.labels(group).inc()
+
 
 def _multiprocess_registry() -> CollectorRegistry | None:
     """Return a registry that reads the files of all processes, or ``None`` outside that mode."""

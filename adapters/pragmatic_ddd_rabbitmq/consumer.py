@@ -39,7 +39,7 @@ from pragmatic_ddd_rabbitmq.errors import (
     LoginRejectedError,
     RabbitMqStartError,
 )
-from pragmatic_ddd_rabbitmq.messages import ReceivedMessage, event_of, received
+from pragmatic_ddd_rabbitmq.messages import ReceivedMessage, as_foreign, event_of, received
 from pragmatic_ddd_rabbitmq.preparation import GroupPreparation
 from pragmatic_ddd_rabbitmq.topology import GroupTopology, TopologyMode, delivery_limit_policy
 
@@ -190,6 +190,7 @@ class QueueSource:
             description=description,
             event_type=message.event_type,
             read=functools.partial(event_of, message),
+            as_foreign=functools.partial(as_foreign, message),
             is_exclusive=not message.lane,  # it could belong to any aggregate
         )
         if message.unreadable:

@@ -15,6 +15,8 @@ from pragmatic_ddd.application.events.dead_letters import (
     StoredLetter,
     dead_letter_of,
     discard_in_batches,
+    foreign_headers,
+    is_foreign,
     redrive_attributes,
     redrive_in_batches,
     required_group,
@@ -35,6 +37,7 @@ from pragmatic_ddd_rabbitmq.messages import (
     JSON,
     OutgoingMessage,
     ReceivedMessage,
+    as_foreign,
     headers_of,
     text_of,
 )
@@ -125,12 +128,18 @@ class RabbitMqDeadLetterQueue:
         attributes, failed_at = redrive_attributes(letter, self.group)
         return OutgoingMessage(
             exchange=self.group,  # bound only to the group's queues
-            routing_key=short_string(letter.event_type),
+            routing_key=short_string(
+                letter.aggregate_id if is_foreign(letter) else letter.event_type
+            ),
             body=letter.payload,
             message_id=short_string(letter.message_id),
             type=short_string(letter.event_type),
             content_type=short_string(attributes.get(DATACONTENTTYPE, JSON)),
-            headers={**headers_of(attributes), DEAD_LETTER_AT: failed_at},
+            headers={
+                **foreign_headers(letter),
+                **headers_of(attributes),
+                DEAD_LETTER_AT: failed_at,
+            },
         )
 
 
@@ -166,6 +175,7 @@ def _letter(message: ReceivedMessage, body: bytes) -> ConsumerDeadLetter:
         topic=details.get(ORIGINAL_EXCHANGE) or details.get(ORIGINAL_QUEUE, ""),
         details=details,
         problem=problem,
+        headers=as_foreign(message).headers,
     )
 
 

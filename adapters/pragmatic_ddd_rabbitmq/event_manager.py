@@ -272,7 +272,8 @@ class RabbitMqEventManager(ConfiguredEventManager):
         for name, event_type in self._names.items():
             with contextlib.suppress(ConfigurationError):  # an alias does not need a topic
                 for exchange in self._topics_of(name, event_type):
-                    bindings[Binding(exchange, name)] = None
+                    # The routing keys of foreign messages are unknown.
+                    bindings[Binding(exchange, "#" if exchange in self.formats else name)] = None
         return list(bindings)
 
 

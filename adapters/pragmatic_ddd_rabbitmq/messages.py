@@ -29,6 +29,7 @@ from pragmatic_ddd.application.events import (
     attributes_of,
     received_event,
 )
+from pragmatic_ddd.application.events.formats import restored
 from pragmatic_ddd.application.events.wire_format import (
     CONSUMERGROUP,
     DATACONTENTTYPE,
@@ -41,6 +42,7 @@ from pragmatic_ddd.application.events.wire_format import (
     TIME,
     TYPE,
 )
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_rabbitmq.errors import RejectedMessageError
 from pragmatic_ddd_rabbitmq.transport import UNREADABLE
@@ -301,6 +303,21 @@ def event_of(message: ReceivedMessage) -> ReceivedEvent:
         topic=message.exchange,
         redriven=message.is_redriven,
     )
+
+
+def as_foreign(message: ReceivedMessage) -> ForeignMessage:
+    """Return a message as a decoder receives it."""
+    added = (*_PREFIXES, SDK_PREFIX, "dead_letter_", DELIVERY_COUNT, "x-death")
+    foreign = ForeignMessage(
+        body=message.body,
+        topic=message.exchange,
+        id=message.message_id,
+        key=message.routing_key,
+        headers={
+            name: text_of(it) for name, it in message.headers.items() if not name.startswith(added)
+        },
+    )
+    return restored(foreign, message.attributes)
 
 
 def _seconds(time: str | None) -> int | None:

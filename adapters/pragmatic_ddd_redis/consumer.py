@@ -153,6 +153,7 @@ class StreamSource:
             description=str(entry),
             event_type=entry.event_type,
             read=functools.partial(entry.event, self.topic),
+            as_foreign=functools.partial(entry.as_foreign, self.topic) if entry.fields else None,
             rejection=self._rejection(entry),
         )
 

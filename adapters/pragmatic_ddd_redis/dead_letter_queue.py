@@ -12,6 +12,7 @@ from pragmatic_ddd.application.events.dead_letters import (
     StoredLetter,
     dead_letter_of,
     discard_in_batches,
+    foreign_headers,
     redrive_attributes,
     redrive_in_batches,
     required_group,
@@ -23,7 +24,7 @@ from pragmatic_ddd_redis.client import Command, RedisConnections, checked
 from pragmatic_ddd_redis.config import RedisConfig
 from pragmatic_ddd_redis.dead_letter_writer import ORIGINAL_STREAM
 from pragmatic_ddd_redis.errors import CommandError, NoReplyError, NotSentError, describe
-from pragmatic_ddd_redis.messages import DATA, PREFIX
+from pragmatic_ddd_redis.messages import DATA, PREFIX, foreign_fields
 from pragmatic_ddd_redis.producer import xadd
 from pragmatic_ddd_redis.topology import lease_key, stream_of, streams_of, topic_of
 
@@ -153,7 +154,7 @@ class RedisDeadLetterQueue:
     def _copy(self, letter: ConsumerDeadLetter, stream: str) -> Command:
         attributes, failed_at = redrive_attributes(letter, self.group)
         texts = {PREFIX + name: value for name, value in attributes.items()}
-        texts[DEAD_LETTER_AT] = failed_at
+        texts |= foreign_headers(letter) | {DEAD_LETTER_AT: failed_at}
         fields = [text.encode() for field in texts.items() for text in field]
         return xadd(stream, [*fields, DATA, letter.payload], max_length=None)
 
@@ -171,10 +172,15 @@ def _letter(entry_id: bytes, fields: dict[bytes, bytes]) -> ConsumerDeadLetter:
         name.decode(errors="replace"): value.decode(errors="replace")
         for name, value in fields.items()
     }
-    return dead_letter_of(
+    letter = dead_letter_of(
         entry_id.decode(),
         {name[len(PREFIX) :]: text for name, text in texts.items() if name.startswith(PREFIX)},
         body,
         topic=topic_of(texts.get(ORIGINAL_STREAM.decode(), "")),
         details={name: text for name, text in texts.items() if name.startswith("dead_letter_")},
+        headers=foreign_fields(fields),
     )
+    for name, text in foreign_headers(letter).items():
+        if fields.get(name.encode()) != text.encode():
+            return attrs.evolve(letter, problem=f"its field {name} is not valid UTF-8")
+    return letter

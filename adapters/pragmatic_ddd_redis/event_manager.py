@@ -18,6 +18,7 @@ from pragmatic_ddd.application.events import (
     Redeliveries,
 )
 from pragmatic_ddd.application.events.broker import ConfiguredEventManager
+from pragmatic_ddd.application.events.formats import TopicFormat
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.threads import start_thread
 from pragmatic_ddd.errors import BrokerUnavailableError, EventPublishError
@@ -136,6 +137,11 @@ class RedisStreamsEventManager(ConfiguredEventManager):
     def consumer_lag(self, topics: Collection[str]) -> list[ConsumerLag]:
         """Return the group's unacknowledged entries on each stream of these topics."""
         return consumer_lag(self.config, topics)
+
+    def _format_problem(self, format_: TopicFormat) -> str | None:
+        if (count := self.config.partitions) != 1:
+            return f"a foreign stream needs redis.partitions = 1, got {count}"
+        return super()._format_problem(format_)
 
     def _checked_topic(self, topic: str) -> str:
         return checked_topic(topic)

@@ -10,7 +10,9 @@ from typing import Final
 import attrs
 
 from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
+from pragmatic_ddd.application.events.formats import restored
 from pragmatic_ddd.application.events.wire_format import ATTRIBUTES, DEAD_LETTER_AT, TYPE
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd_redis.errors import RejectedMessageError
 
@@ -39,17 +41,40 @@ class StreamEntry:
     def event(self, topic: str) -> ReceivedEvent:
         """Parse the entry's attributes, or raise ``EventDeserializationError``."""
         fields = self.fields or {}
-        attributes = {name: self._text(field) for name, field in _FIELDS.items() if field in fields}
         return received_event(
-            attributes,
+            self._attributes(),
             fields.get(DATA, b""),
             where=str(self),
             topic=topic,
             redriven=DEAD_LETTER_AT.encode() in fields,
         )
 
+    def as_foreign(self, topic: str) -> ForeignMessage:
+        """Return the entry as a decoder receives it."""
+        fields = self.fields or {}
+        message = ForeignMessage(
+            body=fields.get(DATA, b""),
+            topic=topic,
+            id=self.id.decode(),
+            headers=foreign_fields(fields),
+        )
+        return restored(message, self._attributes())
+
+    def _attributes(self) -> dict[str, str]:
+        fields = self.fields or {}
+        return {name: self._text(field) for name, field in _FIELDS.items() if field in fields}
+
     def _text(self, field: bytes) -> str:
         return (self.fields or {}).get(field, b"").decode(errors="replace")
+
+
+def foreign_fields(fields: Mapping[bytes, bytes]) -> dict[str, str]:
+    """Return the fields that are not the body, an attribute or part of a dead letter, as text."""
+    return {
+        name.decode(errors="replace"): value.decode(errors="replace")
+        for name, value in fields.items()
+        if name != DATA and not name.startswith((PREFIX.encode(), b"dead_letter_"))
+    }
 
 
 def fields_of(message: OutboxMessage, addressee: Addressee, *, source: str) -> list[bytes]:

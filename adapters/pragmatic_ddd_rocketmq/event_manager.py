@@ -24,6 +24,7 @@ from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import (
     EventPublishError,
+    EventUnconfirmedError,
     PartitionUnavailableError,
     SourceUnavailableError,
 )
@@ -43,6 +44,7 @@ from pragmatic_ddd_rocketmq.messages import (
     OutgoingMessage,
     checked_topic,
     dead_letter,
+    foreign_copy,
     outgoing,
 )
 from pragmatic_ddd_rocketmq.process import reject_after_fork
@@ -123,8 +125,13 @@ class RocketMqEventManager(ConfiguredEventManager):
         """The send timeout, plus 1 s of waiting for the first send to a topic.
 
         With the native client, until a topic's route is known, a name server that accepts
-        connections but never responds can add up to 37 s.
+        connections but never responds can add up to 37 s. Java's format, with several
+        messages per event, doubles it.
         """
+        return self._longest_send * (1 + any(one.needs_rocketmq for one in self.formats.values()))
+
+    @property
+    def _longest_send(self) -> dt.timedelta:
         return self.config.send_msg_timeout + FIRST_SEND_TIMEOUT
 
     @property
@@ -134,6 +141,8 @@ class RocketMqEventManager(ConfiguredEventManager):
     @property
     def publishes_runs(self) -> bool:
         """Whether the built-in sender is used. With ``sender = auto``, ``start`` decides that."""
+        if any(one.needs_rocketmq for one in self.formats.values()):
+            return False  # a batch has one message per event
         return requires_builtin(self.config) or isinstance(self._producer, BuiltinSender)
 
     @property
@@ -165,7 +174,8 @@ class RocketMqEventManager(ConfiguredEventManager):
         A run ends early at a message with another topic, or when it reaches 1 MiB.
         """
         started_at, sender = time.monotonic(), self._producer
-        if not isinstance(sender, BuiltinSender) or self._is_of_another_process():
+        is_batched = self.publishes_runs and not self._is_of_another_process()
+        if not isinstance(sender, BuiltinSender) or not is_batched:
             return [[self._result_of(run[0])] for run in runs]
         results: list[list[Receipt | Exception]] = [[] for _ in runs]
         valid: dict[int, list[OutgoingMessage]] = {}
@@ -228,6 +238,7 @@ class RocketMqEventManager(ConfiguredEventManager):
         types = dict.fromkeys(
             [*topics, *([] if group is None else [group + DEAD_LETTER_SUFFIX])], "FIFO"
         )
+        types |= dict.fromkeys(types.keys() & self.formats, "NORMAL")
         return create_topics(remoting_client(self.config), types, group, options, uses_proxy=False)
 
     @property
@@ -238,11 +249,30 @@ class RocketMqEventManager(ConfiguredEventManager):
         return checked_topic(topic)
 
     def _send(self, message: OutboxMessage, topic: str, addressee: Addressee) -> Receipt:
+        if self._producer is None:
+            raise self._unavailable(message, topic)
+        bodies = self._foreign_bodies(message, topic, addressee) or ()
+        try:
+            first, *others = [foreign_copy(message, topic, body) for body in bodies] or [
+                outgoing(message, topic, addressee, source=self.source)
+            ]
+        except RejectedMessageError as error:
+            raise translated(error, message.message_id, topic) from error
+        started_at = time.monotonic()
+        receipt = self._send_one(message, first)
+        for other in others:
+            if time.monotonic() - started_at > self._longest_send.total_seconds():
+                reason = "not all copies were sent in time; increase rocketmq.send-msg-timeout"
+                raise EventUnconfirmedError(message.message_id, topic, reason)
+            self._send_one(message, other)
+        return receipt
+
+    def _send_one(self, message: OutboxMessage, sent: OutgoingMessage) -> Receipt:
+        topic = sent.topic
         if self._producer is None or self._routes is None:
             raise self._unavailable(message, topic)
         if isinstance(self._producer, BuiltinSender):  # it tracks the brokers' health itself
             try:
-                sent = outgoing(message, topic, addressee, source=self.source)
                 return _receipt(self._producer.send(sent), topic)
             except (RejectedMessageError, NotSentError, NotConfirmedError) as error:
                 raise translated(error, message.message_id, topic) from error
@@ -251,7 +281,6 @@ class RocketMqEventManager(ConfiguredEventManager):
             reason = f"not sent, because broker {broker} has not confirmed recent messages"
             raise PartitionUnavailableError(message.message_id, topic, reason)
         try:
-            sent = outgoing(message, topic, addressee, source=self.source)
             receipt = self._producer.send(sent)
         except (RejectedMessageError, NotSentError, NotConfirmedError) as error:
             # The route may have arrived during the send.

@@ -12,8 +12,10 @@ from pragmatic_ddd.application.events import EVERYBODY, Addressee
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_rocketmq_remoting.dead_letter_queue import copy_parts
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import MAX_WORD_LENGTH, Letter
 from pragmatic_ddd_rocketmq_remoting.events import (
+    SEPARATORS,
     QueueName,
     ReceivedMessage,
     key_of,
@@ -276,14 +278,14 @@ def outgoing(
 
 def redrive_copy(letter: ConsumerDeadLetter, properties: Mapping[str, str]) -> OutgoingMessage:
     """Return the message that redrives a dead letter, or raise ``RejectedMessageError``."""
+    return _message(copy_parts(letter, properties))
+
+
+def foreign_copy(message: OutboxMessage, topic: str, body: bytes) -> OutgoingMessage:
+    """Return a message without attributes, or raise ``RejectedMessageError``."""
+    key, tag = SEPARATORS.sub("_", message.aggregate_id), tag_of(message.event_type)
     return OutgoingMessage(
-        topic=letter.topic,
-        body=letter.payload,
-        allow_nul=True,
-        sharding_key=letter.aggregate_id,
-        key=key_of(letter.message_id),
-        tag=tag_of(letter.event_type),
-        properties=properties,
+        topic=topic, body=body, sharding_key=message.aggregate_id, key=key, tag=tag
     )
 
 
@@ -295,11 +297,15 @@ def without_terminator(message: ReceivedMessage) -> ReceivedMessage:
 
 def dead_letter(parts: Letter) -> OutgoingMessage:
     """Return the message for a dead letter, or raise ``RejectedMessageError``."""
+    return _message(attrs.evolve(parts, sharding_key=parts.sharding_key[:MAX_WORD_LENGTH]))
+
+
+def _message(parts: Letter) -> OutgoingMessage:
     return OutgoingMessage(
         topic=parts.topic,
         body=parts.body,
         allow_nul=True,
-        sharding_key=parts.sharding_key[:MAX_WORD_LENGTH],
+        sharding_key=parts.sharding_key,
         key=parts.key,
         tag=parts.tag,
         properties=parts.properties,

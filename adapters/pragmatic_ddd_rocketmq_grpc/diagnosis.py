@@ -15,9 +15,11 @@ from pragmatic_ddd_rocketmq_grpc.topology import query_route
 from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck, pin_advice
 
 
-def topic_types(config: RocketMqGrpcConfig, topics: Collection[str]) -> dict[str, str]:
+def topic_types(
+    config: RocketMqGrpcConfig, topics: Collection[str], foreign: Collection[str] = ()
+) -> dict[str, str]:
     """Return the message type that each event topic and each topic of the group needs."""
-    types = dict.fromkeys(topics, "FIFO")
+    types = {topic: "NORMAL" if topic in foreign else "FIFO" for topic in topics}
     if (group := config.consumer_group) is not None:
         types[group + DEAD_LETTER_SUFFIX] = "FIFO"
         if config.delay:
@@ -25,9 +27,11 @@ def topic_types(config: RocketMqGrpcConfig, topics: Collection[str]) -> dict[str
     return types
 
 
-def diagnose(config: RocketMqGrpcConfig, topics: Collection[str]) -> list[Finding]:
+def diagnose(
+    config: RocketMqGrpcConfig, topics: Collection[str], foreign: Collection[str] = ()
+) -> list[Finding]:
     """Check the proxy and then, if a name server is set, the brokers and the group."""
-    types = topic_types(config, topics)
+    types = topic_types(config, topics, foreign)
     remoting = remoting_client(config)
     findings = list(_check_proxy(connection_of(config), types, topics if remoting is None else ()))
     if remoting is None:
@@ -78,7 +82,7 @@ def _check_type(
         return
     name_of = connection.library.protocol.MessageType.Name
     found = {name_of(each) for queue in queues for each in queue.accept_message_types}
-    if needed not in found:
+    if needed not in found and not (needed == "NORMAL" and "FIFO" in found):
         # Without the counts, the command would reset them to 8 and move aggregates.
         count = max(queue.id for queue in queues) + 1
         problem = f"topic {topic} has type {', '.join(sorted(found))}, but needs {needed}"

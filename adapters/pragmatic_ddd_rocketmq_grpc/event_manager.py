@@ -49,6 +49,7 @@ from pragmatic_ddd_rocketmq_grpc.messages import (
     OutgoingMessage,
     checked_topic,
     dead_letter,
+    foreign_copy,
     outgoing,
 )
 from pragmatic_ddd_rocketmq_grpc.producer import Producer, SendReceipt, longest_call
@@ -127,7 +128,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
     def publish_many(self, messages: Sequence[OutboxMessage]) -> Sequence[Receipt | Exception]:
         """Publish messages of different aggregates; see ``IPipelinedEventPublisher``."""
         prepared = [self._prepared(message) for message in messages]
-        sent = [each for each in prepared if isinstance(each, OutgoingMessage)]
+        sent = [one for each in prepared if isinstance(each, list) for one in each]
         producer = self._producer
         results = iter([] if producer is None else producer.send_many(sent))
         outcomes: list[Receipt | Exception] = []
@@ -135,9 +136,9 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
             if isinstance(each, EventPublishError):
                 outcomes.append(each)
             elif producer is None:
-                outcomes.append(self._unavailable(message, each.topic))
+                outcomes.append(self._unavailable(message, each[0].topic))
             else:
-                outcomes.append(_outcome(next(results), message, each.topic))
+                outcomes.append(_outcome([next(results) for _ in each], message, each[0].topic))
         return outcomes
 
     def check_health(self) -> ComponentHealth:
@@ -159,7 +160,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
 
         With ``name_server``, also check the brokers, the pins and the consumer group.
         """
-        return diagnose(self.config, topics)
+        return diagnose(self.config, topics, self.formats)
 
     def consumer_lag(self, topics: Collection[str]) -> list[ConsumerLag]:
         """Return the group's lag in each topic; none without a group or ``name_server``.
@@ -180,7 +181,7 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         if client is None:
             problem = "the proxy cannot create topics: set rocketmq-grpc.name-server to host:port"
             raise ConfigurationError([problem])
-        types = topic_types(self.config, topics)
+        types = topic_types(self.config, topics, self.formats)
         return create_topics(client, types, self.config.consumer_group, options, uses_proxy=True)
 
     @property
@@ -195,9 +196,18 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         if producer is None:
             raise self._unavailable(message, topic)
         try:
-            sent = outgoing(message, topic, addressee, source=self.source)
-            return _receipt(producer.send(sent), topic)
+            return _confirmed(producer.send_many(self._outgoing(message, topic, addressee)), topic)
         except SEND_ERRORS as error:
+            raise translated(error, message.message_id, topic) from error
+
+    def _outgoing(
+        self, message: OutboxMessage, topic: str, addressee: Addressee
+    ) -> list[OutgoingMessage]:
+        try:
+            if bodies := self._foreign_bodies(message, topic, addressee):
+                return [foreign_copy(message, topic, body) for body in bodies]
+            return [outgoing(message, topic, addressee, source=self.source)]
+        except RejectedMessageError as error:
             raise translated(error, message.message_id, topic) from error
 
     def _connect(self, consumed_topics: Sequence[str]) -> None:
@@ -229,16 +239,12 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
         if self._producer is not None:
             self._producer.close(within=self.longest_call)
 
-    def _prepared(self, message: OutboxMessage) -> OutgoingMessage | EventPublishError:
-        """Return the message to send, or the error that prevents sending it."""
+    def _prepared(self, message: OutboxMessage) -> list[OutgoingMessage] | EventPublishError:
+        """Return the messages to send for an event, or the error that prevents that."""
         try:
-            topic = self._topic_of(message)
+            return self._outgoing(message, self._topic_of(message), EVERYBODY)
         except EventPublishError as error:
             return error
-        try:
-            return outgoing(message, topic, EVERYBODY, source=self.source)
-        except RejectedMessageError as error:
-            return translated(error, message.message_id, topic)
 
     def _with_delay_topic(self, topics: Sequence[str]) -> list[str]:
         """Add the delay topic if a subscriber uses it, or may have before it became durable."""
@@ -356,12 +362,18 @@ class RocketMqGrpcEventManager(ConfiguredEventManager):
 
 
 def _outcome(
-    result: SendReceipt | SendError, message: OutboxMessage, topic: str
+    results: Sequence[SendReceipt | SendError], message: OutboxMessage, topic: str
 ) -> Receipt | Exception:
-    if isinstance(result, SendReceipt):
-        return _receipt(result, topic)
-    return translated(result, message.message_id, topic)
+    try:
+        return _confirmed(results, topic)
+    except SEND_ERRORS as error:
+        return translated(error, message.message_id, topic)
 
 
-def _receipt(receipt: SendReceipt, topic: str) -> Receipt:
+def _confirmed(results: Sequence[SendReceipt | SendError], topic: str) -> Receipt:
+    """Return the receipt of an event, or raise the first error among its messages."""
+    for result in results:
+        if not isinstance(result, SendReceipt):
+            raise result
+    receipt = next(one for one in results if isinstance(one, SendReceipt))
     return Receipt(f"{receipt.message_id} at offset {receipt.queue_offset} on {topic}")

@@ -13,11 +13,14 @@ from typing import Any, Final
 import attrs
 
 from pragmatic_ddd.application.events import EVERYBODY, Addressee
+from pragmatic_ddd.application.events.dead_letters import is_foreign
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_rocketmq_remoting.dead_letter_queue import copy_parts
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import Letter
 from pragmatic_ddd_rocketmq_remoting.events import (
+    SEPARATORS,
     QueueName,
     ReceivedMessage,
     key_of,
@@ -119,6 +122,7 @@ class OutgoingMessage:
         properties: The user properties. Empty values are omitted.
         deliver_at: The delivery time of a delayed message.
         allow_nul: Whether the body may contain NUL bytes, as a dead letter's may.
+        is_foreign: Whether the topic may have type NORMAL. The message group is then omitted.
     """
 
     topic: str
@@ -129,6 +133,7 @@ class OutgoingMessage:
     properties: Mapping[str, str] = attrs.field(factory=dict)
     deliver_at: dt.datetime | None = None
     allow_nul: bool = False
+    is_foreign: bool = False
 
     def __attrs_post_init__(self) -> None:
         checked_topic(self.topic)
@@ -255,6 +260,18 @@ def outgoing(
     )
 
 
+def foreign_copy(message: OutboxMessage, topic: str, body: bytes) -> OutgoingMessage:
+    """Return a message without attributes, or raise ``RejectedMessageError``."""
+    return OutgoingMessage(
+        topic=topic,
+        body=body,
+        message_group=message_group(message.aggregate_id),
+        key=SEPARATORS.sub("_", message.aggregate_id),
+        tag=tag_of(message.event_type),
+        is_foreign=True,
+    )
+
+
 def redrive_copy(
     letter: ConsumerDeadLetter, properties: Mapping[str, str], *, is_delayed: bool
 ) -> OutgoingMessage:
@@ -262,12 +279,15 @@ def redrive_copy(
 
     The delay topic accepts only messages with a delivery time, so a delayed copy is due now.
     """
+    parts = copy_parts(letter, properties)
     return OutgoingMessage(
-        topic=letter.topic,
-        body=letter.payload,
-        message_group=None if is_delayed else message_group(letter.aggregate_id),
-        key=key_of(letter.message_id),
-        tag=tag_of(letter.event_type),
+        topic=parts.topic,
+        body=parts.body,
+        allow_nul=is_foreign(letter),
+        is_foreign=is_foreign(letter),
+        message_group=None if is_delayed else message_group(parts.sharding_key),
+        key=parts.key,
+        tag=parts.tag,
         properties=properties,
         deliver_at=dt.datetime.now(dt.UTC) if is_delayed else None,
     )

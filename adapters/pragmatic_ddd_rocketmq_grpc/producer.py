@@ -298,7 +298,12 @@ class Producer:
         address = routes.address(message.topic, message.message_group, deadline=deadline)
         library = self.connection.library
         request = send_request(library, message, self.connection.namespace)
-        broker = routes.broker(message.topic, message.message_group, address)
+        group = message.message_group
+        if message.is_foreign and not routes.is_fifo(message.topic):
+            system, group = request.messages[0].system_properties, None
+            system.message_type = library.protocol.MessageType.NORMAL
+            system.ClearField("message_group")
+        broker = routes.broker(message.topic, group, address)
         return Send(message, address, request, broker)
 
     def _send_all(

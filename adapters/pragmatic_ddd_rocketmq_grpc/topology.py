@@ -64,6 +64,11 @@ class Routes:
             return brokers[0]
         return "" if message_group is None else brokers[queue_index(message_group, len(brokers))]
 
+    def is_fifo(self, topic: str) -> bool:
+        """Return whether a topic that ``address`` has resolved accepts message groups."""
+        fifo = self.connection.library.protocol.MessageType.FIFO
+        return any(fifo in one.accept_message_types for one in _queues(self._selectors[topic][0]))
+
     def readable(self, topic: str) -> Mapping[str, Any]:
         """Return one readable queue per broker of a topic, or raise a ``SendError``."""
         self._route(topic, math.inf)

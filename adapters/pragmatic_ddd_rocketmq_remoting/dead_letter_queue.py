@@ -21,14 +21,17 @@ from pragmatic_ddd.application.events.dead_letters import (
     StoredLetter,
     dead_letter_of,
     discard_in_batches,
+    foreign_headers,
+    is_foreign,
     redrive_attributes,
     redrive_in_batches,
 )
+from pragmatic_ddd.application.events.formats import JAVA_REDRIVE_PREFIX
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq_remoting.client import Client
-from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import ALTERED, ORIGINAL_TOPIC
-from pragmatic_ddd_rocketmq_remoting.events import PREFIX
+from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import ALTERED, ORIGINAL_TOPIC, Letter
+from pragmatic_ddd_rocketmq_remoting.events import NO_TEXT, PREFIX, TAGS, key_of, tag_of
 from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY, StoredMessage
 from pragmatic_ddd_rocketmq_remoting.queues import Queue, queues_of
 
@@ -37,6 +40,7 @@ SendCopies: TypeAlias = Callable[[Sequence[MessageT]], Sequence[Exception | None
 
 RESOLVED: Final = "dead_letter_resolved"
 
+_JAVA_CLASS = re.compile(rb'"realEventName"\s*:\s*"(?!%b)' % JAVA_REDRIVE_PREFIX.encode())
 _SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
 
 
@@ -105,6 +109,22 @@ class RemotingDeadLetterQueue(ABC, Generic[MessageT]):
         return self._copy(letter, properties | {wire.DEAD_LETTER_AT: failed_at})
 
 
+def copy_parts(letter: ConsumerDeadLetter, properties: Mapping[str, str]) -> Letter:
+    """Return the parts of the message that redrives a dead letter."""
+    body, key, tag = letter.payload, key_of(letter.message_id), tag_of(letter.event_type)
+    if is_foreign(letter):
+        key, tag = letter.aggregate_id or NO_TEXT, foreign_headers(letter)[TAGS]
+        body = _JAVA_CLASS.sub(lambda it: it[0] + JAVA_REDRIVE_PREFIX.encode(), body)
+    return Letter(
+        topic=letter.topic,
+        body=body,
+        sharding_key=letter.aggregate_id or key,
+        key=key,
+        tag=tag,
+        properties=properties,
+    )
+
+
 def _unresolved(queue: Queue, offsets: range) -> Iterator[tuple[StoredMessage, Queue]]:
     resolved = {
         letter_id
@@ -143,6 +163,7 @@ def _letter(queue: Queue, message: StoredMessage) -> ConsumerDeadLetter:
             name: text for name, text in properties.items() if name.startswith("dead_letter_")
         },
         problem=problem,
+        headers={TAGS: properties.get(TAGS, NO_TEXT)},
     )
 
 
@@ -153,7 +174,7 @@ def _mark(letters: Sequence[StoredLetter[Queue]]) -> None:
         ids[queue].append(letter.id)
     for queue, resolved in ids.items():
         queue.append(
-            b"null", {RESOLVED: ",".join(resolved), "TAGS": RESOLVED, SHARDING_KEY: RESOLVED}
+            b"null", {RESOLVED: ",".join(resolved), TAGS: RESOLVED, SHARDING_KEY: RESOLVED}
         )
 
 

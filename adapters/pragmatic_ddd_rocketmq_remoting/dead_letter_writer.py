@@ -14,7 +14,7 @@ import attrs
 from pragmatic_ddd.application.events.dead_letter_headers import dead_letter_headers
 from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.ports.consumer import Failure
-from pragmatic_ddd_rocketmq_remoting.events import PREFIX, SEPARATORS, ReceivedMessage
+from pragmatic_ddd_rocketmq_remoting.events import NO_TEXT, PREFIX, SEPARATORS, ReceivedMessage
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 MessageT = TypeVar("MessageT")
@@ -27,7 +27,6 @@ ALTERED: Final = "dead_letter_altered"
 MAX_WORD_LENGTH: Final = 255
 
 _MAX_PROPERTIES = 128
-_NO_TEXT = "none"
 
 
 @attrs.frozen(kw_only=True)
@@ -85,7 +84,7 @@ class DeadLetterWriter(Generic[MessageT]):
         self, message: ReceivedMessage, properties: Mapping[str, str], headers: Mapping[str, str]
     ) -> MessageT:
         body = message.body[: self.max_body_bytes] or b"null"  # RocketMQ rejects an empty body
-        message_id = self._word(message.message_id) or _NO_TEXT
+        message_id = self._word(message.message_id) or NO_TEXT
         altered = {
             "body": body != message.body,
             "properties": properties != _event_properties(message),
@@ -95,7 +94,7 @@ class DeadLetterWriter(Generic[MessageT]):
             body=body,
             sharding_key=self._printable(message.sharding_key) or message_id,
             key=self._word(next(iter(message.keys), "")) or message_id,
-            tag=self._word(message.tag) or _NO_TEXT,
+            tag=self._word(message.tag) or NO_TEXT,
             properties={
                 **properties,
                 ORIGINAL_TOPIC: message.queue.topic,

@@ -17,12 +17,16 @@ from typing import Final, NamedTuple
 import attrs
 
 from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
+from pragmatic_ddd.application.events.formats import restored
 from pragmatic_ddd.application.events.wire_format import ATTRIBUTES, DEAD_LETTER_AT, TYPE
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.consumer import InboundMessage, RawT
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 PREFIX: Final = "ce_"
+TAGS: Final = "TAGS"
+NO_TEXT: Final = "none"  # in place of a missing key or tag
 SEPARATORS: Final = re.compile(r"[\s|]+")  # of keys and of tags
 
 _PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
@@ -81,7 +85,27 @@ def inbound(message: ReceivedMessage, raw: RawT) -> InboundMessage[RawT]:
         description=message.where,
         event_type=event_type_of(message),
         read=lambda: received(message),
+        as_foreign=lambda: _as_foreign(message),
     )
+
+
+def _as_foreign(message: ReceivedMessage) -> ForeignMessage:
+    """The tag is the only header, because the native client cannot list properties."""
+    absent = ("", NO_TEXT) if DEAD_LETTER_AT in message.properties else ("",)
+    key = next(iter(message.keys), "")
+    foreign = ForeignMessage(
+        body=message.body,
+        topic=message.queue.topic,
+        id=message.message_id,
+        key="" if key in absent else key,
+        headers={} if message.tag in absent else {TAGS: message.tag},
+    )
+    return restored(foreign, _attributes(message))
+
+
+def _attributes(message: ReceivedMessage) -> dict[str, str]:
+    found = message.properties
+    return {name: found[prefixed] for name, prefixed in _PROPERTY_OF.items() if prefixed in found}
 
 
 def event_type_of(message: ReceivedMessage) -> str:
@@ -97,13 +121,8 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
     """
     if message.body_error:
         raise EventDeserializationError(event_type_of(message), "", message.body_error)
-    attributes = {
-        name: message.properties[prefixed]
-        for name, prefixed in _PROPERTY_OF.items()
-        if prefixed in message.properties
-    }
     return received_event(
-        attributes,
+        _attributes(message),
         message.body,
         where=message.where,
         topic=message.queue.topic,

@@ -177,7 +177,8 @@ class _Setup:
 
     def _wrong_type(self, name: str, kind: str, holders: Mapping[str, _Topic]) -> str | None:
         for broker, found in holders.items() if self.uses_proxy else ():
-            if found.type not in {None, kind}:
+            # NORMAL is for a foreign topic, which may also be FIFO.
+            if found.type not in {None, kind} and (kind, found.type) != ("NORMAL", "FIFO"):
                 return (
                     f"it has type {found.type}, but needs {kind}; if no other client needs that "
                     f"type, run: {self._mqadmin('updateTopic', broker)} -t {name} "

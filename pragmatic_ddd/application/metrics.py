@@ -93,6 +93,11 @@ def report_saga_ignored(
     _call_optional(metrics, "saga_event_ignored", saga, event_type, reason)
 
 
+def report_unrecognized(metrics: IEventMetrics, group: str) -> None:
+    """Call ``message_unrecognized`` if the class of ``metrics`` defines it."""
+    _call_optional(metrics, "message_unrecognized", group)
+
+
 def _call_optional(metrics: IEventMetrics, name: str, *arguments: object) -> None:
     if callable(getattr(type(metrics), name, None)):
         try:

@@ -17,6 +17,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import attrs
 
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 
 RawT = TypeVar("RawT")
@@ -72,6 +73,7 @@ class Failure:
         pauses: The number of backoffs so far.
         since: When it first failed.
         outcomes: The outcomes of the subscribers that a retry does not call again, by code.
+        details: Further headers for its dead letter.
     """
 
     error: BaseException
@@ -81,6 +83,7 @@ class Failure:
     pauses: int = 0
     since: float = attrs.field(factory=time.monotonic, init=False)
     outcomes: dict[str, Any] = attrs.field(factory=dict, init=False, repr=False)
+    details: dict[str, str] = attrs.field(factory=dict, init=False, repr=False)
 
 
 @attrs.frozen(eq=False, kw_only=True)
@@ -99,6 +102,7 @@ class InboundMessage(Generic[RawT]):
         is_last_attempt: Whether to dead-letter it after one failure, even if it has attempts left.
         rejection: A reason to dead-letter it without calling any subscriber.
         around_attempt: Returns a context manager that is entered around each attempt.
+        as_foreign: Returns the message for a topic's decoder, if the adapter supports formats.
     """
 
     raw: RawT
@@ -112,6 +116,7 @@ class InboundMessage(Generic[RawT]):
     is_last_attempt: bool = False
     rejection: Exception | None = None
     around_attempt: Callable[[], AbstractContextManager[object]] = nullcontext
+    as_foreign: Callable[[], ForeignMessage] | None = None
 
 
 class IIntake(Protocol):

@@ -49,6 +49,8 @@ class IEventMetrics(Protocol):
       periodic measurement of overdue timers and unfinished sagas.
     - ``saga_event_ignored(saga: str, event_type: str, reason: IgnoreReason)`` counts an event that
       reached no saga method.
+    - ``message_unrecognized(group: str)`` counts a message that is neither a CloudEvent nor
+      recognized by a decoder.
     """
 
     @abstractmethod

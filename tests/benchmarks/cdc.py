@@ -80,7 +80,7 @@ _ROWS = {
 
 
 def run(*, quick: bool) -> Findings:
-    """Measure every layout, and print the table for docs/explanation/scaling.md."""
+    """Measure every layout, and print the table for docs/reference/benchmarks.md."""
     findings = Findings()
     with ExitStack() as stack:
         servers = stack.enter_context(cluster("postgresql", _FOLDER, workers=1, optimize=True))

@@ -4,8 +4,6 @@ import ast
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -37,7 +35,6 @@ _PYRIGHT_PAGES = [
 # Starlette's test client prefers httpx2 to the locked httpx.
 _WARNINGS = ["-W", "error", "-W", "ignore:Using `httpx` with `starlette.testclient`"]
 _CELERY_IS_UNTYPED = '# mypy: disable-error-code="import-untyped, untyped-decorator"\n'
-_CONSUMER_GROUP = re.compile(r'group="([\w.-]+)"')
 _ENVIRONMENTS = {"rocketmq-grpc": ["grpc-python"]}
 
 
@@ -74,33 +71,17 @@ def test_page_code_runs_and_prints_the_documented_output(
 
     python = servers.grpc_python() if "rocketmq-grpc" in services else sys.executable
 
-    with _new_groups(page, services):
-        done = subprocess.run(
-            [python, *_WARNINGS, "-m", "tests.docs.page", str(page), *services],
-            cwd=tmp_path,
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
+    done = subprocess.run(
+        [python, *_WARNINGS, "-m", "tests.docs.page", str(page), *services],
+        cwd=tmp_path,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
 
     assert done.returncode == 0, done.stdout + done.stderr
-
-
-@contextmanager
-def _new_groups(page: Path, services: list[str]) -> Iterator[None]:
-    """Delete the page's RabbitMQ queues, which may hold messages from an earlier run."""
-    if "rabbitmq" not in services:
-        yield
-        return
-    from tests.adapters.rabbitmq.space import a_space  # needs the client
-
-    with a_space() as space:
-        for group in _CONSUMER_GROUP.findall(program(page)):
-            space.also_group(group)
-        space.take_down()
-        yield
 
 
 @pytest.mark.parametrize("page", _PAGES_WITH_CODE, ids=lambda page: str(page.relative_to(_ROOT)))

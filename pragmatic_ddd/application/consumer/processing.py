@@ -10,6 +10,7 @@
 Attempts are counted in memory, so the count restarts when a message moves to another process.
 """
 
+import contextlib
 import contextvars
 import logging
 import threading
@@ -27,13 +28,14 @@ from pragmatic_ddd.application.events.consumption import (
     is_final,
     is_outage,
 )
+from pragmatic_ddd.application.events.dead_letters import foreign_details
 from pragmatic_ddd.application.events.retries import (
     Redeliveries,
     report_dead_letter,
     report_failed_try,
 )
 from pragmatic_ddd.application.health import ComponentHealth
-from pragmatic_ddd.errors import SourceUnavailableError
+from pragmatic_ddd.errors import EventDeserializationError, SourceUnavailableError
 from pragmatic_ddd.ports.consumer import Failure, InboundMessage, RawT
 
 ERROR_BACKOFF_SECONDS: Final = 1.0
@@ -161,7 +163,19 @@ class MessageProcessor:
             self.redeliveries.settled(message.key)
 
     def _store(self, batch: Sequence[InboundMessage[Any]]) -> None:
-        self.consumption.store((one.event_type, one.read, one.description) for one in batch)
+        def store(events: Sequence[InboundMessage[Any]]) -> None:
+            self.consumption.store((one.event_type, one.read, one.description) for one in events)
+
+        self.consumption.handle_all(batch, store)
+
+    def _deliver(self, message: InboundMessage[Any], done: Outcomes, attempt: int) -> None:
+        def deliver(events: Sequence[InboundMessage[Any]]) -> None:
+            (one,) = events
+            self.consumption.deliver(
+                one.event_type, one.read, done=done, where=one.description, attempt=attempt
+            )
+
+        self.consumption.handle_all([message], deliver)
 
     def _is_settled(self, message: InboundMessage[Any]) -> bool:
         """Return whether this is an expected redelivery, which comes first in its lane."""
@@ -186,15 +200,7 @@ class MessageProcessor:
                 if self.handle_batch is not None:
                     run(self.handle_batch, [message])
                 else:
-                    deliver, where = self.consumption.deliver, message.description
-                    run(
-                        deliver,
-                        message.event_type,
-                        message.read,
-                        done=done,
-                        where=where,
-                        attempt=attempt,
-                    )
+                    run(self._deliver, message, done, attempt)
         except BaseException as error:  # noqa: BLE001  # SystemExit must not stop the consumer
             return self._record(message, error, done)
         finally:
@@ -226,6 +232,9 @@ class MessageProcessor:
     def _dead_letter(
         self, message: InboundMessage[RawT], failure: Failure, write: DeadLetter[RawT]
     ) -> bool:
+        with contextlib.suppress(EventDeserializationError):
+            if foreign := self.consumption.foreign(message):
+                failure.details = foreign_details(foreign, failure.error)
         try:
             write(message, failure)
         except Exception:

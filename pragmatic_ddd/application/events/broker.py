@@ -15,7 +15,7 @@ import logging
 import os
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import attrs
@@ -28,6 +28,7 @@ from pragmatic_ddd.application.events.consumption import (
 )
 from pragmatic_ddd.application.events.delays import DelayLimitation
 from pragmatic_ddd.application.events.dispatch import Dispatcher
+from pragmatic_ddd.application.events.formats import TopicFormat, checked_formats
 from pragmatic_ddd.application.events.lifecycle import Lifecycle
 from pragmatic_ddd.application.events.manager_base import EventManagerBase
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
@@ -35,9 +36,9 @@ from pragmatic_ddd.application.events.wire_format import (
     DEFAULT_SOURCE,
     EVERYBODY,
     Addressee,
+    direct_message,
     is_source,
 )
-from pragmatic_ddd.application.message_context import inherited_headers
 from pragmatic_ddd.application.metrics import NoMetrics
 from pragmatic_ddd.application.process import reset_in_child
 from pragmatic_ddd.domain.events import DomainEvent
@@ -45,12 +46,11 @@ from pragmatic_ddd.errors import (
     BrokerUnavailableError,
     ConfigurationError,
     EventPublishError,
-    EventSerializationError,
     InfrastructureError,
+    PragmaticError,
 )
 from pragmatic_ddd.ports.consumer import IIntake
 from pragmatic_ddd.ports.events import Durability, ITopicResolver, Receipt
-from pragmatic_ddd.ports.message_headers import OPERATION_CODE
 from pragmatic_ddd.ports.metrics import IEventMetrics, PublishPath
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer
@@ -58,6 +58,7 @@ from pragmatic_ddd.ports.serialization import IEventSerializer
 _logger = logging.getLogger(__name__)
 
 _NO_TOPIC = "(none)"
+_JAVA_GROUP = "PRAGMATIC_DDD_RMQ_CONSUMER"
 _NO_DELAYED_DELIVERY = DelayLimitation(
     "runs immediately, because the event manager has no delay",
     "configure a delay, or use an event manager that supports one",
@@ -65,26 +66,6 @@ _NO_DELAYED_DELIVERY = DelayLimitation(
 FORKED = (
     "it was started before this process was forked: start it in the worker, never before the fork"
 )
-
-
-def direct_message(event: DomainEvent, serializer: IEventSerializer) -> OutboxMessage:
-    """Return the message of an event that is published without the outbox."""
-    if not event.aggregate_id:  # an integration event that was constructed directly
-        raise EventSerializationError(
-            event.event_type, "aggregate_id", "must not be empty; set it to the aggregate's id"
-        )
-    code = event.operation_code
-    return OutboxMessage(
-        message_id=event.event_id,
-        aggregate_type="",  # known only when the event is stored with its aggregate
-        aggregate_id=event.aggregate_id,
-        aggregate_version=event.aggregate_version or None,
-        event_index=event.event_index,
-        event_type=event.event_type,
-        event_version=event.event_version,
-        payload=serializer.serialize(event),
-        headers=inherited_headers() | ({} if code is None else {OPERATION_CODE: code}),
-    )
 
 
 @attrs.define(eq=False)
@@ -96,6 +77,7 @@ class BrokerPublisher(ABC):
         topics: Resolves the topic of each event.
         metrics: Receives publish and consume counts.
         source: The CloudEvents ``source`` of every message: a URI reference, such as ``/shop``.
+        formats: The decoder or format of each topic that has foreign messages.
     """
 
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
@@ -104,6 +86,9 @@ class BrokerPublisher(ABC):
         factory=NoMetrics, validator=implements(IEventMetrics), kw_only=True
     )
     source: str = attrs.field(default=DEFAULT_SOURCE, validator=is_source, kw_only=True)
+    formats: Mapping[str, TopicFormat] = attrs.field(
+        factory=dict, converter=checked_formats, kw_only=True
+    )
     _process_id: int = attrs.field(default=0, init=False)  # of the process that connected
 
     @property
@@ -186,6 +171,20 @@ class BrokerPublisher(ABC):
             return self._checked_topic(topic)
         except (ConfigurationError, ValueError) as error:
             raise EventPublishError(message.message_id, _NO_TOPIC, str(error)) from error
+
+    def _foreign_bodies(
+        self, message: OutboxMessage, topic: str, addressee: Addressee
+    ) -> Sequence[bytes] | None:
+        """Return the bodies to send instead of a CloudEvent, if the topic's format has any.
+
+        Raises:
+            EventPublishError: It cannot be encoded. This is retryable, as for ``_topic_of``.
+        """
+        format_ = self.formats.get(topic)
+        try:
+            return None if format_ is None else format_.encode(message, addressee, self.serializer)
+        except PragmaticError as error:
+            raise EventPublishError(message.message_id, topic, str(error)) from error
 
     def _is_of_another_process(self) -> bool:
         return self._process_id not in (0, os.getpid())
@@ -296,6 +295,23 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
         """Store received events for durable subscribers; see ``IStoresMessages``."""
         self._intake = intake
 
+    def check_formats(self) -> None:
+        """Raise ``ConfigurationError`` if one of ``formats`` cannot be used.
+
+        :meta private:
+        """
+        for topic, format_ in self.formats.items():
+            format_.check(self.serializer)
+            if problem := self._format_problem(format_):
+                raise ConfigurationError([f"formats[{topic!r}]: {problem}"])
+
+    def _format_problem(self, format_: TopicFormat) -> str | None:
+        if format_.needs_rocketmq and not self.config_prefix.startswith("rocketmq"):
+            return f"{type(format_).__name__} needs RocketMQ, got {self.config_prefix}"
+        if format_.needs_rocketmq and self._consumer_group == _JAVA_GROUP:
+            return f"use another group than Java's {_JAVA_GROUP}, or each gets only some messages"
+        return None
+
     def start(self) -> None:
         """Connect, and start consuming if there are subscribers; see ``ILifecycle``.
 
@@ -312,6 +328,7 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
                 return
             if self._is_of_another_process():
                 raise InfrastructureError(f"{type(self).__name__} cannot start: {FORKED}")
+            self.check_formats()
             self._registry.refuse_unreadable(self.serializer)
             self._registry.close()
             if not self._was_shut_down:
@@ -350,6 +367,7 @@ class BrokerEventManager(BrokerPublisher, EventManagerBase):
             metrics=self.metrics,
             delay=delay,
             intake=self._intake,
+            formats=self.formats,
             slow_after=self.slow_handler_threshold,
         )
 

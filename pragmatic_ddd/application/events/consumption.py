@@ -11,13 +11,14 @@ import functools
 import logging
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
-from typing import ClassVar, Final, TypeAlias
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, ClassVar, Final, TypeAlias
 
 import attrs
 
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.dispatch import Dispatcher, Outcome, SubscriberOutcome
+from pragmatic_ddd.application.events.formats import TopicFormat, Unrecognized, decode_foreign
 from pragmatic_ddd.application.events.subscribers import SubscriberRegistry
 from pragmatic_ddd.application.events.wire_format import (
     DEAD_LETTER_SUFFIX,
@@ -26,6 +27,7 @@ from pragmatic_ddd.application.events.wire_format import (
     ReceivedEvent,
 )
 from pragmatic_ddd.application.message_context import current_delivery
+from pragmatic_ddd.application.metrics import report_unrecognized
 from pragmatic_ddd.domain.events import DomainEvent
 from pragmatic_ddd.errors import (
     EventDeserializationError,
@@ -33,7 +35,8 @@ from pragmatic_ddd.errors import (
     PragmaticError,
     UnplacedEventError,
 )
-from pragmatic_ddd.ports.consumer import IIntake
+from pragmatic_ddd.ports.consumer import IIntake, InboundMessage
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.metrics import IEventMetrics
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
 from pragmatic_ddd.ports.subscribers import Delivery, Subscriber
@@ -46,6 +49,7 @@ Outcomes: TypeAlias = dict[str, SubscriberOutcome]
 SLOW_HANDLER_THRESHOLD: Final = dt.timedelta(seconds=60)
 
 _UNKNOWN = "(unknown)"
+_NOT_AN_EVENT = "not an event (no 'type' attribute), and its topic has no decoder in formats="
 _MAX_IGNORED_TYPES = 1000
 _MAX_TRACKED_MESSAGES = 1000
 
@@ -115,6 +119,7 @@ class EventConsumption:
             ``None``, subscribers with ``DELAYED`` delivery are called immediately.
         slow_after: How long a handler may run before the consumer engine reports it.
         intake: If set, it stores the events for durable subscribers, and no handler is called.
+        formats: The format of each topic that has foreign messages.
     """
 
     group: str
@@ -126,6 +131,7 @@ class EventConsumption:
     delay: Delay | None = None
     slow_after: dt.timedelta = SLOW_HANDLER_THRESHOLD
     intake: IIntake | None = None
+    formats: Mapping[str, TopicFormat] = attrs.field(factory=dict)
     _done: OrderedDict[str, Outcomes] = attrs.field(factory=OrderedDict, init=False)  # by key
     _ignored_types: set[str] = attrs.field(factory=set, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False, repr=False)
@@ -170,6 +176,47 @@ class EventConsumption:
             raise
         with self._lock:
             self._done.pop(key, None)
+
+    def foreign(self, message: InboundMessage[Any]) -> ForeignMessage | None:
+        """Return the message for a decoder, if it is not a CloudEvent and its topic has a format.
+
+        Raises:
+            EventDeserializationError: It has an invalid CloudEvents envelope.
+        """
+        if message.event_type or message.as_foreign is None or not self.formats:
+            return None
+        foreign = message.as_foreign()
+        is_foreign = foreign.topic in self.formats and not _type_in_envelope(message.read)
+        return foreign if is_foreign else None
+
+    def _decoded(self, message: InboundMessage[Any]) -> InboundMessage[Any] | Unrecognized | None:
+        """Return a message that reads as an event, or ``None`` if it is for another recipient.
+
+        Raises:
+            EventDeserializationError: A foreign message is unreadable.
+        """
+        if (foreign := self.foreign(message)) is None:
+            return message
+        if foreign.redriven_for not in (None, self.group):
+            return None
+        where = message.description
+        found = decode_foreign(foreign, self.formats[foreign.topic], self.serializer, where=where)
+        if isinstance(found, ReceivedEvent):
+            return attrs.evolve(message, event_type=found.message.event_type, read=lambda: found)
+        return found
+
+    def handle_all(
+        self,
+        messages: Sequence[InboundMessage[Any]],
+        handle: Callable[[list[InboundMessage[Any]]], None],
+    ) -> None:
+        """Decode the foreign messages, and pass on all that are not to be ignored."""
+        decoded = [self._decoded(one) for one in messages]
+        if wanted := [one for one in decoded if isinstance(one, InboundMessage)]:
+            handle(wanted)
+        for message, found in zip(messages, decoded, strict=True):  # last: a retry would recount
+            if isinstance(found, Unrecognized):
+                self._report_unrecognized(found.reason, message.description)
 
     def deliver(
         self,
@@ -256,18 +303,18 @@ class EventConsumption:
         This is normal on a shared topic. But if the serializer does not know the name either, the
         event may have been renamed, and this group would lose it silently.
         """
-        with self._lock:
-            if event_type in self._ignored_types or len(self._ignored_types) >= _MAX_IGNORED_TYPES:
-                return
-            self._ignored_types.add(event_type)
-        if event_type and self._is_known(event_type):
+        if not event_type:
+            self._report_unrecognized(_NOT_AN_EVENT, where)
+        elif not self._is_first(event_type):
+            return
+        elif self._is_known(event_type):
             _logger.info(
                 "%s: group %s has no subscriber for %s; events of this type are ignored",
                 where,
                 self.group,
                 event_type,
             )
-        elif event_type:
+        else:
             _logger.warning(
                 "%s: group %s has no subscriber for %s, and that type is not registered; events "
                 "of this type are ignored and not redelivered. If an event was renamed, register "
@@ -276,10 +323,18 @@ class EventConsumption:
                 self.group,
                 event_type,
             )
-        else:
-            _logger.warning(
-                "%s: not an event (no 'type' attribute); such messages are ignored", where
-            )
+
+    def _report_unrecognized(self, reason: str, where: str) -> None:
+        report_unrecognized(self.metrics, self.group)
+        if self._is_first(reason):
+            _logger.warning("%s: %s; such messages are ignored", where, reason)
+
+    def _is_first(self, ignored: str) -> bool:
+        with self._lock:
+            if ignored in self._ignored_types or len(self._ignored_types) >= _MAX_IGNORED_TYPES:
+                return False
+            self._ignored_types.add(ignored)
+            return True
 
     def _is_known(self, event_type: str) -> bool:
         """Return whether the serializer knows a name, or ``True`` if it has no catalogue."""

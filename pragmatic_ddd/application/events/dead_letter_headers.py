@@ -23,6 +23,7 @@ def dead_letter_headers(failure: Failure, *, short: bool = False) -> dict[str, s
     error = "".join(traceback.format_exception_only(failure.error)).strip()
     limit = _SHORT_ERROR_CHARACTERS if short else _MAX_ERROR_CHARACTERS
     return {
+        **{name: _UNPRINTABLE.sub(" ", text) for name, text in failure.details.items()},
         "dead_letter_attempts": str(failure.attempts),
         "dead_letter_error": _UNPRINTABLE.sub(" ", error)[:limit],
         DEAD_LETTER_AT: dt.datetime.now(dt.UTC).isoformat(),

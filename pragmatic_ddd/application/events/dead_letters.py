@@ -14,11 +14,16 @@ import attrs
 from pragmatic_ddd.application.events import wire_format as wire
 from pragmatic_ddd.errors import ConfigurationError, EventDeserializationError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
 
 SourceT = TypeVar("SourceT")
 
 StoredLetter: TypeAlias = tuple[ConsumerDeadLetter, SourceT]
 """A dead letter, and whatever its adapter needs to copy or remove it, apart from its body."""
+
+_FOREIGN = "dead_letter_foreign_"  # the prefix of the headers that describe a foreign message
+_FOREIGN_HEADER = _FOREIGN + "header_"
+_MAX_DETAIL_LENGTH = 255
 
 _BATCH_SIZE = 100
 _BATCH_BYTES = 1024 * 1024
@@ -31,6 +36,27 @@ def required_group(group: str | None, config_prefix: str) -> str:
     return group
 
 
+def foreign_details(message: ForeignMessage, error: BaseException) -> dict[str, str]:
+    """Return the headers with which the dead letter of a foreign message can be redriven."""
+    event_type = str(getattr(error, "event_type", ""))
+    details = {"topic": message.topic, "id": message.id, "key": message.key, "type": event_type}
+    return {_FOREIGN + name: text[:_MAX_DETAIL_LENGTH] for name, text in details.items()}
+
+
+def is_foreign(letter: ConsumerDeadLetter) -> bool:
+    """Return whether it is a foreign message. Its ``aggregate_id`` is then the message's key."""
+    return _FOREIGN + "topic" in letter.headers
+
+
+def foreign_headers(letter: ConsumerDeadLetter) -> dict[str, str]:
+    """Return the producer's own headers of a foreign message, which its copy must have too."""
+    return {
+        name.removeprefix(_FOREIGN_HEADER): text
+        for name, text in letter.headers.items()
+        if name.startswith(_FOREIGN_HEADER)
+    }
+
+
 def dead_letter_of(
     letter_id: str,
     attributes: Mapping[str, str],
@@ -39,6 +65,7 @@ def dead_letter_of(
     topic: str,
     details: Mapping[str, str],
     problem: str | None = None,
+    headers: Mapping[str, str] | None = None,
 ) -> ConsumerDeadLetter:
     """Describe any message in a dead-letter queue, however malformed.
 
@@ -49,14 +76,22 @@ def dead_letter_of(
         topic: The topic that it came from, or an empty string if that is unknown.
         details: Its ``dead_letter_*`` headers.
         problem: A reason, known to the adapter, why it cannot be redriven.
+        headers: Its other headers. They are kept only for a foreign message.
     """
-    aggregate_id = ""
-    try:
-        attributes, body = wire.in_binary_mode(attributes, body, where=letter_id)
-        aggregate_id = wire.received_event(attributes, body, where=letter_id).message.aggregate_id
-    except EventDeserializationError as error:
-        # Other groups could not read whom it is addressed to, and would dead-letter it again.
-        problem = problem or f"it is not a valid CloudEvent ({error})"
+    aggregate_id = details.get(_FOREIGN + "key", "")
+    if _FOREIGN + "topic" in details:
+        topic = details[_FOREIGN + "topic"]
+        attributes = {**attributes, wire.ID: details.get(_FOREIGN + "id", ""), wire.SOURCE: topic}
+        own = {_FOREIGN_HEADER + name: text for name, text in (headers or {}).items()}
+        details = {**details, **own}
+    else:
+        try:
+            attributes, body = wire.in_binary_mode(attributes, body, where=letter_id)
+            received = wire.received_event(attributes, body, where=letter_id)
+            aggregate_id = received.message.aggregate_id
+        except EventDeserializationError as error:
+            # Other groups could not read whom it is addressed to, and would dead-letter it again.
+            problem = problem or f"it is not a valid CloudEvent ({error})"
     if not topic:
         problem = problem or "its original topic is not recorded"
     if topic.endswith(wire.DEAD_LETTER_SUFFIX):  # a copy would be a new dead letter there
@@ -66,7 +101,7 @@ def dead_letter_of(
         id=letter_id,
         topic=topic,
         message_id=attributes.get(wire.ID, ""),
-        event_type=attributes.get(wire.TYPE, ""),
+        event_type=attributes.get(wire.TYPE) or details.get(_FOREIGN + "type", ""),
         aggregate_type=attributes.get(wire.AGGREGATETYPE, ""),
         aggregate_id=aggregate_id or attributes.get(wire.SUBJECT, ""),
         error=details.get("dead_letter_error", ""),

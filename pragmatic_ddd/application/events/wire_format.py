@@ -19,13 +19,16 @@ import attrs
 
 from pragmatic_ddd.application.arguments import safe_repr
 from pragmatic_ddd.application.json_members import members_of, starts_object
+from pragmatic_ddd.application.message_context import inherited_headers
 from pragmatic_ddd.application.timestamp import TIMESTAMP
-from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd.domain.events import DomainEvent
+from pragmatic_ddd.errors import EventDeserializationError, EventSerializationError
 from pragmatic_ddd.ports import message_headers
 from pragmatic_ddd.ports.consumer import EVERYBODY as EVERYBODY  # noqa: PLC0414  # released here
 from pragmatic_ddd.ports.consumer import Addressee as Addressee  # noqa: PLC0414
 from pragmatic_ddd.ports.consumer import ReceivedEvent as ReceivedEvent  # noqa: PLC0414
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports.serialization import IEventSerializer
 
 # CloudEvents 1.0
 SPECVERSION: Final = "specversion"
@@ -132,6 +135,27 @@ class _InvalidAttributeError(ValueError):
     def __init__(self, name: str, rule: str) -> None:
         super().__init__(rule)
         self.name = name
+
+
+def direct_message(event: DomainEvent, serializer: IEventSerializer) -> OutboxMessage:
+    """Return the message of an event that is published without the outbox."""
+    if not event.aggregate_id:  # an integration event that was constructed directly
+        raise EventSerializationError(
+            event.event_type, "aggregate_id", "must not be empty; set it to the aggregate's id"
+        )
+    code = event.operation_code
+    return OutboxMessage(
+        message_id=event.event_id,
+        aggregate_type="",  # known only when the event is stored with its aggregate
+        aggregate_id=event.aggregate_id,
+        aggregate_version=event.aggregate_version or None,
+        event_index=event.event_index,
+        event_type=event.event_type,
+        event_version=event.event_version,
+        payload=serializer.serialize(event),
+        headers=inherited_headers()
+        | ({} if code is None else {message_headers.OPERATION_CODE: code}),
+    )
 
 
 def attributes_of(

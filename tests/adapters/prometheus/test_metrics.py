@@ -50,6 +50,7 @@ def test_timers_and_sagas_are_recorded_and_a_relay_keeps_the_saga_gauges(metrics
     )
     metrics.timer_fired(TimerKind.TIMEOUT, "overdue", _MINUTE / 2)
     metrics.saga_event_ignored("checkout", "paid", IgnoreReason.COMPLETED)
+    metrics.message_unrecognized("shop")
 
     assert total(metrics, "timers_overdue", outbox="default") == 4
     assert total(metrics, "timer_oldest_overdue_age_seconds") == 60
@@ -58,6 +59,7 @@ def test_timers_and_sagas_are_recorded_and_a_relay_keeps_the_saga_gauges(metrics
     assert [total(metrics, "saga_instances", state=one) for one in ("running", "waiting")] == [3, 2]
     assert total(metrics, "saga_oldest_running_age_seconds", saga="checkout") == 120
     assert total(metrics, "saga_events_ignored_total", saga="checkout", reason="completed") == 1
+    assert total(metrics, "messages_unrecognized_total", group="shop") == 1
 
 
 def test_skipped_and_discarded_events_are_counted(metrics):

@@ -361,7 +361,10 @@ def test_an_event_without_subscribers_is_not_deserialized_and_is_logged_once(
         ),
         (
             "WARNING",
-            f"{WHERE}: not an event (no 'type' attribute); such messages are ignored",
+            (
+                f"{WHERE}: not an event (no 'type' attribute), and its topic has no decoder in "
+                "formats=; such messages are ignored"
+            ),
         ),
     ]
 

@@ -1,0 +1,301 @@
+"""The formats in which the Java framework sends events and broadcasts over RocketMQ."""
+
+import datetime as dt
+import logging
+import zoneinfo
+from collections.abc import Mapping, Sequence
+from typing import ClassVar, Final
+
+import attrs
+import orjson
+
+from pragmatic_ddd.application.arguments import check_non_blank, check_type, safe_repr
+from pragmatic_ddd.application.event_origin import with_origin
+from pragmatic_ddd.application.events.formats import (
+    JAVA_REDRIVE_PREFIX,
+    TopicFormat,
+    Unrecognized,
+    valid_id,
+)
+from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.errors import (
+    ConfigurationError,
+    EventDeserializationError,
+    EventSerializationError,
+)
+from pragmatic_ddd.ports.consumer import Addressee
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
+from pragmatic_ddd_orjson.converter import ValueCodecs, reportable
+from pragmatic_ddd_orjson.hooks import ConversionError
+from pragmatic_ddd_orjson.java_values import JavaValues, Json, parse_fastjson
+from pragmatic_ddd_orjson.members import Member
+from pragmatic_ddd_orjson.serializer import OrjsonEventSerializer
+
+_logger = logging.getLogger(__name__)
+
+_EVENT_METADATA: Final = {
+    "event_id": "eventId",
+    "aggregate_id": "entityId",
+    "occurred_at": "occurredOn",
+    "operation_code": "operationCode",
+    "aggregate_version": "version",
+}
+_BROADCAST_METADATA: Final = _EVENT_METADATA | {
+    "event_id": "sourceEventId",
+    "aggregate_id": "aggregateId",
+    "operation_code": "causeOperation",
+}
+_COPIES_BEFORE_WARNING: Final = 20
+_DEFAULT_CODECS: Final = ValueCodecs()
+
+_Classes = Mapping[str, type[DomainEvent]]
+
+
+class _JavaEvents(TopicFormat):
+    """Converts events to and from the two parts of a Java message: metadata and data."""
+
+    needs_rocketmq: ClassVar[bool] = True
+    _metadata: ClassVar[Mapping[str, str]]
+
+    def __init__(
+        self, events: _Classes, timezone: str | dt.tzinfo | None, names: Mapping[str, str] | None
+    ) -> None:
+        check_type("events", events, Mapping)
+        unchecked: Mapping[str, object] = events
+        for name, cls in unchecked.items():
+            check_non_blank("a key of events", name)
+            if not isinstance(cls, type) or not issubclass(cls, DomainEvent):
+                raise TypeError(f"events[{name!r}] must be an event class, got {safe_repr(cls)}")
+        self._events, self._timezone, self._names = dict(events), _zone(timezone), dict(names or {})
+
+    def check(self, serializer: IEventSerializer) -> None:
+        problems = [
+            f"{type(self).__name__}, {cls.__qualname__}: {problem}"
+            for cls in self._events.values()
+            for problem in self._problems(cls, serializer)
+        ]
+        if problems:
+            raise ConfigurationError(problems)
+
+    def _problems(self, cls: type[DomainEvent], serializer: IEventSerializer) -> list[str]:
+        if isinstance(serializer, IEventTypeCatalogue) and not serializer.knows(cls.event_type):
+            return ["add it to Application(events=[...])"]
+        values = self._values(serializer)
+        try:
+            values.codecs.hooks(cls)
+        except ConversionError as error:
+            return [f"field {error.path[1:]}: {error.reason}"]
+        return list(values.problems(cls))
+
+    def _values(self, serializer: IEventSerializer) -> JavaValues:
+        codecs = _DEFAULT_CODECS
+        if isinstance(serializer, OrjsonEventSerializer):
+            codecs = serializer.registry.codecs
+        return JavaValues(codecs, self._timezone, self._names)
+
+    def _read(
+        self, cls: type[DomainEvent], metadata: Json, data: Json, serializer: IEventSerializer
+    ) -> DomainEvent:
+        for field in ("event_id", "aggregate_id"):  # their defaults would hide the omission
+            if metadata.get(name := self._metadata[field]) is None:
+                raise EventDeserializationError(cls.event_type, name, "is missing")
+        values = self._values(serializer)
+        standard, own = _split(values.members(cls))
+        try:
+            raw = attrs.evolve(values, names=self._metadata).read_members(metadata, standard)
+            raw |= values.read_members(data, own)
+            event: DomainEvent = values.codecs.hooks(cls).read(raw, cls)
+        except (ConversionError, RecursionError) as error:
+            failure = reportable(error, cls)
+        else:
+            return event
+        raise EventDeserializationError(cls.event_type, failure.path[1:], failure.reason)
+
+    def _write(self, event: DomainEvent, serializer: IEventSerializer) -> str:
+        values, cls = self._values(serializer), type(event)
+        standard, own = _split(values.members(cls))
+        try:
+            raw: Json = values.codecs.codec(cls).to_json(event)
+            data = attrs.evolve(values, names=self._metadata).write_members(raw, standard)
+            return orjson.dumps(data | values.write_members(raw, own)).decode()
+        except (ConversionError, RecursionError) as error:
+            failure = reportable(error, cls)
+        raise EventSerializationError(cls.event_type, failure.path[1:], failure.reason)
+
+
+class JavaFormat(_JavaEvents):
+    """The format of a topic that the Java framework's event manager reads or writes.
+
+    Args:
+        events: The event class for each Java class name, without its package.
+        send_to: For each event class that this service publishes to the topic, the names of its
+            Java subscribers that have no predecessor.
+        receive_as: Handle only the copies for the Java subscriber of this name. By default every
+            copy is accepted, and deduplicated by its event id.
+        timezone: The JVM's zone, for ``LocalDateTime`` and ``java.util.Date`` fields.
+        names: The Java name of each field whose name is not simply in camel case.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ValueError: An argument is invalid.
+    """
+
+    _metadata = _EVENT_METADATA
+
+    def __init__(
+        self,
+        events: Mapping[str, type[DomainEvent]],
+        *,
+        send_to: Mapping[type[DomainEvent], str | Sequence[str]] | None = None,
+        receive_as: str | None = None,
+        timezone: str | dt.tzinfo | None = None,
+        names: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__(events, timezone, names)
+        for name in self._events:
+            if "." in name:
+                raise ValueError(f"expected a Java class name without its package, got {name!r}")
+        if receive_as is not None:
+            check_non_blank("receive_as", receive_as)
+        self._receive_as = receive_as
+        self._skipped = dict.fromkeys(self._events, 0)  # copies before the first accepted one
+        self._java_names = {cls: name for name, cls in reversed(self._events.items())}
+        check_type("send_to", send_to or {}, Mapping)
+        self._send_to = {cls: self._subscribers(cls, to) for cls, to in (send_to or {}).items()}
+
+    def may_repeat(self, event_type: type[DomainEvent]) -> bool:
+        return self._receive_as is None and event_type in self._java_names
+
+    def decode(
+        self, message: ForeignMessage, serializer: IEventSerializer
+    ) -> DomainEvent | Unrecognized | None:
+        body = _object(message.body.decode("utf-8-sig"), "the body")
+        if not isinstance(name := body.get("realEventName"), str):
+            raise ValueError(  # noqa: TRY004  # invalid data
+                "expected a realEventName; a topic of broadcasts needs JavaBroadcastFormat"
+            )
+        name = name.removeprefix(JAVA_REDRIVE_PREFIX)
+        if name not in self._events:
+            return Unrecognized(f"the JavaFormat of {message.topic} does not list {name!r:.200}")
+        if self._receive_as not in (None, body.get("name")):
+            self._count_skipped(name, body.get("name"))
+            return None
+        self._skipped[name] = _COPIES_BEFORE_WARNING
+        data = _object(body.get("eventData"), "eventData")
+        return self._read(self._events[name], data, data, serializer)
+
+    def encode(
+        self, message: OutboxMessage, addressee: Addressee, serializer: IEventSerializer
+    ) -> Sequence[bytes]:
+        event = serializer.deserialize(
+            message.payload, event_type=message.event_type, event_version=message.event_version
+        )
+        cls = type(event)
+        subscribers = [addressee.subscriber] if addressee.subscriber else self._send_to.get(cls)
+        if not subscribers or cls not in self._java_names:
+            raise EventSerializationError(
+                cls.event_type,
+                "",
+                f"its topic has a JavaFormat: list {cls.__qualname__} in its events and send_to, "
+                f"or set event.topic.{cls.event_type} to another topic",
+            )
+        body = {
+            "deliveryPolicy": "IMMEDIATE",
+            "eventData": self._write(with_origin(event, message), serializer),
+            "onlyThis": addressee.only_this,
+            "realEventName": self._java_names[cls],
+        }
+        return [orjson.dumps({"name": name, **body}) for name in subscribers]
+
+    def _problems(self, cls: type[DomainEvent], serializer: IEventSerializer) -> list[str]:
+        values = self._values(serializer)
+        return super()._problems(cls, serializer) or [
+            f"field {one.name} has the Java name of a standard member: remove or rename it"
+            for one in _split(values.members(cls))[1]
+            if values.name_of(one.name) in self._metadata.values()
+        ]
+
+    def _subscribers(self, cls: type[DomainEvent], given: str | Sequence[str]) -> list[str]:
+        if cls not in self._java_names:
+            raise ValueError(f"a key of send_to must be a class in events, got {safe_repr(cls)}")
+        names = [given] if isinstance(given, str) else list(dict.fromkeys(given))
+        for name in names or [""]:
+            check_non_blank(f"a subscriber in send_to[{cls.__qualname__}]", name)
+        return names
+
+    def _count_skipped(self, name: str, subscriber: object) -> None:
+        self._skipped[name] = count = self._skipped[name] + 1
+        if count == _COPIES_BEFORE_WARNING and self._events[name] not in self._send_to:
+            _logger.warning(
+                "the first %d copies of %s were for other subscribers, such as %.200r: check "
+                "that the Java publisher registers %r, which receive_as names",
+                *(count, name, subscriber, self._receive_as),
+            )
+
+
+class JavaBroadcastFormat(_JavaEvents):
+    """The format of a topic to which the Java framework broadcasts. It is only read.
+
+    Args:
+        events: The event class of every payload, or the class for each ``causeOperation``, where
+            ``"*"`` stands for all others.
+        timezone: As for ``JavaFormat``.
+        names: As for ``JavaFormat``.
+    """
+
+    _metadata = _BROADCAST_METADATA
+
+    def __init__(
+        self,
+        events: type[DomainEvent] | Mapping[str, type[DomainEvent]],
+        *,
+        timezone: str | dt.tzinfo | None = None,
+        names: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__({"*": events} if isinstance(events, type) else events, timezone, names)
+
+    def decode(
+        self, message: ForeignMessage, serializer: IEventSerializer
+    ) -> DomainEvent | Unrecognized:
+        body = _object(message.body.decode("utf-8-sig"), "the body")
+        if not (source := body.get("sourceEventId")):
+            raise ValueError("expected a sourceEventId; a topic of events needs JavaFormat")
+        operation = str(body.get("causeOperation"))
+        if (cls := self._events.get(operation) or self._events.get("*")) is None:
+            return Unrecognized(
+                f"the JavaBroadcastFormat of {message.topic} does not list {operation!r:.200}"
+            )
+        # A subscriber may also receive the source event, or its broadcast on another topic.
+        body["sourceEventId"] = valid_id(f"{message.topic}:{source}")
+        return self._read(cls, body, _object(body.get("payload", {}), "payload"), serializer)
+
+    def encode(
+        self, message: OutboxMessage, addressee: Addressee, serializer: IEventSerializer
+    ) -> Sequence[bytes]:
+        problem = "its topic has a JavaBroadcastFormat, which is only read: use another topic"
+        raise EventSerializationError(message.event_type, "", problem)
+
+
+def _object(value: object, what: str) -> dict[str, Json]:
+    parsed = parse_fastjson(value) if isinstance(value, str) else value
+    if type(parsed) is not dict:
+        raise ValueError(f"expected a JSON object in {what}, got {type(parsed).__name__}")
+    return parsed
+
+
+def _split(members: Sequence[Member]) -> tuple[list[Member], list[Member]]:
+    """Return the standard fields that Java has too, and the event's own fields."""
+    own = [one for one in members if one.name not in (*_EVENT_METADATA, "event_index")]
+    return [one for one in members if one.name in _EVENT_METADATA], own
+
+
+def _zone(timezone: str | dt.tzinfo | None) -> dt.tzinfo | None:
+    if timezone is None or isinstance(timezone, dt.tzinfo):
+        return timezone
+    check_type("timezone", timezone, str)
+    try:
+        return zoneinfo.ZoneInfo(timezone)
+    except (KeyError, OSError, ValueError):
+        raise ValueError(f"expected a timezone such as Asia/Shanghai, got {timezone!r}") from None

@@ -1,0 +1,211 @@
+"""Translates between the serializer's JSON and fastjson2's, guided by annotations.
+
+Only spellings change here. Anything unexpected is passed on, so that the serializer's strict hooks
+reject it with the field's path.
+"""
+
+import base64
+import datetime as dt
+import enum
+import functools
+import re
+import types
+import typing
+import zoneinfo
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from decimal import Decimal
+from typing import Any
+
+import attrs
+import orjson
+
+from pragmatic_ddd.domain.model import is_pydantic_model
+from pragmatic_ddd.ports.foreign_message import parse_json
+from pragmatic_ddd_orjson.classes import fields_of, has_fields
+from pragmatic_ddd_orjson.containers import CONTAINERS, Key
+from pragmatic_ddd_orjson.converter import ValueCodecs
+from pragmatic_ddd_orjson.hooks import Annotation, ConversionError, origin_of, unexpected, unwrap
+from pragmatic_ddd_orjson.members import Member, is_typed_dict, members_of
+
+Json = Any
+_Convert = Callable[[Json, Annotation], Json]
+
+_UNIONS = (typing.Union, types.UnionType)
+_EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+_STRING_OR_BARE_KEY = re.compile(r'"(?:[^"\\]++|\\.)*+"?|(?<=[{,])([-+.\w]++)(?=:)', re.DOTALL)
+_DURATION = re.compile(r"PT(?=.)(?:(-?\d+)H)?(?:(-?\d+)M)?(?:(-?\d+(?:\.\d+)?)S)?")
+_FRACTION = re.compile(r"\.\d{6}")
+_WORD_START = re.compile(r"_+(.)")
+
+
+def parse_fastjson(text: str) -> Json:
+    """Parse JSON in which the keys of a ``Map<Integer, ...>`` have no quotes."""
+    return parse_json(_STRING_OR_BARE_KEY.sub(lambda it: f'"{it[1]}"' if it[1] else it[0], text))
+
+
+@attrs.frozen
+class JavaValues:
+    """Converts parsed JSON in both directions. The methods raise ``ConversionError``.
+
+    Attributes:
+        codecs: The serializer's converter.
+        timezone: The zone of Java's times that have no offset.
+        names: The Java names of the fields whose name is not simply in camel case.
+    """
+
+    codecs: ValueCodecs
+    timezone: dt.tzinfo | None
+    names: Mapping[str, str]
+
+    def name_of(self, field: str) -> str:
+        """Return the Java name of a field."""
+        return self.names.get(field) or _WORD_START.sub(lambda it: it[1].upper(), field.strip("_"))
+
+    def problems(self, annotation: Annotation) -> Iterator[str]:
+        """Describe what Java's format cannot represent in a type, at any depth."""
+        found = [annotation]
+        for each in found:
+            parts = list(typing.get_args(each))
+            if origin_of(each) in _UNIONS:
+                yield f"{each} needs a type tag, which Java's format does not have"
+            elif members := self.members(each):
+                parts = [one.type for one in members]
+                names = [self.name_of(one.name) for one in members]
+                for name in sorted({one for one in names if names.count(one) > 1}):
+                    yield f"two fields of {origin_of(each).__name__} have the Java name {name!r}"
+            found.extend(part for part in map(_required, parts) if part not in found)
+
+    def members(self, annotation: Annotation) -> Sequence[Member]:
+        """Return the fields of a type that is written as an object."""
+        return () if annotation in self.codecs.scalar_types else _members(annotation)
+
+    def read(self, raw: Json, annotation: Annotation) -> Json:
+        """Return the serializer's spelling of a Java value."""
+        kind = _required(annotation)
+        if raw is None:
+            return None
+        if type(raw) is dict and (members := self.members(kind)):
+            return self.read_members(raw, members)
+        if _is_enum(owner := kind.annotation if isinstance(kind, Key) else kind):
+            member = owner.__members__.get(raw) if type(raw) is str else None
+            return raw if member is None else self.codecs.hooks(kind).write(member)
+        try:
+            return self._read_scalar(raw, kind)
+        except (ArithmeticError, KeyError, OSError, TypeError, ValueError):
+            raise unexpected(raw, getattr(kind, "__name__", "another value")) from None
+
+    def read_members(self, raw: dict[str, Json], members: Sequence[Member]) -> dict[str, Json]:
+        """Read fields from an object. Java omits a field that is null."""
+        folded, values = {name.lower(): value for name, value in raw.items()}, {}
+        for one in members:
+            name = self.name_of(one.name)
+            value = raw.get(name, folded.get(name.lower()))  # imageURL
+            if value is not None or _is_nullable(one.type):
+                values[one.name] = _at(f".{one.name}", self.read, value, one.type)
+        return values
+
+    def write(self, raw: Json, annotation: Annotation) -> Json:
+        """Return Java's spelling of a value that the serializer has written."""
+        kind = _required(annotation)
+        if raw is None:
+            return None
+        if members := self.members(kind):
+            return self.write_members(raw, members)
+        if _is_enum(kind.annotation if isinstance(kind, Key) else kind):
+            return self.codecs.hooks(kind).read(raw, kind).name
+        return self._write_scalar(raw, kind)
+
+    def write_members(self, raw: dict[str, Json], members: Sequence[Member]) -> dict[str, Json]:
+        """Write the fields that are not ``None``."""
+        return {
+            self.name_of(one.name): _at(f".{one.name}", self.write, raw[one.name], one.type)
+            for one in members
+            if raw.get(one.name) is not None
+        }
+
+    def _read_scalar(self, raw: Json, kind: Annotation) -> Json:
+        if kind is Decimal and type(raw) in (int, Decimal):
+            return str(raw)
+        if kind is dt.datetime:
+            return self._read_time(raw).isoformat()
+        if kind is dt.timedelta and (match := _DURATION.fullmatch(raw)):
+            hours, minutes, seconds = map(Decimal, match.groups("0"))
+            total = hours * 3600 + minutes * 60 + seconds
+            return f"{'-' if total < 0 else ''}PT{abs(total):.6f}S"
+        if kind is bytes and type(raw) is list:
+            return base64.b64encode(bytes(one + 256 if one < 0 else one for one in raw)).decode()
+        return float(raw) if type(raw) is Decimal else _items(raw, kind, self.read)
+
+    def _write_scalar(self, raw: Json, kind: Annotation) -> Json:
+        if kind in (int, float, Decimal) and type(raw) is str:
+            return orjson.Fragment(raw)
+        if kind is dt.datetime:
+            try:
+                moment = dt.datetime.fromisoformat(raw).astimezone(dt.UTC)
+            except OverflowError:
+                raise unexpected(raw, "a time within the years 1 to 9999") from None
+            # With an offset or without the fraction, a LocalDateTime fails or is shifted.
+            return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
+        if kind is dt.time:
+            return _FRACTION.sub(r"\g<0>000", raw)  # a LocalTime rejects six digits
+        if kind is bytes:
+            return memoryview(base64.b64decode(raw)).cast("b").tolist()
+        return _items(raw, kind, self.write)
+
+    def _read_time(self, raw: Json) -> dt.datetime:
+        if type(raw) is int:
+            return _EPOCH + dt.timedelta(milliseconds=raw)
+        text, _, name = str(raw).removesuffix("]").partition("[")  # a ZonedDateTime has a name
+        moment = dt.datetime.fromisoformat(text)
+        zone = moment.tzinfo or (zoneinfo.ZoneInfo(name) if name else self.timezone)
+        if zone is None:
+            raise ConversionError("has no UTC offset: pass the JVM's zone as timezone=")
+        return moment.replace(tzinfo=zone)
+
+
+def _items(raw: Json, kind: Annotation, convert: _Convert) -> Json:
+    """Convert the contents of an array or a map, and return any other value unchanged."""
+    owner = origin_of(kind)
+    arguments = typing.get_args(kind) if owner in CONTAINERS else ()
+    if type(raw) is list:
+        is_fixed = owner is tuple and Ellipsis not in arguments and len(arguments) == len(raw)
+        kinds = arguments if is_fixed else [arguments[0] if arguments else Any] * len(raw)
+        return [_at(f"[{index}]", convert, one, kinds[index]) for index, one in enumerate(raw)]
+    if isinstance(raw, dict):
+        key, item = arguments if owner is dict and arguments else (str, Any)
+        key = Key(unwrap(key))
+        return {convert(name, key): _at("[...]", convert, one, item) for name, one in raw.items()}
+    return raw
+
+
+def _at(segment: str, convert: _Convert, raw: Json, annotation: Annotation) -> Json:
+    try:
+        return convert(raw, annotation)
+    except ConversionError as error:
+        error.at(segment)
+        raise
+
+
+@functools.lru_cache(maxsize=1024)
+def _members(annotation: Annotation) -> Sequence[Member]:
+    owner = origin_of(annotation)
+    if is_pydantic_model(owner) or is_typed_dict(owner):
+        return members_of(annotation)
+    fields = fields_of(annotation) if has_fields(owner) and not _is_enum(owner) else ()
+    return [Member(one.name, one.type, one.default is attrs.NOTHING) for one in fields]
+
+
+def _required(annotation: Annotation) -> Annotation:
+    """Return ``X`` for ``X | None``."""
+    kind = unwrap(annotation)
+    others = [one for one in typing.get_args(kind) if one is not type(None)]
+    return unwrap(others[0]) if origin_of(kind) in _UNIONS and len(others) == 1 else kind
+
+
+def _is_nullable(annotation: Annotation) -> bool:
+    kind = unwrap(annotation)
+    return kind in (Any, object) or _required(kind) is not kind
+
+
+def _is_enum(kind: Annotation) -> bool:
+    return isinstance(kind, enum.EnumType) and not issubclass(kind, enum.Flag)

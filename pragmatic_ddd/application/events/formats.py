@@ -1,0 +1,168 @@
+"""Topic formats, which convert between events and messages that are not CloudEvents."""
+
+import hashlib
+import re
+import zlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from typing import ClassVar, Final, TypeAlias
+
+import attrs
+
+from pragmatic_ddd.application.arguments import check_type, safe_repr
+from pragmatic_ddd.application.events import wire_format as wire
+from pragmatic_ddd.domain.callables import check_synchronous
+from pragmatic_ddd.domain.events import MAX_ID_LENGTH, DomainEvent
+from pragmatic_ddd.errors import EventDeserializationError
+from pragmatic_ddd.ports.consumer import Addressee, ReceivedEvent
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
+from pragmatic_ddd.ports.message_headers import REDRIVEN
+from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
+
+Decoder: TypeAlias = Callable[[ForeignMessage], DomainEvent | None]
+
+# Precedes the class name in a redriven Java message, because Java consumers drop unknown classes.
+JAVA_REDRIVE_PREFIX: Final = "redriven:"
+
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+
+
+@attrs.frozen
+class Unrecognized:
+    """The result for a message that is ignored and counted. Each reason is logged once."""
+
+    reason: str
+
+
+class TopicFormat(ABC):
+    """The format of a topic. Thread-safe.
+
+    Attributes:
+        needs_rocketmq: Whether the format exists only on RocketMQ.
+    """
+
+    needs_rocketmq: ClassVar[bool] = False
+
+    @abstractmethod
+    def decode(
+        self, message: ForeignMessage, serializer: IEventSerializer
+    ) -> DomainEvent | Unrecognized | None:
+        """Return the event, or ``None`` if it is addressed to another recipient.
+
+        Any exception makes the message a dead letter.
+        """
+
+    def encode(
+        self, message: OutboxMessage, addressee: Addressee, serializer: IEventSerializer
+    ) -> Sequence[bytes] | None:
+        """Return the bodies to send, or ``None`` to send a CloudEvent.
+
+        Raises:
+            PragmaticError: The event cannot be sent in this format.
+        """
+        del message, addressee, serializer
+        return None
+
+    def check(self, serializer: IEventSerializer) -> None:  # noqa: B027  # optional
+        """Raise ``ConfigurationError`` if the format does not fit the serializer's events."""
+
+    def may_repeat(self, event_type: type[DomainEvent]) -> bool:
+        """Return whether the producer sends several messages for one event of this class."""
+        del event_type
+        return False
+
+
+Formats: TypeAlias = Mapping[str, TopicFormat | Decoder]
+
+
+@attrs.frozen
+class _DecoderFormat(TopicFormat):
+    decoder: Decoder
+
+    def decode(
+        self, message: ForeignMessage, serializer: IEventSerializer
+    ) -> DomainEvent | Unrecognized:
+        del serializer
+        event: object = self.decoder(message)
+        if event is None:
+            return Unrecognized(f"the decoder of topic {message.topic} returned None")
+        if not isinstance(event, DomainEvent):
+            raise TypeError(f"a decoder must return an event or None, got {type(event).__name__}")
+        event_id = event.event_id
+        # A generated id would defeat deduplication. Only a second call reveals every kind.
+        if event_id != getattr(self.decoder(message), "event_id", None):
+            if not message.id:
+                raise ValueError("the message has no id, so the decoder must set a stable event_id")
+            event_id = f"{message.id}:{zlib.crc32(message.body):08x}"  # a producer may reuse an id
+        if _UUID.fullmatch(event_id) and event_id != event.aggregate_id:
+            return event
+        copy = event.placed_at(event.aggregate_version, event.event_index)
+        copy.__dict__["event_id"] = valid_id(f"{message.topic}:{event.event_type}:{event_id}")
+        return copy
+
+
+def checked_formats(formats: Formats) -> Mapping[str, TopicFormat]:
+    """Return the format of each topic, or raise ``TypeError``."""
+    check_type("formats", formats, Mapping)
+    checked: dict[str, TopicFormat] = {}
+    unchecked: Mapping[str, object] = formats
+    for topic, given in unchecked.items():
+        check_type("a topic in formats", topic, str)
+        if isinstance(given, TopicFormat):
+            checked[topic] = given
+        elif callable(given) and not isinstance(given, type):
+            check_synchronous(f"formats[{topic!r}]", given)
+            checked[topic] = _DecoderFormat(given)
+        else:
+            raise TypeError(
+                f"formats[{topic!r}] must be a function that takes a ForeignMessage, or a format "
+                f"such as JavaFormat(...), got {safe_repr(given)}"
+            )
+    return checked
+
+
+def valid_id(text: str) -> str:
+    """Return the text if it is empty or can be an event id, and otherwise its digest."""
+    if len(text) <= MAX_ID_LENGTH and text.isprintable() and text == text.strip():
+        return text
+    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
+
+
+def restored(message: ForeignMessage, attributes: Mapping[str, str]) -> ForeignMessage:
+    """Return a message for a decoder. A redriven one gets its original id and topic."""
+    if group := attributes.get(wire.CONSUMERGROUP):
+        topic = attributes.get(wire.SOURCE, message.topic)
+        return attrs.evolve(
+            message, id=attributes.get(wire.ID, ""), topic=topic, redriven_for=group
+        )
+    return attrs.evolve(message, id=valid_id(message.id))
+
+
+def decode_foreign(
+    message: ForeignMessage, format_: TopicFormat, serializer: IEventSerializer, *, where: str
+) -> ReceivedEvent | Unrecognized | None:
+    """Convert a message to the stored form of its event; see ``TopicFormat.decode``.
+
+    Raises:
+        EventDeserializationError: The message is unreadable.
+    """
+    if (size := len(message.body)) > wire.MAX_ENVELOPE_BYTES:
+        problem = f"expected at most {wire.MAX_ENVELOPE_BYTES} bytes, got {size}"
+        raise EventDeserializationError("", "", f"{where}: {problem}")
+    try:
+        event = format_.decode(message, serializer)
+        if not isinstance(event, DomainEvent):
+            return event
+        stored = wire.direct_message(event, serializer)
+    except (EventDeserializationError, MemoryError):
+        raise
+    except Exception as error:
+        problem = f"{type(error).__name__}: {error}"
+        raise EventDeserializationError("", "", f"{where}: {problem}") from error
+    if isinstance(serializer, IEventTypeCatalogue) and not serializer.knows(event.event_type):
+        problem = f"add {type(event).__qualname__} to Application(events=[...])"
+        raise EventDeserializationError(event.event_type, "", f"{where}: {problem}")
+    if message.redriven_for:
+        stored = attrs.evolve(stored, headers={**stored.headers, REDRIVEN: "true"})
+    return ReceivedEvent(message=stored, topic=message.topic)

@@ -1,0 +1,212 @@
+"""Decoders and Java's formats, and the mistakes that are rejected before any message is sent."""
+
+import datetime as dt
+import uuid
+from decimal import Decimal
+
+import attrs
+import orjson
+import pytest
+import sqlalchemy as sa
+
+from pragmatic_ddd import DomainEvent
+from pragmatic_ddd.application.events.formats import Unrecognized, checked_formats, decode_foreign
+from pragmatic_ddd.application.events.wire_format import direct_message
+from pragmatic_ddd.errors import (
+    ConfigurationError,
+    EventDeserializationError,
+    EventSerializationError,
+    SubscriptionError,
+)
+from pragmatic_ddd.ports import Delivery
+from pragmatic_ddd.ports.consumer import EVERYBODY
+from pragmatic_ddd_app import Application, ForeignMessage, JavaBroadcastFormat, JavaFormat
+from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from tests import servers
+from tests.java_peer import VALUES, ZONE, Paid, Shipped, StockChanged
+
+
+class Sparse(DomainEvent, name="formats.sparse"):
+    at: dt.datetime | None = None
+    wait: dt.timedelta | None = None
+    raw: bytes | None = None
+    by_number: dict[int, Decimal] | None = None
+    image_url: str | None = "default.png"
+
+
+class Tagged(DomainEvent, name="formats.tagged"):
+    amounts: list[Decimal | dt.date]
+
+
+class Clashing(DomainEvent, name="formats.clashing"):
+    version: str
+
+
+EVENTS = [Paid, Sparse, StockChanged, Tagged, Clashing]
+SERIALIZER = OrjsonEventSerializer(EventTypeRegistry(*EVENTS))
+JAVA = JavaFormat(
+    {"Paid": Paid, "Sparse": Sparse}, send_to={Paid: ["a", "b"], Sparse: "a"}, timezone=ZONE
+)
+UUID = str(uuid.UUID(int=7))
+
+
+def read(format_, body=b"{}", **fields):
+    message = ForeignMessage(body=body, topic="t", **fields)
+    found = decode_foreign(message, checked_formats({"t": format_})["t"], SERIALIZER, where="it")
+    if (stored := getattr(found, "message", None)) is None:
+        return found
+    event = SERIALIZER.deserialize(stored.payload, event_type=stored.event_type, event_version=1)
+    assert event.event_id == stored.message_id
+    return event
+
+
+def copy(members='"x":1', name="Sparse"):
+    data = f'{{"eventId":"e","entityId":"a",{members}}}'
+    return orjson.dumps({"name": "mail", "realEventName": name, "eventData": data})
+
+
+@pytest.fixture
+def application(tmp_path):
+    def create(formats, **options):
+        engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sa.NullPool)
+        options = {"broker": f"rocketmq://{servers.rocketmq_name_server()}", "group": "g"} | options
+        metadata = sa.MetaData()
+        app = Application(
+            engine, metadata=metadata, events=EVENTS, topic="t", formats=formats, **options
+        )
+        metadata.create_all(engine)
+        return app
+
+    return create
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"event_id": UUID}, UUID),
+        ({"event_id": "7"}, "t:formats.sparse:7"),
+        ({"event_id": UUID, "aggregate_id": UUID}, f"t:formats.sparse:{UUID}"),
+        ({}, "t:formats.sparse:m1:a3a6bf43"),
+    ],
+)
+def test_a_decoded_event_has_a_stable_unique_id(fields, expected):
+    assert read(lambda _: Sparse(**{"aggregate_id": "a"} | fields), id="m1").event_id == expected
+
+
+@pytest.mark.parametrize(
+    ("format_", "body", "problem"),
+    [
+        (lambda _: Sparse(aggregate_id="a"), b"", "must set a stable event_id"),
+        (lambda _: Shipped(aggregate_id="a", event_id="e", **VALUES), b"", "add Shipped to"),
+        (ForeignMessage.json, b"\xef\xbb\xbf{}", "an event or None, got dict"),
+        (ForeignMessage.json, b"[" * 255 + b"]" * 255, "at most 254 levels"),
+        (ForeignMessage.json, b"NaN", "finite"),
+        (ForeignMessage.json, b" " * (8 * 1024 * 1024 + 1), "at most 8388608 bytes"),
+        (JAVA, b"\xff", "UnicodeDecodeError"),
+        (JAVA, b'{"payload":{}}', "needs JavaBroadcastFormat"),
+        (JAVA, copy('"x":' + "[" * 10_000), "at most 254 levels"),
+        (JAVA, copy('"eventId":null'), "eventId.*is missing"),
+        (JAVA, copy(name="Paid"), "big_id.*is missing"),
+        (JAVA, copy('"raw":[300]'), "raw.*expected bytes"),
+        (JavaFormat({"Sparse": Sparse}), copy('"at":"2026-01-02 03:04:05"'), "timezone="),
+        (JavaBroadcastFormat(Sparse), copy(), "needs JavaFormat"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_an_unreadable_message_is_explained(format_, body, problem):
+    with pytest.raises(EventDeserializationError, match=problem):
+        read(format_, body)
+
+
+@pytest.mark.parametrize(
+    ("members", "field", "expected"),
+    [
+        ('"at":"2026-01-02 08:00:00"', "at", dt.datetime(2026, 1, 2, tzinfo=dt.UTC)),
+        ('"at":"2026-01-02T09:00:00[Asia/Tokyo]"', "at", dt.datetime(2026, 1, 2, tzinfo=dt.UTC)),
+        ('"at":86400000', "at", dt.datetime(1970, 1, 2, tzinfo=dt.UTC)),
+        ('"wait":"PT-1H-1M-0.5S"', "wait", -dt.timedelta(seconds=3660.5)),
+        ('"raw":[-1,1]', "raw", b"\xff\x01"),
+        ('"byNumber":{-1:0.1,2:3}', "by_number", {-1: Decimal("0.1"), 2: 3}),
+        ('"imageURL":"{1:2}"', "image_url", "{1:2}"),
+        ('"x":1', "image_url", None),
+    ],
+)
+def test_java_spellings_are_read(members, field, expected):
+    assert getattr(read(JAVA, copy(members)), field) == expected
+
+
+def test_each_copy_has_java_spellings_and_reads_back():
+    event = Paid(aggregate_id="a", aggregate_version=3, operation_code="PAY", **VALUES)
+    bodies = JAVA.encode(direct_message(event, SERIALIZER), EVERYBODY, SERIALIZER)
+    assert [attrs.asdict(read(JAVA, one)) for one in bodies] == [attrs.asdict(event)] * 2
+    data = orjson.loads(bodies[0])["eventData"]
+    for text in (
+        '"raw":[0,127,-128,-1]',
+        ":12345678901234567890.50,",
+        '{"SHOP":10}',
+        '"version":3',
+    ):
+        assert text in data
+    assert '"roundAt":"2026-01-02T03:04:00.000000Z"' in data
+    assert '"opensAt":"09:30:00.500000000"' in data
+
+
+def test_unlisted_classes_are_unrecognized_and_a_wrong_name_is_reported(caplog):
+    java = JavaFormat({"Sparse": Sparse}, receive_as="mial")
+    assert isinstance(read(java, copy(name="Other")), Unrecognized)
+    assert {read(java, copy()) for _ in range(50)} == {None}
+    assert caplog.text.count("such as 'mail'") == 1
+
+
+def test_a_broadcast_is_selected_by_its_operation():
+    java = JavaBroadcastFormat({"COUNT": StockChanged})
+    body = {"sourceEventId": "e", "aggregateId": "a", "version": 2, "payload": {"onHand": 7}}
+    event = read(java, orjson.dumps(body | {"causeOperation": "COUNT"}))
+    assert (event.event_id, event.aggregate_version, event.on_hand) == ("t:e", 2, 7)
+    assert isinstance(read(java, orjson.dumps(body)), Unrecognized)
+
+
+@pytest.mark.parametrize(
+    ("cls", "options", "problem"),
+    [
+        (Shipped, {}, "add it to Application"),
+        (Tagged, {}, "needs a type tag"),
+        (Clashing, {}, "standard member"),
+        (Paid, {"broker": servers.redis_url()}, "needs RocketMQ"),
+        (Paid, {"group": "PRAGMATIC_DDD_RMQ_CONSUMER"}, "another group"),
+    ],
+)
+def test_an_unusable_java_format_is_rejected(application, cls, options, problem):
+    with pytest.raises(ConfigurationError, match=problem):
+        application({"t": JavaFormat({"Event": cls})}, **options)
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({}, "once per Java subscriber"),
+        ({"inbox": "watermark"}, "no sequence position"),
+        ({"inbox": True, "delivery": Delivery.DELAYED}, "delayed copy"),
+    ],
+)
+def test_a_subscriber_that_would_repeat_or_lose_events_is_rejected(application, options, problem):
+    with pytest.raises(SubscriptionError, match=problem):
+        application({"t": JAVA}).subscriber("s", event_type=Paid, **options)(lambda *_: None)
+
+
+def test_a_misspelled_topic_fails_the_start(application):
+    with pytest.raises(ConfigurationError, match="names the topic 'tt'"):
+        application({"tt": JAVA}).start()
+
+
+@pytest.mark.parametrize(
+    ("event", "problem"),
+    [
+        (StockChanged(aggregate_id="a", on_hand=1), "list StockChanged in its events and send_to"),
+        (Sparse(aggregate_id="a", raw=b"\x80" * 900_000), "bytes in the format of t"),
+    ],
+)
+def test_an_event_that_cannot_be_sent_to_java_is_not_stored(application, event, problem):
+    app = application({"t": JAVA}, largest_payload_bytes=2_000_000)
+    with app.engine.begin() as connection, pytest.raises(EventSerializationError, match=problem):
+        app.outbox.recorder(connection).record("stock", "a", event)
