@@ -108,7 +108,7 @@ class ContractChecker:
         return result
 
     def _stored_breaks(self, lock: Lock) -> Iterator[Break]:
-        fix = "keep the type, give a new field a default, or add a version with an upcaster"
+        fix = "undo the change, give a new field a default, or add a version with an upcaster"
         for name, owner in _owners(lock).items():
             if name not in lock and name in self._readers:
                 continue  # an alias from before the first lock has no schema

@@ -67,7 +67,7 @@ def parse_lock(content: bytes) -> Lock:
     root = _json(content)
     if not isinstance(root, dict) or "format" not in root:
         raise ValueError("expected a file written by `pragmatic-ddd events lock`")
-    if root["format"] != _FORMAT:
+    if _checked(root["format"], int, "format") != _FORMAT:
         raise ValueError(
             f"expected format {_FORMAT}, got {root['format']!r}: upgrade pragmatic-ddd"
         )
