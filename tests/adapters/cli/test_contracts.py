@@ -18,6 +18,8 @@ from pragmatic_ddd.application.broadcast import IntegrationEvent
 from pragmatic_ddd.errors import EventDeserializationError, EventTypeError, UnknownEventTypeError
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
+from pragmatic_ddd_orjson.contracts.checker import ContractChecker
+from pragmatic_ddd_orjson.contracts.lock_file import format_lock
 from tests.adapters.cli.test_commands import cli
 
 __all__ = ["cli"]
@@ -70,6 +72,10 @@ class Code:
         return Application(
             engine, metadata=sa.MetaData(), events=[self.event], serializer=self.serializer()
         )
+
+    def lock(self):
+        """Write a first lock file, without the cost of creating an application."""
+        FILE.write_bytes(format_lock(ContractChecker(self.serializer()).updated({})))
 
     def reads(self, writer):
         for index in range(3):
@@ -136,7 +142,7 @@ CHANGES = {
 @pytest.mark.parametrize(("old", "new", "expected"), CHANGES.values(), ids=CHANGES)
 def test_the_verdict_matches_what_old_and_new_code_decode(events, old, new, expected):
     decodes = {"stored": new.reads(old), "consumers": old.reads(new)}
-    events(old, "lock")
+    old.lock()
 
     verdict = directions(events(new, "check --json"))
 
@@ -145,7 +151,7 @@ def test_the_verdict_matches_what_old_and_new_code_decode(events, old, new, expe
 
 def test_a_version_without_an_upcaster_breaks_stored_events(events):
     old, new = Code(), Code(version=2)
-    events(old, "lock")
+    old.lock()
 
     with pytest.raises(EventTypeError, match="missing upcasters: Paid from version 1"):
         new.reads(old)
@@ -163,7 +169,7 @@ def test_the_file_does_not_depend_on_order_or_class_names(events):
 
 
 def test_each_direction_of_a_break_must_be_accepted_by_name(events):
-    events(Code(a=int), "lock")
+    Code(a=int).lock()
     before, new = FILE.read_bytes(), Code(a=Decimal)
 
     result = events(new, "lock --consumers-ready shop.paid")
@@ -191,7 +197,7 @@ def test_each_direction_of_a_break_must_be_accepted_by_name(events):
     ids=["removed default", "reused field name", "removed alias", "changed upcaster"],
 )
 def test_earlier_schemas_stay_protected(events, first, second, options, third):
-    events(first, "lock")
+    first.lock()
     assert events(second, f"lock {options}").code == 0
 
     assert (third.reads(first), third.reads(second)) == (False, True)
@@ -202,13 +208,13 @@ def test_earlier_schemas_stay_protected(events, first, second, options, third):
 
 
 def test_an_alias_from_before_the_first_lock_is_protected(events):
-    events(RENAMED, "lock")
+    RENAMED.lock()
 
     assert directions(events(Code("shop.settled"), "check --json")) == STORED
 
 
 def test_only_a_strict_check_fails_on_a_compatible_change(events):
-    events(Code(), "lock")
+    Code().lock()
 
     result = events(Code(a=(int, 0)), "check --strict")
 
@@ -217,7 +223,7 @@ def test_only_a_strict_check_fails_on_a_compatible_change(events):
 
 
 def test_examples_replace_the_samples_and_are_kept(events):
-    events(Code(a=str), "lock")
+    Code(a=str).lock()
     new = Code(version=2, up=lambda raw: raw | {"b": raw["a"].split()[1]}, b=str)
     assert '"examples"' in events(new, "check").out
     examples = '"examples": [{"aggregate_id": "1", "a": "x y"}]'
@@ -229,7 +235,7 @@ def test_examples_replace_the_samples_and_are_kept(events):
 
 
 def test_a_consumer_checks_its_classes_against_the_producers_file(events):
-    events(Code(a=Two), "lock")
+    Code(a=Two).lock()
     events(Code(a=Two, b=(int, 0)), "lock")
     check = f"check --json --producer {FILE}"
     of_a, of_b = Code(base=IntegrationEvent, a=str), Code(base=IntegrationEvent, b=int)
@@ -244,7 +250,7 @@ def test_a_consumer_checks_its_classes_against_the_producers_file(events):
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_file_with_a_bom_and_crlf_reads_like_a_clean_one(events, encoding):
-    events(Code(a=int), "lock")
+    Code(a=int).lock()
     FILE.write_text(FILE.read_text(), encoding=encoding, newline="\r\n")
 
     assert events(Code(a=int), "lock").out == f"{FILE} is up to date\n"
@@ -263,7 +269,7 @@ def test_a_file_with_a_bom_and_crlf_reads_like_a_clean_one(events, encoding):
     ],
 )
 def test_a_damaged_file_is_reported_and_never_overwritten(events, old, new, message):
-    events(Code(), "lock")
+    Code().lock()
     FILE.write_text(damaged := FILE.read_text().replace(old, new))
 
     events(Code(), "lock").assert_error(2, message)
