@@ -108,7 +108,7 @@ class Subscriptions:
             name_in(self.inbox.namespace, getattr(new.handler, "subscriber", new.name))
         self._check_topics(new)
         if messaging.formats:
-            topics, is_durable = self._topics_of(new), self.durable is not None
+            topics, is_durable = self.topics_of(new), self.durable is not None
             if problem := subscriber_problem(new, topics, messaging.formats, is_durable=is_durable):
                 raise SubscriptionError(f"subscriber {new.name!r}: {problem}")
         self._describe(messaging.inspected, [*self._declared, new])
@@ -148,7 +148,7 @@ class Subscriptions:
             events = ", ".join(event.event_type for event in one.event_types)
             origin = type(manager).__name__ if self._messaging.has_broker else "this process"
             if isinstance(manager, BrokerEventManager):
-                origin = ", ".join(self._topics_of(one)) or "its own timers"
+                origin = ", ".join(self.topics_of(one)) or "its own timers"
             _logger.info("subscriber %r handles %s from %s", one.name, events, origin)
         if "consume" in roles and self._messaging.group and not self.declared:
             _logger.warning(
@@ -189,7 +189,7 @@ class Subscriptions:
 
     def topics(self, roles: Collection[str], *, published: bool) -> list[str]:
         """Return the topics that these roles consume, and optionally those of all events."""
-        consumed = {topic for one in self.run_by(roles) for topic in self._topics_of(one)}
+        consumed = {topic for one in self.run_by(roles) for topic in self.topics_of(one)}
         routes = [(one.event_type, None) for one in self._messaging.routed if published]
         return sorted({*consumed, *self._messaging.topics(routes)})
 
@@ -235,7 +235,8 @@ class Subscriptions:
                 self.add(one)
                 self._taken[index] += 1
 
-    def _topics_of(self, one: Subscription) -> Sequence[str]:
+    def topics_of(self, one: Subscription) -> Sequence[str]:
+        """Return the topics that a subscriber consumes."""
         if one.is_local or (one.topics and self._messaging.has_broker):
             return one.topics
         routes = [(event.event_type, to) for event in one.event_types for to in (None, one.name)]

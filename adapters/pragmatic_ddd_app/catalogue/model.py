@@ -159,7 +159,7 @@ def _receiver(one: Subscription, event: type[DomainEvent], owner: Subscriptions)
     return Receiver(
         name=one.name,
         description=description,
-        topics=sorted(set(owner._topics_of(attrs.evolve(one, event_types=[event])))),  # noqa: SLF001
+        topics=sorted(set(owner.topics_of(attrs.evolve(one, event_types=[event])))),
         is_saga=one.saga is not None,
         starts=starts,
         is_timeout=one.is_local,
