@@ -76,8 +76,9 @@ class ForeignTopicTests:
         handled, attempts, names, metrics = [], [], ["amount"], Unrecognized()
 
         def decode(message):
-            if not (data := message.json()):
+            if message.body == b"a\0b":
                 return None
+            data = message.json()
             if "sum" in data:
                 attempts.append(message)
             amount = [data[name] for name in names if name in data].pop()
@@ -95,7 +96,7 @@ class ForeignTopicTests:
             app.create_topics()
         first, unreadable = b'{"id":"1","amount":1.10}', b'{"id":"2","sum":2.20}'
         with app:
-            self.send(topic, [first, first, b"{}", unreadable, b'{"id":"3","amount":3.30}'])
+            self.send(topic, [first, first, b"a\0b", unreadable, b'{"id":"3","amount":3.30}'])
             wait_for(lambda: "3.30" in handled, _PATIENCE_SECONDS, "the last message")
             wait_for(app.dead_letters.search, _PATIENCE_SECONDS, "the dead letter")
             (letter,) = app.dead_letters.search()
@@ -143,8 +144,10 @@ class JavaTopicTests(ForeignTopicTests):
 
     @pytest.mark.slow
     def test_a_redrive_has_a_class_name_that_java_drops(self, application, topic):
-        java, calls = JavaFormat({"Bill": Billed}, receive_as="ledger"), []
+        java, calls = JavaFormat({"Bill": Billed}, receive_as={Billed: ["ledger", "audit"]}), []
         app = application(broker(self.over).one_attempt, events=[Billed], formats={topic: java})
+
+        app.subscriber("audit", event_type=Billed)(calls.append)  # no copy has its name
 
         @app.subscriber("ledger")
         def ledger(event: Billed) -> None:

@@ -27,6 +27,7 @@ from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.decoding_checks import DecodingCheck
 from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_app.durable.handlers import DurableHandlers
+from pragmatic_ddd_app.format_checks import order_problems
 from pragmatic_ddd_app.messaging import ConsumerConfig
 from pragmatic_ddd_app.retention import InboxConfig
 from pragmatic_ddd_app.subscriber_checks import (
@@ -176,6 +177,7 @@ class ApplicationChecks:
 
     def _subscribers(self) -> Iterator[Problem]:
         yield from (Problem(*one) for one in self.subscriptions.format_problems(self.roles))
+        yield from (warning(*one) for one in order_problems(self.messaging.formats, self.consumers))
         if (durable := self.subscriptions.durable) is None:
             yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
         else:

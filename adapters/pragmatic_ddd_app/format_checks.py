@@ -6,6 +6,7 @@ from pragmatic_ddd.application.events.formats import TopicFormat
 from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd_app.subscribers import Subscription
+from pragmatic_ddd_orjson.java_format import JavaFormat
 
 
 def subscriber_problem(
@@ -16,13 +17,11 @@ def subscriber_problem(
     is_durable: bool,
 ) -> str | None:
     """Return why a subscriber of these topics cannot receive foreign messages."""
-    deduplicates = is_durable or one.inbox or isinstance(one.handler, OnceSubscriber)
     for topic, format_ in formats.items():
-        if not deduplicates and any(map(format_.may_repeat, one.event_types)):
-            return (
-                f"Java sends each event to {topic} once per Java subscriber: pass "
-                "Application(durable=True), inbox=True or JavaFormat(receive_as=...)"
-            )
+        if isinstance(format_, JavaFormat) and (
+            problem := _copies_problem(one, format_, is_durable=is_durable)
+        ):
+            return problem
         if topic in topics and one.inbox == "watermark":
             return f"foreign messages on {topic} have no sequence position: use inbox=True"
         if topic in topics and one.delivery is Delivery.DELAYED and not is_durable:
@@ -31,6 +30,40 @@ def subscriber_problem(
                 "Application(durable=True), and use delay="
             )
     return None
+
+
+def _copies_problem(one: Subscription, java: JavaFormat, *, is_durable: bool) -> str | None:
+    deduplicates = is_durable or one.inbox or isinstance(one.handler, OnceSubscriber)
+    for event in (each for each in one.event_types if each in java.java_names):
+        names = java.receive_as.get(event)
+        if names is None and not deduplicates:
+            return (
+                f"{event.__name__} is sent once per Java subscriber: pass "
+                "Application(durable=True), inbox=True or JavaFormat(receive_as=...)"
+            )
+        if names is not None and one.name not in names and not one.depends_on:
+            return (
+                f"receive_as delivers {event.__name__} only to {', '.join(names)}: register this "
+                "name in Java and add it, or use depends_on"
+            )
+    return None
+
+
+def order_problems(
+    formats: Mapping[str, TopicFormat], subscriptions: Sequence[Subscription]
+) -> Iterator[tuple[str, str]]:
+    """Yield a problem and its fix for each subscriber of events that the service sends to Java."""
+    for topic, format_ in formats.items():
+        sent = format_.send_to if isinstance(format_, JavaFormat) else {}
+        for one in subscriptions:
+            if one.options.ordered and sent.keys() & one.event_types:
+                yield (
+                    (
+                        f"subscriber {one.name!r} receives this service's events through the Java "
+                        f"topic {topic}, which can reorder them"
+                    ),
+                    "raise a separate event for Java, or accept that with ordered=False",
+                )
 
 
 def topic_problems(
@@ -42,3 +75,18 @@ def topic_problems(
             f"formats names the topic {topic!r}, but the service uses only {', '.join(used)}",
             f"correct the name, pass topic={topic!r} to a subscriber, or route an event to it",
         )
+
+
+def unread_problems(
+    formats: Mapping[str, TopicFormat],
+    subscriptions: Sequence[Subscription],
+    consumed: Collection[str],
+) -> Iterator[tuple[str, str]]:
+    """Yield a problem and its fix for each subscribed Java event whose topic is not consumed."""
+    java = {topic: one for topic, one in formats.items() if isinstance(one, JavaFormat)}
+    for one in subscriptions:
+        for event in one.event_types:
+            topics = [topic for topic, format_ in java.items() if event in format_.java_names]
+            if topics and not set(topics).intersection(consumed):
+                problem = f"subscriber {one.name!r} would never receive Java's {event.__name__}"
+                yield problem, f"pass topic={topics[0]!r} to it"

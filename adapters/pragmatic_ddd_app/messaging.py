@@ -32,6 +32,7 @@ from pragmatic_ddd_local import (
     LocalEventManagerConfig,
     ThreadPoolEventManager,
 )
+from pragmatic_ddd_orjson.java_format import JavaFormat
 
 
 @attrs.frozen(kw_only=True)
@@ -110,6 +111,7 @@ class Messaging:
             self.formats = cast("BrokerEventManager", manager).formats
         elif self.formats and self.has_broker:
             raise ConfigurationError([f"{type(manager).__name__} does not support formats"])
+        self._check_java_routes()
 
     @property
     def size_limit(self) -> tuple[int, str] | None:
@@ -153,6 +155,9 @@ class Messaging:
         """Raise ``EventSerializationError`` if the format of its topic cannot send an event."""
         for topic in self.formats.keys() & self.topics([(message.event_type, None)]):
             bodies = self.formats[topic].encode(message, EVERYBODY, self.serializer)
+            if bodies is None and getattr(self.inspected, "config_prefix", "") == "rocketmq-grpc":
+                reason = f"gRPC cannot send in order to the foreign topic {topic}: use another one"
+                raise EventSerializationError(message.event_type, "", reason)
             size, limit = max(map(len, bodies or ()), default=0), self.size_limit
             if limit is not None and size > limit[0]:
                 reason = f"expected at most {limit[0]} bytes in the format of {topic}, got {size}"
@@ -162,6 +167,15 @@ class Messaging:
         """Return the topics for pairs of event name and subscriber, or raise ``PragmaticError``."""
         resolver: ITopicResolver | None = getattr(self.inspected, "topics", None)
         return sorted({resolver.resolve(name, subscriber=to) for name, to in routes if resolver})
+
+    def _check_java_routes(self) -> None:
+        """Reject an event in ``send_to`` that would be published where Java does not read."""
+        java = {topic: one for topic, one in self.formats.items() if isinstance(one, JavaFormat)}
+        for topic, one in java.items():
+            for name in (event.event_type for event in one.send_to):
+                if others := set(self.topics([(name, None)])) - java.keys():
+                    problem = f"{name} is in send_to, but is published to {others.pop()}"
+                    raise ConfigurationError([f"{problem}: set event.topic.{name} to {topic}"])
 
     def _complete(self, manager: BrokerEventManager, threshold: dt.timedelta) -> None:
         """Pass on what only the application was given. A custom event manager keeps its own."""

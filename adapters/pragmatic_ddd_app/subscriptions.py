@@ -19,7 +19,12 @@ from pragmatic_ddd.ports import Delivery, IBroadcastMessenger, IEventManager, IS
 from pragmatic_ddd_app.arguments import checked_propagate
 from pragmatic_ddd_app.durable.sagas import SagaDeclaration
 from pragmatic_ddd_app.durable.setup import DurableSetup
-from pragmatic_ddd_app.format_checks import subscriber_problem, topic_problems
+from pragmatic_ddd_app.format_checks import (
+    order_problems,
+    subscriber_problem,
+    topic_problems,
+    unread_problems,
+)
 from pragmatic_ddd_app.handlers import HandlerContext, name_in
 from pragmatic_ddd_app.inbox_groups import InboxUse, inbox_uses
 from pragmatic_ddd_app.middleware import Middleware, checked_middleware
@@ -137,9 +142,13 @@ class Subscriptions:
 
     def format_problems(self, roles: Collection[str]) -> list[tuple[str, str]]:
         """Return each problem of ``formats`` with its fix, if all subscribers are known."""
-        if not (self._messaging.formats and self._messaging.has_broker and "consume" in roles):
+        formats = self._messaging.formats
+        if not (formats and self._messaging.has_broker and "consume" in roles):
             return []
-        return list(topic_problems(self._messaging.formats, self.topics(roles, published=True)))
+        return [
+            *topic_problems(formats, self.topics(roles, published=True)),
+            *unread_problems(formats, self.declared, self.topics(roles, published=False)),
+        ]
 
     def log(self, roles: Collection[str]) -> None:
         """Log what a process with these roles consumes."""
@@ -150,6 +159,8 @@ class Subscriptions:
             if isinstance(manager, BrokerEventManager):
                 origin = ", ".join(self.topics_of(one)) or "its own timers"
             _logger.info("subscriber %r handles %s from %s", one.name, events, origin)
+        for problem, fix in order_problems(self._messaging.formats, self.run_by(roles)):
+            _logger.warning("%s: %s", problem, fix)
         if "consume" in roles and self._messaging.group and not self.declared:
             _logger.warning(
                 "group %s has no subscriber, so this process consumes nothing: pass its routers "

@@ -12,7 +12,7 @@ import orjson
 from pragmatic_ddd.application.arguments import check_non_blank, check_type, safe_repr
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events.formats import (
-    JAVA_REDRIVE_PREFIX,
+    Decoded,
     TopicFormat,
     Unrecognized,
     valid_id,
@@ -76,6 +76,10 @@ class _JavaEvents(TopicFormat):
             for cls in self._events.values()
             for problem in self._problems(cls, serializer)
         ]
+        problems = problems or [
+            f"{type(self).__name__}: names has the key {name!r}, which is not a Python field"
+            for name in self._values(serializer).unused_names(self._events.values())
+        ]
         if problems:
             raise ConfigurationError(problems)
 
@@ -132,8 +136,9 @@ class JavaFormat(_JavaEvents):
         events: The event class for each Java class name, without its package.
         send_to: For each event class that this service publishes to the topic, the names of its
             Java subscribers that have no predecessor.
-        receive_as: Handle only the copies for the Java subscriber of this name. By default every
-            copy is accepted, and deduplicated by its event id.
+        receive_as: For an event class, the names of subscribers that have moved here from Java.
+            Each handles only the copy with its name. For other classes, every subscriber accepts
+            every copy, and deduplicates by the event id.
         timezone: The JVM's zone, for ``LocalDateTime`` and ``java.util.Date`` fields.
         names: The Java name of each field whose name is not simply in camel case.
 
@@ -149,7 +154,7 @@ class JavaFormat(_JavaEvents):
         events: Mapping[str, type[DomainEvent]],
         *,
         send_to: Mapping[type[DomainEvent], str | Sequence[str]] | None = None,
-        receive_as: str | None = None,
+        receive_as: Mapping[type[DomainEvent], str | Sequence[str]] | None = None,
         timezone: str | dt.tzinfo | None = None,
         names: Mapping[str, str] | None = None,
     ) -> None:
@@ -157,34 +162,29 @@ class JavaFormat(_JavaEvents):
         for name in self._events:
             if "." in name:
                 raise ValueError(f"expected a Java class name without its package, got {name!r}")
-        if receive_as is not None:
-            check_non_blank("receive_as", receive_as)
-        self._receive_as = receive_as
-        self._skipped = dict.fromkeys(self._events, 0)  # copies before the first accepted one
-        self._java_names = {cls: name for name, cls in reversed(self._events.items())}
-        check_type("send_to", send_to or {}, Mapping)
-        self._send_to = {cls: self._subscribers(cls, to) for cls, to in (send_to or {}).items()}
-
-    def may_repeat(self, event_type: type[DomainEvent]) -> bool:
-        return self._receive_as is None and event_type in self._java_names
+        self.java_names = {cls: name for name, cls in reversed(self._events.items())}
+        self.send_to = self._subscribers("send_to", send_to or {})
+        self.receive_as = self._subscribers("receive_as", receive_as or {})
+        # The number of copies before a subscriber's first one.
+        self._missed = {(cls, to): 0 for cls, names in self.receive_as.items() for to in names}
 
     def decode(
         self, message: ForeignMessage, serializer: IEventSerializer
-    ) -> DomainEvent | Unrecognized | None:
+    ) -> Decoded | Unrecognized | None:
         body = _object(message.body.decode("utf-8-sig"), "the body")
         if not isinstance(name := body.get("realEventName"), str):
             raise ValueError(  # noqa: TRY004  # invalid data
                 "expected a realEventName; a topic of broadcasts needs JavaBroadcastFormat"
             )
-        name = name.removeprefix(JAVA_REDRIVE_PREFIX)
         if name not in self._events:
             return Unrecognized(f"the JavaFormat of {message.topic} does not list {name!r:.200}")
-        if self._receive_as not in (None, body.get("name")):
-            self._count_skipped(name, body.get("name"))
-            return None
-        self._skipped[name] = _COPIES_BEFORE_WARNING
+        cls, subscriber = self._events[name], None
+        if cls in self.receive_as:
+            self._count_missed(cls, subscriber := body.get("name"))
+            if subscriber not in self.receive_as[cls]:
+                return None
         data = _object(body.get("eventData"), "eventData")
-        return self._read(self._events[name], data, data, serializer)
+        return Decoded(self._read(cls, data, data, serializer), subscriber)
 
     def encode(
         self, message: OutboxMessage, addressee: Addressee, serializer: IEventSerializer
@@ -193,8 +193,8 @@ class JavaFormat(_JavaEvents):
             message.payload, event_type=message.event_type, event_version=message.event_version
         )
         cls = type(event)
-        subscribers = [addressee.subscriber] if addressee.subscriber else self._send_to.get(cls)
-        if not subscribers or cls not in self._java_names:
+        subscribers = [addressee.subscriber] if addressee.subscriber else self.send_to.get(cls)
+        if not subscribers or cls not in self.java_names:
             raise EventSerializationError(
                 cls.event_type,
                 "",
@@ -205,7 +205,7 @@ class JavaFormat(_JavaEvents):
             "deliveryPolicy": "IMMEDIATE",
             "eventData": self._write(with_origin(event, message), serializer),
             "onlyThis": addressee.only_this,
-            "realEventName": self._java_names[cls],
+            "realEventName": self.java_names[cls],
         }
         return [orjson.dumps({"name": name, **body}) for name in subscribers]
 
@@ -217,22 +217,29 @@ class JavaFormat(_JavaEvents):
             if values.name_of(one.name) in self._metadata.values()
         ]
 
-    def _subscribers(self, cls: type[DomainEvent], given: str | Sequence[str]) -> list[str]:
-        if cls not in self._java_names:
-            raise ValueError(f"a key of send_to must be a class in events, got {safe_repr(cls)}")
-        names = [given] if isinstance(given, str) else list(dict.fromkeys(given))
-        for name in names or [""]:
-            check_non_blank(f"a subscriber in send_to[{cls.__qualname__}]", name)
-        return names
+    def _subscribers(
+        self, argument: str, given: Mapping[type[DomainEvent], str | Sequence[str]]
+    ) -> dict[type[DomainEvent], list[str]]:
+        check_type(argument, given, Mapping)
+        found = {}
+        for cls, names in given.items():
+            if cls not in self.java_names:
+                raise ValueError(f"{argument}: expected a class in events, got {safe_repr(cls)}")
+            found[cls] = [names] if isinstance(names, str) else list(dict.fromkeys(names))
+            for name in found[cls] or [""]:
+                check_non_blank(f"a subscriber in {argument}[{cls.__qualname__}]", name)
+        return found
 
-    def _count_skipped(self, name: str, subscriber: object) -> None:
-        self._skipped[name] = count = self._skipped[name] + 1
-        if count == _COPIES_BEFORE_WARNING and self._events[name] not in self._send_to:
-            _logger.warning(
-                "the first %d copies of %s were for other subscribers, such as %.200r: check "
-                "that the Java publisher registers %r, which receive_as names",
-                *(count, name, subscriber, self._receive_as),
-            )
+    def _count_missed(self, cls: type[DomainEvent], addressed: object) -> None:
+        for name in self.receive_as[cls]:
+            count = 1 + (_COPIES_BEFORE_WARNING if name == addressed else self._missed[cls, name])
+            self._missed[cls, name] = count
+            if count == _COPIES_BEFORE_WARNING:
+                _logger.warning(
+                    "the first %d copies of %s were for other subscribers, such as %.200r: check "
+                    "that its publisher sends one for %r, which receive_as names",
+                    *(count, self.java_names[cls], addressed, name),
+                )
 
 
 class JavaBroadcastFormat(_JavaEvents):
@@ -258,7 +265,7 @@ class JavaBroadcastFormat(_JavaEvents):
 
     def decode(
         self, message: ForeignMessage, serializer: IEventSerializer
-    ) -> DomainEvent | Unrecognized:
+    ) -> Decoded | Unrecognized:
         body = _object(message.body.decode("utf-8-sig"), "the body")
         if not (source := body.get("sourceEventId")):
             raise ValueError("expected a sourceEventId; a topic of events needs JavaFormat")
@@ -269,7 +276,8 @@ class JavaBroadcastFormat(_JavaEvents):
             )
         # A subscriber may also receive the source event, or its broadcast on another topic.
         body["sourceEventId"] = valid_id(f"{message.topic}:{source}")
-        return self._read(cls, body, _object(body.get("payload", {}), "payload"), serializer)
+        payload = _object(body.get("payload", {}), "payload")
+        return Decoded(self._read(cls, body, payload, serializer))
 
     def encode(
         self, message: OutboxMessage, addressee: Addressee, serializer: IEventSerializer

@@ -12,7 +12,7 @@ import re
 import types
 import typing
 import zoneinfo
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -63,17 +63,19 @@ class JavaValues:
 
     def problems(self, annotation: Annotation) -> Iterator[str]:
         """Describe what Java's format cannot represent in a type, at any depth."""
-        found = [annotation]
-        for each in found:
-            parts = list(typing.get_args(each))
+        for each in self._types_in([annotation]):
             if origin_of(each) in _UNIONS:
                 yield f"{each} needs a type tag, which Java's format does not have"
-            elif members := self.members(each):
-                parts = [one.type for one in members]
-                names = [self.name_of(one.name) for one in members]
-                for name in sorted({one for one in names if names.count(one) > 1}):
-                    yield f"two fields of {origin_of(each).__name__} have the Java name {name!r}"
-            found.extend(part for part in map(_required, parts) if part not in found)
+            if isinstance(each, enum.Enum):
+                yield f"Literal[{each!r}] is not supported: annotate the field with the enum"
+            names = [self.name_of(one.name) for one in self.members(each)]
+            for name in sorted({one for one in names if names.count(one) > 1}):
+                yield f"two fields of {origin_of(each).__name__} have the Java name {name!r}"
+
+    def unused_names(self, annotations: Iterable[Annotation]) -> list[str]:
+        """Return the keys of ``names`` that match no field in these types."""
+        fields = {one.name for each in self._types_in(annotations) for one in self.members(each)}
+        return [name for name in self.names if name not in fields]
 
     def members(self, annotation: Annotation) -> Sequence[Member]:
         """Return the fields of a type that is written as an object."""
@@ -122,6 +124,13 @@ class JavaValues:
             for one in members
             if raw.get(one.name) is not None
         }
+
+    def _types_in(self, annotations: Iterable[Annotation]) -> list[Annotation]:
+        found = list(annotations)
+        for each in found:
+            parts = [one.type for one in self.members(each)] or typing.get_args(each)
+            found.extend(part for part in map(_required, parts) if part not in found)
+        return found
 
     def _read_scalar(self, raw: Json, kind: Annotation) -> Json:
         if kind is Decimal and type(raw) in (int, Decimal):

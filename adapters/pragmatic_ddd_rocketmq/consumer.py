@@ -241,7 +241,7 @@ class NativeConsumer:
             if not taking or time.monotonic() < self._retry_at.get(message_id, 0.0):
                 return _RECONSUME_LATER
             raw = copied(self.library.functions, handle, self.properties)
-            message = inbound(without_terminator(raw), raw)
+            message = inbound(without_terminator(raw), raw, uncut=raw)
             retry_at = self.processor.attempt(
                 message, lambda _, failure: self.write_dead_letter(raw, failure)
             )

@@ -26,12 +26,18 @@ from pragmatic_ddd.application.events.dead_letters import (
     redrive_attributes,
     redrive_in_batches,
 )
-from pragmatic_ddd.application.events.formats import JAVA_REDRIVE_PREFIX
 from pragmatic_ddd.errors import InfrastructureError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq_remoting.client import Client
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import ALTERED, ORIGINAL_TOPIC, Letter
-from pragmatic_ddd_rocketmq_remoting.events import NO_TEXT, PREFIX, TAGS, key_of, tag_of
+from pragmatic_ddd_rocketmq_remoting.events import (
+    NO_TEXT,
+    PREFIX,
+    TAGS,
+    hidden_from_java,
+    key_of,
+    tag_of,
+)
 from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY, StoredMessage
 from pragmatic_ddd_rocketmq_remoting.queues import Queue, queues_of
 
@@ -40,7 +46,6 @@ SendCopies: TypeAlias = Callable[[Sequence[MessageT]], Sequence[Exception | None
 
 RESOLVED: Final = "dead_letter_resolved"
 
-_JAVA_CLASS = re.compile(rb'"realEventName"\s*:\s*"(?!%b)' % JAVA_REDRIVE_PREFIX.encode())
 _SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
 
 
@@ -114,7 +119,7 @@ def copy_parts(letter: ConsumerDeadLetter, properties: Mapping[str, str]) -> Let
     body, key, tag = letter.payload, key_of(letter.message_id), tag_of(letter.event_type)
     if is_foreign(letter):
         key, tag = letter.aggregate_id or NO_TEXT, foreign_headers(letter)[TAGS]
-        body = _JAVA_CLASS.sub(lambda it: it[0] + JAVA_REDRIVE_PREFIX.encode(), body)
+        body = hidden_from_java(body)
     return Letter(
         topic=letter.topic,
         body=body,

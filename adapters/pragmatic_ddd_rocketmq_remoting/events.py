@@ -29,6 +29,7 @@ TAGS: Final = "TAGS"
 NO_TEXT: Final = "none"  # in place of a missing key or tag
 SEPARATORS: Final = re.compile(r"[\s|]+")  # of keys and of tags
 
+_JAVA_CLASS = re.compile(rb'("realEventName"\s*:\s*")(?:redriven:)?')
 _PROPERTY_OF = {name: PREFIX + name for name in ATTRIBUTES}
 PROPERTIES: Final = (*_PROPERTY_OF.values(), DEAD_LETTER_AT)
 
@@ -76,8 +77,10 @@ class ReceivedMessage:
         return f"message {self.message_id} of {self.queue}, offset {self.queue_offset}"
 
 
-def inbound(message: ReceivedMessage, raw: RawT) -> InboundMessage[RawT]:
-    """Return a message as the engine and the processor need it."""
+def inbound(
+    message: ReceivedMessage, raw: RawT, *, uncut: ReceivedMessage | None = None
+) -> InboundMessage[RawT]:
+    """Return a message as the engine and the processor need it. A decoder gets ``uncut``."""
     return InboundMessage(
         raw=raw,
         key=message.where,  # a producer may reuse an id
@@ -85,22 +88,28 @@ def inbound(message: ReceivedMessage, raw: RawT) -> InboundMessage[RawT]:
         description=message.where,
         event_type=event_type_of(message),
         read=lambda: received(message),
-        as_foreign=lambda: _as_foreign(message),
+        as_foreign=lambda: _as_foreign(uncut or message),
     )
 
 
 def _as_foreign(message: ReceivedMessage) -> ForeignMessage:
     """The tag is the only header, because the native client cannot list properties."""
-    absent = ("", NO_TEXT) if DEAD_LETTER_AT in message.properties else ("",)
+    is_redriven = DEAD_LETTER_AT in message.properties
+    absent = ("", NO_TEXT) if is_redriven else ("",)
     key = next(iter(message.keys), "")
     foreign = ForeignMessage(
-        body=message.body,
+        body=_JAVA_CLASS.sub(rb"\1", message.body) if is_redriven else message.body,
         topic=message.queue.topic,
         id=message.message_id,
         key="" if key in absent else key,
         headers={} if message.tag in absent else {TAGS: message.tag},
     )
     return restored(foreign, _attributes(message))
+
+
+def hidden_from_java(body: bytes) -> bytes:
+    """Mark the class name in a redriven body, because Java consumers drop unknown classes."""
+    return _JAVA_CLASS.sub(rb"\1redriven:", body)
 
 
 def _attributes(message: ReceivedMessage) -> dict[str, str]:

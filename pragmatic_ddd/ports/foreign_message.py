@@ -40,7 +40,7 @@ class ForeignMessage:
         Raises:
             ValueError: It is not JSON in UTF-8, or has more than 254 levels.
         """
-        return parse_json(self.body.decode("utf-8-sig"))
+        return parse_json(self.body.decode("utf-8-sig").removesuffix("\0"))  # as C may send it
 
 
 def parse_json(text: str) -> Any:  # noqa: ANN401  # parsed JSON

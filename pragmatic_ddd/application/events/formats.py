@@ -1,11 +1,10 @@
 """Topic formats, which convert between events and messages that are not CloudEvents."""
 
 import hashlib
-import re
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import ClassVar, Final, TypeAlias
+from typing import ClassVar, TypeAlias
 
 import attrs
 
@@ -22,10 +21,13 @@ from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalo
 
 Decoder: TypeAlias = Callable[[ForeignMessage], DomainEvent | None]
 
-# Precedes the class name in a redriven Java message, because Java consumers drop unknown classes.
-JAVA_REDRIVE_PREFIX: Final = "redriven:"
 
-_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+@attrs.frozen
+class Decoded:
+    """An event, and the only subscriber that it is for, if any."""
+
+    event: DomainEvent
+    subscriber: str | None = None
 
 
 @attrs.frozen
@@ -47,7 +49,7 @@ class TopicFormat(ABC):
     @abstractmethod
     def decode(
         self, message: ForeignMessage, serializer: IEventSerializer
-    ) -> DomainEvent | Unrecognized | None:
+    ) -> Decoded | Unrecognized | None:
         """Return the event, or ``None`` if it is addressed to another recipient.
 
         Any exception makes the message a dead letter.
@@ -67,11 +69,6 @@ class TopicFormat(ABC):
     def check(self, serializer: IEventSerializer) -> None:  # noqa: B027  # optional
         """Raise ``ConfigurationError`` if the format does not fit the serializer's events."""
 
-    def may_repeat(self, event_type: type[DomainEvent]) -> bool:
-        """Return whether the producer sends several messages for one event of this class."""
-        del event_type
-        return False
-
 
 Formats: TypeAlias = Mapping[str, TopicFormat | Decoder]
 
@@ -82,7 +79,7 @@ class _DecoderFormat(TopicFormat):
 
     def decode(
         self, message: ForeignMessage, serializer: IEventSerializer
-    ) -> DomainEvent | Unrecognized:
+    ) -> Decoded | Unrecognized:
         del serializer
         event: object = self.decoder(message)
         if event is None:
@@ -95,11 +92,9 @@ class _DecoderFormat(TopicFormat):
             if not message.id:
                 raise ValueError("the message has no id, so the decoder must set a stable event_id")
             event_id = f"{message.id}:{zlib.crc32(message.body):08x}"  # a producer may reuse an id
-        if _UUID.fullmatch(event_id) and event_id != event.aggregate_id:
-            return event
         copy = event.placed_at(event.aggregate_version, event.event_index)
         copy.__dict__["event_id"] = valid_id(f"{message.topic}:{event.event_type}:{event_id}")
-        return copy
+        return Decoded(copy)
 
 
 def checked_formats(formats: Formats) -> Mapping[str, TopicFormat]:
@@ -151,9 +146,10 @@ def decode_foreign(
         problem = f"expected at most {wire.MAX_ENVELOPE_BYTES} bytes, got {size}"
         raise EventDeserializationError("", "", f"{where}: {problem}")
     try:
-        event = format_.decode(message, serializer)
-        if not isinstance(event, DomainEvent):
-            return event
+        found = format_.decode(message, serializer)
+        if not isinstance(found, Decoded):
+            return found
+        event, addressee = found.event, Addressee(subscriber=found.subscriber)
         stored = wire.direct_message(event, serializer)
     except (EventDeserializationError, MemoryError):
         raise
@@ -165,4 +161,4 @@ def decode_foreign(
         raise EventDeserializationError(event.event_type, "", f"{where}: {problem}")
     if message.redriven_for:
         stored = attrs.evolve(stored, headers={**stored.headers, REDRIVEN: "true"})
-    return ReceivedEvent(message=stored, topic=message.topic)
+    return ReceivedEvent(message=stored, addressee=addressee, topic=message.topic)

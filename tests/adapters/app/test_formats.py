@@ -83,9 +83,8 @@ def application(tmp_path):
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
-        ({"event_id": UUID}, UUID),
+        ({"event_id": UUID}, f"t:formats.sparse:{UUID}"),
         ({"event_id": "7"}, "t:formats.sparse:7"),
-        ({"event_id": UUID, "aggregate_id": UUID}, f"t:formats.sparse:{UUID}"),
         ({}, "t:formats.sparse:m1:a3a6bf43"),
     ],
 )
@@ -152,7 +151,7 @@ def test_each_copy_has_java_spellings_and_reads_back():
 
 
 def test_unlisted_classes_are_unrecognized_and_a_wrong_name_is_reported(caplog):
-    java = JavaFormat({"Sparse": Sparse}, receive_as="mial")
+    java = JavaFormat({"Sparse": Sparse}, receive_as={Sparse: "mial"})
     assert isinstance(read(java, copy(name="Other")), Unrecognized)
     assert {read(java, copy()) for _ in range(50)} == {None}
     assert caplog.text.count("such as 'mail'") == 1
@@ -196,7 +195,38 @@ def test_a_subscriber_that_would_repeat_or_lose_events_is_rejected(application, 
 
 def test_a_misspelled_topic_fails_the_start(application):
     with pytest.raises(ConfigurationError, match="names the topic 'tt'"):
-        application({"tt": JAVA}).start()
+        application({"tt": lambda _: None}).start()
+
+
+def test_an_event_for_java_must_be_routed_to_its_topic(application):
+    with pytest.raises(ConfigurationError, match=r"set event\.topic\.java\.paid to orders"):
+        application({"orders": JAVA})
+
+
+def test_a_subscriber_that_does_not_read_the_java_topic_fails_the_start(application):
+    app = application({"t": JAVA}, durable=True)
+    app.subscriber("s", event_type=Paid, topic="other")(lambda _: None)
+    with pytest.raises(ConfigurationError, match="never receive Java's Paid: pass topic='t'"):
+        app.start()
+
+
+def test_a_name_for_an_unknown_field_is_rejected(application):
+    with pytest.raises(ConfigurationError, match="the key 'typo'"):
+        application({"t": JavaFormat({"Paid": Paid}, names={"product_code": "a", "typo": "b"})})
+
+
+def test_receive_as_addresses_only_its_class_and_omits_no_subscriber(application):
+    java = JavaFormat({"Paid": Paid, "Sparse": Sparse}, receive_as={Paid: "pack"})
+    assert java.decode(ForeignMessage(body=copy()), SERIALIZER).subscriber is None
+    with pytest.raises(SubscriptionError, match="delivers Paid only to pack"):
+        application({"t": java}, durable=True).subscriber("s", event_type=Paid)(lambda _: None)
+
+
+def test_a_subscriber_of_events_for_java_is_warned_of_their_order(application, caplog):
+    app = application({"t": JAVA}, broker=None, durable=True)
+    app.subscriber("s", event_type=Paid)(lambda _: None)
+    with app:
+        assert "Java topic t, which can reorder them" in caplog.text
 
 
 @pytest.mark.parametrize(

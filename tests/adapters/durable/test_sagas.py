@@ -235,6 +235,16 @@ def test_a_purged_instance_does_not_start_again(app, database):
     assert "has a row but no instance" in dead_letters(database)[0][2]
 
 
+def test_a_timer_that_is_set_after_the_completion_is_removed(app, database, ignored):
+    with app:
+        send(app, Begun, "end")
+        idle(app)
+        with app.session() as session, session.begin():
+            session.get(Trip, "k").follow(Moved(aggregate_id="a", label="now"))
+        idle(app)
+    assert (timer_names(database), ignored) == ([], ["completed"])
+
+
 def test_a_list_that_is_changed_in_place_is_stored_and_not_shared(app):
     with app:
         for key, source in ["ka", "lb", "kc"]:
