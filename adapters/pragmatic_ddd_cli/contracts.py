@@ -43,9 +43,7 @@ def lock(
     ] = None,
     forget: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="EVENT", help="Its unreadable schemas are not stored anywhere. Repeatable."
-        ),
+        typer.Option(metavar="EVENT", help="Its old events or values are not needed. Repeatable."),
     ] = None,
     app: options.App = None,
 ) -> int:
@@ -106,9 +104,12 @@ def check(
         unlocked = _changed(locked, checker.updated(locked))
         return _report(checker.check(locked), unlocked, is_strict=strict, as_json=as_json)
     if not checker.consumed(locked):
-        raise CommandError(f"{path} has none of this application's events: check their names")
+        advice = "check their names (a lock file does not record broadcasts)"
+        raise CommandError(f"{path} has none of this application's events: {advice}")
     if others := checker.absent_from(locked):
         print_remark(f"not in {path}, so not checked: {', '.join(others)}")
+    if fields := checker.never_sent(locked):
+        print_remark(f"the producer does not send these fields: {', '.join(fields)}")
     return _report(checker.check_producer(locked, is_latest_only=latest), as_json=as_json)
 
 

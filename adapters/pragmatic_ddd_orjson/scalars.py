@@ -30,7 +30,7 @@ from decimal import Decimal
 from typing import Any
 
 from pragmatic_ddd_orjson.hooks import ConversionError, Hooks, unexpected
-from pragmatic_ddd_orjson.schemas import BITS, Definitions, Schema, fixed
+from pragmatic_ddd_orjson.schemas import BITS, MEMBERS, Definitions, Schema, fixed
 
 _MAX_SAFE_INTEGER = 2**53 - 1
 _INTEGER = re.compile(r"-?[0-9]+")
@@ -220,9 +220,15 @@ def enum_hooks(kind: type[enum.Enum], *, as_keys: bool = False) -> Hooks:
         if issubclass(kind, enum.Flag) or not all(type(e) in (str, int) for e in encoded.values()):
             raise ConversionError(f"{kind!r} cannot be a key in JSON")
         encoded = {member: str(each) for member, each in encoded.items()}
-    elif issubclass(kind, enum.Flag):
-        return _flag_hooks(kind)
-    return _choice_hooks(encoded, kind.__name__)
+    write, read, describe = (
+        _flag_hooks(kind) if issubclass(kind, enum.Flag) else _choice_hooks(encoded, kind.__name__)
+    )
+
+    def describe_members(definitions: Definitions) -> Schema:
+        numbers = {one.name: one.value for one in kind if type(one.value) is int}
+        return describe(definitions) | ({MEMBERS: numbers} if numbers else {})
+
+    return Hooks(write, read, describe_members)
 
 
 def literal_hooks(choices: Iterable[object]) -> Hooks:

@@ -16,6 +16,8 @@ TAG = "_type"
 OMITTABLE = "x-omittable"
 # The positions of the bits that a flag accepts.
 BITS = "x-bits"
+# The number of each member of an enum. With ``enum.auto()``, it depends on their order.
+MEMBERS = "x-members"
 
 
 class Definitions:

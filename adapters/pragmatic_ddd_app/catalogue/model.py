@@ -4,6 +4,7 @@ The model holds no server address and no setting other than topics and the group
 contain a password.
 """
 
+import dataclasses
 import functools
 import inspect
 import re
@@ -95,8 +96,8 @@ def catalogue_of(app: Application[Any]) -> Catalogue:
     messaging, subscriptions = app._messaging, app._subscriptions  # noqa: SLF001  # same package
     events = [_event(one, messaging, subscriptions) for one in dict.fromkeys(messaging.events)]
     events += _broadcasts(subscriptions.declared)
-    # The name may be the source: a URI, which can have credentials or a query.
-    plain_name = re.fullmatch(r"[\w./:-]+", app.service_name or "")
+    # The name may be the source: a URI, which can have a host, credentials or a query.
+    plain_name = re.fullmatch(r"(?!.*//)[\w./:-]+", app.service_name or "")
     return Catalogue(
         service=messaging.group or (plain_name[0] if plain_name else "Events"),
         group=messaging.group,
@@ -181,5 +182,9 @@ def _docstring(owner: object) -> str:
     """Return what the user wrote, rather than the docstring of a base class or a wrapper."""
     if isinstance(owner, functools.partial):
         return _docstring(owner.func)
-    is_ours = type(owner).__module__.startswith("pragmatic_ddd") and not isinstance(owner, type)
-    return "" if is_ours else inspect.cleandoc(owner.__doc__ or "")
+    author = owner if isinstance(owner, type) or inspect.isroutine(owner) else type(owner)
+    text = inspect.cleandoc(owner.__doc__ or "")
+    is_ours = str(getattr(author, "__module__", "")).startswith("pragmatic_ddd")
+    # A dataclass without a docstring gets its signature, with defaults that may be passwords.
+    is_generated = dataclasses.is_dataclass(author) and re.fullmatch(r"\w+\(.*\)", text, re.DOTALL)
+    return "" if is_ours or is_generated or inspect.isbuiltin(owner) else text

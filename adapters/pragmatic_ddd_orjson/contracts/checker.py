@@ -8,8 +8,9 @@ import attrs
 
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_orjson.contracts.compatibility import mismatches
+from pragmatic_ddd_orjson.contracts.compatibility import mismatches, unwritten
 from pragmatic_ddd_orjson.contracts.lock_file import Contract, Lock, Revision, canonical
+from pragmatic_ddd_orjson.contracts.losses import losses, renames
 from pragmatic_ddd_orjson.contracts.samples import samples_of
 from pragmatic_ddd_orjson.serializer import OrjsonEventSerializer
 
@@ -52,8 +53,12 @@ class ContractChecker:
 
     def check(self, lock: Lock) -> list[Break]:
         """Return what this code breaks, in both directions."""
-        breaks = dict.fromkeys([*self._stored_breaks(lock), *self._consumer_breaks(lock)])
-        return sorted(breaks, key=lambda one: one.event)
+        breaks = [
+            *self._stored_breaks(lock),
+            *self._lost_values(lock),
+            *self._consumer_breaks(lock),
+        ]
+        return sorted(dict.fromkeys(breaks), key=lambda one: one.event)
 
     def consumed(self, lock: Lock) -> list[str]:
         """Return all names of the locked events that this code knows under any name."""
@@ -69,6 +74,17 @@ class ContractChecker:
             for one in self._serializer.registry.event_types
             if names.isdisjoint([one.event_type, *one.event_aliases])
         )
+
+    def never_sent(self, lock: Lock) -> list[str]:
+        """Return the fields of this code that another service's latest schemas do not have."""
+        owners = _owners(lock)
+        return [
+            f"{one.prefix}{field} of {name}"
+            for name, reader in sorted(self._readers.items())
+            if owners.get(name) == name and lock[name].revisions[-1].version == reader.version
+            for one in unwritten(lock[name].revisions[-1].schema, reader.schema)
+            for field in one.names
+        ]
 
     def check_producer(self, lock: Lock, *, is_latest_only: bool) -> list[Break]:
         """Return why this code cannot read the events that it shares with another service."""
@@ -116,6 +132,22 @@ class ContractChecker:
             for revision in lock.get(name, lock[owner]).revisions:
                 for problem, advice in self._unreadable(name, revision):
                     yield Break(name, Direction.STORED, problem, (advice or fix) + other)
+
+    def _lost_values(self, lock: Lock) -> Iterator[Break]:
+        """Compare only with the last lock, so that an intended loss is accepted once."""
+        registry, owners = self._serializer.registry, _owners(lock)
+        for current, contract in self.written.items():
+            for name in (current, *contract.aliases):
+                last = lock[name].revisions[-1] if owners.get(name) == name else None
+                if last is None or any(self._unreadable(name, last)):
+                    continue
+                upcasters = registry.upcasters(registry.find(name, last.version), last.version)
+                fix = (
+                    f"copy the values in {'the' if upcasters else 'a new version with an'} "
+                    f"upcaster; if they are not needed, run `events lock --forget {name}`"
+                )
+                for problem in losses(last, self._readers[name].schema, upcasters):
+                    yield Break(name, Direction.STORED, f"version {last.version}, {problem}", fix)
 
     def _unreadable(self, name: str, revision: Revision) -> Iterator[tuple[str, str | None]]:
         """Yield each problem, with a fix unless it is a mismatch of fields."""
@@ -174,7 +206,8 @@ class ContractChecker:
                 problem = f"they read up to version {deployed.version}, not {current.version}"
                 yield problem, f"first deploy consumers that read version {current.version}"
             elif current.version == deployed.version:
-                for problem in mismatches(current.schema, deployed.schema):
+                schemas = current.schema, deployed.schema
+                for problem in mismatches(*schemas) or renames(*schemas):
                     yield problem, "first deploy consumers that accept this"
 
 

@@ -7,18 +7,49 @@ at most one member of a union.
 import json
 import re
 from collections.abc import Iterator
+from typing import NamedTuple
 
-from pragmatic_ddd_orjson.schemas import BITS, OMITTABLE, REFERENCE_PREFIX, TAG, Schema, merged
+from pragmatic_ddd_orjson.schemas import (
+    BITS,
+    MEMBERS,
+    OMITTABLE,
+    REFERENCE_PREFIX,
+    TAG,
+    Schema,
+    merged,
+)
+
+
+class Unwritten(NamedTuple):
+    """The fields of one object that the reader declares and the writer does not.
+
+    Attributes:
+        prefix: The object's path with a final dot; empty for the event itself.
+        names: The fields.
+        unread: The fields that only the writer declares, which may be their other names.
+    """
+
+    prefix: str
+    names: list[str]
+    unread: list[str]
 
 
 def mismatches(writer: Schema, reader: Schema) -> list[str]:
-    """Describe each field that the reader may reject."""
+    """Describe each field that the reader may reject or misread."""
     return list(dict.fromkeys(_Comparison(writer, reader).compare(writer, reader, "")))
+
+
+def unwritten(writer: Schema, reader: Schema) -> list[Unwritten]:
+    """Return the reader's fields that no payload has, at any depth."""
+    comparison = _Comparison(writer, reader)
+    list(comparison.compare(writer, reader, ""))
+    return comparison.unwritten
 
 
 class _Comparison:
     def __init__(self, writer: Schema, reader: Schema) -> None:
         self._writer, self._reader = writer, reader
+        self.unwritten: list[Unwritten] = []
         # Ends the recursion. It keeps the schemas alive, so that their ids are not reused.
         self._compared: dict[tuple[int, int], object] = {}
 
@@ -38,6 +69,8 @@ class _Comparison:
                 yield from self._arrays(written, read, path)
             elif written.get("type") == "object":
                 yield from self._objects(written, read, path)
+            elif MEMBERS in written and MEMBERS in read:
+                yield from _renumbered(written[MEMBERS], read[MEMBERS], path)
         if rejected:
             yield f"field {path[1:]}: expected {_names(accepted)}, may get {_names(rejected)}"
 
@@ -52,10 +85,14 @@ class _Comparison:
 
     def _objects(self, writer: Schema, reader: Schema, path: str) -> Iterator[str]:
         fields, entries = writer.get("properties", {}), writer.get("additionalProperties")
+        declared = reader.get("properties", {})
+        if entries is None and (names := sorted(declared.keys() - fields)):
+            unread = sorted(fields.keys() - declared - {TAG})
+            self.unwritten.append(Unwritten(f"{path}."[1:], names, unread))
         for name in reader.get("required", ()):
             if name not in fields or name in writer.get(OMITTABLE, ()):
                 yield f"field {f'{path}.{name}'[1:]}: is missing and has no default"
-        for name, read in reader.get("properties", {}).items():
+        for name, read in declared.items():
             if (written := fields.get(name, entries)) is not None:
                 yield from self.compare(written, read, f"{path}.{name}")
         if "propertyNames" in reader:
@@ -63,6 +100,13 @@ class _Comparison:
             yield from self.compare(keys, reader["propertyNames"], f"{path}[key]")
             for written in fields.values() if entries is None else [entries]:
                 yield from self.compare(written, reader["additionalProperties"], f"{path}[]")
+
+
+def _renumbered(written: dict[str, int], read: dict[str, int], path: str) -> Iterator[str]:
+    for name, number in written.items():
+        if read.get(name, number) != number:
+            yield f"field {path[1:]}: expected {name} as {read[name]}, may get it as {number}"
+            return
 
 
 def _alternatives(schema: Schema, root: Schema) -> list[Schema]:
@@ -76,7 +120,10 @@ def _alternatives(schema: Schema, root: Schema) -> list[Schema]:
     if "anyOf" in schema:
         return [one for member in schema["anyOf"] for one in _alternatives(member, root)]
     if "enum" in schema:
-        return [{"type": "null"} if one is None else {"const": one} for one in schema["enum"]]
+        members = {MEMBERS: schema.get(MEMBERS, {})}
+        return [
+            {"type": "null"} if one is None else {"const": one, **members} for one in schema["enum"]
+        ]
     if isinstance(schema.get("type"), list):
         return [schema | {"type": one} for one in schema["type"]]
     return [schema]

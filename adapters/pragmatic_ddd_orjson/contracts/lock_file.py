@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import attrs
 
-from pragmatic_ddd_orjson.schemas import BITS, OMITTABLE, REFERENCE_PREFIX, Schema
+from pragmatic_ddd_orjson.schemas import BITS, MEMBERS, OMITTABLE, REFERENCE_PREFIX, Schema
 
 T = TypeVar("T")
 
@@ -99,6 +99,8 @@ def _canonical(schema: object, where: str, references: Collection[str]) -> Schem
             result[key] = _canonical(value, here, references)
         elif key in ("enum", "required", OMITTABLE, BITS):
             result[key] = sorted(_checked(value, list, here), key=json.dumps)
+        elif key == MEMBERS:
+            result[key] = dict(sorted(_checked(value, dict, here).items()))
         elif key in _SCALAR_KEYWORDS:
             result[key] = _checked(value, _SCALAR_KEYWORDS[key], here)
         elif (key == "$ref" and value in references) or (key == "type" and _is_type(value)):

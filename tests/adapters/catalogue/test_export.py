@@ -1,5 +1,6 @@
 """``pragmatic-ddd events export``."""
 
+import dataclasses
 import json
 import shutil
 import subprocess
@@ -67,6 +68,24 @@ def test_descriptions_are_the_users_docstrings_and_declarations(export):
         "Collects the payment.",
         "Recurs as `nightly: 0 3 * * * (UTC)`.",
     }
+
+
+def test_generated_docstrings_and_the_host_of_the_source_are_omitted(export):
+    @dataclasses.dataclass
+    class Mailer:
+        credentials: str = "hunter2"
+
+        def __call__(self, event): ...
+
+    app = shop(None, source="https://127.0.0.1/shop")
+    app.subscriber("mail", event_type=Placed)(Mailer())
+    app.subscriber("collect", event_type=Placed)([].append)
+
+    document = export(app).json
+
+    assert document["info"]["title"] == "Events"
+    for name in ("mail", "collect"):
+        assert "description" not in document["operations"][f"{name}.receive.shop.placed"]
 
 
 def test_topic_settings_change_the_channels_and_the_version(export):

@@ -149,6 +149,63 @@ def test_the_verdict_matches_what_old_and_new_code_decode(events, old, new, expe
     assert verdict == {name for name, succeeds in decodes.items() if not succeeds} == expected
 
 
+def holder(name):
+    return attrs.make_class("Holder", {name: attrs.field(type=int, default=0)})
+
+
+def moved(raw):
+    raw["b"] = raw.pop("a")
+    return raw
+
+
+OF_A, OF_B = list[holder("a")], list[holder("b")]
+Paid, Due = enum.Enum("Status", "PAID DUE"), enum.Enum("Status", "DUE PAID")
+LOSSES = {
+    "renamed field": (Code(a=(int, 0)), Code(b=(int, 0)), BOTH),
+    "renamed nested field": (Code(x=OF_A), Code(x=OF_B), BOTH),
+    "renamed field and event": (Code(a=int), Code("new", aliases=("shop.paid",), b=(int, 0)), BOTH),
+    "upcaster that ignores a rename": (Code(a=int), Code(version=2, up=dict, b=(int, 0)), BOTH),
+    "upcaster that drops fields": (
+        Code(),
+        Code(version=2, up=lambda _: {"aggregate_id": "1"}),
+        BOTH,
+    ),
+    "upcaster that drops what the message restores": (
+        Code(),
+        Code(version=2, up=lambda raw: {key: raw[key] for key in ("aggregate_id", "occurred_at")}),
+        CONSUMERS,
+    ),
+    "correct upcaster": (Code(a=int), Code(version=2, up=moved, b=(int, 0), c=(int, 0)), CONSUMERS),
+    "correct nested upcaster": (
+        Code(x=OF_A),
+        Code(version=2, up=lambda raw: raw | {"x": list(map(moved, raw["x"]))}, x=OF_B),
+        CONSUMERS,
+    ),
+    "renumbered enum": (Code(a=Paid | None), Code(a=Due | None), BOTH),
+    "renumbered key": (Code(a=dict[Paid, str]), Code(a=dict[Due, str]), BOTH),
+    "renumbered flag": (Code(a=enum.Flag("F", "R W")), Code(a=enum.Flag("F", "W R")), BOTH),
+    "renamed member": (Code(a=Paid), Code(a=enum.Enum("Status", "PAID OPEN")), NEITHER),
+}
+
+
+@pytest.mark.parametrize(("old", "new", "expected"), LOSSES.values(), ids=LOSSES)
+def test_decoding_to_other_values_is_a_break_until_it_is_accepted(old, new, expected):
+    lock, checker = ContractChecker(old.serializer()).updated({}), ContractChecker(new.serializer())
+
+    assert {one.direction for one in checker.check(lock)} == expected
+    assert checker.check(checker.updated(lock, forget=["shop.paid"])) == []
+
+
+def test_an_accepted_rename_keeps_the_old_schema_and_warns_consumers(events):
+    old, new = Code(a=(int, 0)), Code(b=(int, 0))
+    old.lock()
+
+    assert "field b: gets its default, and the value of a is lost" in events(new, "lock").out
+    assert events(new, "lock --forget shop.paid --consumers-ready shop.paid").code == 0
+    assert directions(events(Code(b=int), "check --json")) == STORED
+    assert "not send these fields: a of shop.paid" in events(old, f"check --producer {FILE}").err
+
+
 def test_a_version_without_an_upcaster_breaks_stored_events(events):
     old, new = Code(), Code(version=2)
     old.lock()

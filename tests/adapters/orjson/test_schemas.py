@@ -37,7 +37,7 @@ T = TypeVar("T")
 Count = NewType("Count", int)
 Access = enum.Flag("Access", "READ WRITE")
 MoreAccess = enum.Flag("MoreAccess", "READ WRITE RUN")
-Bits = enum.IntFlag("Bits", "LOW HIGH")
+Bits = enum.IntFlag("Bits", "FIRST SECOND")
 
 
 @dataclass
