@@ -1,6 +1,8 @@
 """``pragmatic-ddd events lock`` and ``events check``: protection against breaking changes."""
 
+import difflib
 import os
+import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
@@ -30,6 +32,7 @@ _HEADINGS = {
     Direction.CONSUMERS: "breaks deployed consumers",
     Direction.PRODUCER: "cannot read the producer's events",
 }
+_ACCEPTANCES = {Direction.STORED: "--forget", Direction.CONSUMERS: "--consumers-ready"}
 
 _File = Annotated[Path | None, typer.Option(help=f"The lock file. Default: {_DEFAULT_FILE}.")]
 
@@ -54,12 +57,14 @@ def lock(
         checker = _checker(app, "events lock")
     except MissingUpcastersError as error:
         return _report(_missing_upcasters(error, Direction.STORED))
-    breaks = checker.check(locked or {})
+    found = breaks = checker.check(locked or {})
     breaks = _without(breaks, Direction.CONSUMERS, consumers_ready or (), "--consumers-ready")
     breaks = _without(breaks, Direction.STORED, forget or (), "--forget")
     if breaks:
         _report(breaks)
-        raise CommandError(f"{path} was not changed")
+        flags = {f"{_ACCEPTANCES[one.direction]} {shlex.quote(one.event)}" for one in found}
+        advice = "fix the breaks, and accept all others in one command"
+        raise CommandError(f"{path} was not changed: {advice} ({' '.join(sorted(flags))})")
     updated = checker.updated(locked or {}, forget or ())
     if updated == locked:
         print_line(f"{path} is up to date")
@@ -77,7 +82,7 @@ def check(
     *,
     file: _File = None,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Also fail if a compatible change is not locked.")
+        bool, typer.Option("--strict", help="Also fail on an unlocked change or a similar name.")
     ] = False,
     producer: Annotated[
         Path | None, typer.Option(help="Check against this lock file of another service.")
@@ -89,8 +94,8 @@ def check(
     as_json: options.Json = False,
 ) -> int:
     """Exit with 1 if a change breaks stored events or deployed consumers."""
-    if producer and (file or strict):
-        raise CommandError("--producer cannot be combined with --file or --strict", USAGE_ERROR)
+    if producer and file:
+        raise CommandError("--producer cannot be combined with --file", USAGE_ERROR)
     if latest and not producer:
         raise CommandError("--latest needs --producer FILE", USAGE_ERROR)
     path = producer or file or _DEFAULT_FILE
@@ -110,7 +115,14 @@ def check(
         print_remark(f"not in {path}, so not checked: {', '.join(others)}")
     if fields := checker.never_sent(locked):
         print_remark(f"the producer does not send these fields: {', '.join(fields)}")
-    return _report(checker.check_producer(locked, is_latest_only=latest), as_json=as_json)
+    breaks = checker.check_producer(locked, is_latest_only=latest)
+    for name in others:
+        unused = sorted(locked.keys() - checker.consumed(locked))
+        for similar in difflib.get_close_matches(name, unused, n=1, cutoff=0.9):
+            print_remark(problem := f"{name} may be a misspelling of {similar}")
+            if strict:
+                breaks.append(Break(name, Direction.PRODUCER, problem, "correct the name"))
+    return _report(breaks, as_json=as_json)
 
 
 def _checker(app: str | None, command: str) -> ContractChecker:

@@ -69,6 +69,7 @@ class _JavaEvents(TopicFormat):
             if not isinstance(cls, type) or not issubclass(cls, DomainEvent):
                 raise TypeError(f"events[{name!r}] must be an event class, got {safe_repr(cls)}")
         self._events, self._timezone, self._names = dict(events), _zone(timezone), dict(names or {})
+        self.java_names = {cls: name for name, cls in reversed(self._events.items())}
 
     def check(self, serializer: IEventSerializer) -> None:
         problems = [
@@ -162,7 +163,6 @@ class JavaFormat(_JavaEvents):
         for name in self._events:
             if "." in name:
                 raise ValueError(f"expected a Java class name without its package, got {name!r}")
-        self.java_names = {cls: name for name, cls in reversed(self._events.items())}
         self.send_to = self._subscribers("send_to", send_to or {})
         self.receive_as = self._subscribers("receive_as", receive_as or {})
         # The number of copies before a subscriber's first one.

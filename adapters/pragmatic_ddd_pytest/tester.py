@@ -22,11 +22,14 @@ from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.event_origin import with_origin
 from pragmatic_ddd.application.events import Dispatcher, SubscriberRegistry
 from pragmatic_ddd.application.events.dispatch import summary
+from pragmatic_ddd.application.events.formats import decode_foreign
 from pragmatic_ddd.application.outbox import EventEncoding
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.domain.callables import is_async
 from pragmatic_ddd.domain.scheduling import MAX_SCHEDULE
 from pragmatic_ddd.ports import OutboxMode, StoredMessage
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_app.lifecycle import Lifecycle
 from pragmatic_ddd_app.notifier import Senders
@@ -225,6 +228,21 @@ class OutboxTester:
         return await self._run_async(
             functools.partial(self._advance, duration, raise_errors=raise_errors)
         )
+
+    def decode(self, message: ForeignMessage) -> DomainEvent:
+        """Return the event that subscribers would get for a foreign message, for ``deliver``.
+
+        Raises:
+            EventDeserializationError: It would become a dead letter.
+            LookupError: It would be ignored.
+        """
+        formats, serializer = self._messaging.formats, self._messaging.serializer
+        if message.topic not in formats:
+            raise LookupError(f"expected one of the topics {list(formats)}, got {message.topic!r}")
+        found = decode_foreign(message, formats[message.topic], serializer, where=message.topic)
+        if not isinstance(found, ReceivedEvent):
+            raise LookupError(found.reason if found else "it is for another subscriber")  # noqa: TRY004
+        return EventEncoding(serializer=serializer).decode(found.message)
 
     def override(self, service: object, instance: object) -> None:
         """Give handlers, and the services that they depend on, this instance until the test ends.

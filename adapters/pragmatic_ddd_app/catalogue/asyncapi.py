@@ -81,6 +81,9 @@ class _Builder:
         }
 
     def _message(self, event: CatalogueEvent, key: str) -> Json:
+        if event.is_java:
+            summary = "Sent in the Java framework's format, which has no headers or schema."
+            return {"name": event.name, "summary": summary, "description": event.description}
         pointer = f"#/components/messages/{key}/payload"
         return _without_empty(
             {

@@ -21,6 +21,7 @@ from pragmatic_ddd_app.messaging import Messaging
 from pragmatic_ddd_app.subscribers import Subscription
 from pragmatic_ddd_app.subscriptions import Subscriptions
 from pragmatic_ddd_orjson import OrjsonEventSerializer
+from pragmatic_ddd_orjson.java_format import JavaBroadcastFormat, JavaFormat
 
 Json = dict[str, Any]
 
@@ -53,6 +54,7 @@ class CatalogueEvent:
         topic: Where it would be published, if there are topics.
         schedules: The name, cron expression and time zone of each recurrence.
         broadcast_by: The subscribers that send it, if it is a broadcast.
+        is_java: Whether it travels only in one of the Java framework's formats.
     """
 
     name: str
@@ -65,6 +67,7 @@ class CatalogueEvent:
     receivers: Sequence[Receiver] = ()
     schedules: Sequence[str] = ()
     broadcast_by: Sequence[str] = ()
+    is_java: bool = False
 
     @property
     def topics(self) -> list[str]:
@@ -125,7 +128,9 @@ def _event(
     elsewhere = [one.is_timeout or (one.topics and topic not in one.topics) for one in receivers]
     is_only_received = issubclass(event, IntegrationEvent) or (elsewhere and all(elsewhere))
     is_published = has_route and bool(schedules or not is_only_received)
-    return CatalogueEvent(
+    if isinstance(java := messaging.formats.get(topic or ""), JavaFormat | JavaBroadcastFormat):
+        is_published = isinstance(java, JavaFormat) and event in java.send_to
+    found = CatalogueEvent(
         name=event.event_type,
         version=event.event_version,
         is_published=is_published,
@@ -136,6 +141,11 @@ def _event(
         receivers=sorted(receivers, key=lambda one: one.name),
         schedules=schedules,
     )
+    is_java = [
+        isinstance(one, JavaFormat | JavaBroadcastFormat) and event in one.java_names
+        for one in map(messaging.formats.get, found.topics)
+    ]
+    return attrs.evolve(found, is_java=bool(is_java) and all(is_java))
 
 
 def _schema(serializer: object, event: type[DomainEvent]) -> Json | None:

@@ -154,7 +154,7 @@ def decode_foreign(
     except (EventDeserializationError, MemoryError):
         raise
     except Exception as error:
-        problem = f"{type(error).__name__}: {error}"
+        problem = f"the decoder failed with {type(error).__name__}: {error}"
         raise EventDeserializationError("", "", f"{where}: {problem}") from error
     if isinstance(serializer, IEventTypeCatalogue) and not serializer.knows(event.event_type):
         problem = f"add {type(event).__qualname__} to Application(events=[...])"

@@ -21,6 +21,8 @@ from pragmatic_ddd.errors import (
 from pragmatic_ddd.ports import Delivery
 from pragmatic_ddd.ports.consumer import EVERYBODY
 from pragmatic_ddd_app import Application, ForeignMessage, JavaBroadcastFormat, JavaFormat
+from pragmatic_ddd_app.catalogue.asyncapi import asyncapi_of
+from pragmatic_ddd_app.catalogue.model import catalogue_of
 from pragmatic_ddd_orjson import EventTypeRegistry, OrjsonEventSerializer
 from tests import servers
 from tests.java_peer import VALUES, ZONE, Paid, Shipped, StockChanged
@@ -240,3 +242,22 @@ def test_an_event_that_cannot_be_sent_to_java_is_not_stored(application, event, 
     app = application({"t": JAVA}, largest_payload_bytes=2_000_000)
     with app.engine.begin() as connection, pytest.raises(EventSerializationError, match=problem):
         app.outbox.recorder(connection).record("stock", "a", event)
+
+
+def test_the_export_claims_no_cloudevent_on_a_java_topic(application):
+    document = asyncapi_of(catalogue_of(application({"t": JAVA})))
+    assert sorted(document["operations"]) == ["send.formats.sparse", "send.java.paid"]
+    assert not {"headers", "payload"} & document["components"]["messages"]["java.paid"].keys()
+
+
+def test_the_tester_decodes_like_a_consumer(application, outbox_tester):
+    def decode(message):
+        return StockChanged(aggregate_id="a", event_id="e", on_hand=message.json())
+
+    app, seen = application({"t": decode}, durable=True), []
+    app.subscriber("s", event_type=StockChanged)(seen.append)
+    outbox = outbox_tester(app)
+    outbox.deliver(*[outbox.decode(ForeignMessage(topic="t", body=b"7")) for _ in range(2)])
+    assert [one.on_hand for one in seen] == [7]
+    with pytest.raises(EventDeserializationError, match="expected int"):
+        outbox.decode(ForeignMessage(topic="t", body=b"7.5"))

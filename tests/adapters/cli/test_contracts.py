@@ -270,6 +270,28 @@ def test_an_alias_from_before_the_first_lock_is_protected(events):
     assert directions(events(Code("shop.settled"), "check --json")) == STORED
 
 
+def test_a_rejected_lock_names_all_acceptances_together(events):
+    Code(a=int).lock()
+
+    result = events(Code(b=int), "lock --forget shop.paid")
+
+    assert "(--consumers-ready shop.paid --forget shop.paid)" in result.err
+
+
+def test_a_strict_producer_check_fails_on_a_misspelled_name(events):
+    def with_event(name):
+        code = Code()
+        registry = EventTypeRegistry(code.event, Code(name).event)
+        code.serializer = lambda: OrjsonEventSerializer(registry)
+        return code
+
+    with_event("shop.placed").lock()
+
+    result = events(with_event("shop.plased"), f"check --producer {FILE} --strict")
+
+    assert (result.code, "misspelling of shop.placed" in result.out) == (1, True)
+
+
 def test_only_a_strict_check_fails_on_a_compatible_change(events):
     Code().lock()
 
