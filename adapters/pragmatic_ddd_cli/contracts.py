@@ -108,6 +108,14 @@ def check(
     if producer is None:
         unlocked = _changed(locked, checker.updated(locked))
         return _report(checker.check(locked), unlocked, is_strict=strict, as_json=as_json)
+    breaks = _check_names(checker, locked, path, is_strict=strict)
+    return _report(checker.check_producer(locked, is_latest_only=latest) + breaks, as_json=as_json)
+
+
+def _check_names(
+    checker: ContractChecker, locked: Lock, path: Path, *, is_strict: bool
+) -> list[Break]:
+    """Report the events and fields that a producer's file does not have."""
     if not checker.consumed(locked):
         advice = "check their names (a lock file does not record broadcasts)"
         raise CommandError(f"{path} has none of this application's events: {advice}")
@@ -115,14 +123,13 @@ def check(
         print_remark(f"not in {path}, so not checked: {', '.join(others)}")
     if fields := checker.never_sent(locked):
         print_remark(f"the producer does not send these fields: {', '.join(fields)}")
-    breaks = checker.check_producer(locked, is_latest_only=latest)
+    breaks, unused = [], sorted(locked.keys() - checker.consumed(locked))
     for name in others:
-        unused = sorted(locked.keys() - checker.consumed(locked))
         for similar in difflib.get_close_matches(name, unused, n=1, cutoff=0.9):
             print_remark(problem := f"{name} may be a misspelling of {similar}")
-            if strict:
+            if is_strict:
                 breaks.append(Break(name, Direction.PRODUCER, problem, "correct the name"))
-    return _report(breaks, as_json=as_json)
+    return breaks
 
 
 def _checker(app: str | None, command: str) -> ContractChecker:
