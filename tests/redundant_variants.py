@@ -65,6 +65,8 @@ VARIANTS = {
         "TestKafka::test_publish_many_fails_in_time_while_the_broker_is_unresponsive",
         # test_consumer_resumes_automatically_after_an_outage makes the same assertions.
         "TestKafka::test_publish_fails_in_time_while_the_broker_is_down",
+        # CI has it on RabbitMQ and Redis, which count deliveries. Kafka does not.
+        "TestKafka::test_clean_restarts_do_not_dead_letter_waiting_events",
         # test_consumer_rebalance.py has this.
         "TestKafka::test_order_is_preserved_when_consumers_join_and_leave",
     ],
@@ -93,6 +95,12 @@ VARIANTS = {
     "adapters/sqlalchemy/test_(segment_allocator_processes|unit_of_work_registering).py": [
         r"\w+\[mariadb",
     ],
+    # CI has these on SQLite and PostgreSQL, and the stores that they use on each database.
+    "adapters/app/test_(inbox_groups|toolkit).py": [r"\w+\[.*mariadb"],
+    # CI has every outage on SQLite and PostgreSQL, and MariaDB's in connections/test_timeouts.py.
+    "adapters/sqlalchemy/inbox/test_outages.py": [r"test_silent_pool_\w+\[.*mariadb"],
+    # Randomized. CI has it on SQLite and PostgreSQL, and the inbox contract on each database.
+    "adapters/sqlalchemy/inbox/test_inboxes_properties.py": [r"\w+\[.*mariadb"],
     # CI has one async driver for each database.
     "adapters/app/test_(async|retention).py": [r"\w+\[.*\+(aiomysql|psycopg_async)"],
 }

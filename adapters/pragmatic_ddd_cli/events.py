@@ -13,7 +13,7 @@ from pragmatic_ddd_cli import contracts, options
 from pragmatic_ddd_cli.targets import required_application
 from pragmatic_ddd_cli.terminal import print_json, print_line, print_remark
 
-cli = typer.Typer(help="Describe an application's events, and detect breaking changes.")
+cli = typer.Typer(help="Export, lock and check the schemas of events.")
 
 
 class Format(enum.StrEnum):
