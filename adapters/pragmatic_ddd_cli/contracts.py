@@ -90,14 +90,19 @@ def check(
     latest: Annotated[
         bool, typer.Option("--latest", help="Ignore the producer's earlier schemas.")
     ] = False,
+    unrelated: Annotated[
+        list[str] | None,
+        typer.Option(metavar="EVENT", help="Accept that the producer has only a similar name."),
+    ] = None,
     app: options.App = None,
     as_json: options.Json = False,
 ) -> int:
     """Exit with 1 if a change breaks stored events or deployed consumers."""
     if producer and file:
         raise CommandError("--producer cannot be combined with --file", USAGE_ERROR)
-    if latest and not producer:
-        raise CommandError("--latest needs --producer FILE", USAGE_ERROR)
+    if (latest or unrelated) and not producer:
+        flag = "--latest" if latest else "--unrelated"
+        raise CommandError(f"{flag} needs --producer FILE", USAGE_ERROR)
     path = producer or file or _DEFAULT_FILE
     locked = _read(path)
     try:
@@ -108,12 +113,12 @@ def check(
     if producer is None:
         unlocked = _changed(locked, checker.updated(locked))
         return _report(checker.check(locked), unlocked, is_strict=strict, as_json=as_json)
-    breaks = _check_names(checker, locked, path, is_strict=strict)
+    breaks = _check_names(checker, locked, path, unrelated or [], is_strict=strict)
     return _report(checker.check_producer(locked, is_latest_only=latest) + breaks, as_json=as_json)
 
 
 def _check_names(
-    checker: ContractChecker, locked: Lock, path: Path, *, is_strict: bool
+    checker: ContractChecker, locked: Lock, path: Path, unrelated: list[str], *, is_strict: bool
 ) -> list[Break]:
     """Report the events and fields that a producer's file does not have."""
     if not checker.consumed(locked):
@@ -124,11 +129,12 @@ def _check_names(
     if fields := checker.never_sent(locked):
         print_remark(f"the producer does not send these fields: {', '.join(fields)}")
     breaks, unused = [], sorted(locked.keys() - checker.consumed(locked))
-    for name in others:
+    for name in (one for one in others if one not in unrelated):
         for similar in difflib.get_close_matches(name, unused, n=1, cutoff=0.9):
             print_remark(problem := f"{name} may be a misspelling of {similar}")
             if is_strict:
-                breaks.append(Break(name, Direction.PRODUCER, problem, "correct the name"))
+                fix = f"correct the name, or pass --unrelated {shlex.quote(name)}"
+                breaks.append(Break(name, Direction.PRODUCER, problem, fix))
     return breaks
 
 

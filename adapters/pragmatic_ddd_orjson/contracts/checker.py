@@ -8,7 +8,7 @@ import attrs
 
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.errors import EventDeserializationError
-from pragmatic_ddd_orjson.contracts.compatibility import mismatches, unwritten
+from pragmatic_ddd_orjson.contracts.compatibility import field_changes, mismatches
 from pragmatic_ddd_orjson.contracts.lock_file import Contract, Lock, Revision, canonical
 from pragmatic_ddd_orjson.contracts.losses import losses, renames
 from pragmatic_ddd_orjson.contracts.samples import samples_of
@@ -82,7 +82,7 @@ class ContractChecker:
             f"{one.prefix}{field} of {name}"
             for name, reader in sorted(self._readers.items())
             if owners.get(name) == name and lock[name].revisions[-1].version == reader.version
-            for one in unwritten(lock[name].revisions[-1].schema, reader.schema)
+            for one in field_changes(lock[name].revisions[-1].schema, reader.schema).unwritten
             for field in one.names
         ]
 
@@ -143,7 +143,7 @@ class ContractChecker:
                     continue
                 upcasters = registry.upcasters(registry.find(name, last.version), last.version)
                 fix = (
-                    f"copy the values in {'the' if upcasters else 'a new version with an'} "
+                    f"convert the values in {'the' if upcasters else 'a new version with an'} "
                     f"upcaster; if they are not needed, run `events lock --forget {name}`"
                 )
                 for problem in losses(last, self._readers[name].schema, upcasters):

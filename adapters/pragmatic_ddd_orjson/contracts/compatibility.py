@@ -34,22 +34,36 @@ class Unwritten(NamedTuple):
     unread: list[str]
 
 
+class FieldChanges(NamedTuple):
+    """How the fields of two schemas relate, at any depth.
+
+    Attributes:
+        unwritten: The reader's fields that no payload has.
+        shared: The paths of the fields that both declare.
+        renumbered: A description for the path of each enum whose members have other numbers.
+    """
+
+    unwritten: list[Unwritten]
+    shared: set[str]
+    renumbered: dict[str, str]
+
+
 def mismatches(writer: Schema, reader: Schema) -> list[str]:
     """Describe each field that the reader may reject or misread."""
     return list(dict.fromkeys(_Comparison(writer, reader).compare(writer, reader, "")))
 
 
-def unwritten(writer: Schema, reader: Schema) -> list[Unwritten]:
-    """Return the reader's fields that no payload has, at any depth."""
+def field_changes(writer: Schema, reader: Schema) -> FieldChanges:
+    """Compare the fields, even if the reader rejects some of them."""
     comparison = _Comparison(writer, reader)
     list(comparison.compare(writer, reader, ""))
-    return comparison.unwritten
+    return comparison.changes
 
 
 class _Comparison:
     def __init__(self, writer: Schema, reader: Schema) -> None:
         self._writer, self._reader = writer, reader
-        self.unwritten: list[Unwritten] = []
+        self.changes = FieldChanges([], set(), {})
         # Ends the recursion. It keeps the schemas alive, so that their ids are not reused.
         self._compared: dict[tuple[int, int], object] = {}
 
@@ -70,7 +84,9 @@ class _Comparison:
             elif written.get("type") == "object":
                 yield from self._objects(written, read, path)
             elif MEMBERS in written and MEMBERS in read:
-                yield from _renumbered(written[MEMBERS], read[MEMBERS], path)
+                for problem in _renumbered(written[MEMBERS], read[MEMBERS], path):
+                    self.changes.renumbered[path[1:]] = problem
+                    yield problem
         if rejected:
             yield f"field {path[1:]}: expected {_names(accepted)}, may get {_names(rejected)}"
 
@@ -88,12 +104,13 @@ class _Comparison:
         declared = reader.get("properties", {})
         if entries is None and (names := sorted(declared.keys() - fields)):
             unread = sorted(fields.keys() - declared - {TAG})
-            self.unwritten.append(Unwritten(f"{path}."[1:], names, unread))
+            self.changes.unwritten.append(Unwritten(f"{path}."[1:], names, unread))
         for name in reader.get("required", ()):
             if name not in fields or name in writer.get(OMITTABLE, ()):
                 yield f"field {f'{path}.{name}'[1:]}: is missing and has no default"
         for name, read in declared.items():
             if (written := fields.get(name, entries)) is not None:
+                self.changes.shared.add(f"{path}.{name}"[1:])
                 yield from self.compare(written, read, f"{path}.{name}")
         if "propertyNames" in reader:
             keys = writer.get("propertyNames", {"enum": list(fields)})

@@ -181,6 +181,32 @@ LOSSES = {
         Code(version=2, up=lambda raw: raw | {"x": list(map(moved, raw["x"]))}, x=OF_B),
         CONSUMERS,
     ),
+    "upcaster that sets only another field": (
+        Code(a=int),
+        Code(version=2, up=lambda raw: raw | {"c": 1}, b=(int, 0), c=int),
+        BOTH,
+    ),
+    "upcaster that drops a nested field": (
+        Code(x=OF_A),
+        Code(version=2, up=lambda raw: raw | {"x": [{} for _ in raw["x"]]}, x=OF_A),
+        BOTH,
+    ),
+    "ignored rename to a name that is also nested": (
+        Code(a=int, x=OF_B),
+        Code(version=2, up=dict, b=(int, 0), x=OF_B),
+        BOTH,
+    ),
+    "upcaster that merges fields": (
+        Code(a=int, b=int),
+        Code(version=2, up=lambda raw: raw | {"c": raw["a"] + raw.get("b", 0)}, c=int, d=(int, 0)),
+        CONSUMERS,
+    ),
+    "upcaster that ignores a renumbering": (Code(a=Paid), Code(version=2, up=dict, a=Due), BOTH),
+    "upcaster that renumbers": (
+        Code(a=Paid),
+        Code(version=2, up=lambda raw: raw | {"a": 3 - raw["a"]}, a=Due),
+        CONSUMERS,
+    ),
     "renumbered enum": (Code(a=Paid | None), Code(a=Due | None), BOTH),
     "renumbered key": (Code(a=dict[Paid, str]), Code(a=dict[Due, str]), BOTH),
     "renumbered flag": (Code(a=enum.Flag("F", "R W")), Code(a=enum.Flag("F", "W R")), BOTH),
@@ -290,6 +316,8 @@ def test_a_strict_producer_check_fails_on_a_misspelled_name(events):
     result = events(with_event("shop.plased"), f"check --producer {FILE} --strict")
 
     assert (result.code, "misspelling of shop.placed" in result.out) == (1, True)
+    accepted = f"check --producer {FILE} --strict --unrelated shop.plased"
+    assert events(with_event("shop.plased"), accepted).code == 0
 
 
 def test_only_a_strict_check_fails_on_a_compatible_change(events):
