@@ -95,8 +95,8 @@ class DecodingCheck:
         if row["kind"] == TimerKind.EVENT:
             self.decode(message_in(row))
         elif row["kind"] == TimerKind.RECURRING:
-            keys = [one.key_in(timers) for one in durable.recurring.values()]
-            if "relay" in self.database.roles and row["owner_key"] not in keys:
+            is_owned = any(one.owns(timers, row["owner_key"]) for one in durable.recurring.values())
+            if "relay" in self.database.roles and not is_owned:
                 problem = f"recurring event {name!r} is not declared with this event"
                 return warning(problem, "restore its app.recurring(...)")
         elif saga in timers.timeouts:

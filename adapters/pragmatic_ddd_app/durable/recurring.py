@@ -78,6 +78,10 @@ class RecurringEvent:
         """Return the ``owner_key`` of its timer."""
         return timers.key_of((AGGREGATE_TYPE, f"{alias or self.event_type} {self.name}"))
 
+    def owns(self, timers: TimerRows, key: str) -> bool:
+        """Return whether an ``owner_key`` is that of its timer, under any of its event's names."""
+        return any(key == self.key_in(timers, alias) for alias in ("", *self._aliases))
+
     def register(self, timers: TimerRows, connection: sa.Connection) -> None:
         """Create its timer, or move it to the next tick of a changed schedule."""
         key, now = (

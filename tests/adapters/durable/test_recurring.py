@@ -82,7 +82,9 @@ def test_an_event_that_is_renamed_with_an_alias_keeps_its_timer(app, database):
         label: str = "renamed"
 
     assert not run(app, "0 3 * * *", "01-01 00:00")
-    newer = an_app(app.engine, events=[Renamed])
+    checked, newer = (an_app(app.engine, events=[Renamed]) for _ in range(2))
+    checked.recurring("report", "0 3 * * *", event=Renamed)
+    assert [one for one in checked.diagnose() if one.check == "decoding"] == []
     assert run(newer, "0 3 * * *", "01-01 02:00", event=Renamed) == ["renamed"]
     assert rows(database, "SELECT event_type FROM durable_timer") == [("durable.renamed",)]
 

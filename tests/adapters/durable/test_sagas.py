@@ -6,6 +6,7 @@ import datetime as dt
 import threading
 
 import pytest
+import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from pragmatic_ddd import Saga, handles, starts_with
@@ -19,6 +20,7 @@ from tests.adapters.durable.service import (
     Echo,
     change,
     on_every_database,
+    on_postgresql,
     rows,
     states,
 )
@@ -101,6 +103,22 @@ def test_events_that_race_for_an_instance_use_no_attempts(new_engine, database, 
         idle(app)
     assert sorted(logs(database)["k"].split()) == ["first", *["race"] * 4]
     assert not states(database, "failures > 0")
+
+
+@on_postgresql
+def test_lasting_contention_for_an_instance_uses_no_attempt(app, database):
+    conflicts = ["DO $$ BEGIN RAISE serialization_failure; END $$"] * 9  # one call retries 8 times
+
+    @sa.event.listens_for(app.engine, "before_cursor_execute", retval=True, named=True)
+    def conflict(statement, parameters, **_):
+        if conflicts and statement.startswith("INSERT INTO trips"):
+            return conflicts.pop(), {}
+        return statement, parameters
+
+    with app:
+        send(app, Begun, "x")
+        eventually(lambda: logs(database) or dead_letters(database))
+    assert (logs(database), conflicts) == ({"k": "x"}, [])
 
 
 @on_every_database

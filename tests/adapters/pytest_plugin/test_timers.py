@@ -110,6 +110,19 @@ def test_an_absolute_time_is_reached_without_subscribers_or_the_broker(app, brok
         assert_events(outbox.advance(INSTANT), [Due(aggregate_id=name)])
 
 
+def test_equal_absolute_times_fire_together_and_the_end_of_a_day_stays_exact(app, outbox):
+    soon = dt.datetime.now(dt.UTC) + 30 * MINUTE
+    end = dt.datetime.combine(soon.date() + dt.timedelta(days=1), dt.time.max, dt.UTC)
+    for name, at in {"a": soon, "b": soon, "end": end}.items():
+        lend(app, name, at=at)
+
+    with app.engine.connect() as connection:
+        times = connection.scalars(sa.select(durable_tables(Base.metadata).timers.c.fire_at))
+        assert len(set(times)) == 2
+    assert {one.aggregate_id for one in outbox.advance(end - outbox.now - INSTANT)} == {"a", "b"}
+    assert_events(outbox.advance(INSTANT), [Due(aggregate_id="end")])
+
+
 def test_every_tick_fires_and_waits_for_the_end_of_an_outage(app, outbox):
     app.recurring("audit", "0 * * * *", timezone="UTC", event=Fined)
     hour = outbox.now.replace(minute=0, second=0, microsecond=0)
