@@ -11,7 +11,12 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Mapper
 
 from pragmatic_ddd.application.arguments import offers
-from pragmatic_ddd.application.capabilities import ICreatesTopics, IDiagnoses, IReportsLag
+from pragmatic_ddd.application.capabilities import (
+    ICreatesTopics,
+    IDiagnoses,
+    IDiagnosesConsumer,
+    IReportsLag,
+)
 from pragmatic_ddd.application.configuration.sources import keys_of
 from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.application.durable.config import DurableConfig
@@ -27,7 +32,7 @@ from pragmatic_ddd_app.cdc import broker_problem, database_problem, is_in_use
 from pragmatic_ddd_app.decoding_checks import DecodingCheck
 from pragmatic_ddd_app.display import without_passwords
 from pragmatic_ddd_app.durable.handlers import DurableHandlers
-from pragmatic_ddd_app.format_checks import order_problems
+from pragmatic_ddd_app.format_checks import java_warnings
 from pragmatic_ddd_app.messaging import ConsumerConfig
 from pragmatic_ddd_app.retention import InboxConfig
 from pragmatic_ddd_app.subscriber_checks import (
@@ -176,8 +181,11 @@ class ApplicationChecks:
         yield from unknown_settings(settings, valid)
 
     def _subscribers(self) -> Iterator[Problem]:
+        if self.consumers and offers(self.manager, IDiagnosesConsumer):
+            for found in self.manager.diagnose_consumer():
+                yield Problem(found.problem, found.fix, found.severity)
         yield from (Problem(*one) for one in self.subscriptions.format_problems(self.roles))
-        yield from (warning(*one) for one in order_problems(self.messaging.formats, self.consumers))
+        yield from (warning(*one) for one in java_warnings(self.messaging.formats, self.consumers))
         if (durable := self.subscriptions.durable) is None:
             yield from delay_problems(self.consumers, self.manager, self.wiring.settings)
         else:

@@ -39,9 +39,21 @@ def _copies_problem(one: Subscription, java: JavaFormat, *, is_durable: bool) ->
         if names is None and not deduplicates:
             return (
                 f"{event.__name__} is sent once per Java subscriber: pass "
-                "Application(durable=True), inbox=True or JavaFormat(receive_as=...)"
+                "Application(durable=True) or inbox=True"
             )
-        if names is not None and one.name not in names and not one.depends_on:
+        if names is None:
+            continue
+        if one.name in names and one.depends_on:
+            return (
+                f"it would handle both its own copy of {event.__name__} and its predecessor's: "
+                "remove it from receive_as, or remove depends_on"
+            )
+        if len(names) > 1 and len(one.depends_on) > 1:
+            return (
+                f"its predecessors can get separate copies of {event.__name__}, so it could run "
+                "between them: depend on one, or list only one name in receive_as"
+            )
+        if one.name not in names and not one.depends_on:
             return (
                 f"receive_as delivers {event.__name__} only to {', '.join(names)}: register this "
                 "name in Java and add it, or use depends_on"
@@ -49,21 +61,37 @@ def _copies_problem(one: Subscription, java: JavaFormat, *, is_durable: bool) ->
     return None
 
 
-def order_problems(
+def java_warnings(
     formats: Mapping[str, TopicFormat], subscriptions: Sequence[Subscription]
 ) -> Iterator[tuple[str, str]]:
-    """Yield a problem and its fix for each subscriber of events that the service sends to Java."""
-    for topic, format_ in formats.items():
-        sent = format_.send_to if isinstance(format_, JavaFormat) else {}
+    """Yield a problem and its fix for each way to get Java's copies out of order or not at all."""
+    for topic, java in formats.items():
+        if not (isinstance(java, JavaFormat) and subscriptions):
+            continue
+        yield from _unmatched_names(java, subscriptions)
         for one in subscriptions:
-            if one.options.ordered and sent.keys() & one.event_types:
+            if one.options.ordered and java.send_to.keys() & one.event_types:
                 yield (
                     (
                         f"subscriber {one.name!r} receives this service's events through the Java "
                         f"topic {topic}, which can reorder them"
                     ),
-                    "raise a separate event for Java, or accept that with ordered=False",
+                    "raise a separate event for Java; a durable subscriber can set ordered=False",
                 )
+
+
+def _unmatched_names(
+    java: JavaFormat, subscriptions: Sequence[Subscription]
+) -> Iterator[tuple[str, str]]:
+    for event, names in java.receive_as.items():
+        declared = {one.name for one in subscriptions if event in one.event_types}
+        for name in names:
+            listed = f"receive_as lists {name!r} for {event.__name__}"
+            if name not in declared:
+                yield f"{listed}, but no subscriber handles its copies", "declare it, or remove it"
+            elif name not in java.send_to.get(event, names):
+                fix = "add it to send_to and register it in Java, unless it has a Java predecessor"
+                yield f"{listed}, but this service sends it no copy", fix
 
 
 def topic_problems(

@@ -172,10 +172,15 @@ class Messaging:
         """Reject an event in ``send_to`` that would be published where Java does not read."""
         java = {topic: one for topic, one in self.formats.items() if isinstance(one, JavaFormat)}
         for topic, one in java.items():
-            for name in (event.event_type for event in one.send_to):
-                if others := set(self.topics([(name, None)])) - java.keys():
-                    problem = f"{name} is in send_to, but is published to {others.pop()}"
-                    raise ConfigurationError([f"{problem}: set event.topic.{name} to {topic}"])
+            for event, subscribers in one.send_to.items():
+                for actual in self.topics([(name := event.event_type, None)]):
+                    sent = java[actual].send_to.get(event, ()) if actual in java else ()
+                    if set(subscribers) - set(sent):
+                        problem = f"{name} is in send_to of {topic}, but is published to {actual}"
+                        fix = f"set event.topic.{name} to {topic}"
+                        if sent:
+                            fix = "an event has one topic, so raise another class for each topic"
+                        raise ConfigurationError([f"{problem}: {fix}"])
 
     def _complete(self, manager: BrokerEventManager, threshold: dt.timedelta) -> None:
         """Pass on what only the application was given. A custom event manager keeps its own."""

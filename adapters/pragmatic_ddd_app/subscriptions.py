@@ -20,7 +20,7 @@ from pragmatic_ddd_app.arguments import checked_propagate
 from pragmatic_ddd_app.durable.sagas import SagaDeclaration
 from pragmatic_ddd_app.durable.setup import DurableSetup
 from pragmatic_ddd_app.format_checks import (
-    order_problems,
+    java_warnings,
     subscriber_problem,
     topic_problems,
     unread_problems,
@@ -113,9 +113,7 @@ class Subscriptions:
             name_in(self.inbox.namespace, getattr(new.handler, "subscriber", new.name))
         self._check_topics(new)
         if messaging.formats:
-            topics, is_durable = self.topics_of(new), self.durable is not None
-            if problem := subscriber_problem(new, topics, messaging.formats, is_durable=is_durable):
-                raise SubscriptionError(f"subscriber {new.name!r}: {problem}")
+            self._check_formats(new)
         self._describe(messaging.inspected, [*self._declared, new])
         self._declared.append(new)
         takes_all = len(new.event_types) == len(messaging.events)
@@ -159,7 +157,7 @@ class Subscriptions:
             if isinstance(manager, BrokerEventManager):
                 origin = ", ".join(self.topics_of(one)) or "its own timers"
             _logger.info("subscriber %r handles %s from %s", one.name, events, origin)
-        for problem, fix in order_problems(self._messaging.formats, self.run_by(roles)):
+        for problem, fix in java_warnings(self._messaging.formats, self.run_by(roles)):
             _logger.warning("%s: %s", problem, fix)
         if "consume" in roles and self._messaging.group and not self.declared:
             _logger.warning(
@@ -264,6 +262,17 @@ class Subscriptions:
                     f"another topic, and each would receive it from both: pass topic={both} to "
                     "each, and compare MessageContext.topic if it matters"
                 )
+
+    def _check_formats(self, new: Subscription) -> None:
+        """Check all subscribers of each event, because they receive it from each other's topics."""
+        formats, is_durable = self._messaging.formats, self.durable is not None
+        for event in new.event_types:
+            sharing = [one for one in (new, *self._declared) if event in one.event_types]
+            narrowed = [attrs.evolve(one, event_types=(event,)) for one in sharing]
+            topics = [topic for one in narrowed for topic in self.topics_of(one)]
+            for one in narrowed:
+                if problem := subscriber_problem(one, topics, formats, is_durable=is_durable):
+                    raise SubscriptionError(f"subscriber {one.name!r}: {problem}")
 
     def _describe(self, manager: IEventManager, subscriptions: Sequence[Subscription]) -> None:
         """Tell an event manager which events are consumed, and from which topics."""

@@ -184,7 +184,8 @@ class JavaFormat(_JavaEvents):
             if subscriber not in self.receive_as[cls]:
                 return None
         data = _object(body.get("eventData"), "eventData")
-        return Decoded(self._read(cls, data, data, serializer), subscriber)
+        only_this = subscriber is not None and body.get("onlyThis") is True
+        return Decoded(self._read(cls, data, data, serializer), subscriber, only_this)
 
     def encode(
         self, message: OutboxMessage, addressee: Addressee, serializer: IEventSerializer

@@ -232,6 +232,8 @@ class OutboxTester:
     def decode(self, message: ForeignMessage) -> DomainEvent:
         """Return the event that subscribers would get for a foreign message, for ``deliver``.
 
+        ``deliver`` passes it to all its subscribers, even if ``receive_as`` would select one.
+
         Raises:
             EventDeserializationError: It would become a dead letter.
             LookupError: It would be ignored.

@@ -106,8 +106,8 @@ class RabbitMqConfig:
         topology: Whether exchanges, queues and bindings are declared, checked or trusted.
         unroutable: What happens to an event that no queue is bound for. With ``fail``, it is
             retried and blocks its aggregate. With ``discard``, it is counted and treated as sent.
-        queues: The number of queues in the group. Several queues let processes consume
-            concurrently and need the consistent-hash plugin. It cannot be changed later.
+        queues: The number of queues in the group. Several queues spread the broker's
+            load and need the consistent-hash plugin. It cannot be changed later.
         prefetch: The maximum number of unacknowledged events per queue in one process.
         consumer_threads: The number of aggregates whose events are handled concurrently.
         max_attempts: The number of attempts after which an event is dead-lettered.

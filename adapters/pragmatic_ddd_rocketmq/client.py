@@ -1,6 +1,6 @@
 """Finds, checks and loads ``librocketmq``, the native library of ``rocketmq-client-python``.
 
-pip does not install the library. Users install Apache's rocketmq-client-cpp 2.2 or newer, or
+pip does not install the library. Users build Apache's rocketmq-client-cpp, and install it or
 configure its path. It is loaded once per process.
 """
 
@@ -39,7 +39,7 @@ _LOG_FORMAT_FIXED_SINCE = (2, 2, 0)
 _POINTER_CONVERSION = re.compile(r"%[-0-9I]*[hlLqjzZt]*[nsS]")
 _VERSION_PATTERN = re.compile(r"VERSION:\s*(\d+)\.(\d+)\.(\d+)")
 _ADVICE = (
-    "install Apache's rocketmq-client-cpp 2.2 or newer so that the system's loader finds "
+    "install Apache's rocketmq-client-cpp from its master branch so that the system's loader finds "
     f"librocketmq, or name the file in the setting rocketmq.library or in {LIBRARY_VARIABLE}"
 )
 
@@ -126,6 +126,15 @@ class NativeLibrary:
     def can_shut_down_consumers(self) -> bool:
         """Whether shutting a consumer down works: before 2.2.0 it ends the process (SIGSEGV)."""
         return self.version is not None and self.version >= _CONSUMER_SHUTDOWN_WORKS_SINCE
+
+    @property
+    def has_consumer_fixes(self) -> bool:
+        """Whether it has Apache's commits 5629226 (stalled queues) and ecfd7d3 (early offsets).
+
+        Both follow the tag 2.2.0, but the version string has not changed since. So this looks for
+        the first function that the C API gained after them.
+        """
+        return hasattr(self.functions, "GetMessageBodyLength")
 
     def can_log(self, topic: str) -> bool:
         """Whether logging a topic is safe: before 2.2.0, its name ends up in a printf format."""

@@ -11,7 +11,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import implements, of_type
 from pragmatic_ddd.application.consumer.processing import MessageProcessor
-from pragmatic_ddd.application.diagnosis import Finding
+from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.application.events import (
     Addressee,
     EventConsumption,
@@ -23,6 +23,7 @@ from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import (
+    ConfigurationError,
     EventPublishError,
     EventUnconfirmedError,
     PartitionUnavailableError,
@@ -37,7 +38,12 @@ from pragmatic_ddd_rocketmq.client import NativeLibrary
 from pragmatic_ddd_rocketmq.config import RocketMqConfig, remoting_client
 from pragmatic_ddd_rocketmq.consumer import ConsumerAccess, NativeConsumer
 from pragmatic_ddd_rocketmq.dead_letter_queue import RocketMqDeadLetterQueue
-from pragmatic_ddd_rocketmq.errors import NotConfirmedError, NotSentError, translated
+from pragmatic_ddd_rocketmq.errors import (
+    NativeLibraryError,
+    NotConfirmedError,
+    NotSentError,
+    translated,
+)
 from pragmatic_ddd_rocketmq.messages import (
     CONTROL,
     MAX_BODY_BYTES,
@@ -51,6 +57,7 @@ from pragmatic_ddd_rocketmq.process import reject_after_fork
 from pragmatic_ddd_rocketmq.producer import FIRST_SEND_TIMEOUT, NativeProducer, SendReceipt
 from pragmatic_ddd_rocketmq.selection import (
     Producer,
+    consumer_defects,
     consumer_library,
     requires_builtin,
     started_producer,
@@ -223,6 +230,17 @@ class RocketMqEventManager(ConfiguredEventManager):
             may_send_natively=not requires_builtin(self.config),
         ).run()
 
+    def diagnose_consumer(self) -> list[Finding]:
+        """Check the native library that subscribers would use on this machine."""
+        try:
+            return consumer_defects(consumer_library(self.config))
+        except (ConfigurationError, NativeLibraryError) as error:
+            fix = "fix that error, or run doctor where the subscribers run"
+            problem = f"cannot check the consumer's library: {error}"
+            return [
+                Finding(check="subscribers", severity=Severity.WARNING, problem=problem, fix=fix)
+            ]
+
     def consumer_lag(self, topics: Collection[str]) -> list[ConsumerLag]:
         """Return the lag of the topics that the group reads; none without a group.
 
@@ -367,13 +385,8 @@ class RocketMqEventManager(ConfiguredEventManager):
         group = self.config.consumer_group
         if library is None or group is None:
             return None
-        if library.version is not None and library.version[:2] == (2, 1):
-            _logger.warning(
-                "consumer of %s: librocketmq 2.1 can stop consuming a queue that it loses in a "
-                "rebalance and gets back. Restart the other consumers after one has left the "
-                "group, or use rocketmq+grpc://; `pragmatic-ddd doctor` shows the lag",
-                group,
-            )
+        for defect in consumer_defects(library):
+            _logger.warning("consumer of %s: %s; %s", group, defect.problem, defect.fix)
         writer = DeadLetterWriter(
             group=group,
             max_body_bytes=MAX_BODY_BYTES,

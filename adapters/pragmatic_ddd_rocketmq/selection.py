@@ -4,6 +4,7 @@ import functools
 import logging
 from typing import TypeAlias
 
+from pragmatic_ddd.application.diagnosis import Finding, Severity
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rocketmq.client import NativeLibrary, configured_library, load_native_library
 from pragmatic_ddd_rocketmq.config import RocketMqConfig, remoting_client
@@ -65,6 +66,19 @@ def consumer_library(config: RocketMqConfig) -> NativeLibrary:
             f"subscribers need librocketmq on a rocketmq:// URL. Either {_GRPC_ADVICE}, or set up "
             f"both the native library and its client: {error}"
         ) from error
+
+
+def consumer_defects(library: NativeLibrary) -> list[Finding]:
+    """Return a warning if the library's consumer can lose or stall events."""
+    if library.has_consumer_fixes:
+        return []
+    problem = (
+        f"librocketmq up to release 2.2.0 can lose or stall events ({library.version_text}). It "
+        "can acknowledge a queue's last event during its handler, so the event is lost if the "
+        "process stops before it succeeds. It can also stop reading a queue after a rebalance"
+    )
+    fix = f"build rocketmq-client-cpp from its master branch, or {_GRPC_ADVICE}"
+    return [Finding(check="subscribers", severity=Severity.WARNING, problem=problem, fix=fix)]
 
 
 def _sender_library(config: RocketMqConfig) -> NativeLibrary | None:

@@ -29,6 +29,14 @@ class IDiagnoses(Protocol):
         """Check the broker and these topics, without a start and without changing anything."""
 
 
+class IDiagnosesConsumer(Protocol):
+    """Contributes to the ``subscribers`` check of ``doctor``."""
+
+    @abstractmethod
+    def diagnose_consumer(self) -> Sequence[Finding]:
+        """Check the client that subscribers would use, without contacting the broker."""
+
+
 class IReportsLag(Protocol):
     """Supports the ``consumer-lag`` check of ``doctor``."""
 

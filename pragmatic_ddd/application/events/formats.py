@@ -28,6 +28,7 @@ class Decoded:
 
     event: DomainEvent
     subscriber: str | None = None
+    only_this: bool = False  # skips the subscriber's dependents
 
 
 @attrs.frozen
@@ -149,7 +150,8 @@ def decode_foreign(
         found = format_.decode(message, serializer)
         if not isinstance(found, Decoded):
             return found
-        event, addressee = found.event, Addressee(subscriber=found.subscriber)
+        event = found.event
+        addressee = Addressee(subscriber=found.subscriber, only_this=found.only_this)
         stored = wire.direct_message(event, serializer)
     except (EventDeserializationError, MemoryError):
         raise

@@ -224,6 +224,51 @@ def test_receive_as_addresses_only_its_class_and_omits_no_subscriber(application
         application({"t": java}, durable=True).subscriber("s", event_type=Paid)(lambda _: None)
 
 
+@pytest.mark.parametrize(
+    ("name", "depends_on", "problem"),
+    [("b", ["a"], "both its own copy"), ("c", ["a", "b"], "separate copies")],
+)
+def test_a_subscriber_that_two_copies_would_reach_is_rejected(
+    application, name, depends_on, problem
+):
+    app = application({"t": JavaFormat({"Paid": Paid}, receive_as={Paid: ["a", "b"]})})
+    app.subscriber("dependent", event_type=Paid, depends_on=["a"])(lambda _: None)
+    with pytest.raises(SubscriptionError, match=problem):
+        app.subscriber(name, event_type=Paid, depends_on=depends_on)(lambda _: None)
+
+
+@pytest.mark.parametrize("receive_as", [{}, {Sparse: "mail"}])
+def test_an_addressed_copy_can_exclude_the_dependents(receive_as):
+    message = ForeignMessage(body=orjson.dumps(orjson.loads(copy()) | {"onlyThis": True}))
+    java = JavaFormat({"Sparse": Sparse}, receive_as=receive_as)
+    found = decode_foreign(message, java, SERIALIZER, where="it")
+    assert found.addressee.only_this == bool(receive_as)
+
+
+def test_a_name_in_receive_as_without_a_subscriber_or_a_copy_is_reported(application):
+    java = JavaFormat({"Paid": Paid}, send_to={Paid: "a"}, receive_as={Paid: ["a", "b"]})
+    app = application({"t": java}, broker=None)
+    app.subscriber("b", event_type=Paid)(lambda _: None)
+    findings = str(app.diagnose())
+    assert "'a' for Paid, but no subscriber handles its copies" in findings
+    assert "'b' for Paid, but this service sends it no copy" in findings
+
+
+def test_an_event_cannot_be_sent_to_two_java_topics(application):
+    application({"t": JAVA, "mail": JAVA})
+    with pytest.raises(ConfigurationError, match="an event has one topic"):
+        application({"t": JAVA, "mail": JavaFormat({"Paid": Paid}, send_to={Paid: "notify"})})
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_watermark_is_rejected_if_another_subscriber_adds_a_foreign_topic(application, step):
+    app = application({"legacy": lambda _: None})
+    first, second = [{"inbox": "watermark"}, {"inbox": True, "topic": "legacy"}][::step]
+    app.subscriber("a", event_type=Paid, **first)(lambda _event, _session: None)
+    with pytest.raises(SubscriptionError, match="no sequence position"):
+        app.subscriber("b", event_type=Paid, **second)(lambda _event, _session: None)
+
+
 def test_a_subscriber_of_events_for_java_is_warned_of_their_order(application, caplog):
     app = application({"t": JAVA}, broker=None, durable=True)
     app.subscriber("s", event_type=Paid)(lambda _: None)

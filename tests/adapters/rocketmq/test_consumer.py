@@ -122,6 +122,27 @@ def test_a_group_name_that_can_crash_an_old_library_is_reported(name, is_unsafe,
         assert ("can crash this process" in caplog.text) == (is_unsafe and version == "2.1.0")
 
 
+@pytest.mark.slow
+def test_only_a_library_with_the_consumer_fixes_keeps_the_offset_during_a_handler():
+    """An empty long poll returns after 15 to 20 s, and the next request carries the offset."""
+    lines = run(
+        """
+group, may_return = unique("group"), threading.Event()
+a_consumer(lambda one: (handled.append(one), may_return.wait()), group=group).start()
+a_producer().send(a_message(topic=TOPIC))
+wait_for(lambda: handled)
+manager, deadline = an_event_manager(TOPIC, consumer_group=group), time.monotonic() + 45
+while (lag := manager.consumer_lag([TOPIC])[0].messages) and time.monotonic() < deadline:
+    time.sleep(0.5)
+print("unacknowledged", lag)
+may_return.set()
+""",
+        timeout=110,
+    )
+
+    assert f"unacknowledged {int(a_library().has_consumer_fixes)}" in lines
+
+
 def test_a_message_is_copied_whole() -> None:
     lines = run("""
 consumer = a_consumer(properties=["tenant", "missing"])

@@ -47,6 +47,12 @@ def test_a_topic_that_loses_or_rejects_events_is_reported(readable, permission, 
     assert finding.fix.endswith(f"-b {broker_port().address} -t {topic} -r 4 -w 4 -p 6")
 
 
+def test_a_consumer_that_cannot_use_the_library_is_reported():
+    (finding,) = an_event_manager("events", tls=True).diagnose_consumer()
+
+    assert "rocketmq.tls: not supported with subscribers" in finding.problem
+
+
 def test_an_unreachable_broker_is_reported_once(topic):
     host, _, port = servers.rocketmq_name_server().partition(":")
     with socket.socket() as closed:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.adapters.rocketmq.shop import a_library
+from pragmatic_ddd_rocketmq.client import NativeLibrary
 from tests.durable_brokers import Counted, DurableBrokerTests, Service
 
 
@@ -10,10 +10,18 @@ from tests.durable_brokers import Counted, DurableBrokerTests, Service
 class TestRocketMq(DurableBrokerTests):
     over = "rocketmq"
 
-    def test_a_library_that_can_stall_a_queue_is_reported_at_the_start(self, tmp_path, caplog):
+    @pytest.mark.parametrize("is_fixed", [False, True])
+    def test_a_library_that_can_lose_events_is_reported(
+        self, is_fixed, tmp_path, caplog, monkeypatch
+    ):
+        def is_reported(**options):
+            return "can lose or stall events" in str(app.run_checks(skip=["broker"], **options))
+
+        monkeypatch.setattr(NativeLibrary, "has_consumer_fixes", is_fixed)
         service = Service(self.over, tmp_path)
         app = service.application(durable=True)
         app.subscriber("journal", event_type=Counted)(lambda _: None)
         with service.with_topics(app):
-            is_affected = a_library().version[:2] == (2, 1)
-            assert ("can stop consuming a queue" in caplog.text) == is_affected
+            assert ("can lose or stall events" in caplog.text) != is_fixed
+            assert is_reported() != is_fixed
+            assert not is_reported(roles=["write", "relay"])
