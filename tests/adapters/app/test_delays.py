@@ -27,7 +27,8 @@ def delayed_app(engine, handler=lambda _: None, **arguments):
 
 def findings(app, **options):
     results = app.run_checks(skip=set(CHECKS) - {"subscribers"}, **options)
-    return [f"{one.problem}: {one.fix}" for result in results for one in result.findings]
+    found = [f"{one.problem}: {one.fix}" for result in results for one in result.findings]
+    return [one for one in found if "librocketmq" not in one]  # depends on the installed build
 
 
 def warnings(caplog):

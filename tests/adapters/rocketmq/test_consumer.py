@@ -237,7 +237,7 @@ print("handled after", len(calls))
 def test_stopped_consumer_handles_no_messages_and_keeps_its_queues() -> None:
     lines = run("""
 group = unique("group")
-consumer = a_consumer(group=group)
+consumer = a_consumer(group=group, library=attrs.evolve(a_library(), version_text="VERSION: 2.1.0"))
 consumer.start()
 producer = a_producer()
 producer.send(a_message(topic=TOPIC))
