@@ -41,7 +41,8 @@ MEMBER = """
 
     def handle(event):
         time.sleep(0.02)
-        print("done", event.aggregate_id, event.total, flush=True)
+        # One write, so that another thread cannot log within the line.
+        print(f"done {event.aggregate_id} {event.total}\\n", end="", flush=True)
 
     seconds = dt.timedelta(seconds=float(session))
     manager = an_event_manager(
