@@ -128,7 +128,7 @@ class NativeConsumer:
                 raise RocketMqStartError(
                     f"a consumer of {self.group} was stopped in this process and holds its "
                     f"queues until the process ends ({self.library.version_text}): end the "
-                    f"process, or install librocketmq 2.2 or newer"
+                    f"process, or build librocketmq from its master branch"
                 )
             self._state = _State.STARTING
             self._taking = True
@@ -216,7 +216,7 @@ class NativeConsumer:
             if not self.library.can_log(topic):
                 _logger.error(
                     "consumer of %s can crash this process: librocketmq before 2.2 (%s) reads "
-                    "the topic name %s as a printf format. Install 2.2 or newer, or use a group "
+                    "the topic name %s as a printf format. Build its master branch, or use a group "
                     "name such as app-%s and no %% in names",
                     self.group,
                     self.library.version_text,

@@ -30,14 +30,16 @@ def losses(revision: Revision, reader: Schema, upcasters: Sequence[Upcaster]) ->
     samples = revision.examples or samples_of(revision.schema)
     payloads = _upcast(samples, upcasters)
     shared = sorted(changes.shared - _RESTORED)
-    if dropped := [one for one in shared if _at(one, samples) and not _at(one, payloads)]:
+    if dropped := [
+        one for one in shared if _values_at(one, samples) and not _values_at(one, payloads)
+    ]:
         yield f"the upcaster drops {', '.join(dropped)}, so defaults replace the values"
     for prefix, names, unread in changes.unwritten:
-        unset = [one for one in names if not _at(prefix + one, payloads)]
+        unset = [one for one in names if not _values_at(prefix + one, payloads)]
         if unset and (lost := [it for it in unread if _is_ignored(prefix, it, samples, upcasters)]):
             yield _describe(Unwritten(prefix, unset, lost))
     for path, problem in changes.renumbered.items():
-        if _at(path, samples) == _at(path, payloads):
+        if _values_at(path, samples) == _values_at(path, payloads):
             yield problem
 
 
@@ -47,8 +49,12 @@ def _describe(rename: Unwritten) -> str:
     return f"field {unset}: gets its default, and the value of {lost} is lost"
 
 
+def _copied(samples: Sequence[Any]) -> list[Any]:
+    return list(json.loads(json.dumps(samples)))  # deepcopy would keep shared values shared
+
+
 def _upcast(samples: Sequence[Any], upcasters: Sequence[Upcaster]) -> list[Any]:
-    payloads: list[Any] = json.loads(json.dumps(samples))  # an upcaster may modify them
+    payloads = _copied(samples)  # an upcaster may modify them
     for upcaster in upcasters:
         payloads = list(map(upcaster, payloads))
     return payloads
@@ -60,19 +66,19 @@ def _is_ignored(
     """Return whether the upcasters produce the same other fields without this one."""
 
     def without(payloads: list[Any]) -> list[Any]:
-        for owner in _at(prefix, payloads):
+        for owner in _values_at(prefix, payloads):
             if isinstance(owner, dict):
                 owner.pop(name, None)
         return payloads
 
     try:
-        reduced = _upcast(without(_upcast(samples, ())), upcasters)
+        reduced = _upcast(without(_copied(samples)), upcasters)
     except Exception:  # noqa: BLE001  # an upcaster needs the field
         return False
     return without(reduced) == without(_upcast(samples, upcasters))
 
 
-def _at(path: str, payloads: Sequence[Any]) -> list[Any]:
+def _values_at(path: str, payloads: Sequence[Any]) -> list[Any]:
     """Return all values at a path such as ``lines[].sku``."""
     values = list(payloads)
     for step in _PATH_STEP.findall(path):
