@@ -92,6 +92,8 @@ class RefusedByDatabaseError(OutboxStoreError):
 class InvalidValueError(OutboxStoreError):
     """A value of the statement is invalid, so the error does not indicate an outage."""
 
+    retryable: ClassVar[bool] = False
+
 
 class SerializationFailureError(ConcurrencyError, OutboxStoreError):
     """The database rolled back the transaction in favor of a concurrent one. Safe to retry."""

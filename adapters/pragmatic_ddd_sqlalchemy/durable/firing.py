@@ -29,7 +29,7 @@ from pragmatic_ddd_sqlalchemy.durable.timers import (
     message_in,
     primary_key_of,
 )
-from pragmatic_ddd_sqlalchemy.errors import InvalidValueError, is_permanent
+from pragmatic_ddd_sqlalchemy.errors import is_permanent
 from pragmatic_ddd_sqlalchemy.rows import truncated, utc
 from pragmatic_ddd_sqlalchemy.tables import MAX_ERROR_LENGTH
 
@@ -209,5 +209,4 @@ def _for_saga(row: Row, message: OutboxMessage) -> ReceivedEvent:
 def _is_transient(error: Exception) -> bool:
     if isinstance(error, sa.exc.DBAPIError):
         return not is_permanent(error)
-    is_invalid = isinstance(error, InvalidValueError)
-    return isinstance(error, OutboxStoreError) and error.retryable and not is_invalid
+    return isinstance(error, OutboxStoreError) and error.retryable

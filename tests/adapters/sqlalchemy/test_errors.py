@@ -174,3 +174,15 @@ def test_an_oversized_packet_is_rejected_and_the_pool_stays_healthy() -> None:
 
         store.store([a_message("small")])
         assert store.find("large") is None
+
+
+def test_a_value_that_cannot_be_bound_is_not_retryable():
+    engine = sa.create_engine("sqlite://", poolclass=sa.NullPool)
+    with (
+        engine.connect() as connection,
+        pytest.raises(OutboxStoreError, match="only accepts Python datetime") as caught,
+        translated(connection),
+    ):
+        connection.execute(sa.select(sa.literal("today", sa.DateTime)))
+
+    assert not caught.value.retryable
