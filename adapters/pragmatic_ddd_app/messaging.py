@@ -60,6 +60,7 @@ class Messaging:
         group: Its consumer group, if it has one.
         has_broker: Whether events leave the process.
         misses_broker: Whether a topic or a group was passed without a broker.
+        ignores_routing: Whether one was passed with a custom event manager.
         routed: The events, except the timeouts of sagas that have no topic.
         formats: The format of each topic that has foreign messages.
     """
@@ -107,6 +108,7 @@ class Messaging:
         self.group: str | None = getattr(self.config, "consumer_group", None)
         self.has_broker = not isinstance(manager, InMemoryEventManager | ThreadPoolEventManager)
         self.misses_broker = broker is None and event_manager is None and bool(topic or group)
+        self.ignores_routing = self.is_custom and bool(topic or group)
         if issubclass(type(manager), BrokerEventManager):
             self.formats = cast("BrokerEventManager", manager).formats
         elif self.formats and self.has_broker:

@@ -215,6 +215,10 @@ class Runtime:
                 advice = "pass the broker's URL, or roles=[] to keep the events in the outbox"
                 raise ConfigurationError([f"{problem}, so no one would receive events: {advice}"])
             _logger.warning("%s: events reach only the subscribers in this process", problem)
+        if roles and wiring.messaging.ignores_routing:
+            _logger.warning(
+                "topic and group have no effect with event_manager: configure it instead"
+            )
         store = wiring.limited_store()
         for table in wiring.tables(roles) + self._subscriptions.tables(roles):
             store.validate_schema(table)
