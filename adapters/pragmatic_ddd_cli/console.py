@@ -60,5 +60,5 @@ def console(
             port=port,
             allowed_hosts=allowed_hosts or (),
             read_only=read_only,
-            subscribers=target.subscribers(),
+            subscribers=None if target.app else target.subscribers(),
         )

@@ -1,5 +1,6 @@
 """``pragmatic-ddd console``."""
 
+import contextlib
 import importlib.util
 import signal
 import socket
@@ -17,14 +18,16 @@ __all__ = ["cli"]
 pytestmark = pytest.mark.filterwarnings("ignore:'click[.]:DeprecationWarning")
 
 VARIABLE = "PRAGMATIC_DDD_CONSOLE_TOKEN"
+TOKEN = "0123456789abcdef"
 
 
-def test_the_console_serves_on_loopback_and_never_prints_a_given_token(store):
-    token = "0123456789abcdef"
-    arguments = ["console", "--database", str(store.engine.url), "--port", "0", "--read-only"]
+@contextlib.contextmanager
+def serving(*arguments, cwd=None):
+    """Yield a client and the printed address, then check that the command stops silently."""
     with subprocess.Popen(
-        [sys.executable, "-m", "pragmatic_ddd_cli", *arguments],
-        env=child_environment(**{VARIABLE: f"{token}\n"}),  # as read from a file
+        [sys.executable, "-m", "pragmatic_ddd_cli", "console", "--port", "0", *arguments],
+        env=child_environment(**{VARIABLE: f"{TOKEN}\n"}),  # as read from a file
+        cwd=cwd,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -32,16 +35,35 @@ def test_the_console_serves_on_loopback_and_never_prints_a_given_token(store):
         try:
             address = process.stdout.readline().removeprefix("Console: ").strip()
             with httpx.Client(follow_redirects=True, trust_env=False, timeout=30) as client:
-                refused = client.get(address)
-                page = client.get(address.replace(f"${VARIABLE}", token))
+                yield client, address
         finally:
             process.send_signal(signal.SIGTERM)
         printed = process.communicate(timeout=30)
+    assert (process.returncode, *printed) == (0, "", "")
+
+
+def test_the_console_serves_on_loopback_and_never_prints_a_given_token(store):
+    with serving("--database", str(store.engine.url), "--read-only") as (client, address):
+        refused = client.get(address)
+        page = client.get(address.replace(f"${VARIABLE}", TOKEN))
 
     assert address.startswith("http://127.0.0.1:")
     assert (refused.status_code, page.status_code) == (403, 200)
     assert "Read-only" in page.text
-    assert (process.returncode, *printed) == (0, "", "")
+
+
+def test_the_console_of_an_application_lists_a_saga_without_instances(tmp_path):
+    (tmp_path / "lending.py").write_text(
+        "import sqlalchemy as sa\n"
+        "from tests.adapters.pytest_plugin.library import Base, Recall, an_app\n"
+        "app = an_app(sa.create_engine('sqlite:///lending.db'), sagas=[Recall])\n"
+        "Base.metadata.create_all(app.engine)\n"
+    )
+    with serving("--app", "lending:app", cwd=tmp_path) as (client, address):
+        home = client.get(address.replace(f"${VARIABLE}", TOKEN))
+        page = client.get(home.url.join("sagas"))
+
+    assert "tester.recall" in page.text
 
 
 def test_a_mistake_is_reported_on_one_line(cli, store, monkeypatch):
