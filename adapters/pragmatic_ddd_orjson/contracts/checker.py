@@ -143,9 +143,12 @@ class ContractChecker:
                     continue
                 upcasters = registry.upcasters(registry.find(name, last.version), last.version)
                 fix = (
-                    f"convert the values in {'the' if upcasters else 'a new version with an'} "
-                    f"upcaster; if they are not needed, run `events lock --forget {name}`"
+                    'convert the values in the upcaster, or add "examples" that it converts to the '
+                    "locked revision"
+                    if upcasters
+                    else "convert the values in a new version with an upcaster"
                 )
+                fix += f"; if they are not needed, run `events lock --forget {name}`"
                 for problem in losses(last, self._readers[name].schema, upcasters):
                     yield Break(name, Direction.STORED, f"version {last.version}, {problem}", fix)
 

@@ -39,13 +39,11 @@ class FieldChanges(NamedTuple):
 
     Attributes:
         unwritten: The reader's fields that no payload has.
-        shared: The paths of the fields that both declare.
-        renumbered: A description for the path of each enum whose members have other numbers.
+        renumbered: By path and former number, a description of each renumbered enum member.
     """
 
     unwritten: list[Unwritten]
-    shared: set[str]
-    renumbered: dict[str, str]
+    renumbered: dict[str, dict[str, str]]
 
 
 def mismatches(writer: Schema, reader: Schema) -> list[str]:
@@ -63,7 +61,7 @@ def field_changes(writer: Schema, reader: Schema) -> FieldChanges:
 class _Comparison:
     def __init__(self, writer: Schema, reader: Schema) -> None:
         self._writer, self._reader = writer, reader
-        self.changes = FieldChanges([], set(), {})
+        self.changes = FieldChanges([], {})
         # Ends the recursion. It keeps the schemas alive, so that their ids are not reused.
         self._compared: dict[tuple[int, int], object] = {}
 
@@ -71,11 +69,11 @@ class _Comparison:
         if (id(writer), id(reader)) in self._compared:
             return
         self._compared[id(writer), id(reader)] = writer, reader
-        accepted = _alternatives(reader, self._reader)
+        accepted = alternatives_of(reader, self._reader)
         if {} in accepted:
             return
         rejected = []
-        for written in _alternatives(writer, self._writer):
+        for written in alternatives_of(writer, self._writer):
             read = next((one for one in accepted if _accepts(one, written)), None)
             if read is None:
                 rejected.append(written)
@@ -83,10 +81,9 @@ class _Comparison:
                 yield from self._arrays(written, read, path)
             elif written.get("type") == "object":
                 yield from self._objects(written, read, path)
-            elif MEMBERS in written and MEMBERS in read:
-                for problem in _renumbered(written[MEMBERS], read[MEMBERS], path):
-                    self.changes.renumbered[path[1:]] = problem
-                    yield problem
+            elif moved := _renumbered(written.get(MEMBERS, {}), read.get(MEMBERS, {}), path):
+                self.changes.renumbered[path[1:]] = moved
+                yield next(iter(moved.values()))
         if rejected:
             yield f"field {path[1:]}: expected {_names(accepted)}, may get {_names(rejected)}"
 
@@ -110,7 +107,6 @@ class _Comparison:
                 yield f"field {f'{path}.{name}'[1:]}: is missing and has no default"
         for name, read in declared.items():
             if (written := fields.get(name, entries)) is not None:
-                self.changes.shared.add(f"{path}.{name}"[1:])
                 yield from self.compare(written, read, f"{path}.{name}")
         if "propertyNames" in reader:
             keys = writer.get("propertyNames", {"enum": list(fields)})
@@ -119,23 +115,24 @@ class _Comparison:
                 yield from self.compare(written, reader["additionalProperties"], f"{path}[]")
 
 
-def _renumbered(written: dict[str, int], read: dict[str, int], path: str) -> Iterator[str]:
-    for name, number in written.items():
-        if read.get(name, number) != number:
-            yield f"field {path[1:]}: expected {name} as {read[name]}, may get it as {number}"
-            return
+def _renumbered(written: dict[str, int], read: dict[str, int], path: str) -> dict[str, str]:
+    return {
+        str(number): f"field {path[1:]}: expected {name} as {read[name]}, may get it as {number}"
+        for name, number in written.items()
+        if read.get(name, number) != number
+    }
 
 
-def _alternatives(schema: Schema, root: Schema) -> list[Schema]:
+def alternatives_of(schema: Schema, root: Schema) -> list[Schema]:
     """Split a schema into those of one JSON type or one value."""
     if "$ref" in schema:
         name = schema["$ref"].removeprefix(REFERENCE_PREFIX)
-        return _alternatives(root["definitions"][name], root)
+        return alternatives_of(root["definitions"][name], root)
     if "allOf" in schema:
         tag, fields = schema["allOf"]
-        return [merged(tag, one) for one in _alternatives(fields, root)]
+        return [merged(tag, one) for one in alternatives_of(fields, root)]
     if "anyOf" in schema:
-        return [one for member in schema["anyOf"] for one in _alternatives(member, root)]
+        return [one for member in schema["anyOf"] for one in alternatives_of(member, root)]
     if "enum" in schema:
         members = {MEMBERS: schema.get(MEMBERS, {})}
         return [
@@ -157,7 +154,7 @@ def _accepts(reader: Schema, writer: Schema) -> bool:
         return False
     constraints = ("format", "pattern") if kind == "string" else ("maxItems",)
     is_within = all(reader[key] == writer.get(key) for key in constraints if key in reader)
-    return is_within and _tag(reader) in (None, _tag(writer))
+    return is_within and tag_of(reader) in (None, tag_of(writer))
 
 
 def _accepts_value(reader: Schema, value: object) -> bool:
@@ -172,7 +169,8 @@ def _accepts_value(reader: Schema, value: object) -> bool:
     return reader["type"] in kinds.get(type(value), ("number",))
 
 
-def _tag(schema: Schema) -> str | None:
+def tag_of(schema: Schema) -> str | None:
+    """Return the tag that selects this alternative of a union, if any."""
     values = schema.get("properties", {}).get(TAG, {}).get("enum", ())
     return str(values[0]) if len(values) == 1 else None
 
@@ -191,7 +189,7 @@ def _name(schema: Schema) -> str:
         return f"flags {'|'.join(str(1 << bit) for bit in schema[BITS])}"
     if "maxItems" in schema:
         return f"array of {schema['maxItems']}"
-    if tag := _tag(schema):
+    if tag := tag_of(schema):
         return f"object with {TAG} {tag}"
     if schema.get("type") == "string" and "pattern" in schema:
         return "large integer"

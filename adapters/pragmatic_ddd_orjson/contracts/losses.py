@@ -3,22 +3,38 @@
 import json
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
-from pragmatic_ddd_orjson.contracts.compatibility import Unwritten, field_changes
+from pragmatic_ddd_orjson.contracts.compatibility import alternatives_of, field_changes, tag_of
 from pragmatic_ddd_orjson.contracts.lock_file import Revision
 from pragmatic_ddd_orjson.contracts.samples import samples_of
 from pragmatic_ddd_orjson.event_types import Upcaster
-from pragmatic_ddd_orjson.schemas import Schema
+from pragmatic_ddd_orjson.schemas import TAG, Schema
 
 # Delivery restores these from the message, but not ``occurred_at``.
 _RESTORED = {"aggregate_version", "event_id", "event_index", "operation_code"}
 _PATH_STEP = re.compile(r"\[\w*\]|[^.\[]+")
 
 
+class _Field(NamedTuple):
+    """A field of one object in a payload. A declared field may be absent."""
+
+    path: str
+    owner: dict[str, Any]
+    name: str
+    is_declared: bool
+    is_leaf: bool
+
+    @property
+    def value(self) -> object:
+        return self.owner.get(self.name)
+
+
 def renames(writer: Schema, reader: Schema) -> Iterator[str]:
     """Describe each object that both loses and gains fields."""
-    return (_describe(one) for one in field_changes(writer, reader).unwritten if one.unread)
+    for prefix, names, unread in field_changes(writer, reader).unwritten:
+        if unread:
+            yield _describe([prefix + one for one in names], [prefix + one for one in unread])
 
 
 def losses(revision: Revision, reader: Schema, upcasters: Sequence[Upcaster]) -> Iterator[str]:
@@ -26,56 +42,155 @@ def losses(revision: Revision, reader: Schema, upcasters: Sequence[Upcaster]) ->
     if not upcasters:
         yield from renames(revision.schema, reader)
         return
-    changes = field_changes(revision.schema, reader)
-    samples = revision.examples or samples_of(revision.schema)
-    payloads = _upcast(samples, upcasters)
-    shared = sorted(changes.shared - _RESTORED)
-    if dropped := [
-        one for one in shared if _values_at(one, samples) and not _values_at(one, payloads)
-    ]:
-        yield f"the upcaster drops {', '.join(dropped)}, so defaults replace the values"
-    for prefix, names, unread in changes.unwritten:
-        unset = [one for one in names if not _values_at(prefix + one, payloads)]
-        if unset and (lost := [it for it in unread if _is_ignored(prefix, it, samples, upcasters)]):
-            yield _describe(Unwritten(prefix, unset, lost))
-    for path, problem in changes.renumbered.items():
-        if _values_at(path, samples) == _values_at(path, payloads):
-            yield problem
+    trial = _Trial(revision, reader, upcasters)
+    yield from trial.replaced_by_defaults()
+    yield from trial.renumbered()
 
 
-def _describe(rename: Unwritten) -> str:
-    unset = " or ".join(rename.prefix + one for one in rename.names)
-    lost = " or ".join(rename.prefix + one for one in rename.unread)
-    return f"field {unset}: gets its default, and the value of {lost} is lost"
+class _Trial:
+    """Finds out what upcasters do by running them on variations of a revision's samples."""
+
+    def __init__(self, revision: Revision, reader: Schema, upcasters: Sequence[Upcaster]) -> None:
+        self._writer, self._reader, self._upcasters = revision.schema, reader, upcasters
+        self._samples = revision.examples or samples_of(revision.schema)
+        self._results = self._upcast(self._samples)
+        self._written = _fields(self._samples, self._writer)
+        self._read = _fields(self._results, reader)
+        self._random = self._differences(self._upcast(self._samples))
+        undeclared = {one.path for one in self._read if not one.is_declared}
+        has_typo = not undeclared <= {one.path for one in self._written}
+        self._converts = bool(self._differences(self._samples)) and not has_typo
+
+    def replaced_by_defaults(self) -> Iterator[str]:
+        """Describe each object in which one field gets no value while another has no effect."""
+        objects = _parents(self._written) & _parents(self._read)
+
+        def object_of(path: str) -> str:
+            return max(filter(path.startswith, objects), key=len, default="")
+
+        unset = sorted(_unset(self._read) - _unset(self._written) - _RESTORED)
+        leaves = {one.path for one in self._written if one.is_declared and one.is_leaf}
+        leaves -= {one.path for one in self._written if not one.is_leaf}
+        kept = {one.path for one in self._read if one.is_declared and one.value is not None}
+        sources = sorted(leaves - kept - _unset(self._written) - _RESTORED)
+        for parent in sorted(set(map(object_of, unset))):
+            if lost := [it for it in sources if object_of(it) == parent and not self._is_used(it)]:
+                yield _describe([it for it in unset if object_of(it) == parent], lost)
+
+    def renumbered(self) -> Iterator[str]:
+        """Describe each enum in which a member keeps its former number."""
+        for path, moved in field_changes(self._writer, self._reader).renumbered.items():
+            pairs = [
+                (str(old), str(new))  # a key is a string
+                for sample, result in zip(self._samples, self._results, strict=True)
+                for old, new in zip(
+                    _values_at(path, [sample]), _values_at(path, [result]), strict=False
+                )
+            ]
+            kept = [old for old, new in pairs if old == new]
+            suspects = moved if len(kept) == len(pairs) else kept
+            yield from [moved[one] for one in suspects if one in moved][:1]
+
+    def _is_used(self, path: str) -> bool:
+        """Return whether removing or altering a field changes what the class reads."""
+        for vary in (_remove, _alter):
+            samples = _copied(self._samples)
+            for one in _fields(samples, self._writer):
+                if one.path == path and one.value is not None:
+                    vary(one)
+            try:
+                results = self._upcast(samples)
+            except Exception:  # noqa: BLE001  # an upcaster reads the field, but may discard it
+                if self._converts:
+                    return True
+            else:
+                if self._differences(results) - self._random:
+                    return True
+        return False
+
+    def _differences(self, payloads: Sequence[Any]) -> set[str]:
+        """Return the declared fields in which payloads differ from the upcast samples."""
+        ours, theirs = _leaf_values(self._read), _leaf_values(_fields(payloads, self._reader))
+        return {path for path in ours | theirs if ours.get(path) != theirs.get(path)}
+
+    def _upcast(self, samples: Sequence[Any]) -> list[Any]:
+        payloads = _copied(samples)  # an upcaster may modify them
+        for upcaster in self._upcasters:
+            payloads = list(map(upcaster, payloads))
+        return payloads
+
+
+def _describe(unset: Sequence[str], lost: Sequence[str]) -> str:
+    if unset == lost:
+        return f"the upcaster drops {', '.join(lost)}, so defaults replace the values"
+    targets, sources = " or ".join(unset), " or ".join(lost)
+    return f"field {targets}: gets its default, and the value of {sources} is lost"
 
 
 def _copied(samples: Sequence[Any]) -> list[Any]:
     return list(json.loads(json.dumps(samples)))  # deepcopy would keep shared values shared
 
 
-def _upcast(samples: Sequence[Any], upcasters: Sequence[Upcaster]) -> list[Any]:
-    payloads = _copied(samples)  # an upcaster may modify them
-    for upcaster in upcasters:
-        payloads = list(map(upcaster, payloads))
-    return payloads
+def _remove(field: _Field) -> None:
+    del field.owner[field.name]
 
 
-def _is_ignored(
-    prefix: str, name: str, samples: Sequence[Any], upcasters: Sequence[Upcaster]
-) -> bool:
-    """Return whether the upcasters produce the same other fields without this one."""
+def _alter(field: _Field) -> None:
+    """Replace a value with another of the same JSON type."""
+    match value := field.value:
+        case bool():
+            field.owner[field.name] = not value
+        case int() | float():
+            field.owner[field.name] = value + 1
+        case str():
+            field.owner[field.name] = f"{'3' if value.startswith('2') else '2'}{value[1:]}"
+        case list() | dict():
+            value.clear()
 
-    def without(payloads: list[Any]) -> list[Any]:
-        for owner in _values_at(prefix, payloads):
-            if isinstance(owner, dict):
-                owner.pop(name, None)
-        return payloads
 
-    try:
-        reduced = _upcast(without(_copied(samples)), upcasters)
-    except Exception:  # noqa: BLE001  # an upcaster needs the field
-        return False
-    return without(reduced) == without(_upcast(samples, upcasters))
+def _fields(payloads: Sequence[Any], schema: Schema) -> list[_Field]:
+    """Return the fields at any depth, with paths like ``lines[].sku`` or ``payment(Card).id``."""
+    return [field for one in payloads for field in _fields_in(one, schema, schema, "")]
+
+
+def _fields_in(value: object, schema: Schema, root: Schema, path: str) -> Iterator[_Field]:
+    for one in alternatives_of(schema, root):
+        if isinstance(value, list | tuple) and (items := one.get("items")):
+            schemas = items if isinstance(items, list) else [items] * len(value)
+            for item, of_item in zip(value, schemas, strict=False):
+                yield from _fields_in(item, of_item, root, f"{path}[]")
+        elif isinstance(value, dict) and "propertyNames" in one:
+            for item in value.values():
+                yield from _fields_in(item, one["additionalProperties"], root, f"{path}[]")
+        elif (
+            isinstance(value, dict)
+            and "properties" in one
+            and tag_of(one) in (None, value.get(TAG))
+        ):
+            declared, parent = one["properties"], f"{path}({tag})" if (tag := tag_of(one)) else path
+            for name in (declared | value).keys() - {TAG}:
+                own = f"{parent}.{name}".removeprefix(".")
+                nested = list(_fields_in(value.get(name), declared.get(name, {}), root, own))
+                yield _Field(own, value, name, is_declared=name in declared, is_leaf=not nested)
+                yield from nested
+
+
+def _parents(fields: Sequence[_Field]) -> set[str]:
+    return {one.path.removesuffix(one.name) for one in fields if one.is_declared}
+
+
+def _unset(fields: Sequence[_Field]) -> set[str]:
+    """Return the declared fields that are absent or null in every payload."""
+    declared = {one.path for one in fields if one.is_declared}
+    return declared - {one.path for one in fields if one.value is not None}
+
+
+def _leaf_values(fields: Sequence[_Field]) -> dict[str, list[Any]]:
+    values: dict[str, list[Any]] = {}
+    for one in fields:
+        if one.is_declared and one.is_leaf:
+            values.setdefault(one.path, []).append(one.value)
+    return values
 
 
 def _values_at(path: str, payloads: Sequence[Any]) -> list[Any]:

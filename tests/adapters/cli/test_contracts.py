@@ -5,6 +5,7 @@ import functools
 import json
 import sys
 import types
+import uuid
 from decimal import Decimal
 from pathlib import Path
 
@@ -149,8 +150,8 @@ def test_the_verdict_matches_what_old_and_new_code_decode(events, old, new, expe
     assert verdict == {name for name, succeeds in decodes.items() if not succeeds} == expected
 
 
-def holder(name):
-    return attrs.make_class("Holder", {name: attrs.field(type=int, default=0)})
+def holder(name, class_name="Holder"):
+    return attrs.make_class(class_name, {name: attrs.field(type=int, default=0)})
 
 
 def moved(raw):
@@ -220,6 +221,71 @@ def test_decoding_to_other_values_is_a_break_until_it_is_accepted(old, new, expe
 
     assert {one.direction for one in checker.check(lock)} == expected
     assert checker.check(checker.updated(lock, forget=["shop.paid"])) == []
+
+
+def setting(change, **fields):
+    """Return a version 2 whose upcaster sets the fields that ``change`` returns."""
+    return Code(version=2, up=lambda raw: raw | change(raw), **fields)
+
+
+Short, Long = enum.IntEnum("S", "NEW PAID SENT"), enum.IntEnum("S", "NEW HELD PAID SENT")
+Other, ZERO = holder("b", "Other"), (int, 0)
+LOSSY = {
+    "misspelled target": (Code(a=int), setting(lambda it: {"bb": it["a"], "c": 1}, b=ZERO, c=int)),
+    "misspelled source": (Code(a=int), setting(lambda it: {"b": it.get("aa")}, b=int | None)),
+    "only removed": (Code(a=int), Code(version=2, up=lambda it: it.pop("a") and it, b=ZERO)),
+    "random value": (Code(a=int), setting(lambda _: {"c": uuid.uuid4().hex}, b=ZERO, c=str)),
+    "not wrapped": (Code(a=int), setting(lambda _: {"x": {}}, x=holder("a"))),
+    "renamed parent": (Code(x=OF_A), setting(lambda it: {"y": it["x"]}, y=OF_B)),
+    "union member": (Code(x=holder("a") | Other), setting(dict, x=holder("b") | Other)),
+    "one member": (Code(a=Short), setting(lambda it: {"a": 3} if it["a"] == 2 else {}, a=Long)),
+    "only None": (Code(a=Short | None), setting(lambda it: {"a": it["a"] or 1}, a=Long)),
+    "removed member": (Code(a=Long), setting(lambda it: {"a": min(it["a"], 3)}, a=Short)),
+}
+LOSSLESS = {
+    "default": (Code(a=int), setting(lambda it: {"b": it.get("a", 1)}, b=int, c=ZERO)),
+    "comparison": (Code(a=str), setting(lambda it: {"b": it["a"] == "x"}, b=bool, c=ZERO)),
+    "lookup": (Code(a=Two), setting(lambda it: {"b": Two(it["a"]).name}, b=str, c=ZERO)),
+    "filter": (Code(x=OF_A), setting(lambda it: {"x": [x for x in it["x"] if x["a"] > 9]}, x=OF_A)),
+    "wrapped": (Code(a=int), setting(lambda it: {"x": {"b": it["a"]}}, x=Other, c=ZERO)),
+    "unwrapped": (Code(x=Other), setting(lambda it: {"x": it["x"]["b"]}, x=int, c=ZERO)),
+    "unchanged": (
+        Code(a=dict[str, Other], b=tuple[int, Other], c=Other | None, d=set[str], e=Line | Other),
+        setting(
+            dict,
+            a=dict[str, Other],
+            b=tuple[int, Other],
+            c=Other | None,
+            d=set[str],
+            e=Line | Other,
+            f=ZERO,
+        ),
+    ),
+    "all members": (
+        Code(a=Short),
+        setting(lambda it: {"a": Long[Short(it["a"]).name].value}, a=Long),
+    ),
+}
+
+
+@pytest.mark.parametrize("case", LOSSY | LOSSLESS)
+def test_only_an_upcaster_that_loses_a_value_is_reported(case):
+    old, new = (ContractChecker(one.serializer()) for one in (LOSSY | LOSSLESS)[case])
+
+    fixes = {one.fix[:18] for one in new.check(old.updated({})) if one.direction == "stored"}
+
+    assert fixes == ({"convert the values"} if case in LOSSY else set())
+
+
+def test_a_field_that_the_examples_omit_is_not_reported_as_lost():
+    lock = ContractChecker(Code(a=ZERO, x=OF_A).serializer()).updated({})
+    revisions = lock["shop.paid"].revisions
+    revisions[0] = attrs.evolve(revisions[0], examples=[{"aggregate_id": "1", "x": []}])
+    new = setting(
+        lambda it: {"b": it.get("a", 0), "x": list(map(moved, it["x"]))}, b=int, c=ZERO, x=OF_B
+    )
+
+    assert {one.direction for one in ContractChecker(new.serializer()).check(lock)} == CONSUMERS
 
 
 def test_an_accepted_rename_keeps_the_old_schema_and_warns_consumers(events):
