@@ -11,15 +11,16 @@ from pragmatic_ddd_orjson.java_format import JavaFormat
 
 def subscriber_problem(
     one: Subscription,
+    peers: Sequence[Subscription],
     topics: Sequence[str],
     formats: Mapping[str, TopicFormat],
     *,
     is_durable: bool,
 ) -> str | None:
-    """Return why a subscriber of these topics cannot receive foreign messages."""
+    """Return why a subscriber cannot receive foreign messages. ``peers`` handle the same event."""
     for topic, format_ in formats.items():
         if isinstance(format_, JavaFormat) and (
-            problem := _copies_problem(one, format_, is_durable=is_durable)
+            problem := _copies_problem(one, peers, format_, is_durable=is_durable)
         ):
             return problem
         if topic in topics and one.inbox == "watermark":
@@ -32,7 +33,9 @@ def subscriber_problem(
     return None
 
 
-def _copies_problem(one: Subscription, java: JavaFormat, *, is_durable: bool) -> str | None:
+def _copies_problem(
+    one: Subscription, peers: Sequence[Subscription], java: JavaFormat, *, is_durable: bool
+) -> str | None:
     deduplicates = is_durable or one.inbox or isinstance(one.handler, OnceSubscriber)
     for event in (each for each in one.event_types if each in java.java_names):
         names = java.receive_as.get(event)
@@ -46,11 +49,11 @@ def _copies_problem(one: Subscription, java: JavaFormat, *, is_durable: bool) ->
         if one.name in names and one.depends_on:
             return (
                 f"it would handle both its own copy of {event.__name__} and its predecessor's: "
-                "remove it from receive_as, or remove depends_on"
+                "remove it from receive_as, and declare its condition and delay here"
             )
-        if len(names) > 1 and len(one.depends_on) > 1:
+        if len(_predecessors(one, peers).intersection(names)) > 1:
             return (
-                f"its predecessors can get separate copies of {event.__name__}, so it could run "
+                f"its predecessors get separate copies of {event.__name__}, so it could run "
                 "between them: depend on one, or list only one name in receive_as"
             )
         if one.name not in names and not one.depends_on:
@@ -59,6 +62,14 @@ def _copies_problem(one: Subscription, java: JavaFormat, *, is_durable: bool) ->
                 "name in Java and add it, or use depends_on"
             )
     return None
+
+
+def _predecessors(one: Subscription, peers: Sequence[Subscription]) -> set[str]:
+    """Return the names that a subscriber depends on, directly or not."""
+    names = set(one.depends_on)
+    while more := {it for peer in peers if peer.name in names for it in peer.depends_on} - names:
+        names |= more
+    return names
 
 
 def java_warnings(

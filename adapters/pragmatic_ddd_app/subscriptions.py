@@ -271,7 +271,9 @@ class Subscriptions:
             narrowed = [attrs.evolve(one, event_types=(event,)) for one in sharing]
             topics = [topic for one in narrowed for topic in self.topics_of(one)]
             for one in narrowed:
-                if problem := subscriber_problem(one, topics, formats, is_durable=is_durable):
+                if problem := subscriber_problem(
+                    one, narrowed, topics, formats, is_durable=is_durable
+                ):
                     raise SubscriptionError(f"subscriber {one.name!r}: {problem}")
 
     def _describe(self, manager: IEventManager, subscriptions: Sequence[Subscription]) -> None:

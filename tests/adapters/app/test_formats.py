@@ -237,6 +237,14 @@ def test_a_subscriber_that_two_copies_would_reach_is_rejected(
         app.subscriber(name, event_type=Paid, depends_on=depends_on)(lambda _: None)
 
 
+def test_predecessors_are_rejected_only_if_their_copies_differ(application):
+    app = application({"t": JavaFormat({"Paid": Paid}, receive_as={Paid: ["a", "z"]})})
+    for name, depends_on in {"b": ["a"], "c": ["a"], "d": ["b", "c"], "e": ["d", "y"]}.items():
+        app.subscriber(name, event_type=Paid, depends_on=depends_on)(lambda _: None)
+    with pytest.raises(SubscriptionError, match="'e': its predecessors get separate copies"):
+        app.subscriber("y", event_type=Paid, depends_on=["z"])(lambda _: None)
+
+
 @pytest.mark.parametrize("receive_as", [{}, {Sparse: "mail"}])
 def test_an_addressed_copy_can_exclude_the_dependents(receive_as):
     message = ForeignMessage(body=orjson.dumps(orjson.loads(copy()) | {"onlyThis": True}))
