@@ -34,7 +34,8 @@ _HEADINGS = {
 }
 _ACCEPTANCES = {Direction.STORED: "--forget", Direction.CONSUMERS: "--consumers-ready"}
 
-_File = Annotated[Path | None, typer.Option(help=f"The lock file. Default: {_DEFAULT_FILE}.")]
+# A list, because the parser would otherwise ignore all but the last of several files.
+_File = Annotated[list[Path] | None, typer.Option(help=f"The lock file. Default: {_DEFAULT_FILE}.")]
 
 
 def lock(
@@ -51,7 +52,7 @@ def lock(
     app: options.App = None,
 ) -> int:
     """Record the events' schemas in a file to commit. Rejects breaking changes."""
-    path = file or _DEFAULT_FILE
+    path = _own_file(file)
     locked = _read(path) if path.exists() else None
     try:
         checker = _checker(app, "events lock")
@@ -85,7 +86,8 @@ def check(
         bool, typer.Option("--strict", help="Also fail on an unlocked change or a similar name.")
     ] = False,
     producer: Annotated[
-        Path | None, typer.Option(help="Check against this lock file of another service.")
+        list[Path] | None,
+        typer.Option(help="Check against another service's file instead. Repeatable."),
     ] = None,
     latest: Annotated[
         bool, typer.Option("--latest", help="Ignore the producer's earlier schemas.")
@@ -103,18 +105,27 @@ def check(
     if (latest or unrelated) and not producer:
         flag = "--latest" if latest else "--unrelated"
         raise CommandError(f"{flag} needs --producer FILE", USAGE_ERROR)
-    path = producer or file or _DEFAULT_FILE
-    locked = _read(path)
+    locks = {path: _read(path) for path in producer or [_own_file(file)]}
     try:
         checker = _checker(app, "events check")
     except MissingUpcastersError as error:
         direction = Direction.PRODUCER if producer else Direction.STORED
         return _report(_missing_upcasters(error, direction), as_json=as_json)
-    if producer is None:
+    if not producer:
+        (locked,) = locks.values()
         unlocked = _changed(locked, checker.updated(locked))
         return _report(checker.check(locked), unlocked, is_strict=strict, as_json=as_json)
-    breaks = _check_names(checker, locked, path, unrelated or [], is_strict=strict)
-    return _report(checker.check_producer(locked, is_latest_only=latest) + breaks, as_json=as_json)
+    breaks = []
+    for path, locked in locks.items():
+        breaks += checker.check_producer(locked, is_latest_only=latest)
+        breaks += _check_names(checker, locked, path, unrelated or [], is_strict=strict)
+    return _report(breaks, as_json=as_json)
+
+
+def _own_file(files: list[Path] | None) -> Path:
+    if files and len(files) > 1:
+        raise CommandError("expected one --file: run the command once for each", USAGE_ERROR)
+    return files[0] if files else _DEFAULT_FILE
 
 
 def _check_names(
@@ -128,13 +139,17 @@ def _check_names(
         print_remark(f"not in {path}, so not checked: {', '.join(others)}")
     if fields := checker.never_sent(locked):
         print_remark(f"the producer does not send these fields: {', '.join(fields)}")
+    for loss in checker.lost_by_upcasters(locked):
+        print_remark(loss)
     breaks, unused = [], sorted(locked.keys() - checker.consumed(locked))
     for name in (one for one in others if one not in unrelated):
         for similar in difflib.get_close_matches(name, unused, n=1, cutoff=0.9):
-            print_remark(problem := f"{name} may be a misspelling of {similar}")
+            problem = f"{name} may be a misspelling of {similar}"
             if is_strict:
                 fix = f"correct the name, or pass --unrelated {shlex.quote(name)}"
                 breaks.append(Break(name, Direction.PRODUCER, problem, fix))
+            else:
+                print_remark(problem)
     return breaks
 
 
@@ -180,6 +195,8 @@ def _without(
     accepted = [one for one in breaks if one.direction is direction and one.event in names]
     if unneeded := sorted(set(names) - {one.event for one in accepted}):
         problem = f"{option}: no change to {unneeded[0]!r} {_HEADINGS[direction]}"
+        if others := {one.event for one in breaks if one.direction is direction} - set(names):
+            problem += f"; expected {' or '.join(sorted(others))}"
         raise CommandError(problem, USAGE_ERROR)
     return [one for one in breaks if one not in accepted]
 

@@ -225,9 +225,12 @@ class JavaFormat(_JavaEvents):
         found = {}
         for cls, names in given.items():
             if cls not in self.java_names:
-                raise ValueError(f"{argument}: expected a class in events, got {safe_repr(cls)}")
+                problem = "expected a class that has a Java name in this JavaFormat"
+                raise ValueError(f"{argument}: {problem}, got {safe_repr(cls)}")
             found[cls] = [names] if isinstance(names, str) else list(dict.fromkeys(names))
-            for name in found[cls] or [""]:
+            if not found[cls]:
+                raise ValueError(f"{argument}[{cls.__qualname__}] needs at least one subscriber")
+            for name in found[cls]:
                 check_non_blank(f"a subscriber in {argument}[{cls.__qualname__}]", name)
         return found
 

@@ -86,6 +86,16 @@ class ContractChecker:
             for field in one.names
         ]
 
+    def lost_by_upcasters(self, lock: Lock) -> Iterator[str]:
+        """Describe the values of another service's latest schemas that upcasting loses."""
+        registry, owners = self._serializer.registry, _owners(lock)
+        for name, reader in sorted(self._readers.items()):
+            last = lock[name].revisions[-1] if owners.get(name) == name else None
+            if last and last.version < reader.version and not any(self._unreadable(name, last)):
+                upcasters = registry.upcasters(registry.find(name, last.version), last.version)
+                for problem in losses(last, reader.schema, upcasters):
+                    yield f"{name}: version {last.version}, {problem}"
+
     def check_producer(self, lock: Lock, *, is_latest_only: bool) -> list[Break]:
         """Return why this code cannot read the events that it shares with another service."""
         owners = _owners(lock)

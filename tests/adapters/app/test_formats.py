@@ -212,6 +212,14 @@ def test_a_subscriber_that_does_not_read_the_java_topic_fails_the_start(applicat
         app.start()
 
 
+@pytest.mark.parametrize(
+    ("names", "problem"), [({Paid: []}, "at least one subscriber"), ({Sparse: "a"}, "Java name")]
+)
+def test_an_invalid_entry_in_receive_as_is_rejected(names, problem):
+    with pytest.raises(ValueError, match=problem):
+        JavaFormat({"Paid": Paid}, receive_as=names)
+
+
 def test_a_name_for_an_unknown_field_is_rejected(application):
     with pytest.raises(ConfigurationError, match="the key 'typo'"):
         application({"t": JavaFormat({"Paid": Paid}, names={"product_code": "a", "typo": "b"})})

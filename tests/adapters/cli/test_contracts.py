@@ -386,6 +386,31 @@ def test_a_strict_producer_check_fails_on_a_misspelled_name(events):
     assert events(with_event("shop.plased"), accepted).code == 0
 
 
+def test_no_repeated_file_is_ignored(events):
+    Code(a=str).lock()
+    FILE.rename("other.json")
+    (code := Code(a=int)).lock()
+
+    assert events(code, f"check --producer other.json --producer {FILE}").code == 1
+    assert events(code, f"check --producer {FILE} --producer other.json").code == 1
+    for command in ("check", "lock"):
+        events(code, f"{command} --file other.json --file {FILE}").assert_error(2, "one --file")
+
+
+def test_a_consumer_is_warned_if_its_upcaster_loses_a_value_of_the_producer(events):
+    Code(a=int).lock()
+    command = f"check --producer {FILE}"
+
+    assert "the value of a is lost" in events(Code(version=2, up=dict, b=ZERO), command).err
+    assert events(Code(version=2, up=moved, b=ZERO), command).err == ""
+
+
+def test_accepting_a_break_by_a_wrong_name_shows_the_right_one(events):
+    Code(a=int).lock()
+
+    events(Code(), "lock --consumers-ready Paid").assert_error(2, "expected shop.paid")
+
+
 def test_only_a_strict_check_fails_on_a_compatible_change(events):
     Code().lock()
 
