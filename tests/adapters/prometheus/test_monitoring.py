@@ -165,6 +165,9 @@ def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_
             eventually(lambda: scraped_sends() == 1)
             assert not firing()
 
+            with redis.Redis.from_url(servers.redis_url()) as client:
+                (stream,) = client.scan_iter(f"*{job}*", _type="stream")
+                client.xadd(stream, {"legacy": "not a CloudEvent"})
             pay(2, "no shelf")
             eventually(lambda: firing("ConsumerDeadLetters"))
             assert not firing("OutboxSendSuccessLow")
@@ -187,6 +190,7 @@ def test_an_alert_fires_when_the_broker_stops_and_every_panel_has_data(job, tmp_
             expressions = [target["expr"] for panel in panels for target in panel["targets"]]
             filled = [e.replace("$job", job).replace("$__rate_interval", "1m") for e in expressions]
             assert len(filled) >= 12
+            assert any("messages_unrecognized" in expression for expression in filled)
             assert [expression for expression in filled if not query(expression)] == []
             (jobs_from,) = re.findall(r"label_values\((\w+), job\)", _DASHBOARD)
             assert query(f'{jobs_from}{{job="{job}"}}')
