@@ -52,7 +52,7 @@ def provide() -> None:
 
 def _fetch() -> None:
     if (platform.system(), platform.machine()) != ("Linux", "x86_64"):
-        raise ServiceError(f"install rocketmq-client-cpp 2.2 or newer, or set {VARIABLE}")
+        raise ServiceError(f"install rocketmq-client-cpp, or set {VARIABLE}")
     download = FETCHED.with_name("download")
     shutil.rmtree(download, ignore_errors=True)
     download.mkdir()

@@ -192,7 +192,9 @@ def test_resumed_process_skips_events_with_expired_leases(
     settings = _briefly(proxy)
     script = f"""
         manager = an_event_manager({topic!r}, consumer_group={group!r}, **{settings!r})
-        manager.register_subscriber("note", OrderPaid, lambda event: print("total", event.total))
+        def handle(event):
+            os.write(1, b"total %d\\n" % event.total)  # one write, which no log line can split
+        manager.register_subscriber("note", OrderPaid, handle)
         manager.start()
         print("started", flush=True)
         threading.Event().wait()
@@ -224,7 +226,7 @@ def test_poison_message_does_not_use_the_deliveries_of_its_successors(
     script = f"""
         manager = an_event_manager({topic!r}, consumer_group={group!r}, **{settings!r})
         def handle(event):
-            print("total", event.total, flush=True)
+            os.write(1, b"total %d\\n" % event.total)
             if event.total == 0:
                 os.kill(os.getpid(), signal.SIGKILL)
         manager.register_subscriber("note", OrderPaid, handle)
