@@ -88,13 +88,9 @@ class ContractChecker:
 
     def lost_by_upcasters(self, lock: Lock) -> Iterator[str]:
         """Describe the values of another service's latest schemas that upcasting loses."""
-        registry, owners = self._serializer.registry, _owners(lock)
-        for name, reader in sorted(self._readers.items()):
-            last = lock[name].revisions[-1] if owners.get(name) == name else None
-            if last and last.version < reader.version and not any(self._unreadable(name, last)):
-                upcasters = registry.upcasters(registry.find(name, last.version), last.version)
-                for problem in losses(last, reader.schema, upcasters):
-                    yield f"{name}: version {last.version}, {problem}"
+        for name, problem, is_upcast in self._losses(lock, sorted(self._readers)):
+            if is_upcast:
+                yield f"{name}: {problem}"
 
     def check_producer(self, lock: Lock, *, is_latest_only: bool) -> list[Break]:
         """Return why this code cannot read the events that it shares with another service."""
@@ -144,23 +140,29 @@ class ContractChecker:
                     yield Break(name, Direction.STORED, problem, (advice or fix) + other)
 
     def _lost_values(self, lock: Lock) -> Iterator[Break]:
-        """Compare only with the last lock, so that an intended loss is accepted once."""
+        for name, problem, is_upcast in self._losses(lock, _owners(self.written)):
+            fix = (
+                'convert the values in the upcaster, or add "examples" that it converts to the '
+                "locked revision"
+                if is_upcast
+                else "convert the values in a new version with an upcaster"
+            )
+            fix += f"; if they are not needed, run `events lock --forget {name}`"
+            yield Break(name, Direction.STORED, problem, fix)
+
+    def _losses(self, lock: Lock, names: Collection[str]) -> Iterator[tuple[str, str, bool]]:
+        """Yield the event's name, the loss, and whether upcasters ran.
+
+        Only the last lock is compared, so that an intended loss is accepted once.
+        """
         registry, owners = self._serializer.registry, _owners(lock)
-        for current, contract in self.written.items():
-            for name in (current, *contract.aliases):
-                last = lock[name].revisions[-1] if owners.get(name) == name else None
-                if last is None or any(self._unreadable(name, last)):
-                    continue
-                upcasters = registry.upcasters(registry.find(name, last.version), last.version)
-                fix = (
-                    'convert the values in the upcaster, or add "examples" that it converts to the '
-                    "locked revision"
-                    if upcasters
-                    else "convert the values in a new version with an upcaster"
-                )
-                fix += f"; if they are not needed, run `events lock --forget {name}`"
-                for problem in losses(last, self._readers[name].schema, upcasters):
-                    yield Break(name, Direction.STORED, f"version {last.version}, {problem}", fix)
+        for name in names:
+            last = lock[name].revisions[-1] if owners.get(name) == name else None
+            if last is None or any(self._unreadable(name, last)):
+                continue
+            upcasters = registry.upcasters(registry.find(name, last.version), last.version)
+            for problem in losses(last, self._readers[name].schema, upcasters):
+                yield name, f"version {last.version}, {problem}", bool(upcasters)
 
     def _unreadable(self, name: str, revision: Revision) -> Iterator[tuple[str, str | None]]:
         """Yield each problem, with a fix unless it is a mismatch of fields."""

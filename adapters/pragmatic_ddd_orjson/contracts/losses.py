@@ -42,12 +42,12 @@ def losses(revision: Revision, reader: Schema, upcasters: Sequence[Upcaster]) ->
     if not upcasters:
         yield from renames(revision.schema, reader)
         return
-    trial = _Trial(revision, reader, upcasters)
+    trial = _UpcasterTrial(revision, reader, upcasters)
     yield from trial.replaced_by_defaults()
     yield from trial.renumbered()
 
 
-class _Trial:
+class _UpcasterTrial:
     """Finds out what upcasters do by running them on variations of a revision's samples."""
 
     def __init__(self, revision: Revision, reader: Schema, upcasters: Sequence[Upcaster]) -> None:
@@ -56,10 +56,10 @@ class _Trial:
         self._results = self._upcast(self._samples)
         self._written = _fields(self._samples, self._writer)
         self._read = _fields(self._results, reader)
-        self._random = self._differences(self._upcast(self._samples))
+        self._nondeterministic_paths = self._differences(self._upcast(self._samples))
         undeclared = {one.path for one in self._read if not one.is_declared}
         has_typo = not undeclared <= {one.path for one in self._written}
-        self._converts = bool(self._differences(self._samples)) and not has_typo
+        self._sets_only_declared_fields = bool(self._differences(self._samples)) and not has_typo
 
     def replaced_by_defaults(self) -> Iterator[str]:
         """Describe each object in which one field gets no value while another has no effect."""
@@ -101,10 +101,10 @@ class _Trial:
             try:
                 results = self._upcast(samples)
             except Exception:  # noqa: BLE001  # an upcaster reads the field, but may discard it
-                if self._converts:
+                if self._sets_only_declared_fields:
                     return True
             else:
-                if self._differences(results) - self._random:
+                if self._differences(results) - self._nondeterministic_paths:
                     return True
         return False
 
