@@ -117,8 +117,8 @@ def check(
         return _report(checker.check(locked), unlocked, is_strict=strict, as_json=as_json)
     breaks = []
     for path, locked in locks.items():
-        breaks += checker.check_producer(locked, is_latest_only=latest)
-        breaks += _check_names(checker, locked, path, unrelated or [], is_strict=strict)
+        breaks += _check_producer(checker, locked, path, is_latest_only=latest)
+    breaks += _check_names(checker, locks, unrelated or [], is_strict=strict)
     return _report(breaks, as_json=as_json)
 
 
@@ -128,20 +128,28 @@ def _own_file(files: list[Path] | None) -> Path:
     return files[0] if files else _DEFAULT_FILE
 
 
-def _check_names(
-    checker: ContractChecker, locked: Lock, path: Path, unrelated: list[str], *, is_strict: bool
+def _check_producer(
+    checker: ContractChecker, locked: Lock, path: Path, *, is_latest_only: bool
 ) -> list[Break]:
-    """Report the events and fields that a producer's file does not have."""
     if not checker.consumed(locked):
         advice = "check their names (a lock file does not record broadcasts)"
         raise CommandError(f"{path} has none of this application's events: {advice}")
-    if others := checker.absent_from(locked):
-        print_remark(f"not in {path}, so not checked: {', '.join(others)}")
     if fields := checker.never_sent(locked):
         print_remark(f"the producer does not send these fields: {', '.join(fields)}")
     for loss in checker.lost_by_upcasters(locked):
         print_remark(loss)
-    breaks, unused = [], sorted(locked.keys() - checker.consumed(locked))
+    return checker.check_producer(locked, is_latest_only=is_latest_only)
+
+
+def _check_names(
+    checker: ContractChecker, locks: dict[Path, Lock], unrelated: list[str], *, is_strict: bool
+) -> list[Break]:
+    """Report the events that no producer's file has."""
+    absent = [set(checker.absent_from(one)) for one in locks.values()]
+    if others := sorted(set.intersection(*absent)):
+        print_remark(f"not in {' or '.join(map(str, locks))}, so not checked: {', '.join(others)}")
+    unused = sorted(name for one in locks.values() for name in one.keys() - checker.consumed(one))
+    breaks = []
     for name in (one for one in others if one not in unrelated):
         for similar in difflib.get_close_matches(name, unused, n=1, cutoff=0.9):
             problem = f"{name} may be a misspelling of {similar}"

@@ -1,5 +1,7 @@
 """Changes after which payloads still decode, but to other values than were written."""
 
+import contextlib
+import itertools
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -7,7 +9,7 @@ from typing import Any, NamedTuple
 
 from pragmatic_ddd_orjson.contracts.compatibility import alternatives_of, field_changes, tag_of
 from pragmatic_ddd_orjson.contracts.lock_file import Revision
-from pragmatic_ddd_orjson.contracts.samples import samples_of
+from pragmatic_ddd_orjson.contracts.samples import completed, samples_of
 from pragmatic_ddd_orjson.event_types import Upcaster
 from pragmatic_ddd_orjson.schemas import TAG, Schema
 
@@ -52,30 +54,30 @@ class _UpcasterTrial:
 
     def __init__(self, revision: Revision, reader: Schema, upcasters: Sequence[Upcaster]) -> None:
         self._writer, self._reader, self._upcasters = revision.schema, reader, upcasters
-        self._samples = revision.examples or samples_of(revision.schema)
+        self._samples = samples_of(revision.schema)
+        if examples := revision.examples:
+            pairs = itertools.product(examples, self._samples)
+            self._samples = [*examples, *itertools.starmap(self._completed, pairs)]
         self._results = self._upcast(self._samples)
         self._written = _fields(self._samples, self._writer)
         self._read = _fields(self._results, reader)
         self._nondeterministic_paths = self._differences(self._upcast(self._samples))
-        undeclared = {one.path for one in self._read if not one.is_declared}
-        has_typo = not undeclared <= {one.path for one in self._written}
+        undeclared = {one.name for one in self._read if not one.is_declared}
+        has_typo = not undeclared <= {one.name for one in self._written}
         self._sets_only_declared_fields = bool(self._differences(self._samples)) and not has_typo
 
     def replaced_by_defaults(self) -> Iterator[str]:
-        """Describe each object in which one field gets no value while another has no effect."""
-        objects = _parents(self._written) & _parents(self._read)
-
-        def object_of(path: str) -> str:
-            return max(filter(path.startswith, objects), key=len, default="")
-
-        unset = sorted(_unset(self._read) - _unset(self._written) - _RESTORED)
+        """Describe the dropped fields, and those that get no value while another has no effect."""
+        unset = _unset(self._read) - _unset(self._written) - _RESTORED
+        present = {one.path for one in self._read if one.name in one.owner}
+        dropped = (unset - present) & {one.path for one in self._written if one.is_declared}
+        if dropped:
+            yield f"the upcaster drops {', '.join(sorted(dropped))}, so defaults replace the values"
         leaves = {one.path for one in self._written if one.is_declared and one.is_leaf}
         leaves -= {one.path for one in self._written if not one.is_leaf}
         kept = {one.path for one in self._read if one.is_declared and one.value is not None}
-        sources = sorted(leaves - kept - _unset(self._written) - _RESTORED)
-        for parent in sorted(set(map(object_of, unset))):
-            if lost := [it for it in sources if object_of(it) == parent and not self._is_used(it)]:
-                yield _describe([it for it in unset if object_of(it) == parent], lost)
+        sources = leaves - kept - dropped - _unset(self._written) - _RESTORED
+        yield from self._unconverted(sorted(sources), sorted(unset - dropped))
 
     def renumbered(self) -> Iterator[str]:
         """Describe each enum in which a member keeps its former number."""
@@ -90,6 +92,30 @@ class _UpcasterTrial:
             kept = [old for old, new in pairs if old == new]
             suspects = moved if len(kept) == len(pairs) else kept
             yield from [moved[one] for one in suspects if one in moved][:1]
+
+    def _completed(self, example: dict[str, Any], sample: dict[str, Any]) -> dict[str, Any]:
+        """Give an example those of its missing values that the upcasters accept."""
+        for name, value in sample.items():
+            candidate = example | {name: completed(example.get(name), value)}
+            with contextlib.suppress(Exception):  # this field needs a realistic value
+                self._upcast([candidate])
+                example = candidate
+        return example
+
+    def _unconverted(self, sources: Sequence[str], unset: Sequence[str]) -> Iterator[str]:
+        """Pair unset fields with unused sources that have the same object or the same name."""
+        objects = _parents(self._written) & _parents(self._read)
+
+        def object_of(path: str) -> str:
+            return max(filter(path.startswith, objects), key=len, default="")
+
+        name_of = {one.path: one.name for one in self._written + self._read}
+        for parent in sorted(set(map(object_of, unset))):
+            targets = [it for it in unset if object_of(it) == parent]
+            names = {name_of[it] for it in targets}
+            related = [it for it in sources if object_of(it) == parent or name_of[it] in names]
+            if lost := [it for it in related if not self._is_used(it)]:
+                yield _describe(targets, lost)
 
     def _is_used(self, path: str) -> bool:
         """Return whether removing or altering a field changes what the class reads."""
@@ -121,10 +147,8 @@ class _UpcasterTrial:
 
 
 def _describe(unset: Sequence[str], lost: Sequence[str]) -> str:
-    if unset == lost:
-        return f"the upcaster drops {', '.join(lost)}, so defaults replace the values"
     targets, sources = " or ".join(unset), " or ".join(lost)
-    return f"field {targets}: gets its default, and the value of {sources} is lost"
+    return f"field {targets}: gets no value, and the value of {sources} is lost"
 
 
 def _copied(samples: Sequence[Any]) -> list[Any]:

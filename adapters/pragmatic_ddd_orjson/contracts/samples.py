@@ -1,9 +1,10 @@
 """Sample payloads of a schema. An upcaster is code, so it can be checked only by running it."""
 
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pragmatic_ddd_orjson.schemas import BITS, OMITTABLE, REFERENCE_PREFIX, Schema
+from pragmatic_ddd_orjson.schemas import BITS, OMITTABLE, REFERENCE_PREFIX, TAG, Schema
 
 _Known = Mapping[str, list[Any]]
 
@@ -32,6 +33,18 @@ def samples_of(schema: Schema) -> list[Any]:
         for name, definition in definitions.items():
             smallest[name] = smallest[name] or _values(definition, smallest)[:1]
     return _values(schema, {name: _values(one, smallest) for name, one in definitions.items()})
+
+
+def completed(example: object, sample: object) -> object:
+    """Replace what is absent, null or empty in an example with the values of a sample."""
+    match example, sample:
+        case (None, _) | ([], list()):
+            return sample
+        case list(items), list(others) if others:
+            return list(map(completed, items, itertools.cycle(others)))
+        case dict(fields), dict(generated) if fields.get(TAG) == generated.get(TAG):
+            return fields | {key: completed(fields.get(key), it) for key, it in generated.items()}
+    return example
 
 
 def _values(schema: Schema, known: _Known) -> list[Any]:

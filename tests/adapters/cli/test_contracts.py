@@ -228,12 +228,24 @@ def setting(change, **fields):
     return Code(version=2, up=lambda raw: raw | change(raw), **fields)
 
 
+def without(raw, name):
+    return {key: value for key, value in raw.items() if key != name}
+
+
 Short, Long = enum.IntEnum("S", "NEW PAID SENT"), enum.IntEnum("S", "NEW HELD PAID SENT")
 Other, ZERO = holder("b", "Other"), (int, 0)
 LOSSY = {
     "misspelled target": (Code(a=int), setting(lambda it: {"bb": it["a"], "c": 1}, b=ZERO, c=int)),
     "misspelled source": (Code(a=int), setting(lambda it: {"b": it.get("aa")}, b=int | None)),
     "only removed": (Code(a=int), Code(version=2, up=lambda it: it.pop("a") and it, b=ZERO)),
+    "used and dropped": (
+        Code(a=ZERO),
+        Code(version=2, up=lambda it: without(it, "a") | {"b": it["a"]}, a=ZERO, b=int),
+    ),
+    "not moved": (
+        Code(b=int, x=holder("a")),
+        setting(dict, x=attrs.make_class("Both", {}, bases=(holder("a"), Other))),
+    ),
     "random value": (Code(a=int), setting(lambda _: {"c": uuid.uuid4().hex}, b=ZERO, c=str)),
     "not wrapped": (Code(a=int), setting(lambda _: {"x": {}}, x=holder("a"))),
     "renamed parent": (Code(x=OF_A), setting(lambda it: {"y": it["x"]}, y=OF_B)),
@@ -246,6 +258,15 @@ LOSSLESS = {
     "default": (Code(a=int), setting(lambda it: {"b": it.get("a", 1)}, b=int, c=ZERO)),
     "comparison": (Code(a=str), setting(lambda it: {"b": it["a"] == "x"}, b=bool, c=ZERO)),
     "lookup": (Code(a=Two), setting(lambda it: {"b": Two(it["a"]).name}, b=str, c=ZERO)),
+    "lookup beside a leftover": (
+        Code(a=Two, x=holder("a")),
+        setting(
+            lambda it: {"b": Two(it["a"]).name, "y": it["x"] | {"b": it["x"]["a"]}},
+            b=str,
+            c=ZERO,
+            y=Other,
+        ),
+    ),
     "filter": (Code(x=OF_A), setting(lambda it: {"x": [x for x in it["x"] if x["a"] > 9]}, x=OF_A)),
     "wrapped": (Code(a=int), setting(lambda it: {"x": {"b": it["a"]}}, x=Other, c=ZERO)),
     "unwrapped": (Code(x=Other), setting(lambda it: {"x": it["x"]["b"]}, x=int, c=ZERO)),
@@ -288,11 +309,32 @@ def test_a_field_that_the_examples_omit_is_not_reported_as_lost():
     assert {one.direction for one in ContractChecker(new.serializer()).check(lock)} == CONSUMERS
 
 
+@pytest.mark.parametrize("given", [{"x": []}, {"a": None, "x": [{}]}])
+def test_examples_do_not_hide_the_loss_of_a_field_that_they_omit(given):
+    def upcast(raw):
+        assert raw.get("code", "x-y").split("-")[1]  # rejects a generated value
+        return without(raw, "occurred_at")
+
+    old = Code(a=(int | None, None), code=(str, "x-y"), x=OF_A)
+    lock = ContractChecker(old.serializer()).updated({})
+    revisions = lock["shop.paid"].revisions
+    revisions[0] = attrs.evolve(revisions[0], examples=[{"aggregate_id": "1", **given}])
+    new = Code(version=2, up=upcast, b=ZERO, code=(str, "x-y"), x=OF_B)
+
+    breaks = ContractChecker(new.serializer()).check(lock)
+
+    assert [one.problem for one in breaks if one.direction == "stored"] == [
+        "version 1, the upcaster drops occurred_at, so defaults replace the values",
+        "version 1, field b: gets no value, and the value of a is lost",
+        "version 1, field x[].b: gets no value, and the value of x[].a is lost",
+    ]
+
+
 def test_an_accepted_rename_keeps_the_old_schema_and_warns_consumers(events):
     old, new = Code(a=(int, 0)), Code(b=(int, 0))
     old.lock()
 
-    assert "field b: gets its default, and the value of a is lost" in events(new, "lock").out
+    assert "field b: gets no value, and the value of a is lost" in events(new, "lock").out
     assert events(new, "lock --forget shop.paid --consumers-ready shop.paid").code == 0
     assert directions(events(Code(b=int), "check --json")) == STORED
     assert "not send these fields: a of shop.paid" in events(old, f"check --producer {FILE}").err
@@ -370,13 +412,24 @@ def test_a_rejected_lock_names_all_acceptances_together(events):
     assert "(--consumers-ready shop.paid --forget shop.paid)" in result.err
 
 
-def test_a_strict_producer_check_fails_on_a_misspelled_name(events):
-    def with_event(name):
-        code = Code()
-        registry = EventTypeRegistry(code.event, Code(name).event)
-        code.serializer = lambda: OrjsonEventSerializer(registry)
-        return code
+def with_event(name):
+    code = Code()
+    registry = EventTypeRegistry(code.event, Code(name).event)
+    code.serializer = lambda: OrjsonEventSerializer(registry)
+    return code
 
+
+def test_a_name_of_one_producer_is_not_reported_as_missing_from_another(events):
+    with_event("us.shop.order_placed").lock()
+    FILE.rename("us.json")
+    (code := with_event("eu.shop.order_placed")).lock()
+
+    result = events(code, f"check --strict --producer us.json --producer {FILE}")
+
+    assert (result.code, result.err) == (0, "")
+
+
+def test_a_strict_producer_check_fails_on_a_misspelled_name(events):
     with_event("shop.placed").lock()
 
     result = events(with_event("shop.plased"), f"check --producer {FILE} --strict")
