@@ -41,6 +41,7 @@ _SUITES = {
     "contracts": (_BUSY, ["tests/contracts"]),
     "durable": (_WAITING, ["tests/adapters/durable", "tests/adapters/durable_operations"]),
     "unit": (_WAITING, ["tests/unit"]),
+    "compat": (_WAITING, ["tests/compat"]),
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
 }
 # PyMySQL parses the system's CA bundle for every connection, which takes 30 ms of CPU time. The

@@ -67,7 +67,8 @@ def test_parts_select_their_folders_and_nothing_else():
     assert folders("kafka", "docs", "orjson", "compat", "kafka") == {
         "kafka": ["tests/adapters/kafka"],
         "docs_examples": ["tests/docs"],
-        "other": ["tests/adapters/orjson", "tests/compat"],
+        "other": ["tests/adapters/orjson"],
+        "compat": ["tests/compat"],
     }
 
 
