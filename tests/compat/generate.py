@@ -5,6 +5,7 @@ docs/reference/compatibility.md has the commands. The tests never run this modul
 
 import datetime as dt
 import json
+import re
 import sys
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from tests.compat import interfaces, public_api
 from tests.compat.application import ACCOUNTS, METADATA, Application
 from tests.compat.brokers import BROKERS, publish, wait_until
 from tests.compat.database import dump, restored
-from tests.compat.sample import RELEASED, RELEASES, wire_messages
+from tests.compat.sample import RELEASED, RELEASES, SERIALIZER, wire_messages
 
 _DDL = ("ddl", "inbox_ddl", "watermark_ddl", "event_places_ddl", "id_segment_ddl")
 
@@ -32,9 +33,12 @@ def main(release, *names: str):
             (folder / "public_api.txt").write_text(_public_api(release, tree))
             found = interfaces.interfaces(interfaces.packages_of(tree))
             (folder / "interfaces.txt").write_text(interfaces.as_text(found))
+            if _is_at_least(release, "0.3.0"):
+                (folder / "events.lock.json").write_bytes(_lock_file())
             continue
         snapshot = _messages(name) if name in BROKERS else _tables(release, name)
         text = json.dumps(snapshot, indent=1, ensure_ascii=False)
+        text = re.sub(r'(File \\")[^"]*/', r"\1", text)  # tracebacks contain local directories
         (folder / f"{name}.json").write_text(f"{text}\n", encoding="utf-8")
 
 
@@ -43,6 +47,17 @@ def _public_api(release, tree):
     files = [RELEASED / each / "public_api.txt" for each in RELEASES[: RELEASES.index(release)]]
     known = {block for file in files for block in public_api.read_blocks(file)}
     return "\n\n".join(each for each in public_api.snapshot(tree) if each not in known) + "\n"
+
+
+def _is_at_least(release, first):
+    return RELEASES.index(release) >= RELEASES.index(first)
+
+
+def _lock_file():
+    from pragmatic_ddd_orjson.contracts.checker import ContractChecker
+    from pragmatic_ddd_orjson.contracts.lock_file import format_lock
+
+    return format_lock(ContractChecker(SERIALIZER).updated({}))
 
 
 def _messages(name):
@@ -60,13 +75,19 @@ def _messages(name):
 
 def _tables(release, name):
     functions, writers = _DDL, {"rows": _rows_in_every_state}
-    if release != "0.1.0":
+    if _is_at_least(release, "0.2.0"):
         functions += ("outbox_archive_ddl",)
         writers["service_rows"] = _service_rows
         if name != "sqlite":
             writers["cdc_rows"] = _cdc_rows
     dialect = "mysql" if name == "mariadb" else name
     statements = [each for function in functions for each in getattr(adapter, function)(dialect)]
+    if _is_at_least(release, "0.3.0"):
+        from pragmatic_ddd_sqlalchemy.tables import create_statements
+        from tests.compat.workflow import Dunning
+
+        statements += adapter.durable_ddl(dialect) + create_statements(Dunning.__table__, dialect)
+        writers["workflow_rows"] = _workflow_rows
     snapshot = {"ddl": [each.expandtabs(2).splitlines() for each in statements]}
     for key, write in writers.items():
         with restored(name, snapshot["ddl"], {}) as url:
@@ -113,6 +134,12 @@ def _service_rows(url):
         _resend_the_sent_row(service.app.store)
         service.bill("a", 3)
         return dump(service.app.engine, [ACCOUNTS, *service.metadata.sorted_tables])
+
+
+def _workflow_rows(url):
+    from tests.compat.workflow import Base, Dunning, write_rows
+
+    return dump(write_rows(url), [Dunning.__table__, *adapter.durable_tables(Base.metadata)])
 
 
 def _cdc_rows(url):
