@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from pragmatic_ddd_orjson.contracts.compatibility import alternatives_of, field_changes, tag_of
 from pragmatic_ddd_orjson.contracts.lock_file import Revision
-from pragmatic_ddd_orjson.contracts.samples import completed, samples_of
+from pragmatic_ddd_orjson.contracts.samples import fill_gaps, samples_of
 from pragmatic_ddd_orjson.event_types import Upcaster
 from pragmatic_ddd_orjson.schemas import TAG, Schema
 
@@ -57,7 +57,7 @@ class _UpcasterTrial:
         self._samples = samples_of(revision.schema)
         if examples := revision.examples:
             pairs = itertools.product(examples, self._samples)
-            self._samples = [*examples, *itertools.starmap(self._completed, pairs)]
+            self._samples = [*examples, *itertools.starmap(self._with_accepted_values, pairs)]
         self._results = self._upcast(self._samples)
         self._written = _fields(self._samples, self._writer)
         self._read = _fields(self._results, reader)
@@ -77,7 +77,7 @@ class _UpcasterTrial:
         leaves -= {one.path for one in self._written if not one.is_leaf}
         kept = {one.path for one in self._read if one.is_declared and one.value is not None}
         sources = leaves - kept - dropped - _unset(self._written) - _RESTORED
-        yield from self._unconverted(sorted(sources), sorted(unset - dropped))
+        yield from self._missed_renames(sorted(sources), sorted(unset - dropped))
 
     def renumbered(self) -> Iterator[str]:
         """Describe each enum in which a member keeps its former number."""
@@ -93,16 +93,18 @@ class _UpcasterTrial:
             suspects = moved if len(kept) == len(pairs) else kept
             yield from [moved[one] for one in suspects if one in moved][:1]
 
-    def _completed(self, example: dict[str, Any], sample: dict[str, Any]) -> dict[str, Any]:
+    def _with_accepted_values(
+        self, example: dict[str, Any], sample: dict[str, Any]
+    ) -> dict[str, Any]:
         """Give an example those of its missing values that the upcasters accept."""
         for name, value in sample.items():
-            candidate = example | {name: completed(example.get(name), value)}
+            candidate = example | {name: fill_gaps(example.get(name), value)}
             with contextlib.suppress(Exception):  # this field needs a realistic value
                 self._upcast([candidate])
                 example = candidate
         return example
 
-    def _unconverted(self, sources: Sequence[str], unset: Sequence[str]) -> Iterator[str]:
+    def _missed_renames(self, sources: Sequence[str], unset: Sequence[str]) -> Iterator[str]:
         """Pair unset fields with unused sources that have the same object or the same name."""
         objects = _parents(self._written) & _parents(self._read)
 

@@ -35,15 +35,15 @@ def samples_of(schema: Schema) -> list[Any]:
     return _values(schema, {name: _values(one, smallest) for name, one in definitions.items()})
 
 
-def completed(example: object, sample: object) -> object:
+def fill_gaps(example: object, sample: object) -> object:
     """Replace what is absent, null or empty in an example with the values of a sample."""
     match example, sample:
         case (None, _) | ([], list()):
             return sample
         case list(items), list(others) if others:
-            return list(map(completed, items, itertools.cycle(others)))
+            return list(map(fill_gaps, items, itertools.cycle(others)))
         case dict(fields), dict(generated) if fields.get(TAG) == generated.get(TAG):
-            return fields | {key: completed(fields.get(key), it) for key, it in generated.items()}
+            return fields | {key: fill_gaps(fields.get(key), it) for key, it in generated.items()}
     return example
 
 
