@@ -11,7 +11,7 @@ COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --
 # as unpinned and fails as soon as a newer "coverage" is released.
 INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes -r
 GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-grpc sqlalchemy testing)
-SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES)) $(PARTS)
+SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES)) $(if $(PHASE),--phase=$(PHASE)) $(PARTS)
 QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds \
 	tests/adapters/durable/test_store.py tests/adapters/durable/test_failures.py \
 	tests/adapters/durable/test_timers.py tests/adapters/durable/test_sagas.py
@@ -21,7 +21,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-all test-mysql check format services services-stop services-status e2e cdc model once faults guards bench bench-peers docs lock wheel clean
+.PHONY: help setup demo demo-console test test-all test-mysql check format services services-install services-stop services-status e2e cdc model once faults guards bench bench-peers docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -34,7 +34,7 @@ demo: $(READY) ## Run the demo
 demo-console: $(READY) ## Show the web console on SQLite with live traffic; PORT=8470
 	@$(BIN)/python -m examples.console_demo $(PORT)
 
-test: $(READY) $(GRPC_READY) ## Run the tests, except slow ones and those whose server is not running; PARTS=kafka, CORES=1
+test: $(READY) $(GRPC_READY) ## Run the tests, except slow ones and those whose server is not running; PARTS=kafka, CORES=1, PHASE=serverless
 	$(SUITES)
 
 test-all: $(READY) $(GRPC_READY) services ## Start the servers, run all tests including slow ones, then test-mysql; PARTS=kafka
@@ -59,6 +59,10 @@ format: $(READY) ## Format the code and apply the safe fixes
 services: ## Start PostgreSQL, MariaDB, RocketMQ, Kafka, RabbitMQ, Redis and Prometheus on this machine
 	$(REQUIRE_PYTHON)
 	$(PYTHON) tests/services start
+
+services-install: ## Install the servers without starting them
+	$(REQUIRE_PYTHON)
+	$(PYTHON) tests/services install
 
 services-stop: ## Stop the servers
 	$(REQUIRE_PYTHON)

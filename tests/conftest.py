@@ -29,11 +29,12 @@ settings.load_profile("untimed")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Restore the SIGINT handler and give subprocesses a bytecode cache.
+    """Register ``needs_server``, restore the SIGINT handler and give subprocesses a bytecode cache.
 
     A shell starts background jobs with SIGINT ignored, but some tests send it. If writing bytecode
     is disabled, subprocesses share a temporary cache that is removed after the run.
     """
+    config.addinivalue_line("markers", "needs_server: added to a test whose service is a server")
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if os.environ.pop("PYTHONDONTWRITEBYTECODE", None):
@@ -53,9 +54,11 @@ def pytest_ignore_collect(collection_path: Path) -> bool | None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Let ``-k needs_kafka`` select the tests that need that service."""
-    for mark in item.iter_markers("service"):
-        item.extra_keyword_matches.update(f"needs_{service}" for service in mark.args)
+    """Let ``-k needs_kafka`` and ``-m needs_server`` select tests by their services."""
+    services = [service for mark in item.iter_markers("service") for service in mark.args]
+    item.extra_keyword_matches.update(f"needs_{service}" for service in services)
+    if any(servers.is_server(service) for service in services):
+        item.add_marker("needs_server")
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m deselects anything

@@ -89,6 +89,11 @@ def grpc_python() -> Path:
     return Path(os.environ.get("PRAGMATIC_DDD_GRPC_PYTHON", _ROOT / ".venv-grpc/bin/python"))
 
 
+def is_server(service: str) -> bool:
+    """Return whether the service must be running, unlike a program that a test starts itself."""
+    return service in _SERVER_PROBES
+
+
 def is_required(service: str) -> bool:
     """Return whether a test fails, instead of being skipped, when the service is unavailable.
 
@@ -188,7 +193,7 @@ def _prometheus_answers() -> bool:
         return _receive(server, 12) == b"HTTP/1.0 200"
 
 
-_PROBES: dict[str, Callable[[], bool]] = {
+_SERVER_PROBES: dict[str, Callable[[], bool]] = {
     "postgresql": _postgresql_answers,
     "mariadb": _mariadb_answers,
     "rocketmq": _rocketmq_answers,
@@ -197,6 +202,9 @@ _PROBES: dict[str, Callable[[], bool]] = {
     "rabbitmq": _rabbitmq_answers,
     "redis": _redis_answers,
     "prometheus": _prometheus_answers,
+}
+_PROBES: dict[str, Callable[[], bool]] = {
+    **_SERVER_PROBES,
     "chromium": lambda: chromium() is not None,
     "pgbouncer": lambda: bool(shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")),
     "remoting-python": lambda: remoting_python().exists(),

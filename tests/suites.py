@@ -1,11 +1,13 @@
 """Runs the tests as concurrent pytest processes without overloading the machine.
 
-    python -m tests.suites [--all] [--cores N] [PART ...]
+    python -m tests.suites [--all] [--cores N] [--phase serverless|server] [PART ...]
 
 A part is the name of a folder in ``tests`` or ``tests/adapters``. The default is all tests.
+The phase "server" has the tests that declare a server, and "serverless" has all others.
 
 Each suite is a fixed set of folders, so its tests always run in the same order and its disposable
-servers start only once. Output goes to ``build/tests/<suite>.log`` and is printed on failure.
+servers start only once. Output goes to ``build/tests/[<phase>/]<suite>.log`` and is printed on
+failure.
 """
 
 import argparse
@@ -18,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import attrs
+import pytest
 
 from tests import servers
 from tests.script import ROOT
@@ -44,6 +47,7 @@ _SUITES = {
     "compat": (_WAITING, ["tests/compat"]),
     "model_wheel": (_BUSY, ["tests/model", "tests/wheel"]),
 }
+_PHASES = {"serverless": "not needs_server", "server": "needs_server"}
 # PyMySQL parses the system's CA bundle for every connection, which takes 30 ms of CPU time. The
 # test servers do not need it, but downloads may: the wheel's tests and some slow tests download.
 _WITHOUT_CA_BUNDLE = {"SSL_CERT_FILE": os.devnull}
@@ -60,6 +64,7 @@ class Suite:
     log: Path
     load: float = _BUSY
     variables: Mapping[str, str] = attrs.field(factory=dict)
+    may_be_empty: bool = False
 
     def start(self) -> subprocess.Popen[bytes]:
         # Without cached bytecode, each of hundreds of subprocesses would compile the project.
@@ -77,6 +82,9 @@ class Suite:
                 start_new_session=True,
             )
 
+    def passed(self, status: int) -> bool:
+        return status == 0 or (self.may_be_empty and status == pytest.ExitCode.NO_TESTS_COLLECTED)
+
     def output(self) -> str:
         return self.log.read_text(errors="replace").rstrip()
 
@@ -85,19 +93,25 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.suites")
     parser.add_argument("--all", action="store_true", help="include the tests marked slow")
     parser.add_argument("--cores", type=float, default=_cores(), help="how many cores to use")
+    parser.add_argument("--phase", choices=_PHASES, help="only the tests without or with a server")
     parser.add_argument("parts", nargs="*", metavar="PART", help="a folder of tests, such as kafka")
     arguments = parser.parse_args()
     known = _folders_by_part()
     if unknown := [part for part in arguments.parts if part not in known]:
         parser.error(f"unknown part: {', '.join(unknown)}; choose from: {', '.join(sorted(known))}")
-    _LOGS.mkdir(parents=True, exist_ok=True)
-    suites = select_suites(arguments.parts, includes_slow=arguments.all)
+    logs = _log_folder(arguments.phase)
+    logs.mkdir(parents=True, exist_ok=True)
+    suites = select_suites(arguments.parts, includes_slow=arguments.all, phase=arguments.phase)
     names = ", ".join(suite.name for suite in suites)
-    print(f"Running {names}; logs are in {_LOGS.relative_to(ROOT)}/", flush=True)
-    if missing := servers.unavailable():
+    print(f"Running {names}; logs are in {logs.relative_to(ROOT)}/", flush=True)
+    if arguments.phase != "serverless" and (missing := servers.unavailable()):
         print(f"Not available (see `make services`): {', '.join(missing)}", flush=True)
     # Even a busy suite waits at times, which leaves enough for one more waiting suite.
     return run(suites, capacity=arguments.cores + _WAITING)
+
+
+def _log_folder(phase: str | None) -> Path:
+    return _LOGS / phase if phase else _LOGS
 
 
 def _cores() -> int:
@@ -113,7 +127,9 @@ def _folders_by_part() -> dict[str, str]:
     }
 
 
-def select_suites(parts: Sequence[str], *, includes_slow: bool = False) -> list[Suite]:
+def select_suites(
+    parts: Sequence[str], *, includes_slow: bool = False, phase: str | None = None
+) -> list[Suite]:
     """Return the suites that run the given parts, or all tests if there are no parts."""
     known = _folders_by_part()
     wanted = sorted({known[part] for part in parts}) or ["tests"]
@@ -127,7 +143,7 @@ def select_suites(parts: Sequence[str], *, includes_slow: bool = False) -> list[
         ]:
             selection += [f"--ignore={folder}" for folder in listed]
         if selection:
-            suites.append(_suite(name, selection, includes_slow=includes_slow))
+            suites.append(_suite(name, selection, includes_slow=includes_slow, phase=phase))
     return suites
 
 
@@ -135,13 +151,24 @@ def _is_within(folder: str, others: Sequence[str]) -> bool:
     return any(Path(folder).is_relative_to(other) for other in others)
 
 
-def _suite(name: str, selection: Sequence[str], *, includes_slow: bool) -> Suite:
+def _suite(name: str, selection: Sequence[str], *, includes_slow: bool, phase: str | None) -> Suite:
     load, folders = _SUITES[name]
-    options = [] if includes_slow else ["-m", "not slow"]
+    markers = [] if includes_slow else ["not slow"]
+    if phase:
+        markers.append(_PHASES[phase])
+    options = ["-m", " and ".join(markers)] if markers else []
     variables = {} if includes_slow or "tests/wheel" in folders else _WITHOUT_CA_BUNDLE
     python = str(servers.grpc_python()) if name == "rocketmq_grpc" else sys.executable
-    pytest = [python, "-m", "pytest", "--durations=10", "-o", f"cache_dir={_LOGS / name}"]
-    return Suite(name, [*pytest, *options, *selection], _LOGS / f"{name}.log", load, variables)
+    logs = _log_folder(phase)
+    command = [python, "-m", "pytest", "--durations=10", "-o", f"cache_dir={logs / name}"]
+    return Suite(
+        name,
+        [*command, *options, *selection],
+        logs / f"{name}.log",
+        load,
+        variables,
+        may_be_empty=phase is not None,  # all of its tests may be in the other phase
+    )
 
 
 def run(suites: Sequence[Suite], *, capacity: float) -> int:
@@ -159,7 +186,7 @@ def run(suites: Sequence[Suite], *, capacity: float) -> int:
                 if (status := process.poll()) is not None:
                     del running[suite]
                     _print_result(suite, status)
-                    if status:
+                    if not suite.passed(status):
                         failed.append(suite)
             for suite in pending.copy():
                 if not running or suite.load + sum(other.load for other in running) <= capacity:
@@ -190,7 +217,7 @@ def _interrupt(processes: Sequence[subprocess.Popen[bytes]], signals: Sequence[i
 
 
 def _print_result(suite: Suite, status: int) -> None:
-    result = f"FAILED (exit code {status})" if status else "ok"
+    result = "ok" if suite.passed(status) else f"FAILED (exit code {status})"
     summary = suite.output().rpartition("\n")[2].strip("= ")
     print(f"{suite.name:14} {result}  {summary}", flush=True)
 

@@ -9,12 +9,13 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 
+import attrs
 import pytest
 
 from tests import servers
 from tests.script import ROOT, child_environment
 from tests.services.process import holds
-from tests.suites import select_suites
+from tests.suites import run, select_suites
 
 _RUN = """\
 import signal
@@ -36,6 +37,20 @@ try:
         time.sleep(0.1)
 except KeyboardInterrupt:
     print("interrupted")
+"""
+_MARKED_TESTS = """\
+from pytest import mark, param
+def test_unmarked(): ...
+@mark.service("chromium", "pgbouncer", "grpc-python", "remoting-python")
+def test_programs(): ...
+@mark.service("postgresql")
+class TestInherited:
+    @mark.service("pgbouncer")
+    def test_both(self): ...
+@mark.parametrize("broker", ["local", param("kafka", marks=mark.service("kafka"))])
+def test_on(broker): ...
+@mark.slow
+def test_long(): ...
 """
 
 
@@ -92,6 +107,53 @@ def test_each_selected_file_belongs_to_exactly_one_suite(parts, folder):
             selected += files([path]) - files(ignored)
 
     assert sorted(selected) == sorted(files([folder]))
+
+
+@pytest.mark.parametrize(
+    ("phase", "expected"),
+    [
+        ("serverless", ["test_unmarked", "test_programs", "test_on[local]"]),
+        ("server", ["test_both", "test_on[kafka]"]),
+    ],
+)
+def test_the_declared_servers_decide_the_phase_of_a_test(tmp_path, phase, expected):
+    (tmp_path / "test_a.py").write_text(_MARKED_TESTS)
+    (suite,) = select_suites(["unit"], phase=phase)
+    command = [word for word in suite.command if word != "tests/unit"]
+
+    done = subprocess.run(
+        [*command, "-p", "tests.conftest", "-p", "no:cacheprovider", "--collect-only", "-q"],
+        cwd=tmp_path,
+        env=child_environment(),
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+
+    selected = [line for line in done.stdout.splitlines() if line.startswith("test_a.py::")]
+    assert [line.rpartition("::")[2] for line in selected] == expected
+
+
+def test_the_second_phase_keeps_the_logs_of_the_first():
+    suites = [*select_suites([], phase="serverless"), *select_suites([], phase="server")]
+
+    assert len({suite.log for suite in suites}) == len(suites)
+
+
+@pytest.mark.parametrize(
+    ("phase", "status", "expected"),
+    [
+        ("server", pytest.ExitCode.NO_TESTS_COLLECTED, 0),
+        ("server", pytest.ExitCode.TESTS_FAILED, 1),
+        (None, pytest.ExitCode.NO_TESTS_COLLECTED, 1),
+    ],
+)
+def test_a_suite_may_be_empty_only_in_a_phase(tmp_path, monkeypatch, phase, status, expected):
+    monkeypatch.setattr("tests.suites._record_signals", lambda _: None)  # keep pytest's handlers
+    (suite,) = select_suites(["unit"], phase=phase)
+    exiting = attrs.evolve(suite, command=["sh", "-c", f"exit {status:d}"], log=tmp_path / "log")
+
+    assert run([exiting], capacity=1) == expected
 
 
 @pytest.mark.parametrize("part", ["kafak", "services"])

@@ -1,4 +1,4 @@
-"""Start, stop, kill or inspect the test servers."""
+"""Install, start, stop, kill or inspect the test servers."""
 
 import argparse
 import sys
@@ -24,7 +24,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
             parser.error(f"unknown service {name!r}; expected one of {', '.join(NAMES)}")
     if sys.platform != "linux":
         parser.error("the services run on Linux only")
-    actions = {"start": _start, "stop": _stop, "kill": _kill, "status": _status}
+    actions = {
+        "install": _install,
+        "start": _start,
+        "stop": _stop,
+        "kill": _kill,
+        "status": _status,
+    }
     return 0 if actions[parsed.action](services(parsed.names)) else 1
 
 
@@ -55,19 +61,28 @@ def _parser() -> argparse.ArgumentParser:
         description=__doc__,
         epilog="See tests/services/README.md for ports and settings.",
     )
-    parser.add_argument("action", choices=["start", "stop", "kill", "status"])
+    parser.add_argument("action", choices=["install", "start", "stop", "kill", "status"])
     parser.add_argument(
         "names", nargs="*", metavar="NAME", help=f"{', '.join(NAMES)} (default: all)"
     )
     return parser
 
 
+def _install(chosen: Sequence[Service]) -> bool:
+    tasks = [_Task(service.name, service.install, "installed") for service in chosen]
+    return _run_with_dependencies(chosen, tasks)
+
+
 def _start(chosen: Sequence[Service]) -> bool:
-    needs = [one.server.packages for one in chosen]
-    tasks = [_Task(one.name, one.start, "ready", one.url) for one in chosen]
-    if any(one.name.startswith("rocketmq") for one in chosen):
+    tasks = [_Task(service.name, service.start, "ready", service.url) for service in chosen]
+    return _run_with_dependencies(chosen, tasks)
+
+
+def _run_with_dependencies(chosen: Sequence[Service], tasks: Sequence[_Task]) -> bool:
+    needs = [service.server.packages for service in chosen]
+    if any(service.name.startswith("rocketmq") for service in chosen):
         needs.append(native_library.needs())
-        tasks.append(_Task("rocketmq library", native_library.provide, "ready"))
+        tasks = [*tasks, _Task("rocketmq library", native_library.provide, "ready")]
     if len(chosen) == len(services()) and debian.can_install():
         # Tests start these themselves.
         needs.append({"chromium": "chromium", "pgbouncer": "pgbouncer"})

@@ -65,6 +65,16 @@ class Service:
         """The first of its ports that accepts connections."""
         return next((port for port in self.server.ports if port.accepts()), None)
 
+    def install(self) -> None:
+        """Download and create what the server needs, without starting it.
+
+        Raises:
+            ServiceError: A step failed, or one of its ports is in use.
+        """
+        with exclusive(self.folder):
+            if self.process is None:
+                self._prepare()
+
     def start(self) -> None:
         """Start the server if needed, and wait until it responds.
 
@@ -91,7 +101,7 @@ class Service:
         """Kill the server to simulate a crash. ``start`` recovers its data."""
         self._end(signal.SIGKILL)
 
-    def _launch(self) -> Process:
+    def _prepare(self) -> None:
         self.server.clean_up()
         port = self.taken_port
         if port is not None:
@@ -100,11 +110,14 @@ class Service:
         shutil.rmtree(temporary, ignore_errors=True)
         temporary.mkdir(exist_ok=True)
         self.server.prepare()
+
+    def _launch(self) -> Process:
+        self._prepare()
         process = launch(
             self.server.command(),
             cwd=self.folder,
             log=self.log,
-            environment={"TMPDIR": str(temporary), **self.server.environment()},
+            environment={"TMPDIR": str(self.folder / TEMPORARY), **self.server.environment()},
         )
         process.write(self.folder / "pid")
         return process

@@ -147,6 +147,7 @@ def test_the_names_of_the_two_clients_are_easily_mixed_up() -> None:
     assert {GRPC_CLIENT, REMOTING_CLIENT} == {"rocketmq-python-client", "rocketmq-client-python"}
 
 
+@pytest.mark.service("rocketmq-grpc")
 def test_repeated_settings_do_not_make_the_proxy_close_the_connection() -> None:
     producer = a_connection().started_producer()
     responses = queue.SimpleQueue()
