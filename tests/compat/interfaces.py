@@ -6,10 +6,12 @@ items. ``--app=`` takes a value, ``<1>`` is the first argument, ``<1>...`` accep
 """
 
 import argparse
-import pkgutil
+import importlib
+import inspect
 import re
 from contextlib import suppress
 from http import HTTPStatus
+from pathlib import Path
 
 import sqlalchemy as sa
 
@@ -19,18 +21,6 @@ from pragmatic_ddd.errors import ConfigurationError
 from tests.compat.sample import Billed
 
 _REQUIRED = "!"
-_CONFIGS = (
-    "pragmatic_ddd.application.outbox:EagerPoolConfig",
-    "pragmatic_ddd.application.outbox:OutboxRelayConfig",
-    "pragmatic_ddd_app.retention:InboxConfig",
-    "pragmatic_ddd_cdc:CdcConfig",
-    "pragmatic_ddd_kafka:KafkaConfig",
-    "pragmatic_ddd_local:LocalEventManagerConfig",
-    "pragmatic_ddd_rabbitmq:RabbitMqConfig",
-    "pragmatic_ddd_redis:RedisConfig",
-    "pragmatic_ddd_rocketmq:RocketMqConfig",
-    "pragmatic_ddd_rocketmq_grpc:RocketMqGrpcConfig",
-)
 
 
 def interfaces(packages):
@@ -51,7 +41,7 @@ def interfaces(packages):
 
 
 def packages_of(root):
-    return {"pragmatic_ddd", *(path.name for path in (root / "adapters").iterdir())}
+    return {"pragmatic_ddd", *(path.parent.name for path in root.glob("adapters/*/__init__.py"))}
 
 
 def as_text(found):
@@ -134,16 +124,38 @@ class _KeyRecorder:
         return self.values.get(key)
 
 
+def _modules_with_bind(package):
+    """Search the source first, because other modules may need a client that is not installed."""
+    for folder in map(Path, importlib.import_module(package).__path__):
+        for path in folder.rglob("*.py"):
+            if re.search(r"\bbind\(", path.read_text(encoding="utf-8")):
+                parts = path.relative_to(folder.parent).with_suffix("").parts
+                yield importlib.import_module(".".join(parts).removesuffix(".__init__"))
+
+
+def _settings_classes(packages):
+    """Yield the classes that have the class method ``bind(source)``."""
+    for package in packages:
+        for module in _modules_with_bind(package):
+            for _, candidate in inspect.getmembers(module, inspect.isclass):
+                bind = getattr(candidate, "bind", None)
+                if (
+                    candidate.__module__ == module.__name__
+                    and inspect.ismethod(bind)
+                    and len(inspect.signature(bind).parameters) == 1
+                ):
+                    yield candidate
+
+
 def _settings(packages):
-    for path in _CONFIGS:
-        if re.split(r"[.:]", path)[0] not in packages:
-            continue
-        source, required = _KeyRecorder(), []
+    for settings_class in _settings_classes(packages):
+        source = _KeyRecorder()
+        required = []
         try:
-            pkgutil.resolve_name(path).bind(source)
+            settings_class.bind(source)
         except ConfigurationError as error:
             required = re.findall(r"(\S+) must be set", str(error))
-        name = path.partition(":")[2]
+        name = settings_class.__name__
         yield f"settings of {name}", source.read | {_REQUIRED + key for key in required}
 
     source = _KeyRecorder()
