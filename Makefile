@@ -10,7 +10,7 @@ COMPILE = UV_CUSTOM_COMPILE_COMMAND='make lock' build/lock/bin/uv pip compile --
 # The lock files are complete, so pip need not resolve. If it does, pip 23.2 treats "coverage[toml]"
 # as unpinned and fails as soon as a newer "coverage" is released.
 INSTALL_LOCKED := -m pip install --quiet --no-deps --no-compile --require-hashes -r
-GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-grpc sqlalchemy testing)
+GRPC_EXTRAS = $(addprefix --extra ,app mysql orjson postgresql punq rocketmq-compression rocketmq-grpc sqlalchemy testing)
 SUITES = $(BIN)/python -m tests.suites $(if $(CORES),--cores=$(CORES)) $(if $(PHASE),--phase=$(PHASE)) $(PARTS)
 QUICK_MYSQL_TESTS := -m "not slow" tests/contracts/test_outbox_store.py tests/acceptance/kinds \
 	tests/adapters/durable/test_store.py tests/adapters/durable/test_failures.py \

@@ -17,6 +17,7 @@ from pragmatic_ddd.application.events.dead_letters import is_foreign
 from pragmatic_ddd.application.events.wire_format import DEFAULT_SOURCE
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
+from pragmatic_ddd_rocketmq_remoting.compression import decompress
 from pragmatic_ddd_rocketmq_remoting.dead_letter_queue import copy_parts
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import Letter
 from pragmatic_ddd_rocketmq_remoting.events import (
@@ -27,7 +28,6 @@ from pragmatic_ddd_rocketmq_remoting.events import (
     properties_of,
     tag_of,
 )
-from pragmatic_ddd_rocketmq_remoting.messages import decompress
 from pragmatic_ddd_rocketmq_remoting.validation import (
     RejectedMessageError,
     check_body,
@@ -212,10 +212,11 @@ class HeldMessage:
 def held(message: Any, broker: str, address: Any) -> HeldMessage:  # noqa: ANN401 - untyped client
     """Convert a protobuf message."""
     system = message.system_properties
-    body, body_error = bytes(message.body), ""
+    body = bytes(message.body)
+    body_error = ""
     if system.body_encoding == _COMPRESSED:
         try:
-            body = decompress(body)
+            body = decompress(body, MAX_BODY_BYTES)
         except ValueError as error:
             body_error = str(error)
     return HeldMessage(
@@ -284,7 +285,7 @@ def redrive_copy(
         topic=parts.topic,
         body=parts.body,
         allow_nul=is_foreign(letter),
-        is_foreign=is_foreign(letter),
+        is_foreign=not is_delayed,  # a CloudEvent can also come from a topic of type NORMAL
         message_group=None if is_delayed else message_group(parts.sharding_key),
         key=parts.key,
         tag=parts.tag,

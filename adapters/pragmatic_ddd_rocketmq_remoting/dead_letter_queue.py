@@ -26,10 +26,16 @@ from pragmatic_ddd.application.events.dead_letters import (
     redrive_attributes,
     redrive_in_batches,
 )
-from pragmatic_ddd.errors import InfrastructureError
+from pragmatic_ddd.errors import EventDeserializationError, InfrastructureError
 from pragmatic_ddd.ports.dead_letters import ConsumerDeadLetter
 from pragmatic_ddd_rocketmq_remoting.client import Client
-from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import ALTERED, ORIGINAL_TOPIC, Letter
+from pragmatic_ddd_rocketmq_remoting.compression import decompress
+from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import (
+    ALTERED,
+    COMPRESSED,
+    ORIGINAL_TOPIC,
+    Letter,
+)
 from pragmatic_ddd_rocketmq_remoting.events import (
     NO_TEXT,
     PREFIX,
@@ -38,7 +44,7 @@ from pragmatic_ddd_rocketmq_remoting.events import (
     key_of,
     tag_of,
 )
-from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY, StoredMessage
+from pragmatic_ddd_rocketmq_remoting.messages import MAX_BODY_BYTES, SHARDING_KEY, StoredMessage
 from pragmatic_ddd_rocketmq_remoting.queues import Queue, queues_of
 
 MessageT = TypeVar("MessageT")
@@ -46,6 +52,7 @@ SendCopies: TypeAlias = Callable[[Sequence[MessageT]], Sequence[Exception | None
 
 RESOLVED: Final = "dead_letter_resolved"
 
+_FOREIGN_TOPIC = "dead_letter_foreign_topic"  # marks the letter of a foreign message
 _SAFE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
 
 
@@ -150,11 +157,22 @@ def _id(queue: Queue, message: StoredMessage) -> str:
 
 def _letter(queue: Queue, message: StoredMessage) -> ConsumerDeadLetter:
     properties = message.properties
+    details = {name: text for name, text in properties.items() if name.startswith("dead_letter_")}
+    body = message.body
     problem = None
     if message.body_error:
         problem = f"its body cannot be read ({message.body_error})"
     elif altered := properties.get(ALTERED):
         problem = f"it was altered to fit the dead-letter topic ({altered})"
+    elif COMPRESSED in properties:  # the missing package may have been installed since
+        try:
+            body = decompress(body, MAX_BODY_BYTES)
+        except ValueError as error:
+            problem = f"its body cannot be read ({error})"
+        else:
+            # The consumer could not see the envelope. Every group would handle a foreign copy.
+            if _is_envelope(body):
+                details.pop(_FOREIGN_TOPIC, None)
     return dead_letter_of(
         _id(queue, message),
         {
@@ -162,14 +180,21 @@ def _letter(queue: Queue, message: StoredMessage) -> ConsumerDeadLetter:
             for name, value in properties.items()
             if name.startswith(PREFIX)
         },
-        message.body,
+        body,
         topic=properties.get(ORIGINAL_TOPIC, ""),
-        details={
-            name: text for name, text in properties.items() if name.startswith("dead_letter_")
-        },
+        details=details,
         problem=problem,
         headers={TAGS: properties.get(TAGS, NO_TEXT)},
     )
+
+
+def _is_envelope(body: bytes) -> bool:
+    """Return whether a body is a CloudEvent in structured mode, even an invalid one."""
+    try:
+        attributes, _ = wire.in_binary_mode({}, body, where="")
+    except EventDeserializationError:
+        return True
+    return wire.TYPE in attributes
 
 
 def _mark(letters: Sequence[StoredLetter[Queue]]) -> None:

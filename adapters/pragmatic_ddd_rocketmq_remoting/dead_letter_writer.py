@@ -24,6 +24,7 @@ ORIGINAL_MESSAGE_ID: Final = "dead_letter_message_id"
 ORIGINAL_QUEUE: Final = "dead_letter_queue"
 ORIGINAL_OFFSET: Final = "dead_letter_offset"
 ALTERED: Final = "dead_letter_altered"
+COMPRESSED: Final = "dead_letter_compressed"  # the consumer could not decompress the body
 MAX_WORD_LENGTH: Final = 255
 
 _MAX_PROPERTIES = 128
@@ -102,6 +103,7 @@ class DeadLetterWriter(Generic[MessageT]):
                 ORIGINAL_QUEUE: str(message.queue.number),
                 ORIGINAL_OFFSET: str(message.queue_offset),
                 **headers,
+                **({COMPRESSED: "true"} if message.body_error else {}),
                 ALTERED: ",".join(part for part, is_altered in altered.items() if is_altered),
             },
         )

@@ -17,9 +17,9 @@ from typing import Final, NamedTuple
 import attrs
 
 from pragmatic_ddd.application.events import Addressee, ReceivedEvent, attributes_of, received_event
+from pragmatic_ddd.application.events.consumption import UnreadableBodyError
 from pragmatic_ddd.application.events.formats import restored
 from pragmatic_ddd.application.events.wire_format import ATTRIBUTES, DEAD_LETTER_AT, TYPE
-from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd.ports.consumer import InboundMessage, RawT
 from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
@@ -129,7 +129,7 @@ def received(message: ReceivedMessage) -> ReceivedEvent:
         EventDeserializationError: A property is invalid, or the body cannot be decompressed.
     """
     if message.body_error:
-        raise EventDeserializationError(event_type_of(message), "", message.body_error)
+        raise UnreadableBodyError(event_type_of(message), "", message.body_error)
     return received_event(
         _attributes(message),
         message.body,

@@ -11,11 +11,12 @@
 """
 
 import struct
-import zlib
 from collections.abc import Iterator, Mapping
 from typing import Final
 
 import attrs
+
+from pragmatic_ddd_rocketmq_remoting.compression import decompress
 
 MAX_BODY_BYTES: Final = 4 * 1024 * 1024
 SHARDING_KEY: Final = "__SHARDINGKEY"
@@ -25,8 +26,8 @@ _TOPIC_LENGTH_BYTES = {-626843481: 1, -626843477: 2}  # by version
 _COMPRESSED = 0x01
 _SENDER_IS_IPV6 = 0x10
 _BROKER_IS_IPV6 = 0x20
-_ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
-_NAME_END, _VALUE_END = "\x01", "\x02"
+_NAME_END = "\x01"
+_VALUE_END = "\x02"
 
 
 @attrs.frozen(kw_only=True)
@@ -66,25 +67,6 @@ def encode_properties(properties: Mapping[str, str]) -> str:
     )
 
 
-def decompress(body: bytes) -> bytes:
-    """Decompress a body up to the size limit, or raise ``ValueError``.
-
-    Remoting producers compress bodies of 4 KiB or more.
-    """
-    stream = zlib.decompressobj(_ZLIB_OR_GZIP)
-    try:
-        result = stream.decompress(body, MAX_BODY_BYTES + 1)
-    except zlib.error as error:
-        raise ValueError(
-            f"expected a zlib or gzip body ({error}); set the producer's compression type to ZLIB"
-        ) from error
-    if len(result) > MAX_BODY_BYTES:
-        raise ValueError(f"the decompressed body exceeds the limit of {MAX_BODY_BYTES} bytes")
-    if not stream.eof or stream.unused_data:
-        raise ValueError("the compressed body is truncated or has trailing data")
-    return result
-
-
 def _decode(record: bytes) -> StoredMessage:
     _, version, offset, flags = _HEAD.unpack_from(record)
     if version not in _TOPIC_LENGTH_BYTES:
@@ -94,11 +76,13 @@ def _decode(record: bytes) -> StoredMessage:
     at += 8 + (20 if flags & _BROKER_IS_IPV6 else 8) + 4 + 8
     body, at = _field(record, at, 4)
     _, at = _field(record, at, _TOPIC_LENGTH_BYTES[version])
-    properties, _ = _field(record, at, 2)
+    properties, end = _field(record, at, 2)
+    if end != len(record):  # a wrong length could otherwise hide the next message
+        raise ValueError(f"a message declares {len(record)} bytes, but its fields have {end}")
     body_error = ""
     if flags & _COMPRESSED:
         try:
-            body = decompress(body)
+            body = decompress(body, MAX_BODY_BYTES)
         except ValueError as error:
             body_error = str(error)
     pairs = properties.decode(errors="replace").split(_VALUE_END)

@@ -79,6 +79,13 @@ class SubscribersFailedError(PragmaticError):
         return f"event {self.event_type} {self.event_id} failed in subscriber {'; '.join(lines)}"
 
 
+class UnreadableBodyError(EventDeserializationError):
+    """The adapter cannot provide a message's body, for example because it cannot decompress it.
+
+    A message without a ``type`` attribute may then hold any event, so it is not ignored.
+    """
+
+
 def is_final(error: BaseException) -> bool:
     """Return whether an error is caused by the message itself, so that no retry can succeed.
 
@@ -183,6 +190,13 @@ class EventConsumption:
         Raises:
             EventDeserializationError: It has an invalid CloudEvents envelope.
         """
+        try:
+            return self._readable_foreign(message)
+        except UnreadableBodyError:  # its dead letter needs the id and key for a redrive
+            return None if message.as_foreign is None else message.as_foreign()
+
+    def _readable_foreign(self, message: InboundMessage[Any]) -> ForeignMessage | None:
+        """Like ``foreign``, but raise ``UnreadableBodyError`` if a decoder could not read it."""
         if message.event_type or message.as_foreign is None or not self.formats:
             return None
         foreign = message.as_foreign()
@@ -195,7 +209,7 @@ class EventConsumption:
         Raises:
             EventDeserializationError: A foreign message is unreadable.
         """
-        if (foreign := self.foreign(message)) is None:
+        if (foreign := self._readable_foreign(message)) is None:
             return message
         if foreign.redriven_for not in (None, self.group):
             return None
@@ -388,8 +402,8 @@ def _type_in_envelope(read: Callable[[], ReceivedEvent]) -> str:
     try:
         return read().message.event_type
     except EventDeserializationError as error:
-        if error.field == ENVELOPE:  # a subscriber may want it, so it must not be ignored
-            raise
+        if error.field == ENVELOPE or isinstance(error, UnreadableBodyError):
+            raise  # a subscriber may want it, so it must not be ignored
         return error.event_type
     except (LookupError, TypeError, ValueError):  # from a custom adapter that only reads events
         return ""

@@ -40,7 +40,7 @@ def test_messages_with_ipv6_addresses_or_long_topics_are_decoded(layout):
 
 @pytest.mark.parametrize(
     ("body", "error"),
-    [(b"\x04\x22\x4d\x18 LZ4", "ZLIB"), (zlib.compress(bytes(MAX_BODY_BYTES + 1)), "exceeds")],
+    [(b"\x04\x22\x4d\x18 LZ4", "LZ4"), (zlib.compress(bytes(MAX_BODY_BYTES + 1)), "exceeds")],
     ids=["lz4", "too-large"],
 )
 def test_a_body_that_cannot_be_decompressed_is_kept_with_the_reason(body, error):

@@ -1,0 +1,92 @@
+"""Decompresses message bodies. Remoting producers compress those of 4 KiB or more.
+
+The first bytes identify the format, because the gRPC proxy reports every format as gzip.
+"""
+
+import zlib
+from typing import NamedTuple
+
+_LZ4_MAGIC = b"\x04\x22\x4d\x18"
+_ZSTANDARD_MAGIC = b"\x28\xb5\x2f\xfd"
+_ZLIB_OR_GZIP = zlib.MAX_WBITS | 32
+# Four bytes of Zstandard can expand to 128 KiB, so one step adds at most 2 MiB.
+_ZSTANDARD_STEP_BYTES = 64
+
+
+class _Output(NamedTuple):
+    """What a decompressor produced until its frame ended, its input ended or it hit the limit."""
+
+    content: bytes
+    is_complete: bool
+    has_trailing_data: bool
+
+
+def decompress(body: bytes, max_bytes: int) -> bytes:
+    """Decompress one zlib, gzip, LZ4 or Zstandard frame, and stop if it exceeds ``max_bytes``.
+
+    Raises:
+        ValueError: The body is invalid or too large, or its format's package is not installed.
+    """
+    if body.startswith(_LZ4_MAGIC):
+        output = _read_lz4(body, max_bytes)
+    elif body.startswith(_ZSTANDARD_MAGIC):
+        output = _read_zstandard(body, max_bytes)
+    else:
+        output = _read_zlib(body, max_bytes)
+    if len(output.content) > max_bytes:
+        raise ValueError(f"the decompressed body exceeds the limit of {max_bytes} bytes")
+    if not output.is_complete:
+        raise ValueError("the compressed body is truncated")
+    if output.has_trailing_data:
+        raise ValueError("the compressed body has trailing data")
+    return output.content
+
+
+def _read_zlib(body: bytes, max_bytes: int) -> _Output:
+    stream = zlib.decompressobj(_ZLIB_OR_GZIP)
+    try:
+        content = stream.decompress(body, max_bytes + 1)
+    except zlib.error as error:
+        raise ValueError(
+            f"the compressed body is corrupt, or is not zlib, gzip, LZ4 or Zstandard ({error})"
+        ) from error
+    return _Output(content, stream.eof, bool(stream.unused_data))
+
+
+def _read_lz4(body: bytes, max_bytes: int) -> _Output:
+    try:
+        import lz4.frame
+    except ImportError as error:
+        raise _missing_package("LZ4", "lz4") from error
+    stream = lz4.frame.LZ4FrameDecompressor()
+    try:
+        content = stream.decompress(body, max_bytes + 1)
+    except RuntimeError as error:
+        raise ValueError(f"the LZ4 body is corrupt ({error})") from error
+    return _Output(content, stream.eof, bool(stream.unused_data))
+
+
+def _read_zstandard(body: bytes, max_bytes: int) -> _Output:
+    try:
+        import zstandard
+    except ImportError as error:
+        raise _missing_package("Zstandard", "zstandard") from error
+    # This interface has no output limit, so it gets the input in small steps. The package's
+    # stream reader has a limit, but does not report truncation.
+    stream = zstandard.ZstdDecompressor().decompressobj()
+    content = bytearray()
+    position = 0
+    try:
+        while position < len(body) and not stream.eof and len(content) <= max_bytes:
+            content += stream.decompress(body[position : position + _ZSTANDARD_STEP_BYTES])
+            position += _ZSTANDARD_STEP_BYTES
+    except zstandard.ZstdError as error:
+        raise ValueError(f"the Zstandard body is corrupt ({error})") from error
+    return _Output(bytes(content), stream.eof, bool(stream.unused_data) or position < len(body))
+
+
+def _missing_package(format_name: str, package: str) -> ValueError:
+    return ValueError(
+        f"the body is compressed with {format_name}, which needs the {package} package: "
+        'pip install "pragmatic-ddd[rocketmq-compression]"'
+    )
