@@ -14,7 +14,11 @@ import pytest
 
 from tests import servers
 from tests.script import ROOT, child_environment
+from tests.services import command_line
+from tests.services.port import Port
 from tests.services.process import holds
+from tests.services.redis import Redis
+from tests.services.service import Service, ServiceState
 from tests.suites import run, select_suites
 
 _RUN = """\
@@ -132,6 +136,21 @@ def test_the_declared_servers_decide_the_phase_of_a_test(tmp_path, phase, expect
 
     selected = [line for line in done.stdout.splitlines() if line.startswith("test_a.py::")]
     assert [line.rpartition("::")[2] for line in selected] == expected
+
+
+@pytest.mark.service("redis")
+def test_installing_a_server_leaves_it_stopped_for_the_serverless_phase(tmp_path, monkeypatch):
+    with Port.kept() as port:
+        service = Service(Redis(tmp_path, port))
+        monkeypatch.setattr(command_line, "services", lambda *_: [service])
+        # With every service chosen, the command would also install Chromium.
+        monkeypatch.setattr("tests.services.debian.can_install", lambda: False)
+        try:
+            assert command_line.main(["install"]) == 0
+            assert (tmp_path / "data").is_dir()
+            assert service.state is ServiceState.DOWN
+        finally:
+            service.kill()
 
 
 def test_the_second_phase_keeps_the_logs_of_the_first():
