@@ -155,7 +155,6 @@ class DurableBrokerTests:
         self, tmp_path
     ) -> None:
         service = Service(self.over, tmp_path)
-        # RocketMQ's native client keeps its queues until its process ends.
         before = multiprocessing.get_context("spawn").Process(
             target=_leave_a_delayed_copy_and_a_dead_letter, args=(service,), daemon=True
         )

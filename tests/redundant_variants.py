@@ -52,7 +52,7 @@ VARIANTS = {
         r"\w+::test_undecodable_payload_raises_deserialization_error",
         r"\w+::test_unknown_event_type_or_version_raises_unknown_event_type_error",
     ],
-    # The consumer engine does this. CI has it on Redis and on the native RocketMQ client.
+    # The consumer engine does this. CI has it on Redis and on RocketMQ's built-in consumer.
     "adapters/(kafka|rabbitmq|rocketmq_grpc)/test_broker_contract.py": [
         r"\w+::test_retry_skips_subscribers_that_already_succeeded",
         r"\w+::test_context_variable_does_not_reach_the_next_event",
@@ -72,11 +72,11 @@ VARIANTS = {
     ],
     # Repeats at random the cut of test_a_record_whose_acknowledgement_was_lost_is_stored_once.
     "adapters/kafka/test_cut_connection.py": ["test_nothing_is_lost_or_overtaken_"],
-    # Each waits 30 s for the native client to reconnect. CI keeps one such test,
-    # test_outage_during_a_handler_loses_and_reorders_no_event, and both of these over gRPC.
     "adapters/rocketmq/test_broker_contract.py": [
-        "TestRocketMq::test_consumer_resumes_automatically_after_an_outage",
-        "TestRocketMq::test_start_can_be_retried_after_an_outage",
+        # Waits 60 s for a lock to expire. pull/test_handover.py has a handler that ends earlier.
+        "TestRocketMq::test_event_is_redelivered_after_the_shutdown_timeout",
+        # CI has it on RabbitMQ and Redis, which count deliveries. This consumer does not.
+        "TestRocketMq::test_clean_restarts_do_not_dead_letter_waiting_events",
     ],
     # test_consumer.py checks the order when a member is killed or suspended.
     "adapters/rocketmq_grpc/test_broker_contract.py": [

@@ -1,4 +1,4 @@
-"""The event manager for RocketMQ's remoting protocol. Only consuming needs the native client.
+"""The event manager for RocketMQ's remoting protocol. The native client is optional.
 
 .. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
 """

@@ -2,6 +2,7 @@
 
 import datetime as dt
 import ssl
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
 
@@ -30,7 +31,6 @@ from pragmatic_ddd_rocketmq_remoting.settings import (
     is_shutdown_timeout,
 )
 
-_SENDERS = ("auto", "native", "builtin")
 _DEFAULT_GROUPS = frozenset({"DEFAULT_PRODUCER", "DEFAULT_CONSUMER"})
 
 
@@ -39,11 +39,14 @@ def _not_reserved(_: object, attribute: "attrs.Attribute[Any]", value: str | Non
         raise ValueError(f"{attribute.name} = {safe_repr(value)}: the name is reserved by RocketMQ")
 
 
-def _sender(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
-    if value not in _SENDERS:
-        raise ValueError(
-            f"{attribute.name} = {safe_repr(value)}: must be one of {', '.join(_SENDERS)}"
-        )
+def _one_of(*choices: str) -> Callable[[object, "attrs.Attribute[str]", str], None]:
+    def validate(_: object, attribute: "attrs.Attribute[str]", value: str) -> None:
+        if value not in choices:
+            raise ValueError(
+                f"{attribute.name} = {safe_repr(value)}: must be one of {', '.join(choices)}"
+            )
+
+    return validate
 
 
 def _zero(_: object, attribute: "attrs.Attribute[int]", value: int) -> None:
@@ -63,6 +66,8 @@ class RocketMqConfig:
             client resolves names once, so restart the process if their addresses change.
         sender: ``native`` publishes through librocketmq, and ``builtin`` without it. ``auto`` is
             ``native`` if the library is configured or found, and ``builtin`` otherwise.
+        consumer: ``builtin`` consumes without librocketmq. ``native`` consumes through it, and can
+            lose or reorder events.
         producer_group: The RocketMQ producer group.
         consumer_group: The name shared by a service's processes. Required if there are
             subscribers. Dead letters go to the topic ``<group>-dead-letter``.
@@ -71,7 +76,7 @@ class RocketMqConfig:
         max_reconsume_times: The number of retries after the first failure, before an event is
             dead-lettered.
         reconsume_backoff_base: The backoff before the first retry. It doubles after each failure.
-            The client redelivers once per second, and every 5 s after 16 deliveries.
+            The native consumer redelivers once per second, and every 5 s after 16 deliveries.
         reconsume_backoff_cap: The maximum backoff. To preserve order, the whole queue waits.
         consumer_threads: The number of queues whose events are handled concurrently.
         sends_side_by_side: The number of concurrent publish calls.
@@ -85,7 +90,7 @@ class RocketMqConfig:
         access_key: The access key, if the brokers require authentication.
         secret_key: The secret key.
         tls: Whether to use TLS and verify the servers' certificates. Like ``namespace``, it
-            selects the built-in sender and cannot be combined with subscribers.
+            selects the built-in sender and cannot be combined with the native consumer.
         tls_ca_file: The trusted certificates. ``None`` uses the system's.
         tls_certificate_file: The client certificate, if the servers require one.
         tls_key_file: Its private key, if that is in a separate file.
@@ -93,7 +98,8 @@ class RocketMqConfig:
     """
 
     name_server: str = attrs.field(validator=is_name_servers)
-    sender: str = attrs.field(default="auto", validator=_sender)
+    sender: str = attrs.field(default="auto", validator=_one_of("auto", "native", "builtin"))
+    consumer: str = attrs.field(default="builtin", validator=_one_of("builtin", "native"))
     producer_group: str = attrs.field(default="pragmatic-ddd", validator=[is_group, _not_reserved])
     consumer_group: str | None = attrs.field(default=None, validator=[is_group, _not_reserved])
     send_msg_timeout: dt.timedelta = attrs.field(
@@ -133,6 +139,10 @@ class RocketMqConfig:
             raise ValueError("tls_key_file: needs a tls_certificate_file")
         if self.sender == "native" and (self.tls or self.namespace):
             raise ValueError("sender = 'native' supports neither tls nor namespace: use 'builtin'")
+        if self.consumer == "native" and (self.tls or self.namespace):
+            raise ValueError(
+                "consumer = 'native' supports neither tls nor namespace: use 'builtin'"
+            )
 
     @classmethod
     def bind(cls, source: IConfigurationSource) -> Self:

@@ -28,7 +28,7 @@ from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.ports.consumer import Failure
 from pragmatic_ddd_rocketmq.client import MessageCallback, NativeLibrary
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
-from pragmatic_ddd_rocketmq.messages import copied, message_id_of, without_terminator
+from pragmatic_ddd_rocketmq.messages import RETRY_PREFIX, copied, message_id_of, without_terminator
 from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq.process import (
     HelperThread,
@@ -38,7 +38,7 @@ from pragmatic_ddd_rocketmq.process import (
 )
 from pragmatic_ddd_rocketmq.topology import NameServers, background_client
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
-from pragmatic_ddd_rocketmq_remoting.diagnosis import USE_GRPC
+from pragmatic_ddd_rocketmq_remoting.diagnosis import USE_BUILTIN_CONSUMER
 from pragmatic_ddd_rocketmq_remoting.events import ReceivedMessage, inbound
 from pragmatic_ddd_rocketmq_remoting.protocol import Credentials, RequestCode
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
@@ -113,6 +113,10 @@ class NativeConsumer:
         """Whether it has started and is not stopping."""
         return self._state is _State.RUNNING
 
+    def check_health(self) -> ComponentHealth:
+        """Return the state of the handlers. ``ConsumerAccess`` reports that of the brokers."""
+        return self.processor.check_health()
+
     def start(self) -> None:
         """Join the group and start consuming.
 
@@ -185,7 +189,9 @@ class NativeConsumer:
         self._report_unsafe_names()
         native = self.library.functions
         name_servers = self.name_servers.resolved()
-        store_initial_offsets(name_servers, self.group, self.topics, self.credentials)
+        client = background_client(name_servers, self.credentials)
+        risk = "a new group can miss events that are published while it starts"
+        store_initial_offsets(client, self.group, self.topics, risk=risk)
         register_client(self)
         handle: int = native.CreatePushConsumer(self.group.encode())
         callback = MessageCallback(self._deliver)
@@ -212,7 +218,7 @@ class NativeConsumer:
 
     def _report_unsafe_names(self) -> None:
         """Log and continue, because some of these consumers run without crashing."""
-        for topic in (*self.topics, f"%RETRY%{self.group}"):
+        for topic in (*self.topics, RETRY_PREFIX + self.group):
             if not self.library.can_log(topic):
                 _logger.error(
                     "consumer of %s can crash this process: librocketmq before 2.2 (%s) reads "
@@ -375,7 +381,7 @@ class ConsumerAccess:
                 return ""
             return (
                 f"librocketmq cannot consume topic {topic} through the proxy at "
-                f"{broker.host_and_port}; {USE_GRPC}"
+                f"{broker.host_and_port}; {USE_BUILTIN_CONSUMER}"
             )
         return (
             f"broker {broker.host_and_port} denied consumer group {self.group} access to topic "

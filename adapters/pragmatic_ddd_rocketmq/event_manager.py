@@ -23,7 +23,6 @@ from pragmatic_ddd.application.events.wire_format import DEAD_LETTER_SUFFIX
 from pragmatic_ddd.application.health import ComponentHealth, least_healthy
 from pragmatic_ddd.application.topic_setup import SetupResult, TopicOptions
 from pragmatic_ddd.errors import (
-    ConfigurationError,
     EventPublishError,
     EventUnconfirmedError,
     PartitionUnavailableError,
@@ -55,6 +54,8 @@ from pragmatic_ddd_rocketmq.messages import (
 )
 from pragmatic_ddd_rocketmq.process import reject_after_fork
 from pragmatic_ddd_rocketmq.producer import FIRST_SEND_TIMEOUT, NativeProducer, SendReceipt
+from pragmatic_ddd_rocketmq.pull.consumer import BuiltinConsumer
+from pragmatic_ddd_rocketmq.pull.source import PullSource
 from pragmatic_ddd_rocketmq.selection import (
     Producer,
     consumer_defects,
@@ -65,7 +66,7 @@ from pragmatic_ddd_rocketmq.selection import (
 from pragmatic_ddd_rocketmq.sender import BuiltinSender
 from pragmatic_ddd_rocketmq.topology import Routes
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import DeadLetterWriter
-from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck
+from pragmatic_ddd_rocketmq_remoting.diagnosis import ClusterCheck, delay_findings
 from pragmatic_ddd_rocketmq_remoting.events import PROPERTIES
 from pragmatic_ddd_rocketmq_remoting.lag import consumer_lag
 from pragmatic_ddd_rocketmq_remoting.settings import redeliveries_of
@@ -94,18 +95,15 @@ class RocketMqEventManager(ConfiguredEventManager):
     """Publishes events to RocketMQ and delivers received events to subscribers.
 
     The aggregate id selects the queue, which keeps an aggregate's events in order. Subscribers run
-    on the native client's threads, in queue order, and a retry blocks the queue. A retry in the
-    same process skips the subscribers that have succeeded.
+    in queue order, and a retry blocks the queue. A retry in the same process skips the subscribers
+    that have succeeded.
 
-    Publishing uses the native client or the built-in sender (``config.sender``). Subscribers always
-    need the native client. With the built-in sender and no subscribers, it also works in forked
-    children; otherwise start it in the process that uses it, never before a fork.
+    ``config.sender`` and ``config.consumer`` choose between the built-in clients and librocketmq.
+    With the built-in sender and no subscribers, it also works in forked children; otherwise start
+    it in the process that uses it, never before a fork.
 
-    All processes of a consumer group must subscribe to the same topics, because a topic's queues
-    are divided among all of them. New topics are discovered within 30 s.
-
-    End a consuming service's ``main`` with ``leave_process``. Before librocketmq 2.2 a consumer
-    keeps its queues until the process exits, and the next consumer waits up to a minute for them.
+    With the native consumer, all processes of a group must subscribe to the same topics, and
+    ``main`` must end with ``leave_process``.
 
     Attributes:
         config: The connection and consumer settings.
@@ -122,7 +120,7 @@ class RocketMqEventManager(ConfiguredEventManager):
     serializer: IEventSerializer = attrs.field(validator=implements(IEventSerializer))
     topics: ITopicResolver = attrs.field(validator=implements(ITopicResolver))
     _producer: Producer | None = attrs.field(default=None, init=False)
-    _consumer: NativeConsumer | None = attrs.field(default=None, init=False)
+    _consumer: BuiltinConsumer | NativeConsumer | None = attrs.field(default=None, init=False)
     _access: ConsumerAccess | None = attrs.field(default=None, init=False)
     _routes: Routes | None = attrs.field(default=None, init=False)
     _health: ClusterHealth = attrs.field(factory=ClusterHealth, init=False)
@@ -169,7 +167,7 @@ class RocketMqEventManager(ConfiguredEventManager):
                 the native client was started before this process was forked.
             SubscriptionError: A subscriber depends on one that does not exist.
         """
-        if self._names or not requires_builtin(self.config):
+        if (self._names and self._consumes_natively) or not requires_builtin(self.config):
             reject_after_fork()
         super().start()
 
@@ -203,10 +201,11 @@ class RocketMqEventManager(ConfiguredEventManager):
         return results
 
     def check_health(self) -> ComponentHealth:
-        """Return the state of the consumer, whose access to the brokers is checked every 30 s."""
-        if self._consumer is None or self._access is None or not self._consumer.is_running:
+        """Return the state of the consumer, without a request to a broker."""
+        if self._consumer is None or not self._consumer.is_running:
             return ComponentHealth.not_live("no consumer is running")
-        return least_healthy([self._consumer.processor.check_health(), self._access.check_health()])
+        parts = (self._consumer, self._access)
+        return least_healthy(part.check_health() for part in parts if part is not None)
 
     def dead_letter_queue(self) -> RocketMqDeadLetterQueue:
         """Return the consumer group's dead letters. The event manager need not be started.
@@ -228,13 +227,17 @@ class RocketMqEventManager(ConfiguredEventManager):
             max_body_bytes=MAX_BODY_BYTES,
             uses_proxy=False,
             may_send_natively=not requires_builtin(self.config),
+            consumes_natively=self._consumes_natively,
+            sends_delayed_copies=self._sends_delayed_copies,
         ).run()
 
     def diagnose_consumer(self) -> list[Finding]:
-        """Check the native library that subscribers would use on this machine."""
+        """Check the native library on this machine, if subscribers would use it."""
+        if not self._consumes_natively:
+            return []
         try:
-            return consumer_defects(consumer_library(self.config))
-        except (ConfigurationError, NativeLibraryError) as error:
+            return [consumer_defects(consumer_library(self.config))]
+        except NativeLibraryError as error:
             fix = "fix that error, or run doctor where the subscribers run"
             problem = f"cannot check the consumer's library: {error}"
             return [
@@ -262,6 +265,14 @@ class RocketMqEventManager(ConfiguredEventManager):
     @property
     def _consumer_group(self) -> str | None:
         return self.config.consumer_group
+
+    @property
+    def _consumes_natively(self) -> bool:
+        return self.config.consumer == "native"
+
+    @property
+    def _sends_delayed_copies(self) -> bool:
+        return self.config.default_delay_level > 0 and self._intake is None
 
     def _checked_topic(self, topic: str) -> str:
         return checked_topic(topic)
@@ -347,7 +358,8 @@ class RocketMqEventManager(ConfiguredEventManager):
         if self.config.check_at_start:
             tls = remoting_client(self.config).tls
             self.config.name_servers.brokers(timeout_seconds=_CHECK_TIMEOUT_SECONDS, tls=tls)
-        library = consumer_library(self.config) if consumed_topics else None
+        needs_library = consumed_topics and self._consumes_natively
+        library = consumer_library(self.config) if needs_library else None
         producer = started_producer(self.config)
         self._routes = Routes(self.config.name_servers, self.config.credentials, self._health)
         self._producer = producer  # handlers may publish at once
@@ -381,12 +393,10 @@ class RocketMqEventManager(ConfiguredEventManager):
 
     def _started_consumer(
         self, library: NativeLibrary | None, producer: Producer, topics: Sequence[str]
-    ) -> NativeConsumer | None:
+    ) -> BuiltinConsumer | NativeConsumer | None:
         group = self.config.consumer_group
-        if library is None or group is None:
+        if not topics or group is None:
             return None
-        for defect in consumer_defects(library):
-            _logger.warning("consumer of %s: %s; %s", group, defect.problem, defect.fix)
         writer = DeadLetterWriter(
             group=group,
             max_body_bytes=MAX_BODY_BYTES,
@@ -394,16 +404,47 @@ class RocketMqEventManager(ConfiguredEventManager):
             build=dead_letter,
             send=producer.send,
         )
+        processor = MessageProcessor(
+            consumption=self._consumption_of(group, producer),
+            redeliveries=redeliveries_of(self.config),
+            logger=_logger,
+        )
+        if library is not None:
+            return self._started_native_consumer(library, topics, processor, writer)
+        client = remoting_client(self.config)
+        if self._sends_delayed_copies:
+            for finding in delay_findings(client):
+                _logger.warning("consumer of %s: %s; %s", group, finding.problem, finding.fix)
+        consumer = BuiltinConsumer(
+            source=PullSource(
+                client=client,
+                group=group,
+                topics=topics,
+                write_dead_letter=writer.write,
+            ),
+            processor=processor,
+            threads=self.config.consumer_threads,
+            shutdown_timeout=self.config.shutdown_timeout,
+        )
+        consumer.start()
+        return consumer
+
+    def _started_native_consumer(
+        self,
+        library: NativeLibrary,
+        topics: Sequence[str],
+        processor: MessageProcessor,
+        writer: DeadLetterWriter[OutgoingMessage],
+    ) -> NativeConsumer:
+        group = writer.group
+        defects = consumer_defects(library)
+        _logger.warning("consumer of %s: %s; %s", group, defects.problem, defects.fix)
         consumer = NativeConsumer(
             library=library,
             name_servers=self.config.name_servers,
             group=group,
             topics=topics,
-            processor=MessageProcessor(
-                consumption=self._consumption_of(group, producer),
-                redeliveries=redeliveries_of(self.config),
-                logger=_logger,
-            ),
+            processor=processor,
             write_dead_letter=writer.write,
             properties=PROPERTIES,
             threads=self.config.consumer_threads,

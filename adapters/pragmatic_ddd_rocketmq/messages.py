@@ -3,6 +3,7 @@
 import ctypes
 import functools
 import re
+import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -16,13 +17,14 @@ from pragmatic_ddd_rocketmq_remoting.dead_letter_queue import copy_parts
 from pragmatic_ddd_rocketmq_remoting.dead_letter_writer import MAX_WORD_LENGTH, Letter
 from pragmatic_ddd_rocketmq_remoting.events import (
     SEPARATORS,
+    TAGS,
     QueueName,
     ReceivedMessage,
     key_of,
     properties_of,
     tag_of,
 )
-from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY
+from pragmatic_ddd_rocketmq_remoting.messages import SHARDING_KEY, StoredMessage
 from pragmatic_ddd_rocketmq_remoting.validation import (
     RejectedMessageError,
     check_body,
@@ -34,6 +36,7 @@ from pragmatic_ddd_rocketmq_remoting.validation import checked_topic as checked_
 MAX_BODY_BYTES = 4 * 1024 * 1024 - 64 * 1024  # the broker's 4 MiB count after compression
 MAX_PROPERTIES_BYTES = 31 * 1024  # of the broker's 32 KiB: client and broker add their own
 MAX_DELAY_LEVEL = 18
+RETRY_PREFIX = "%RETRY%"
 CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
 _SEPARATORS_BYTES = 2  # one after the name, one after the value
@@ -199,6 +202,29 @@ def _check_tag(tag: str) -> None:
     check_word("tag", tag)
     if "|" in tag:
         raise RejectedMessageError(f"tag {tag!r}: must not contain '|', which separates tags")
+
+
+def pulled(stored: StoredMessage, queue: QueueName) -> ReceivedMessage:
+    """Convert a message that the built-in consumer has pulled from a queue."""
+    properties = stored.properties
+    # A decoder may use the id for deduplication, so a message without one needs a unique one.
+    message_id = (
+        properties.get("UNIQ_KEY")
+        or uuid.uuid5(uuid.NAMESPACE_OID, repr((*queue, stored.offset, stored.stored_at_ms))).hex
+    )
+    if queue.topic.startswith(RETRY_PREFIX):
+        queue = queue._replace(topic=properties.get("RETRY_TOPIC", queue.topic))
+    return ReceivedMessage(
+        message_id=message_id,
+        queue=queue,
+        queue_offset=stored.offset,
+        body=stored.body,
+        body_error=stored.body_error,
+        sharding_key=properties.get(SHARDING_KEY, ""),
+        keys=tuple(properties.get("KEYS", "").split()),
+        tag=properties.get(TAGS, ""),
+        properties=properties,
+    )
 
 
 def message_id_of(native: Any, handle: int) -> str:  # noqa: ANN401 - ctypes.CDLL

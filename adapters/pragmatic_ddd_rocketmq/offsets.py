@@ -1,7 +1,7 @@
 """Stores where a new consumer group starts, before its first consumer joins.
 
-For a queue without a stored offset, the native client looks up the end of the queue in the
-background, some time after it has started. It would skip the events published until then.
+A member gets a queue some time after it has started. If it looked up the end of the queue only
+then, as the native client does, it would skip the events published in between.
 
 A queue that the broker starts at its first message is left alone; see ``start_positions``.
 """
@@ -9,13 +9,12 @@ A queue that the broker starts at its first message is left alone; see ``start_p
 import logging
 from collections.abc import Sequence
 
-from pragmatic_ddd_rocketmq.topology import NameServers, background_client
 from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
 from pragmatic_ddd_rocketmq_remoting.protocol import (
-    Credentials,
     RequestCode,
     Response,
     ResponseCode,
+    pull_fields,
 )
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
 from pragmatic_ddd_rocketmq_remoting.start_positions import log_start_positions
@@ -23,18 +22,18 @@ from pragmatic_ddd_rocketmq_remoting.start_positions import log_start_positions
 _logger = logging.getLogger(__name__)
 
 
-def store_initial_offsets(
-    name_servers: NameServers, group: str, topics: Sequence[str], credentials: Credentials | None
-) -> None:
-    """Store the current end of each queue for which the group has no offset. Never raises."""
-    client = background_client(name_servers, credentials)
+def store_initial_offsets(client: Client, group: str, topics: Sequence[str], *, risk: str) -> None:
+    """Store the current end of each queue for which the group has no offset.
+
+    A failure is only logged, with ``risk`` as its consequence.
+    """
     log_start_positions(client, group, topics, uses_grpc=False)
     unreachable: set[str] = set()
     for topic in topics:
         try:
             masters = client.route(topic).masters
         except RemotingError:
-            continue  # ConsumerAccess reports it
+            continue  # the consumer reports it
         for broker in (each for each in masters if each.name not in unreachable):
             try:
                 for queue in range(broker.read_queues):
@@ -44,11 +43,12 @@ def store_initial_offsets(
                     unreachable.add(broker.name)
                 _logger.warning(
                     "cannot check the offsets of consumer group %s for topic %s on broker %s "
-                    "(%s); a new group can miss events that are published while it starts",
+                    "(%s); %s",
                     group,
                     topic,
                     broker.host_and_port,
                     error,
+                    risk,
                 )
 
 
@@ -65,13 +65,12 @@ def _store_if_missing(client: Client, broker: Broker, group: str, topic: str, qu
     if found.code != ResponseCode.QUERY_NOT_FOUND:
         raise ValueError(found.remark)
     if "offset" not in end.fields:
-        raise ValueError(end.remark)
+        advice = "; the account needs the Get permission" if end.is_denied else ""
+        raise ValueError(end.remark + advice)
     stored = send(RequestCode.UPDATE_CONSUMER_OFFSET, commitOffset=end.fields["offset"])
     if stored.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
-        # With autoCreateSubscriptionGroup, a lookup creates the group, as joining it would.
-        lookup = send(RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, group=group)
-        if lookup.code != 0:
-            raise ValueError(lookup.remark)
+        # With autoCreateSubscriptionGroup, a pull creates the group, also through a proxy.
+        send(RequestCode.PULL_MESSAGE, **pull_fields(group, int(end.fields["offset"])))
         stored = send(RequestCode.UPDATE_CONSUMER_OFFSET, commitOffset=end.fields["offset"])
     if stored.code != 0:
         raise ValueError(stored.remark)

@@ -5,8 +5,8 @@ which cannot be done safely, or if a forked child exited first. So live clients 
 interpreter exit, and the C library then calls ``_exit`` with the same status, before any
 destructor runs.
 
-A consuming service calls ``leave_process`` instead, so that no native thread calls into an
-interpreter that is shutting down.
+A service with a native consumer calls ``leave_process`` instead, so that no native thread calls
+into an interpreter that is shutting down. Built-in consumers are closed at either kind of exit.
 """
 
 import _thread
@@ -117,11 +117,11 @@ def is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-class NativeClient(Protocol):
-    """A producer or consumer that has native threads."""
+class RunningClient(Protocol):
+    """A producer or consumer that has threads."""
 
     def end(self) -> None:
-        """Stop native threads from calling Python, in bounded time. Never raises."""
+        """Stop in bounded time, and keep any native threads out of Python. Never raises."""
 
 
 @attrs.define(eq=False)
@@ -129,11 +129,12 @@ class _Process:
     """The native clients of this process. Global, because the library's threads are."""
 
     pid: int | None = None
-    clients: list[NativeClient] = attrs.field(factory=list)
+    clients: list[RunningClient] = attrs.field(factory=list)
     lock: "threading.RLock" = attrs.field(factory=threading.RLock)  # a handler may shut down
 
 
 _process = _Process()
+_builtin_consumers: dict[RunningClient, int] = {}  # with the id of the process that started each
 
 
 def reject_after_fork() -> None:
@@ -145,7 +146,7 @@ def reject_after_fork() -> None:
         )
 
 
-def register_client(client: NativeClient) -> None:
+def register_client(client: RunningClient) -> None:
     """Register a starting client, to be closed when the process exits."""
     reject_after_fork()
     with _process.lock:
@@ -156,17 +157,30 @@ def register_client(client: NativeClient) -> None:
             _process.clients.append(client)
 
 
-def unregister_client(client: NativeClient) -> None:
+def unregister_client(client: RunningClient) -> None:
     """Forget a client that was closed, or did not start."""
     with _process.lock:
         if client in _process.clients:
             _process.clients.remove(client)
 
 
-def leave_process(status: int = 0) -> NoReturn:
-    """Exit the process immediately. Make this the last call in a consuming service's ``main``.
+def close_at_exit(consumer: RunningClient) -> None:
+    """Register a built-in consumer. Unlike a native client, it restricts neither fork nor exit."""
+    _builtin_consumers[consumer] = os.getpid()
+    # The last function runs first, so handlers can still use the producer.
+    atexit.unregister(_end_builtin_consumers)
+    atexit.register(_end_builtin_consumers)
 
-    It closes all native clients in bounded time, flushes logging and the standard streams, and
+
+def forget_at_exit(consumer: RunningClient) -> None:
+    """Forget a built-in consumer that was closed."""
+    _builtin_consumers.pop(consumer, None)
+
+
+def leave_process(status: int = 0) -> NoReturn:
+    """Exit the process at once. With the native consumer, make this the last call in ``main``.
+
+    It closes all clients in bounded time, flushes logging and the standard streams, and
     exits without running destructors, ``atexit`` functions or enclosing ``finally`` blocks. Shut
     down everything else first, such as an eager publisher.
 
@@ -202,7 +216,14 @@ def _end_process() -> None:
     os._exit(1)
 
 
+def _end_builtin_consumers() -> None:
+    for consumer, pid in list(_builtin_consumers.items()):
+        if pid == os.getpid():
+            consumer.end()
+
+
 def _end_clients() -> None:
+    _end_builtin_consumers()
     if _process.pid != os.getpid():  # a forked child: the clients are its parent's
         return
     with _process.lock:

@@ -1,11 +1,10 @@
-"""Chooses between the native client and the built-in sender."""
+"""Chooses between the native client and the built-in sender and consumer."""
 
 import functools
 import logging
 from typing import TypeAlias
 
 from pragmatic_ddd.application.diagnosis import Finding, Severity
-from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd_rocketmq.client import NativeLibrary, configured_library, load_native_library
 from pragmatic_ddd_rocketmq.config import RocketMqConfig, remoting_client
 from pragmatic_ddd_rocketmq.errors import NativeLibraryError
@@ -16,10 +15,7 @@ _logger = logging.getLogger(__name__)
 
 Producer: TypeAlias = NativeProducer | BuiltinSender
 
-_GRPC_ADVICE = (
-    "use the gRPC adapter, which needs RocketMQ 5 but no native library "
-    "(pragmatic-ddd[rocketmq-grpc]; RocketMqGrpcEventManager or a rocketmq+grpc:// URL)"
-)
+_USE_BUILTIN_CONSUMER = "remove rocketmq.consumer = native to use the built-in consumer"
 
 
 def requires_builtin(config: RocketMqConfig) -> bool:
@@ -50,35 +46,28 @@ def started_producer(config: RocketMqConfig) -> Producer:
 
 
 def consumer_library(config: RocketMqConfig) -> NativeLibrary:
-    """Load the library for subscribers.
-
-    Raises:
-        ConfigurationError: The native consumer does not support a setting.
-        NativeLibraryError: The library cannot be loaded.
-    """
-    if config.tls or config.namespace:
-        setting = "rocketmq.tls" if config.tls else "rocketmq.namespace"
-        raise ConfigurationError([f"{setting}: not supported with subscribers; {_GRPC_ADVICE}"])
+    """Load the library for the native consumer, or raise ``NativeLibraryError``."""
     try:
         return load_native_library(config.library_path, config.log_folder_path)
     except NativeLibraryError as error:
         raise NativeLibraryError(
-            f"subscribers need librocketmq on a rocketmq:// URL. Either {_GRPC_ADVICE}, or set up "
+            f"the native consumer needs librocketmq. Either {_USE_BUILTIN_CONSUMER}, or set up "
             f"both the native library and its client: {error}"
         ) from error
 
 
-def consumer_defects(library: NativeLibrary) -> list[Finding]:
-    """Return a warning if the library's consumer can lose or stall events."""
-    if library.has_consumer_fixes:
-        return []
+def consumer_defects(library: NativeLibrary) -> Finding:
+    """Return the warning about the native consumer."""
+    affected = "not this build" if library.has_consumer_fixes else "including this build"
     problem = (
-        f"librocketmq up to release 2.2.0 can lose or stall events ({library.version_text}). It "
-        "can acknowledge a queue's last event during its handler, so the event is lost if the "
-        "process stops before it succeeds. It can also stop reading a queue after a rebalance"
+        f"librocketmq can lose or reorder events ({library.version_text}). It gives a queue to "
+        "another worker while its handler still runs. One LZ4 or Zstandard message aborts the "
+        f"process, again after each restart. Releases up to 2.2.0 ({affected}) also acknowledge "
+        "an event during a slow handler, so a crash loses it, and can stall after a rebalance"
     )
-    fix = f"build rocketmq-client-cpp from its master branch, or {_GRPC_ADVICE}"
-    return [Finding(check="subscribers", severity=Severity.WARNING, problem=problem, fix=fix)]
+    return Finding(
+        check="subscribers", severity=Severity.WARNING, problem=problem, fix=_USE_BUILTIN_CONSUMER
+    )
 
 
 def _sender_library(config: RocketMqConfig) -> NativeLibrary | None:

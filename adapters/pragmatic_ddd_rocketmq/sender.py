@@ -12,10 +12,8 @@ message at a time, as a probe that continues in the background, while another br
 """
 
 import datetime as dt
-import itertools
 import math
 import os
-import secrets
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -45,23 +43,17 @@ from pragmatic_ddd_rocketmq.producer import FIRST_SEND_TIMEOUT, SendReceipt
 from pragmatic_ddd_rocketmq.sender_routes import SenderRoutes
 from pragmatic_ddd_rocketmq.topology import queue_of
 from pragmatic_ddd_rocketmq_remoting.client import Client
-from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, Response
+from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, Response, request_ids
 from pragmatic_ddd_rocketmq_remoting.routes import Broker, Route
 from pragmatic_ddd_rocketmq_remoting.validation import RejectedMessageError
 
 _MAX_PIPELINED = 64  # a broker stops reading if too many of its responses are unread
-_MAX_ID = 1 << 31
 _MIN_LOOKUP_SECONDS = 1.0
 _ROUTE_ALLOWANCE_SECONDS = 0.9 * FIRST_SEND_TIMEOUT.total_seconds()
 _POLL_SECONDS = 0.005
 _STALL_SECONDS = 0.5  # a broker that takes this long to fail is stalled
 _PROBE_WAIT_SECONDS = 0.2
 _MAY_CONCERN_ONE_MESSAGE = (RejectedMessageError, UnexpectedResponseError)
-
-
-def _request_ids() -> Iterator[int]:
-    """Start at random: before 5.1.4, a proxy forwards all clients' ids on one connection."""
-    return itertools.count(secrets.randbelow(_MAX_ID))
 
 
 @attrs.define(eq=False)
@@ -72,7 +64,7 @@ class _Session:
     group: str
     pid: int = attrs.field(factory=os.getpid, init=False)
     in_flight: deque[None] = attrs.field(factory=deque, init=False)
-    request_ids: Iterator[int] = attrs.field(factory=_request_ids, init=False)
+    request_ids: Iterator[int] = attrs.field(factory=request_ids, init=False)
     topic_types: dict[str, str] = attrs.field(factory=dict, init=False)
     health: ClusterHealth = attrs.field(factory=ClusterHealth, init=False)
     stalled: dict[str, float] = attrs.field(factory=dict, init=False)  # when to probe each broker
@@ -247,7 +239,8 @@ class _Exchange:
     def _next_requests(self) -> bytes:
         frames = bytearray()
         while self._waiting and len(self._in_flight) < _MAX_PIPELINED:
-            batch, request_id = self._waiting.popleft(), next(self.session.request_ids) % _MAX_ID
+            batch = self._waiting.popleft()
+            request_id = next(self.session.request_ids)
             self._in_flight[request_id] = batch
             fields, body = batch.request(self.session.group)
             frames += self.session.client.frame(

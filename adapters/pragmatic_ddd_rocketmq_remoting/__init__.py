@@ -1,7 +1,7 @@
 """What both RocketMQ adapters share: wire format, dead letters and a remoting client. Not public.
 
-The client reads a topic without consuming it, inspects brokers, and carries the built-in sender's
-requests.
+The client reads a topic without consuming it, inspects brokers, and carries the requests of the
+built-in sender and consumer.
 
 .. PYTEST_DONT_REWRITE, so that it can be imported before pytest loads our plugin.
 """

@@ -4,7 +4,7 @@ import socket
 import ssl
 import time
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Self, TypeAlias
 
 import attrs
@@ -20,7 +20,7 @@ from pragmatic_ddd_rocketmq_remoting.protocol import (
 
 Address: TypeAlias = tuple[str, int]
 
-_READ_BYTES = 64 * 1024
+_READ_BYTES = 64 * 1024  # above a TLS record, so no decrypted data stays hidden from a selector
 
 
 @attrs.define(eq=False)
@@ -55,10 +55,19 @@ class Connection:
 
     def receive(self, deadline: float) -> Response:
         """Read the next frame."""
-        size = int.from_bytes(self._read(4, deadline))
-        if size > MAX_FRAME_BYTES:
-            raise ValueError(NOT_ROCKETMQ)
-        return decode_response(self._read(size, deadline))
+        while (frame := self._next_frame()) is None:
+            self._read(_remaining(deadline))
+        return frame
+
+    def receive_available(self) -> list[Response]:
+        """Read once without waiting, and return the frames that are complete."""
+        with suppress(BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            self._read(0)
+        return list(iter(self._next_frame, None))
+
+    def fileno(self) -> int:
+        """Return the descriptor, for a selector."""
+        return self._socket.fileno()
 
     def is_reusable(self) -> bool:
         """Return whether the server has neither closed the idle connection nor written to it."""
@@ -73,16 +82,23 @@ class Connection:
         """Close this process's descriptor. Nothing is sent, so a forked child may call this."""
         self._socket.close()
 
-    def _read(self, size: int, deadline: float) -> bytes:
-        while len(self._received) < size:
-            self._socket.settimeout(_remaining(deadline))
-            chunk = self._socket.recv(_READ_BYTES)
-            if not chunk:
-                raise ConnectionResetError("the connection was closed during the response")
-            self._received += chunk
-        content = bytes(self._received[:size])
-        del self._received[:size]
-        return content
+    def _read(self, timeout_seconds: float) -> None:
+        self._socket.settimeout(timeout_seconds)
+        chunk = self._socket.recv(_READ_BYTES)
+        if not chunk:
+            raise ConnectionResetError("the connection was closed during the response")
+        self._received += chunk
+
+    def _next_frame(self) -> Response | None:
+        size = int.from_bytes(self._received[:4])
+        if size > MAX_FRAME_BYTES:
+            raise ValueError(NOT_ROCKETMQ)
+        end = 4 + size
+        if len(self._received) < end:
+            return None
+        frame = bytes(self._received[4:end])
+        del self._received[:end]
+        return decode_response(frame)
 
 
 def request(

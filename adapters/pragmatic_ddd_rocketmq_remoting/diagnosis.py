@@ -18,7 +18,7 @@ from pragmatic_ddd_rocketmq_remoting.settings import (
 from pragmatic_ddd_rocketmq_remoting.start_positions import earlier_events
 
 USE_BUILTIN = "set rocketmq.sender = builtin, or connect to the name servers"
-USE_GRPC = "consume with a rocketmq+grpc:// URL, or connect to the name servers"
+USE_BUILTIN_CONSUMER = "set rocketmq.consumer = builtin, or connect to the name servers"
 
 _AUTO_CREATE_TOPIC = "TBW102"  # registered by the brokers that have autoCreateTopicEnable
 _MAX_MESSAGE_SIZE = re.compile(rb"^maxMessageSize=(\d{1,18})$", re.MULTILINE)
@@ -39,6 +39,8 @@ class ClusterCheck:
         uses_proxy: Whether events pass a proxy, which reports missing topics itself and needs an
             orderly group.
         may_send_natively: Whether the settings allow publishing with librocketmq.
+        consumes_natively: Whether the settings select its consumer.
+        sends_delayed_copies: Whether a delay level applies to the subscribers.
     """
 
     client: Client
@@ -49,6 +51,8 @@ class ClusterCheck:
     max_body_bytes: int
     uses_proxy: bool
     may_send_natively: bool = False
+    consumes_natively: bool = False
+    sends_delayed_copies: bool = False
     _asks_proxy: bool = attrs.field(default=False, init=False)  # in place of a name server
 
     def run(self) -> list[Finding]:
@@ -78,6 +82,7 @@ class ClusterCheck:
         if not any(one.check == "broker" and one.severity is Severity.ERROR for one in findings):
             findings += self._check_native_client(routes)
             findings += self._check_start_positions(working)
+            findings += delay_findings(working) if self.sends_delayed_copies else []
         return findings
 
     @property
@@ -110,8 +115,8 @@ class ClusterCheck:
         if first is None or not self.client.needs_broker_name(*first):
             return
         through = f"through the proxy at {first[0].host_and_port}"
-        if self.group is not None:
-            yield _error("broker", f"librocketmq cannot consume {through}", USE_GRPC)
+        if self.group is not None and self.consumes_natively:
+            yield _error("broker", f"librocketmq cannot consume {through}", USE_BUILTIN_CONSUMER)
         if self.may_send_natively:
             problem = f"librocketmq is used wherever it is installed, and cannot publish {through}"
             yield _warning("broker", problem, USE_BUILTIN)
@@ -237,6 +242,20 @@ def hidden_pin(topic: str, prefix: str) -> tuple[str, str]:
         problem,
         f"keep the topic on one broker, or pin it and list name servers in {prefix}.name-server",
     )
+
+
+def delay_findings(client: Client) -> list[Finding]:
+    """Return a warning if the delayed copies of non-durable subscribers would pass a proxy."""
+    try:
+        if client.broker_addresses():
+            return []
+    except RemotingError:
+        return []  # an unreachable server is reported elsewhere
+    problem = (
+        "rocketmq.default-delay-level is set, but a proxy rejects delayed copies on an event "
+        "topic, so the events of a delayed subscriber block their queues"
+    )
+    return [_warning("broker", problem, "use durable=True, or connect to the name servers")]
 
 
 def _route(client: Client, topic: str) -> Route | None:

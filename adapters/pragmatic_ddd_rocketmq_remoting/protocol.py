@@ -3,7 +3,7 @@
 ::
 
     4 bytes  length of the rest
-    1 byte   format of the header: 0 is JSON
+    1 byte   format of the header: 0 is JSON, and 1 is binary
     3 bytes  length of the header
     header   request or response code, and named fields
     body
@@ -12,11 +12,15 @@
 import base64
 import enum
 import hmac
+import io
+import itertools
 import json
+import operator
 import re
+import secrets
 import struct
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import attrs
@@ -26,7 +30,16 @@ NOT_ROCKETMQ: Final = "this is not a name server or broker"
 TEMPLATE_TOPIC: Final = "TBW102"  # exists on the brokers that create topics on the first send
 NEW_TOPIC_QUEUES: Final = 4
 
+_VERSION = 401  # of RocketMQ 4.9; brokers do not send offset resets to a client of version 0
+_MAX_REQUEST_ID = 1 << 31
 _IS_RESPONSE = 1
+_IS_ONE_WAY = 2
+_JSON_HEADER = 0
+_BINARY_HEADER = 1
+_BINARY_HEAD = struct.Struct(">h3xii")  # code, language and version, request id, flags
+_PULL_WAITS = 2
+_PULL_HAS_FILTER = 4
+_PULL_BATCH_SIZE = 32  # a broker's default maximum
 _CHANNEL = b""  # used only by one vendor's cloud service
 _TYPE_CONFLICT = re.compile(
     r"TopicMessageType validate failed, (?:the expected|topic) type is (\w+)"
@@ -44,10 +57,17 @@ class RequestCode(enum.IntEnum):
     GET_BROKER_CONFIG = 26
     GET_MAX_OFFSET = 30
     GET_MIN_OFFSET = 31
+    HEART_BEAT = 34
+    UNREGISTER_CLIENT = 35
+    GET_CONSUMER_LIST_BY_GROUP = 38
+    NOTIFY_CONSUMER_IDS_CHANGED = 40
+    LOCK_BATCH_MQ = 41
+    UNLOCK_BATCH_MQ = 42
     GET_ROUTEINFO_BY_TOPIC = 105
     GET_BROKER_CLUSTER_INFO = 106
     GET_ALL_SUBSCRIPTIONGROUP_CONFIG = 201
-    GET_SUBSCRIPTIONGROUP_CONFIG = 352
+    RESET_CONSUMER_CLIENT_OFFSET = 220
+    GET_CONSUMER_RUNNING_INFO = 307
 
 
 class ResponseCode(enum.IntEnum):
@@ -71,6 +91,13 @@ class ResponseCode(enum.IntEnum):
     SUBSCRIPTION_GROUP_NOT_EXIST = 26
 
 
+NO_MESSAGES: Final = (
+    ResponseCode.PULL_NOT_FOUND,
+    ResponseCode.PULL_RETRY_IMMEDIATELY,
+    ResponseCode.PULL_OFFSET_MOVED,
+)
+
+
 @attrs.frozen
 class Credentials:
     """A RocketMQ access key and its secret."""
@@ -85,7 +112,7 @@ class Credentials:
 
 @attrs.frozen
 class Response:
-    """A server's response.
+    """A server's response or, without a ``request_id``, its request to a consumer.
 
     Attributes:
         code: 0 for success.
@@ -93,6 +120,7 @@ class Response:
         body: The content.
         fields: The header's named values.
         request_id: The id of the request that it responds to, if any.
+        reply_id: Its own id, if it is a request that expects a response.
     """
 
     code: int
@@ -100,6 +128,7 @@ class Response:
     body: bytes = attrs.field(repr=False)
     fields: Mapping[str, str]
     request_id: int | None = None
+    reply_id: int | None = None
 
     @property
     def is_denied(self) -> bool:
@@ -134,6 +163,32 @@ def send_fields(topic: str, queue: int, properties: str, group: str) -> dict[str
     }
 
 
+def pull_fields(
+    group: str, offset: int, *, tag: str = "*", wait_seconds: int = 0
+) -> dict[str, str]:
+    """Return the fields of a ``PULL_MESSAGE`` request that commits nothing, except the queue."""
+    return {
+        "consumerGroup": group,
+        "queueOffset": str(offset),
+        "maxMsgNums": str(_PULL_BATCH_SIZE),
+        "sysFlag": str(_PULL_HAS_FILTER | (_PULL_WAITS if wait_seconds else 0)),
+        "commitOffset": "0",
+        "suspendTimeoutMillis": str(wait_seconds * 1000),
+        "subscription": tag,
+        "subVersion": "0",
+        "expressionType": "TAG",
+    }
+
+
+def request_ids() -> Iterator[int]:
+    """Return an endless, thread-safe iterator of request ids.
+
+    It starts at random, because before 5.1.4 a proxy forwards all clients' ids on one connection.
+    """
+    numbers = itertools.count(secrets.randbelow(_MAX_REQUEST_ID))
+    return map(operator.mod, numbers, itertools.repeat(_MAX_REQUEST_ID))
+
+
 def encode_request(
     code: int,
     fields: Mapping[str, str],
@@ -142,37 +197,70 @@ def encode_request(
     request_id: int = 1,
 ) -> bytes:
     """Return the frame of a request."""
-    header = json.dumps(
-        {
-            "code": code,
-            "language": "PYTHON",
-            "version": 0,
-            "opaque": request_id,
-            "flag": 0,
-            "extFields": fields if credentials is None else _signed(fields, body, credentials),
-        }
-    ).encode()
-    return struct.pack(">II", 4 + len(header) + len(body), len(header)) + header + body
+    if credentials is not None:
+        fields = _signed(fields, body, credentials)
+    return _frame({"code": code, "opaque": request_id, "flag": 0, "extFields": fields}, body)
+
+
+def encode_response(code: int, body: bytes, request_id: int) -> bytes:
+    """Return the frame that responds to a broker's request."""
+    return _frame({"code": code, "opaque": request_id, "flag": _IS_RESPONSE}, body)
 
 
 def decode_response(frame: bytes) -> Response:
     """Parse a frame without its first four bytes, or raise ``ValueError``."""
     end = 4 + int.from_bytes(frame[1:4])
-    header = _object(frame[4:end])
-    code, remark = header.get("code", 0), header.get("remark") or ""
+    if end > len(frame) or frame[0] not in (_JSON_HEADER, _BINARY_HEADER):
+        raise ValueError(NOT_ROCKETMQ)
+    header = _object(frame[4:end]) if frame[0] == _JSON_HEADER else _binary_header(frame[4:end])
+    code = header.get("code")
+    remark = header.get("remark") or ""
     fields = header.get("extFields") or {}
-    request_id, flag = header.get("opaque"), header.get("flag")
-    if not (isinstance(request_id, int) and isinstance(flag, int) and flag & _IS_RESPONSE):
-        request_id = None
+    request_id = None
+    reply_id = None
+    match header:
+        case {"opaque": int(number), "flag": int(flag)} if flag & _IS_RESPONSE:
+            request_id = number
+        case {"opaque": int(number), "flag": int(flag)} if not flag & _IS_ONE_WAY:
+            reply_id = number
     if isinstance(code, int) and isinstance(remark, str) and isinstance(fields, dict):
         texts = {key: str(fields[key]) for key in fields}
-        return Response(code, remark, frame[end:], texts, request_id)
+        return Response(code, remark, frame[end:], texts, request_id, reply_id)
     raise ValueError(NOT_ROCKETMQ)
 
 
 def decode_json(body: bytes) -> dict[str, Any]:
     """Parse a JSON body, whose numeric keys may lack quotes, or raise ``ValueError``."""
     return _object(_UNQUOTED_KEY.sub(rb'\1"\2":', body))
+
+
+def _frame(header: Mapping[str, object], body: bytes) -> bytes:
+    encoded = json.dumps({**header, "language": "PYTHON", "version": _VERSION}).encode()
+    return struct.pack(">II", 4 + len(encoded) + len(body), len(encoded)) + encoded + body
+
+
+def _binary_header(header: bytes) -> dict[str, Any]:
+    """Parse the header of a server that runs with ``rocketmq.serialize.type=ROCKETMQ``."""
+    stream = io.BytesIO(header)
+
+    def read(size: int) -> bytes:
+        content = stream.read(size)
+        if len(content) < size:
+            raise ValueError(NOT_ROCKETMQ)
+        return content
+
+    def read_text(length_bytes: int) -> str:
+        return read(int.from_bytes(read(length_bytes))).decode(errors="replace")
+
+    code, request_id, flag = _BINARY_HEAD.unpack(read(_BINARY_HEAD.size))
+    remark = read_text(4)
+    fields_bytes = int.from_bytes(read(4))
+    end = stream.tell() + fields_bytes
+    fields = {}
+    while stream.tell() < end:
+        name = read_text(2)
+        fields[name] = read_text(4)
+    return {"code": code, "opaque": request_id, "flag": flag, "remark": remark, "extFields": fields}
 
 
 def _object(text: bytes) -> dict[str, Any]:

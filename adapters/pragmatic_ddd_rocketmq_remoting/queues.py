@@ -14,21 +14,16 @@ from pragmatic_ddd_rocketmq_remoting.messages import (
     encode_properties,
 )
 from pragmatic_ddd_rocketmq_remoting.protocol import (
+    NO_MESSAGES,
     RequestCode,
     Response,
     ResponseCode,
+    pull_fields,
     send_fields,
 )
 from pragmatic_ddd_rocketmq_remoting.routes import Broker
 
 _READER = "TOOLS_CONSUMER"  # exists on every broker; a pull in an unknown group would create it
-_WITH_FILTER_WITHOUT_COMMIT = "4"
-_BATCH_SIZE = "32"
-_NO_MESSAGES = (
-    ResponseCode.PULL_NOT_FOUND,
-    ResponseCode.PULL_RETRY_IMMEDIATELY,
-    ResponseCode.PULL_OFFSET_MOVED,
-)
 _POLL_SECONDS = 0.002
 
 
@@ -109,19 +104,9 @@ class Queue:
         return self._number(self.client.call(self.broker, code, self._fields), "offset")
 
     def _pull(self, offset: int, tag: str) -> Response:
-        fields = {
-            "consumerGroup": _READER,
-            "queueOffset": str(offset),
-            "maxMsgNums": _BATCH_SIZE,
-            "sysFlag": _WITH_FILTER_WITHOUT_COMMIT,
-            "commitOffset": "0",
-            "suspendTimeoutMillis": "0",
-            "subscription": tag,
-            "subVersion": "0",
-            "expressionType": "TAG",
-        }
+        fields = pull_fields(_READER, offset, tag=tag)
         return self.client.call(
-            self.broker, RequestCode.PULL_MESSAGE, self._fields | fields, allowed=_NO_MESSAGES
+            self.broker, RequestCode.PULL_MESSAGE, self._fields | fields, allowed=NO_MESSAGES
         )
 
     def _number(self, response: Response, name: str) -> int:

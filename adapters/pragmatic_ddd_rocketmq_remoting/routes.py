@@ -81,12 +81,14 @@ class Route:
         masters: The live masters.
         down: The names of brokers without a live master. A stopped broker is known only if it has
             a live replica or the topic is pinned to it.
+        read_queues: The number of readable queues by broker name, with or without a live master.
     """
 
     queues: Mapping[str, int]
     is_pinned: bool
     masters: Sequence[Broker]
     down: Sequence[str]
+    read_queues: Mapping[str, int]
 
     @property
     def may_hide_pin(self) -> bool:
@@ -145,4 +147,9 @@ def _route(data: Mapping[str, Any]) -> Route:
         is_pinned=bool(pinned),
         masters=[masters[name] for name in sorted(masters)],
         down=sorted({*queues, *writable} - masters.keys()),
+        read_queues={
+            name: _bounded(entry["readQueueNums"])
+            for name, entry in queues.items()
+            if entry["perm"] & _READABLE
+        },
     )

@@ -1,8 +1,8 @@
 """Reports which earlier events a new consumer group receives. It changes no position.
 
-Both clients ask to start at the end, but the broker decides for each queue. If the first message
-that the queue ever had is still in its memory, the group starts there. Otherwise librocketmq
-starts after the last message, and a gRPC consumer at the last message.
+All clients ask to start at the end, but the broker decides for each queue. If the first message
+that the queue ever had is still in its memory, the group starts there. Otherwise a remoting
+consumer starts after the last message, and a gRPC consumer at the last message.
 """
 
 import logging

@@ -27,8 +27,8 @@ def delayed_app(engine, handler=lambda _: None, **arguments):
 
 def findings(app, **options):
     results = app.run_checks(skip=set(CHECKS) - {"subscribers"}, **options)
-    found = [f"{one.problem}: {one.fix}" for result in results for one in result.findings]
-    return [one for one in found if "librocketmq" not in one]  # depends on the installed build
+    reported = [finding for result in results for finding in result.findings]
+    return [f"{finding.problem}: {finding.fix}" for finding in reported]
 
 
 def warnings(caplog):

@@ -78,7 +78,8 @@ class GatedBroker:
     names: TcpGate
     gate: TcpGate
     attempts: int
-    sender: str = "auto"
+    sender: str
+    consumer: str
     topic: str = attrs.field(factory=lambda: unique("contract"), init=False)
     group: str = attrs.field(factory=lambda: unique("contract"), init=False)
     _made_groups: set[str] = attrs.field(factory=set, init=False)
@@ -98,6 +99,7 @@ class GatedBroker:
         config = a_config(
             name_server=f"127.0.0.1:{self.names.port}",
             sender=self.sender,
+            consumer=self.consumer,
             consumer_group=self._made(group or self.group),
             send_msg_timeout=dt.timedelta(seconds=2),
             max_reconsume_times=self.attempts - 1,
@@ -175,7 +177,9 @@ class GatedBroker:
 
 
 @contextmanager
-def gated_broker(attempts: int = _ATTEMPTS, sender: str = "auto") -> Iterator[GatedBroker]:
+def gated_broker(
+    attempts: int = _ATTEMPTS, sender: str = "builtin", consumer: str = "builtin"
+) -> Iterator[GatedBroker]:
     host, _, port = servers.rocketmq_name_server().partition(":")
     real = broker_port()
     with ExitStack() as stack:
@@ -183,21 +187,16 @@ def gated_broker(attempts: int = _ATTEMPTS, sender: str = "auto") -> Iterator[Ga
         renaming = stack.enter_context(
             renaming_name_server((host, int(port)), real.address, f"127.0.0.1:{gate.port}")
         )
-        broker = GatedBroker(stack.enter_context(TcpGate(renaming)), gate, attempts, sender)
+        broker = GatedBroker(
+            stack.enter_context(TcpGate(renaming)), gate, attempts, sender, consumer
+        )
         yield broker
         broker.take_down()
 
 
 @pytest.mark.service("rocketmq")
 class TestRocketMq(EventManagerContract, BrokerContract, BrokerEngineContract):
-    """What the native client cannot do is said here.
-
-    A consumer goes on where it was when the broker is back, after half a minute: the request that
-    was under way has to time out first. The client that tests have cannot shut a consumer down, so
-    that a member hands over when its process ends; ``test_event_consumption`` and
-    ``test_consumer`` try that, in processes of their own. And it gives every refusal the
-    same text: a right that is missing looks like a broker that does not confirm.
-    """
+    """The built-in sender and consumer. ``test_native_contract`` binds the native client."""
 
     patience: ClassVar[dt.timedelta] = dt.timedelta(seconds=90)
     attempts: ClassVar[int] = _ATTEMPTS
@@ -206,7 +205,6 @@ class TestRocketMq(EventManagerContract, BrokerContract, BrokerEngineContract):
     misnamed_topic: ClassVar[str | None] = "shop.events"
     error_of_unauthorised: ClassVar[type[EventPublishError]] = EventUnconfirmedError
     keeps_for_new_groups: ClassVar[bool] = False
-    hands_over: ClassVar[bool] = False
 
     @pytest.fixture
     def broker(self) -> Iterator[GatedBroker]:

@@ -11,6 +11,7 @@ from pragmatic_ddd.errors import EventPublishError, InfrastructureError
 from pragmatic_ddd.ports import OutboxStatus
 from pragmatic_ddd_rocketmq import RocketMqStartError
 from pragmatic_ddd_rocketmq import consumer as consumer_module
+from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq.topology import java_hash_code, jump_consistent_hash
 from tests.adapters.rocketmq import child
@@ -60,7 +61,9 @@ def topic(cluster):
     [{"secret_key": "wrong-secret"}, {"access_key": "unknown"}, dict.fromkeys(_ACCOUNT)],
     ids=["wrong-secret", "unknown-account", "no-account"],
 )
-def test_a_consumer_with_invalid_credentials_does_not_start(topic, settings, account):
+@pytest.mark.parametrize("client", ["builtin", "native"])
+def test_a_consumer_with_invalid_credentials_does_not_start(topic, settings, account, client):
+    settings |= {"consumer": client}
     manager = an_event_manager(topic, consumer_group=unique("warehouse"), **settings | account)
     manager.register_subscriber("show", OrderPaid, print)
 
@@ -70,7 +73,9 @@ def test_a_consumer_with_invalid_credentials_does_not_start(topic, settings, acc
     assert "-secret" not in str(caught.value)
 
 
-def test_a_consumer_with_valid_credentials_consumes(cluster, settings):
+@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
+def test_a_consumer_with_valid_credentials_consumes(cluster, settings, client):
+    settings |= {"consumer": client}
     topic = unique("events")
     cluster.create_topic(topic, "broker-b")
     script = f"""
@@ -92,9 +97,9 @@ def test_offsets_that_cannot_be_stored_are_reported(cluster, settings, caplog, s
     topic, config = unique("events"), a_config(**settings | secret)
     cluster.create_topic(topic, "broker-a")
 
-    store_initial_offsets(config.name_servers, unique("warehouse"), [topic], config.credentials)
+    store_initial_offsets(remoting_client(config), unique("warehouse"), [topic], risk="the risk")
 
-    assert caplog.text.count("a new group can miss events") == warnings
+    assert caplog.text.count("; the risk") == warnings
 
 
 def test_a_denial_after_the_start_is_logged(cluster, settings, caplog, monkeypatch):

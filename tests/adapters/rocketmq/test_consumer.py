@@ -1,4 +1,4 @@
-"""The consumer's own guards; what it does for events is in ``test_event_manager``."""
+"""The native consumer's own guards. ``test_native_contract`` covers its handling of events."""
 
 from collections.abc import Mapping
 
@@ -13,7 +13,7 @@ from tests.adapters.rocketmq.heap import COUNTED, needs_a_counted_heap
 from tests.adapters.rocketmq.shop import a_library, processing, unique
 from tests.services.admin import create_topic
 
-pytestmark = pytest.mark.service("rocketmq")
+pytestmark = [pytest.mark.service("rocketmq"), pytest.mark.slow]
 
 A_CONSUMER = """
 import logging, attrs
@@ -122,7 +122,6 @@ def test_a_group_name_that_can_crash_an_old_library_is_reported(name, is_unsafe,
         assert ("can crash this process" in caplog.text) == (is_unsafe and version == "2.1.0")
 
 
-@pytest.mark.slow
 def test_only_a_library_with_the_consumer_fixes_keeps_the_offset_during_a_handler():
     """An empty long poll returns after 15 to 20 s, and the next request carries the offset."""
     lines = run(
@@ -298,7 +297,6 @@ attempt(consumer.close, within=timedelta(seconds=1))
 
 
 @needs_a_counted_heap
-@pytest.mark.slow
 def test_memory_stays_flat_over_many_messages() -> None:
     lines = run(
         """

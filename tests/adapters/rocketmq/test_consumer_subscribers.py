@@ -1,4 +1,4 @@
-"""Native consumers in their own processes, where the broker contract does not cover them."""
+"""Consumers in their own processes, mostly native, beyond the broker contract."""
 
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +18,7 @@ from tests.services.rocketmq_messages import stored_messages
 pytestmark = pytest.mark.service("rocketmq")
 
 
-def a_consumer(topic: str, wiring: str, *, group: str | None = None, settings: str = "") -> str:
+def a_consumer(topic, wiring, *, group=None, settings="", consumer="native"):
     """Return a service that consumes until its standard input says so."""
     return f"""
 import logging
@@ -28,7 +28,9 @@ lock = threading.Lock()
 def say(*words):
     with lock:
         print(*words, flush=True)
-events = an_event_manager({topic!r}, consumer_group={group or unique("warehouse")!r}, {settings})
+events = an_event_manager(
+    {topic!r}, consumer={consumer!r}, consumer_group={group or unique("warehouse")!r}, {settings}
+)
 {wiring}
 events.start()
 warm_up(events)
@@ -72,7 +74,8 @@ events.register_subscriber("show", OrderPaid, show)
     assert all(totals == list(range(40)) for totals in arrived.values())
 
 
-def test_a_dead_letter_records_its_origin_and_error(topic):
+@pytest.mark.parametrize("client", ["builtin", "native"])
+def test_a_dead_letter_records_its_origin_and_error(topic, client):
     group = unique("warehouse")
     create_topic(f"{group}-dead-letter", 1)
     wiring = """
@@ -85,7 +88,9 @@ events.register_subscriber("stock", OrderPaid, fail)
     body = b'{"aggregate_id":"order-1"}'
     send_raw(topic, OrderPaid.event_type, "event-1", body, properties=properties)
 
-    script = a_consumer(topic, wiring, group=group, settings="max_reconsume_times=0")
+    script = a_consumer(
+        topic, wiring, group=group, settings="max_reconsume_times=0", consumer=client
+    )
     with child.started(script) as consumer:
         consumer.wait_for_line("was dead-lettered")
 
@@ -102,7 +107,8 @@ events.register_subscriber("stock", OrderPaid, fail)
     assert "dead_letter_altered" not in letter.properties
 
 
-@pytest.mark.parametrize("backoff", [2.5, pytest.param(25, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("backoff", [2.5, 25])
 def test_redeliveries_during_a_backoff_use_no_attempts(events, topic, backoff):
     """The library redelivers every second, and changes its schedule after 16 times."""
     group = unique("warehouse")
@@ -128,6 +134,7 @@ events.register_subscriber("stock", OrderPaid, fail_once)
     assert second == "handled 2 True running"
 
 
+@pytest.mark.slow
 def test_hanging_handler_does_not_block_process_exit(
     events: RocketMqEventManager, topic: str
 ) -> None:
@@ -150,13 +157,14 @@ events.register_subscriber("work", OrderPaid, work)
         assert consumer.end() == 0
 
 
+@pytest.mark.slow
 def test_restarting_a_stopped_group_in_the_same_process_fails(
     events: RocketMqEventManager, topic: str
 ) -> None:
     """Before 2.2 the stopped consumer keeps its queues: a second one would never get them."""
     wiring = f"""
 events.register_subscriber("show", OrderPaid, say)
-again = an_event_manager({topic!r}, consumer_group=events.config.consumer_group)
+again = an_event_manager({topic!r}, consumer="native", consumer_group=events.config.consumer_group)
 again.register_subscriber("show", OrderPaid, say)
 def start_again():
     if a_library().can_shut_down_consumers:

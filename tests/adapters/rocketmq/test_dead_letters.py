@@ -26,8 +26,9 @@ def group():
     return group
 
 
-def test_any_message_can_be_dead_lettered(topic, group):
-    with child.started(a_consumer(topic, _WIRING, group=group)) as consumer:
+@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
+def test_any_message_can_be_dead_lettered(topic, group, client):
+    with child.started(a_consumer(topic, _WIRING, group=group, consumer=client)) as consumer:
         consumer.wait_for_line("started")
         send_unreadable_messages(topic, OrderPaid.event_type)
         consumer.wait_for_line("paid 7")
@@ -35,6 +36,7 @@ def test_any_message_can_be_dead_lettered(topic, group):
     assert_all_are_dead_letters(group, max_body_bytes=MAX_BODY_BYTES)
 
 
+@pytest.mark.slow
 def test_a_library_without_the_cpp_accessor_keeps_the_body_up_to_its_first_nul(topic, group):
     wiring = f"""{_WIRING}
 from pragmatic_ddd_rocketmq import messages

@@ -6,6 +6,7 @@ import socket
 import pytest
 
 from tests import servers
+from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.shop import an_event_manager, unique
 from tests.adapters.rocketmq.stand_in import renaming_name_server
 from tests.services import remoting
@@ -48,9 +49,15 @@ def test_a_topic_that_loses_or_rejects_events_is_reported(readable, permission, 
 
 
 def test_a_consumer_that_cannot_use_the_library_is_reported():
-    (finding,) = an_event_manager("events", tls=True).diagnose_consumer()
+    script = """
+        print(an_event_manager("events", library="none.so").diagnose_consumer())
+        print(an_event_manager("events", library="none.so", consumer="native").diagnose_consumer())
+    """
 
-    assert "rocketmq.tls: not supported with subscribers" in finding.problem
+    builtin, native = child.run(script).stdout.splitlines()
+
+    assert builtin == "[]"
+    assert "no librocketmq at none.so" in native
 
 
 def test_an_unreachable_broker_is_reported_once(topic):

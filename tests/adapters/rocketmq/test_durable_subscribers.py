@@ -2,7 +2,6 @@
 
 import pytest
 
-from pragmatic_ddd_rocketmq.client import NativeLibrary
 from tests.durable_brokers import Counted, DurableBrokerTests, Service
 
 
@@ -10,18 +9,21 @@ from tests.durable_brokers import Counted, DurableBrokerTests, Service
 class TestRocketMq(DurableBrokerTests):
     over = "rocketmq"
 
-    @pytest.mark.parametrize("is_fixed", [False, True])
-    def test_a_library_that_can_lose_events_is_reported(
-        self, is_fixed, tmp_path, caplog, monkeypatch
+    @pytest.mark.parametrize("is_native", [False, True])
+    def test_only_the_native_consumer_is_reported_with_its_defects(
+        self, is_native, tmp_path, caplog, monkeypatch
     ):
-        def is_reported(**options):
-            return "can lose or stall events" in str(app.run_checks(skip=["broker"], **options))
-
-        monkeypatch.setattr(NativeLibrary, "has_consumer_fixes", is_fixed)
+        if is_native:
+            monkeypatch.setenv("ROCKETMQ_CONSUMER", "native")
         service = Service(self.over, tmp_path)
         app = service.application(durable=True)
         app.subscriber("journal", event_type=Counted)(lambda _: None)
+
         with service.with_topics(app):
-            assert ("can lose or stall events" in caplog.text) != is_fixed
-            assert is_reported() != is_fixed
-            assert not is_reported(roles=["write", "relay"])
+            findings = str(app.run_checks(skip=["broker"]))
+            publisher_findings = str(app.run_checks(skip=["broker"], roles=["write", "relay"]))
+
+        for defect in ("a crash loses it", "while its handler still runs", "LZ4 or Zstandard"):
+            assert (defect in caplog.text) == is_native
+            assert (defect in findings) == is_native
+            assert defect not in publisher_findings

@@ -5,11 +5,12 @@ import re
 
 import pytest
 
+from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from tests import servers
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.earlier_events import expire_stored_events, wait_until_stored
-from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager, name_servers, unique
+from tests.adapters.rocketmq.shop import OrderPaid, a_config, an_event_manager, unique
 from tests.services.admin import create_topic
 from tests.services.rocketmq_cluster import SHORT_RETENTION, disposable_cluster
 
@@ -63,7 +64,7 @@ def test_doctor_does_not_report_a_topic_that_a_known_group_does_not_consume(topi
     create_topic(published, 1)
     _publish(published, [1], servers.rocketmq_name_server())
     wait_until_stored(servers.rocketmq_name_server(), published, 1)
-    store_initial_offsets(name_servers(), group, [topic], None)
+    store_initial_offsets(remoting_client(a_config()), group, [topic], risk="")
 
     assert an_event_manager(topic, consumer_group=group).diagnose([topic, published]) == []
 

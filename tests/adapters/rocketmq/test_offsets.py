@@ -2,11 +2,18 @@
 
 import pytest
 
+from pragmatic_ddd_rocketmq.config import remoting_client
 from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq_remoting.connection import request
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode
 from tests.adapters.rocketmq import child
-from tests.adapters.rocketmq.shop import OrderPaid, an_event_manager, name_servers, unique, warm_up
+from tests.adapters.rocketmq.shop import (
+    OrderPaid,
+    a_config,
+    an_event_manager,
+    unique,
+    warm_up,
+)
 from tests.services.admin import create_topic
 from tests.services.rocketmq import broker_port
 
@@ -23,11 +30,12 @@ def stored_offset(group, topic, queue):
     ).fields.get("offset")
 
 
-def test_start_stores_an_offset_for_every_queue_of_a_new_group():
+@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
+def test_start_stores_an_offset_for_every_queue_of_a_new_group(client):
     topic, group = unique("events"), unique("warehouse")
     create_topic(topic, 3)
     script = f"""
-        events = an_event_manager({topic!r}, consumer_group={group!r})
+        events = an_event_manager({topic!r}, consumer={client!r}, consumer_group={group!r})
         events.register_subscriber("show", OrderPaid, print)
         events.start()
         print("started")
@@ -42,12 +50,12 @@ def test_start_stores_an_offset_for_every_queue_of_a_new_group():
 def test_a_later_start_does_not_skip_unconsumed_events(caplog):
     topic, group = unique("events"), unique("warehouse")
     create_topic(topic, 1)
-    store_initial_offsets(name_servers(), group, [topic], None)
+    store_initial_offsets(remoting_client(a_config()), group, [topic], risk="")
     with an_event_manager(topic) as events:
         warm_up(events)
         events.publish(OrderPaid(aggregate_id="order-1"))
 
-    store_initial_offsets(name_servers(), group, [topic], None)
+    store_initial_offsets(remoting_client(a_config()), group, [topic], risk="")
 
     assert stored_offset(group, topic, 0) == "0"
     assert "cannot check the offsets" not in caplog.text

@@ -27,7 +27,7 @@ print("sent", flush=True)
 
 def a_consumer(topic: str = 'unique("ends")', *, handler: str = "print") -> str:
     return f"""
-event_manager = an_event_manager({topic}, consumer_group=unique("ends"))
+event_manager = an_event_manager({topic}, consumer="native", consumer_group=unique("ends"))
 event_manager.register_subscriber("mail", OrderPaid, {handler})
 event_manager.start()
 warm_up(event_manager)
@@ -39,7 +39,11 @@ print("sent", flush=True)
 A_CONSUMER = a_consumer()  # its topic is new to the client, which will not see it for 30 s
 
 
-@pytest.mark.parametrize("client", [A_RUNNING_PRODUCER, A_CONSUMER], ids=["producer", "consumer"])
+@pytest.mark.parametrize(
+    "client",
+    [A_RUNNING_PRODUCER, pytest.param(A_CONSUMER, marks=pytest.mark.slow)],
+    ids=["producer", "consumer"],
+)
 @pytest.mark.parametrize(
     ("ending", "status"),
     [

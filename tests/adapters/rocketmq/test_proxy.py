@@ -198,13 +198,13 @@ def test_the_native_sender_is_reported(cluster, settings, caplog):
 def test_native_subscribers_do_not_start(cluster, settings):
     topic, group = _topic(cluster), unique("warehouse")
     _topic(cluster, name=f"{group}-dead-letter")
-    manager = an_event_manager(topic, consumer_group=group, **settings)
+    manager = an_event_manager(topic, consumer="native", consumer_group=group, **settings)
     manager.register_subscriber("show", OrderPaid, print)
 
     (finding,) = manager.diagnose([topic])
     assert finding.severity == "error"
-    assert "rocketmq+grpc://" in finding.fix
-    with pytest.raises(RocketMqStartError, match=r"proxy.*rocketmq\+grpc://"):
+    assert "rocketmq.consumer = builtin" in finding.fix
+    with pytest.raises(RocketMqStartError, match=r"proxy.*rocketmq\.consumer = builtin"):
         manager.start()
 
 

@@ -7,14 +7,17 @@ from tests.adapters.rocketmq import child
 pytestmark = pytest.mark.service("rocketmq")
 
 
-def test_it_publishes_and_consumes_under_gevent(topic):
+@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
+def test_it_publishes_and_consumes_under_gevent(topic, client):
     script = f"""
         from pragmatic_ddd_rocketmq import leave_process
         seen = set()
         def handle(event):
             time.sleep(0.001)
             seen.add(event.aggregate_id)
-        events = an_event_manager({topic!r}, consumer_group=unique("warehouse"))
+        events = an_event_manager(
+            {topic!r}, sender={client!r}, consumer={client!r}, consumer_group=unique("warehouse")
+        )
         events.register_subscriber("note", OrderPaid, handle)
         with events:
             warm_up(events)
@@ -46,7 +49,8 @@ def test_a_log_folder_that_the_library_does_not_use_is_reported(tmp_path):
     assert (str(tmp_path / "first") in done.stderr) != any((tmp_path / "first").iterdir())
 
 
-def test_the_shutdown_timeout_applies_when_the_process_exits(topic):
+@pytest.mark.parametrize("client", ["builtin", pytest.param("native", marks=pytest.mark.slow)])
+def test_the_shutdown_timeout_applies_when_the_process_exits(topic, client):
     script = f"""
         from pragmatic_ddd_rocketmq import leave_process
         running = threading.Event()
@@ -54,7 +58,10 @@ def test_the_shutdown_timeout_applies_when_the_process_exits(topic):
             running.set()
             time.sleep(8)
         events = an_event_manager(
-            {topic!r}, consumer_group=unique("warehouse"), shutdown_timeout=timedelta()
+            {topic!r},
+            consumer={client!r},
+            consumer_group=unique("warehouse"),
+            shutdown_timeout=timedelta(),
         )
         events.register_subscriber("slow", OrderPaid, handle)
         events.start()

@@ -11,7 +11,7 @@ from pragmatic_ddd_app.brokers import broker_at
 from pragmatic_ddd_rocketmq import RocketMqConfig
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.letters import plant
-from tests.adapters.rocketmq.shop import OrderPaid, a_stored_event, an_event_manager, unique
+from tests.adapters.rocketmq.shop import a_stored_event, an_event_manager, unique
 from tests.services.admin import create_topic
 from tests.services.rocketmq_messages import stored_messages
 
@@ -27,6 +27,9 @@ sys.modules["rocketmq"] = None
         ({"sender": "python"}, "must be one of auto, native, builtin"),
         ({"sender": "native", "tls": True}, "use 'builtin'"),
         ({"sender": "native", "namespace": "tenant"}, "use 'builtin'"),
+        ({"consumer": "auto"}, "must be one of builtin, native"),
+        ({"consumer": "native", "tls": True}, "use 'builtin'"),
+        ({"consumer": "native", "namespace": "tenant"}, "use 'builtin'"),
         ({"namespace": "a b"}, "namespace = 'a b'"),
         ({"tls_ca_file": "ca.pem"}, "need tls = true"),
         ({"tls": True, "tls_key_file": "key.pem"}, "needs a tls_certificate_file"),
@@ -35,15 +38,6 @@ sys.modules["rocketmq"] = None
 def test_invalid_settings_are_rejected(settings, error):
     with pytest.raises(ValueError, match=error):
         RocketMqConfig(name_server="localhost:9876", **settings)
-
-
-@pytest.mark.parametrize("settings", [{"tls": True}, {"namespace": "tenant"}])
-def test_subscribers_do_not_start_with_settings_that_their_client_would_ignore(settings):
-    manager = an_event_manager("shop", consumer_group="billing", **settings)
-    manager.register_subscriber("show", OrderPaid, print)
-
-    with pytest.raises(ConfigurationError, match=r"not supported with subscribers.*gRPC"):
-        manager.start()
 
 
 def test_an_application_does_not_require_the_client(monkeypatch):
@@ -110,7 +104,7 @@ def test_without_the_client_it_publishes_redrives_and_survives_a_fork(topic):
             publish(events, "after")
         letters = manager().dead_letter_queue()
         assert letters.redrive([one.id for one in letters.read()], lambda _: None) == 1
-        consumer = manager()
+        consumer = manager(consumer="native")
         consumer.register_subscriber("show", OrderPaid, print)
         failing = [consumer, manager(sender="native"), manager(library="missing.so")]
         print(json.dumps(list(map(error_of, failing))))
@@ -125,8 +119,8 @@ def test_without_the_client_it_publishes_redrives_and_survives_a_fork(topic):
 
     assert done.returncode == 0, done.stderr
     consumer, native, configured = json.loads(done.stdout)
-    assert "subscribers need librocketmq" in consumer
-    assert "gRPC adapter" in consumer
+    assert "the native consumer needs librocketmq" in consumer
+    assert "use the built-in consumer" in consumer
     assert "install the client" in native
     assert "no librocketmq at missing.so" in configured
     assert done.stderr.count("publishing with the built-in sender") == 1

@@ -1,0 +1,52 @@
+"""Logs why a part of the consumer cannot work, and keeps that for the health check."""
+
+import logging
+import math
+import time
+
+import attrs
+
+from pragmatic_ddd_rocketmq.pull.session import RequestRejectedError
+
+_logger = logging.getLogger(__name__)
+
+_REMINDER_SECONDS = 60.0
+
+
+@attrs.define(eq=False)
+class Obstacle:
+    """The current error of a repeated action. One thread reports, and any thread reads.
+
+    Attributes:
+        group: The consumer group.
+        action: What is attempted, as in "cannot <action>".
+        error: The text of the last error, or an empty string after a success.
+        is_denied: Whether that error is a denial of access.
+    """
+
+    group: str
+    action: str
+    error: str = attrs.field(default="", init=False)
+    is_denied: bool = attrs.field(default=False, init=False)
+    _log_at: float = attrs.field(default=-math.inf, init=False)
+
+    def __str__(self) -> str:
+        return f"consumer of {self.group} cannot {self.action}: {self.error}"
+
+    def report(self, error: Exception) -> None:
+        """Record an error. It is logged at first, and then once a minute."""
+        was_denied = self.is_denied
+        self.is_denied = isinstance(error, RequestRejectedError) and error.is_denied
+        self.error = str(error) or type(error).__name__
+        if time.monotonic() >= self._log_at or self.is_denied != was_denied:
+            self._log_at = time.monotonic() + _REMINDER_SECONDS
+            level = logging.ERROR if self.is_denied else logging.WARNING
+            _logger.log(level, "%s; retrying", str(self))
+
+    def clear(self) -> None:
+        """Record a success."""
+        if self.error:
+            self.error = ""
+            self.is_denied = False
+            self._log_at = -math.inf
+            _logger.info("consumer of %s can %s again", self.group, self.action)

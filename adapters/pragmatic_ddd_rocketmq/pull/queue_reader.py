@@ -1,0 +1,341 @@
+"""Pulls the messages of one queue into its lane, and commits what has been acknowledged.
+
+::
+
+    waiting ── lock ──▶ locked ── read the offset ──▶ pulling ── leave ──▶ leaving
+       ▲                   ▲◀────────── reset ───────────┤
+       └────────── the lock or the connection is lost ───┘
+
+After any doubt about the lock, reading restarts at the broker's offset. Another member may have
+had the queue, or the broker may have lost its newest messages and reused their offsets.
+"""
+
+import logging
+import math
+import time
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from pragmatic_ddd.ports.consumer import ILanes, InboundMessage
+from pragmatic_ddd_rocketmq.messages import pulled, without_terminator
+from pragmatic_ddd_rocketmq.pull.obstacle import Obstacle
+from pragmatic_ddd_rocketmq.pull.session import (
+    LONG_POLL_SECONDS,
+    GroupSession,
+    RequestRejectedError,
+    offset_in,
+)
+from pragmatic_ddd_rocketmq_remoting.events import QueueName, ReceivedMessage, inbound
+from pragmatic_ddd_rocketmq_remoting.messages import StoredMessage, decode_messages
+from pragmatic_ddd_rocketmq_remoting.protocol import (
+    NO_MESSAGES,
+    RequestCode,
+    Response,
+    ResponseCode,
+)
+
+_logger = logging.getLogger(__name__)
+
+COMMIT_SECONDS: Final = 0.5
+
+_LOCK_TRUST_SECONDS = 30.0  # as in Java's client; the broker keeps a lock for 60 s
+_RESET_CHECK_SECONDS = 5.0
+_PULL_TIMEOUT_SECONDS = LONG_POLL_SECONDS + 15.0
+_RETRY_SECONDS = 1.0
+_PREFETCH_MESSAGES = 256
+_PREFETCH_BYTES = 1024 * 1024
+_RESET_REMARK = "OFFSET_RESET"
+_EXPIRY_REMARKS = frozenset(
+    {"OFFSET_TOO_SMALL", "MESSAGE_WAS_REMOVING", "OFFSET_FOUND_NULL", "NO_MATCHED_MESSAGE"}
+)
+
+
+@attrs.define(eq=False)
+class _Progress:
+    """A count of messages and their bytes, and the offset that follows them."""
+
+    offset: int
+    messages: int = 0
+    size_bytes: int = 0
+
+    def add(self, message: ReceivedMessage) -> None:
+        self.offset = message.queue_offset + 1
+        self.size_bytes += len(message.body)
+        self.messages += 1
+
+
+@attrs.frozen(eq=False)
+class _Position:
+    """The progress since reading last started. A late acknowledgement changes only its own.
+
+    It needs no lock: the broker's thread writes ``pulled``, and the lane's current handler thread
+    writes ``acknowledged``.
+    """
+
+    pulled: _Progress
+    acknowledged: _Progress
+
+    @property
+    def committable_offset(self) -> int:
+        if self.acknowledged.messages == self.pulled.messages:
+            return self.pulled.offset  # differs only after messages have expired
+        return self.acknowledged.offset
+
+    @property
+    def is_full(self) -> bool:
+        return (
+            self.pulled.messages - self.acknowledged.messages >= _PREFETCH_MESSAGES
+            or self.pulled.size_bytes - self.acknowledged.size_bytes >= _PREFETCH_BYTES
+        )
+
+
+@attrs.frozen(eq=False)
+class PulledMessage:
+    """A message in a lane. Handler threads use it."""
+
+    message: ReceivedMessage
+    _reader: "QueueReader"
+    _position: _Position
+
+    @property
+    def is_held(self) -> bool:
+        """Whether a handler may start."""
+        return self._reader.position is self._position and self._reader.is_locked
+
+    def acknowledge(self) -> None:
+        """Let the next commit pass this message."""
+        was_full = self._position.is_full
+        self._position.acknowledged.add(self.message)
+        if was_full and not self._position.is_full:
+            self._reader.wake()
+
+
+@attrs.define(eq=False, kw_only=True)
+class QueueReader:
+    """A queue that this member reads, waits for, or hands over. The broker's thread calls it.
+
+    Attributes:
+        group: The consumer group.
+        queue: The queue, which is also the name of its lane.
+        lanes: Receives the messages.
+        wake: Wakes the broker's thread.
+        position: The progress, or ``None`` until the offset has been read under the lock.
+        pull_id: The id of the open pull request, if any.
+        is_leaving: Whether the queue is being handed over.
+        refused_since: Since when another member has held the lock, or ``None``.
+        pull_obstacle: Why messages cannot be pulled.
+        offset_obstacle: Why the offset cannot be read or committed.
+    """
+
+    group: str
+    queue: QueueName
+    lanes: ILanes[PulledMessage]
+    wake: Callable[[], None]
+    position: _Position | None = attrs.field(default=None, init=False)
+    pull_id: int | None = attrs.field(default=None, init=False)
+    is_leaving: bool = attrs.field(default=False, init=False)
+    refused_since: float | None = attrs.field(default=None, init=False)
+    pull_obstacle: Obstacle = attrs.field(init=False)
+    offset_obstacle: Obstacle = attrs.field(init=False)
+    _locked_until: float = attrs.field(default=-math.inf, init=False)
+    _pull_at: float = attrs.field(default=-math.inf, init=False)
+    _synchronized_at: float = attrs.field(default=-math.inf, init=False)
+    _stored_offset: int | None = attrs.field(default=None, init=False)
+    _reset_offset: int | None = attrs.field(default=None, init=False)
+    _has_committed: bool = attrs.field(default=False, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.pull_obstacle = Obstacle(self.group, f"read {self.queue}")
+        self.offset_obstacle = Obstacle(self.group, f"read or commit the offset of {self.queue}")
+
+    @property
+    def is_locked(self) -> bool:
+        """Whether the lock was renewed recently enough to rely on it."""
+        return time.monotonic() < self._locked_until
+
+    @property
+    def is_synchronization_due(self) -> bool:
+        """Whether it is time to call ``synchronize``."""
+        is_committed = (
+            self._has_committed
+            and self.position is not None
+            and self.position.committable_offset == self._stored_offset
+        )
+        interval = _RESET_CHECK_SECONDS if is_committed else COMMIT_SECONDS
+        return self.is_locked and time.monotonic() >= self._synchronized_at + interval
+
+    def record_lock(self, *, is_granted: bool, requested_at: float) -> None:
+        """Record the response to a lock request."""
+        if not is_granted or not self.is_locked:
+            self.distrust_lock()
+        if is_granted:
+            self._locked_until = requested_at + _LOCK_TRUST_SECONDS
+            self.refused_since = None
+        elif self.refused_since is None:
+            self.refused_since = requested_at
+
+    def distrust_lock(self) -> None:
+        """Start no handler and commit nothing until the lock is granted again."""
+        self._locked_until = -math.inf
+        self._discard_position()
+
+    def leave(self) -> None:
+        """Start no further handler. A running one can still be acknowledged."""
+        self.is_leaving = True
+        self.lanes.revoke([self.queue])
+
+    def reset(self, offset: int) -> None:
+        """Continue at another offset, as soon as this member has the lock."""
+        self._reset_offset = offset
+        self._discard_position()
+
+    def synchronize(self, session: GroupSession) -> None:
+        """Follow the broker's offset if it is new or was changed, and otherwise commit."""
+        try:
+            self._synchronize(session)
+        except RequestRejectedError as error:
+            self.offset_obstacle.report(error)
+        else:
+            self.offset_obstacle.clear()
+        self._synchronized_at = time.monotonic()
+
+    def pull_if_due(self, session: GroupSession) -> None:
+        """Send a pull request, unless one is open or the lane is full."""
+        now = time.monotonic()
+        if now < self._pull_at or self.position is None or self.position.is_full or self.is_leaving:
+            return
+        if self.pull_id is not None:
+            self.pull_obstacle.report(TimeoutError("no response to PULL_MESSAGE"))
+        # After an error, ask for an immediate response, so that the recovery shows at once.
+        waits = not self.pull_obstacle.error
+        self.pull_id = session.start_pull(self.queue, self.position.pulled.offset, waits=waits)
+        self._pull_at = now + _PULL_TIMEOUT_SECONDS
+
+    def receive(self, response: Response) -> None:
+        """Process the response to the open pull request. An invalid one changes no offset."""
+        self.pull_id = None
+        self._pull_at = -math.inf
+        try:
+            self._receive(response)
+        except (RequestRejectedError, ValueError) as error:
+            self.pull_obstacle.report(error)
+            self._pull_at = time.monotonic() + _RETRY_SECONDS
+        else:
+            self.pull_obstacle.clear()
+
+    def _discard_position(self) -> None:
+        if self.position is not None:
+            self.position = None
+            self.lanes.revoke([self.queue])
+        self.pull_id = None
+        self._pull_at = -math.inf
+        self._synchronized_at = -math.inf
+
+    def _synchronize(self, session: GroupSession) -> None:
+        if self._reset_offset is not None and self.is_locked:
+            session.commit(self.queue, self._reset_offset)
+            self._log_reset(self._reset_offset)
+            self._reset_offset = None
+        # RocketMQ 5 announces a reset to only one pull request. That may be a former owner's, and
+        # a full lane sends none, so the stored offset is checked as well.
+        stored = session.stored_offset(self.queue)
+        if self.position is None:
+            # Startup stored an offset for every queue that it found, so one without is new.
+            self._start_at(stored or 0)
+        elif stored is not None and stored != self._stored_offset:
+            self._log_reset(stored)
+            self._start_at(stored)
+        elif self.is_locked:
+            offset = self.position.committable_offset
+            # RocketMQ 4 can report a missing offset as 0, and refuses resets until it has one.
+            if offset != stored or not self._has_committed:
+                session.commit(self.queue, offset)
+                self._stored_offset = offset
+                self._has_committed = True
+
+    def _start_at(self, offset: int) -> None:
+        self._discard_position()
+        self._stored_offset = offset
+        self.position = _Position(_Progress(offset), _Progress(offset))
+        _logger.debug("consumer of %s reads %s from offset %d", self.group, self.queue, offset)
+
+    def _log_reset(self, offset: int) -> None:
+        _logger.warning("consumer of %s: %s was reset to offset %d", self.group, self.queue, offset)
+
+    def _receive(self, response: Response) -> None:
+        if response.code != ResponseCode.SUCCESS and response.code not in NO_MESSAGES:
+            raise RequestRejectedError(RequestCode.PULL_MESSAGE, response)
+        next_offset = offset_in(response, "nextBeginOffset")
+        if response.code == ResponseCode.PULL_OFFSET_MOVED and response.remark == _RESET_REMARK:
+            self.reset(next_offset)
+        elif self.position is None or self.is_leaving:
+            return
+        elif response.code == ResponseCode.SUCCESS:
+            offsets = range(self.position.pulled.offset, next_offset)
+            self._add(self.position, _valid_messages(response.body, offsets))
+        else:
+            self._follow(self.position, response, next_offset)
+
+    def _add(self, position: _Position, stored_messages: list[StoredMessage]) -> None:
+        batch: list[InboundMessage[PulledMessage]] = []
+        for stored in stored_messages:
+            if stored.offset > position.pulled.offset:
+                self._skip_expired(position, stored.offset)
+            message = pulled(stored, self.queue)
+            position.pulled.add(message)
+            raw = PulledMessage(message, self, position)
+            entry = inbound(without_terminator(message), raw, uncut=message)
+            if entry.lane != self.queue:  # a message of the retry topic names its original topic
+                entry = attrs.evolve(entry, lane=self.queue)
+            batch.append(entry)
+        self.lanes.add(batch)
+
+    def _follow(self, position: _Position, response: Response, next_offset: int) -> None:
+        """Process a response without messages."""
+        offset = position.pulled.offset
+        if next_offset > offset and response.remark in _EXPIRY_REMARKS:
+            self._skip_expired(position, next_offset)
+        elif next_offset < offset and response.code == ResponseCode.PULL_OFFSET_MOVED:
+            _logger.error(
+                "consumer of %s: offset %d is beyond the end of %s, so the broker has lost "
+                "messages or the topic was recreated. Continuing at offset %d; to receive what was "
+                "published since, run `mqadmin resetOffsetByTime` with the time of that incident",
+                self.group,
+                offset,
+                self.queue,
+                next_offset,
+            )
+            self.reset(next_offset)
+        elif next_offset != offset or response.code != ResponseCode.PULL_NOT_FOUND:
+            raise ValueError(f"unexpected response at offset {offset} ({response.error})")
+
+    def _skip_expired(self, position: _Position, next_offset: int) -> None:
+        _logger.error(
+            "consumer of %s: %d message(s) of %s expired unread (offsets %d to %d); resend them "
+            "from their publisher, and consider raising the broker's fileReservedTime",
+            self.group,
+            next_offset - position.pulled.offset,
+            self.queue,
+            position.pulled.offset,
+            next_offset - 1,
+        )
+        position.pulled.offset = next_offset
+
+
+def _valid_messages(records: bytes, offsets: range) -> list[StoredMessage]:
+    """Decode a response's messages, or raise ``ValueError`` unless they ascend within offsets."""
+    messages = []
+    size_bytes = 0
+    for message in decode_messages(records):
+        if message.offset not in offsets:
+            raise ValueError(f"expected an offset in {offsets}, got {message.offset}")
+        offsets = range(message.offset + 1, offsets.stop)
+        messages.append(message)
+        size_bytes += len(message.body)
+        if size_bytes >= _PREFETCH_BYTES:  # after decompression; the rest is pulled again
+            break
+    if not messages:
+        raise ValueError("expected messages, got an empty response")
+    return messages

@@ -1,0 +1,10 @@
+"""LZ4 and Zstandard bodies."""
+
+import pytest
+
+from tests.adapters.rocketmq.compressed_messages import CompressedMessageTests
+
+
+@pytest.mark.service("rocketmq")
+class TestRocketMq(CompressedMessageTests):
+    over = "rocketmq"
