@@ -138,9 +138,13 @@ def _mariadb_answers() -> bool:
 
 
 def _rocketmq_answers() -> bool:
-    """Check for the native client library, then connect to the first registered broker."""
-    if rocketmq_library() is None and ctypes.util.find_library("rocketmq") is None:
-        return False
+    """Check for the native client library and a broker."""
+    has_library = rocketmq_library() is not None or ctypes.util.find_library("rocketmq") is not None
+    return has_library and _rocketmq_broker_answers()
+
+
+def _rocketmq_broker_answers() -> bool:
+    """Connect to the first registered broker."""
     get_broker_cluster_info = 106
     header = json.dumps(
         {"code": get_broker_cluster_info, "language": "JAVA", "version": 0, "opaque": 1, "flag": 0}
@@ -197,6 +201,7 @@ _SERVER_PROBES: dict[str, Callable[[], bool]] = {
     "postgresql": _postgresql_answers,
     "mariadb": _mariadb_answers,
     "rocketmq": _rocketmq_answers,
+    "rocketmq-broker": _rocketmq_broker_answers,
     "rocketmq-grpc": _rocketmq_grpc_answers,
     "kafka": _kafka_answers,
     "rabbitmq": _rabbitmq_answers,

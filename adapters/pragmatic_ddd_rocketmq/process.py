@@ -24,6 +24,7 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 import attrs
 
+from pragmatic_ddd.application.process import call_at_exit
 from pragmatic_ddd_rocketmq.errors import RocketMqStartError
 
 _logger = logging.getLogger(__name__)
@@ -134,7 +135,7 @@ class _Process:
 
 
 _process = _Process()
-_builtin_consumers: dict[RunningClient, int] = {}  # with the id of the process that started each
+_builtin_consumers: set[RunningClient] = set()
 
 
 def reject_after_fork() -> None:
@@ -166,15 +167,13 @@ def unregister_client(client: RunningClient) -> None:
 
 def close_at_exit(consumer: RunningClient) -> None:
     """Register a built-in consumer. Unlike a native client, it restricts neither fork nor exit."""
-    _builtin_consumers[consumer] = os.getpid()
-    # The last function runs first, so handlers can still use the producer.
-    atexit.unregister(_end_builtin_consumers)
-    atexit.register(_end_builtin_consumers)
+    _builtin_consumers.add(consumer)
+    call_at_exit(consumer.end)
 
 
 def forget_at_exit(consumer: RunningClient) -> None:
     """Forget a built-in consumer that was closed."""
-    _builtin_consumers.pop(consumer, None)
+    _builtin_consumers.discard(consumer)
 
 
 def leave_process(status: int = 0) -> NoReturn:
@@ -216,14 +215,9 @@ def _end_process() -> None:
     os._exit(1)
 
 
-def _end_builtin_consumers() -> None:
-    for consumer, pid in list(_builtin_consumers.items()):
-        if pid == os.getpid():
-            consumer.end()
-
-
 def _end_clients() -> None:
-    _end_builtin_consumers()
+    for consumer in list(_builtin_consumers):
+        consumer.end()
     if _process.pid != os.getpid():  # a forked child: the clients are its parent's
         return
     with _process.lock:

@@ -58,12 +58,13 @@ def consumer_library(config: RocketMqConfig) -> NativeLibrary:
 
 def consumer_defects(library: NativeLibrary) -> Finding:
     """Return the warning about the native consumer."""
-    affected = "not this build" if library.has_consumer_fixes else "including this build"
+    affected = "is newer" if library.has_consumer_fixes else "is one of them"
     problem = (
         f"librocketmq can lose or reorder events ({library.version_text}). It gives a queue to "
         "another worker while its handler still runs. One LZ4 or Zstandard message aborts the "
-        f"process, again after each restart. Releases up to 2.2.0 ({affected}) also acknowledge "
-        "an event during a slow handler, so a crash loses it, and can stall after a rebalance"
+        "process, again after each restart. Releases up to 2.2.0 also acknowledge "
+        "an event during a slow handler, so a crash loses it, and can stall after a rebalance. "
+        f"This build {affected}"
     )
     return Finding(
         check="subscribers", severity=Severity.WARNING, problem=problem, fix=_USE_BUILTIN_CONSUMER

@@ -122,7 +122,7 @@ class OutgoingMessage:
         properties: The user properties. Empty values are omitted.
         deliver_at: The delivery time of a delayed message.
         allow_nul: Whether the body may contain NUL bytes, as a dead letter's may.
-        is_foreign: Whether the topic may have type NORMAL. The message group is then omitted.
+        allow_normal_topic: Whether the topic may have type NORMAL, which takes no message group.
     """
 
     topic: str
@@ -133,7 +133,7 @@ class OutgoingMessage:
     properties: Mapping[str, str] = attrs.field(factory=dict)
     deliver_at: dt.datetime | None = None
     allow_nul: bool = False
-    is_foreign: bool = False
+    allow_normal_topic: bool = False
 
     def __attrs_post_init__(self) -> None:
         checked_topic(self.topic)
@@ -269,7 +269,7 @@ def foreign_copy(message: OutboxMessage, topic: str, body: bytes) -> OutgoingMes
         message_group=message_group(message.aggregate_id),
         key=SEPARATORS.sub("_", message.aggregate_id),
         tag=tag_of(message.event_type),
-        is_foreign=True,
+        allow_normal_topic=True,
     )
 
 
@@ -285,7 +285,7 @@ def redrive_copy(
         topic=parts.topic,
         body=parts.body,
         allow_nul=is_foreign(letter),
-        is_foreign=not is_delayed,  # a CloudEvent can also come from a topic of type NORMAL
+        allow_normal_topic=not is_delayed,  # a CloudEvent can also come from a topic of type NORMAL
         message_group=None if is_delayed else message_group(parts.sharding_key),
         key=parts.key,
         tag=parts.tag,

@@ -299,7 +299,7 @@ class Producer:
         library = self.connection.library
         request = send_request(library, message, self.connection.namespace)
         group = message.message_group
-        if message.is_foreign and not routes.is_fifo(message.topic):
+        if message.allow_normal_topic and not routes.is_fifo(message.topic):
             system, group = request.messages[0].system_properties, None
             system.message_type = library.protocol.MessageType.NORMAL
             system.ClearField("message_group")

@@ -86,13 +86,15 @@ class Connection:
         self._socket.settimeout(timeout_seconds)
         chunk = self._socket.recv(_READ_BYTES)
         if not chunk:
-            raise ConnectionResetError("the connection was closed during the response")
+            raise ConnectionResetError("the server closed the connection")
         self._received += chunk
 
     def _next_frame(self) -> Response | None:
         size = int.from_bytes(self._received[:4])
         if size > MAX_FRAME_BYTES:
-            raise ValueError(NOT_ROCKETMQ)
+            raise ValueError(
+                f"a frame of {size} bytes exceeds the limit of {MAX_FRAME_BYTES}, or {NOT_ROCKETMQ}"
+            )
         end = 4 + size
         if len(self._received) < end:
             return None

@@ -148,7 +148,7 @@ class ClusterCheck:
         if template is None:
             yield _error("topics", f"topic {topic} does not exist, or its broker is down", fix)
         elif topic in self.event_topics:
-            effect = "the first send creates it, and consumers may take 30 s to find it"
+            effect = "check its name; consumers are not ready until the first send creates it"
             if len(template.masters) > 1:
                 effect = "several brokers would create it at different times, which reorders events"
             yield _warning("topics", f"topic {topic} does not exist: {effect}", fix)

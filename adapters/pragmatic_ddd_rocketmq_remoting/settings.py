@@ -20,6 +20,7 @@ GROUP_OPTIONS: Final = f"-o true -r {GROUP_RETRY_LIMIT}"  # for mqadmin updateSu
 _LOW_RETRY_LIMIT = 1000
 _MAX_DURATION = dt.timedelta(minutes=10)
 _MAX_GROUP_LENGTH = MAX_TOPIC_LENGTH - len(DEAD_LETTER_SUFFIX)
+_GROUP = re.compile(r"([a-zA-Z0-9_-]+%)?[a-zA-Z0-9_-]+")
 _NAME = re.compile(r"[a-zA-Z0-9_-]*")
 
 is_send_timeout: Final = between(dt.timedelta(milliseconds=1), _MAX_DURATION)
@@ -34,10 +35,10 @@ def is_group(_: object, attribute: "attrs.Attribute[Any]", value: str | None) ->
     if value is None:
         return
     check_type(attribute.name, value, str)
-    if not 0 < len(value) <= _MAX_GROUP_LENGTH or not _NAME.fullmatch(value):
+    if not 0 < len(value) <= _MAX_GROUP_LENGTH or not _GROUP.fullmatch(value):
         raise ValueError(
             f"{attribute.name} = {safe_repr(value)}: must be 1 to {_MAX_GROUP_LENGTH} letters, "
-            f"digits, '_' or '-'"
+            f"digits, '_' or '-', with an optional prefix '<namespace>%'"
         )
 
 

@@ -11,9 +11,10 @@ import attrs
 
 from pragmatic_ddd.application.health import ComponentHealth
 from pragmatic_ddd.ports.consumer import ILanes
+from pragmatic_ddd_rocketmq.messages import RETRY_PREFIX
 from pragmatic_ddd_rocketmq.pull.allocation import allocated_queues
 from pragmatic_ddd_rocketmq.pull.channel import Channel
-from pragmatic_ddd_rocketmq.pull.obstacle import Obstacle
+from pragmatic_ddd_rocketmq.pull.error_state import ErrorState
 from pragmatic_ddd_rocketmq.pull.queue_reader import COMMIT_SECONDS, PulledMessage, QueueReader
 from pragmatic_ddd_rocketmq.pull.session import (
     GroupSession,
@@ -37,6 +38,7 @@ _RECONNECT_SECONDS = 0.5
 _RELOCK_SECONDS = 5.0
 _LONG_LOCK_WAIT_SECONDS = 10.0
 _REMINDER_SECONDS = 60.0
+_UNLOCK_BATCH_SIZE = 16
 
 
 @attrs.define(eq=False, kw_only=True)
@@ -51,7 +53,7 @@ class BrokerReader:
         queue_counts: The number of readable queues, by topic and broker name. The source replaces
             it, and empties it when this broker has left the routes.
         may_have_restarted: Whether the broker may have just forgotten its locks.
-        obstacle: Why the broker cannot be used.
+        state: Why the broker cannot be used.
         has_tried: Set when the first attempt to join has succeeded or failed.
         has_ended: Whether ``run`` has returned.
     """
@@ -62,7 +64,7 @@ class BrokerReader:
     broker: Broker
     queue_counts: Mapping[str, Mapping[str, int]]
     may_have_restarted: bool
-    obstacle: Obstacle = attrs.field(init=False)
+    state: ErrorState = attrs.field(init=False)
     has_tried: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
     has_ended: bool = attrs.field(default=False, init=False)
     _readers: dict[QueueName, QueueReader] = attrs.field(factory=dict, init=False, repr=False)
@@ -71,11 +73,12 @@ class BrokerReader:
     _heartbeat_at: float = attrs.field(default=-math.inf, init=False)
     _rebalance_at: float = attrs.field(default=-math.inf, init=False)
     _report_wait_at: float = attrs.field(default=-math.inf, init=False)
+    _reported_queues: list[QueueName] = attrs.field(factory=list, init=False, repr=False)
     _is_closed: bool = attrs.field(default=False, init=False)
     _is_abandoned: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.obstacle = Obstacle(self.member.group, f"use {self.broker}")
+        self.state = ErrorState(self.member.group, f"use {self.broker}")
 
     @property
     def has_left(self) -> bool:
@@ -88,8 +91,14 @@ class BrokerReader:
     def awaited_queues(self) -> int:
         """The number of this member's queues that another member has kept locked for a while."""
         threshold = time.monotonic() - _LONG_LOCK_WAIT_SECONDS
-        refusals = [reader.refused_since for reader in list(self._readers.values())]
-        return sum(since is not None and since <= threshold for since in refusals)
+        wait_starts = [reader.lock_wait_since for reader in self._event_readers]
+        return sum(since is not None and since <= threshold for since in wait_starts)
+
+    @property
+    def _event_readers(self) -> list[QueueReader]:
+        """The readers without that of the retry topic, which users do not expect in reports."""
+        readers = list(self._readers.values())
+        return [reader for reader in readers if not reader.queue.topic.startswith(RETRY_PREFIX)]
 
     @property
     def _is_needed(self) -> bool:
@@ -97,14 +106,14 @@ class BrokerReader:
 
     def check_health(self) -> ComponentHealth:
         """Return the state, without a request."""
-        obstacles = [self.obstacle]
+        states = [self.state]
         for reader in list(self._readers.values()):
-            obstacles += [reader.pull_obstacle, reader.offset_obstacle]
-        if any(obstacle.is_denied for obstacle in obstacles):
+            states += [reader.pull_state, reader.offset_state]
+        if any(state.is_denied for state in states):
             return ComponentHealth.not_ready("a broker denies access")
-        if self.obstacle.error or not self.has_tried.is_set():
+        if self.state.error or not self.has_tried.is_set():
             return ComponentHealth.not_ready("a broker is unreachable or rejects the group")
-        if any(obstacle.error for obstacle in obstacles):
+        if any(state.error for state in states):
             return ComponentHealth.not_ready("a queue cannot be read; see the log")
         return ComponentHealth.ready()
 
@@ -136,10 +145,10 @@ class BrokerReader:
                     self._channel = channel
                     self._consume(GroupSession(self.member, channel))
             except (OSError, ValueError, RequestRejectedError) as error:
-                self.obstacle.report(error)
+                self.state.report(error)
             except Exception as error:
                 _logger.exception("consumer of %s: unexpected error", self.member.group)
-                self.obstacle.report(error)
+                self.state.report(error)
             self._forget_session()
             self.has_tried.set()
             has_handlers = any(map(self.lanes.is_running, self._readers))
@@ -170,7 +179,7 @@ class BrokerReader:
             if must_leave:  # after the handover, so that the others find the queues unlocked
                 session.leave()
                 self._joined_at = None
-            self.obstacle.clear()
+            self.state.clear()
             self.has_tried.set()
             if not is_needed and not any(reader.is_locked for reader in self._readers.values()):
                 return
@@ -203,7 +212,9 @@ class BrokerReader:
         if self._is_closed:
             readers = []
         elif self.may_have_restarted:
-            readers = [reader for reader in self._readers.values() if reader.refused_since is None]
+            readers = [
+                reader for reader in self._readers.values() if reader.lock_wait_since is None
+            ]
         else:
             for queue in sorted(share - self._readers.keys()):
                 self._readers[queue] = QueueReader(
@@ -216,7 +227,15 @@ class BrokerReader:
             reader.record_lock(is_granted=reader.queue in granted, requested_at=requested_at)
         interval = _REBALANCE_SECONDS if share <= granted else _LOCK_POLL_SECONDS
         self._rebalance_at = requested_at + interval
+        self._report_queues()
         self._report_lock_wait()
+
+    def _report_queues(self) -> None:
+        queues = sorted(reader.queue for reader in self._event_readers if reader.is_locked)
+        if queues != self._reported_queues:
+            self._reported_queues = queues
+            names = ", ".join(f"{queue.topic}/{queue.number}" for queue in queues) or "no queue"
+            _logger.info("consumer of %s holds %s on %s", self.member.group, names, self.broker)
 
     def _report_lock_wait(self) -> None:
         if time.monotonic() >= self._report_wait_at and (count := self.awaited_queues):
@@ -231,17 +250,15 @@ class BrokerReader:
 
     def _hand_over(self, session: GroupSession) -> None:
         """Commit and unlock the leaving queues whose handlers have ended."""
-        queues = [
-            queue
-            for queue, reader in self._readers.items()
-            if reader.is_leaving and not self.lanes.is_running(queue)
-        ]
-        for queue in queues:
-            self._readers[queue].synchronize(session)
-        session.unlock(queues)
-        for queue in queues:
-            del self._readers[queue]
-            self._rebalance_at = -math.inf  # it may be in the share again
+        leaving = [reader for reader in self._readers.values() if reader.is_leaving]
+        # In parts, so that a process that exits meanwhile does not leave all queues locked.
+        for start in range(0, len(leaving), _UNLOCK_BATCH_SIZE):
+            part = leaving[start : start + _UNLOCK_BATCH_SIZE]
+            queues = [reader.queue for reader in part if reader.finish(session)]
+            session.unlock(queues)
+            for queue in queues:
+                del self._readers[queue]
+                self._rebalance_at = -math.inf  # it may be in the share again
 
     def _wait_seconds(self) -> float:
         if any(reader.is_leaving for reader in self._readers.values()):
@@ -268,6 +285,11 @@ class BrokerReader:
                 if queue in self._readers:
                     self._readers[queue].reset(offset)
         elif request.code == RequestCode.GET_CONSUMER_RUNNING_INFO:
-            session.send_running_info(request)
+            offsets = {
+                queue: reader.position.committable_offset
+                for queue, reader in self._readers.items()
+                if reader.position is not None
+            }
+            session.send_running_info(request, offsets)
         else:
             session.channel.respond(request, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)

@@ -1,6 +1,7 @@
 """Runs the pull source on the consumer engine, until a shutdown or the end of the process."""
 
 import datetime as dt
+import os
 
 import attrs
 
@@ -29,6 +30,7 @@ class BuiltinConsumer:
     threads: int
     shutdown_timeout: dt.timedelta
     is_running: bool = attrs.field(default=False, init=False)
+    _pid: int = attrs.field(factory=os.getpid, init=False)
     _engine: ConsumerEngine[PulledMessage] = attrs.field(init=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -63,4 +65,5 @@ class BuiltinConsumer:
 
     def end(self) -> None:
         """Close at process exit, or the next consumer would wait a minute for the locks."""
-        self.close(within=self.shutdown_timeout)
+        if self._pid == os.getpid():
+            self.close(within=self.shutdown_timeout)

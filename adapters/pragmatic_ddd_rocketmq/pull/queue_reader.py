@@ -20,7 +20,7 @@ import attrs
 
 from pragmatic_ddd.ports.consumer import ILanes, InboundMessage
 from pragmatic_ddd_rocketmq.messages import pulled, without_terminator
-from pragmatic_ddd_rocketmq.pull.obstacle import Obstacle
+from pragmatic_ddd_rocketmq.pull.error_state import ErrorState
 from pragmatic_ddd_rocketmq.pull.session import (
     LONG_POLL_SECONDS,
     GroupSession,
@@ -44,6 +44,7 @@ _LOCK_TRUST_SECONDS = 30.0  # as in Java's client; the broker keeps a lock for 6
 _RESET_CHECK_SECONDS = 5.0
 _PULL_TIMEOUT_SECONDS = LONG_POLL_SECONDS + 15.0
 _RETRY_SECONDS = 1.0
+_FINAL_COMMIT_SECONDS = 3.0
 _PREFETCH_MESSAGES = 256
 _PREFETCH_BYTES = 1024 * 1024
 _RESET_REMARK = "OFFSET_RESET"
@@ -52,7 +53,7 @@ _EXPIRY_REMARKS = frozenset(
 )
 
 
-@attrs.define(eq=False)
+@attrs.define
 class _Progress:
     """A count of messages and their bytes, and the offset that follows them."""
 
@@ -124,9 +125,9 @@ class QueueReader:
         position: The progress, or ``None`` until the offset has been read under the lock.
         pull_id: The id of the open pull request, if any.
         is_leaving: Whether the queue is being handed over.
-        refused_since: Since when another member has held the lock, or ``None``.
-        pull_obstacle: Why messages cannot be pulled.
-        offset_obstacle: Why the offset cannot be read or committed.
+        lock_wait_since: Since when another member has held the lock, or ``None``.
+        pull_state: Why messages cannot be pulled.
+        offset_state: Why the offset cannot be read or committed.
     """
 
     group: str
@@ -136,19 +137,20 @@ class QueueReader:
     position: _Position | None = attrs.field(default=None, init=False)
     pull_id: int | None = attrs.field(default=None, init=False)
     is_leaving: bool = attrs.field(default=False, init=False)
-    refused_since: float | None = attrs.field(default=None, init=False)
-    pull_obstacle: Obstacle = attrs.field(init=False)
-    offset_obstacle: Obstacle = attrs.field(init=False)
+    lock_wait_since: float | None = attrs.field(default=None, init=False)
+    pull_state: ErrorState = attrs.field(init=False)
+    offset_state: ErrorState = attrs.field(init=False)
     _locked_until: float = attrs.field(default=-math.inf, init=False)
     _pull_at: float = attrs.field(default=-math.inf, init=False)
     _synchronized_at: float = attrs.field(default=-math.inf, init=False)
     _stored_offset: int | None = attrs.field(default=None, init=False)
     _reset_offset: int | None = attrs.field(default=None, init=False)
+    _final_commit_deadline: float = attrs.field(default=math.inf, init=False)
     _has_committed: bool = attrs.field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.pull_obstacle = Obstacle(self.group, f"read {self.queue}")
-        self.offset_obstacle = Obstacle(self.group, f"read or commit the offset of {self.queue}")
+        self.pull_state = ErrorState(self.group, f"read {self.queue}")
+        self.offset_state = ErrorState(self.group, f"read or commit the offset of {self.queue}")
 
     @property
     def is_locked(self) -> bool:
@@ -158,13 +160,16 @@ class QueueReader:
     @property
     def is_synchronization_due(self) -> bool:
         """Whether it is time to call ``synchronize``."""
-        is_committed = (
+        interval = _RESET_CHECK_SECONDS if self._is_committed else COMMIT_SECONDS
+        return self.is_locked and time.monotonic() >= self._synchronized_at + interval
+
+    @property
+    def _is_committed(self) -> bool:
+        return (
             self._has_committed
             and self.position is not None
             and self.position.committable_offset == self._stored_offset
         )
-        interval = _RESET_CHECK_SECONDS if is_committed else COMMIT_SECONDS
-        return self.is_locked and time.monotonic() >= self._synchronized_at + interval
 
     def record_lock(self, *, is_granted: bool, requested_at: float) -> None:
         """Record the response to a lock request."""
@@ -172,9 +177,11 @@ class QueueReader:
             self.distrust_lock()
         if is_granted:
             self._locked_until = requested_at + _LOCK_TRUST_SECONDS
-            self.refused_since = None
-        elif self.refused_since is None:
-            self.refused_since = requested_at
+            self.lock_wait_since = None
+        elif self.lock_wait_since is None:
+            self.lock_wait_since = requested_at
+            self.pull_state.clear()
+            self.offset_state.clear()
 
     def distrust_lock(self) -> None:
         """Start no handler and commit nothing until the lock is granted again."""
@@ -186,6 +193,22 @@ class QueueReader:
         self.is_leaving = True
         self.lanes.revoke([self.queue])
 
+    def finish(self, session: GroupSession) -> bool:
+        """Make the last commit of a leaving queue, and return whether it may be unlocked."""
+        if self.lanes.is_running(self.queue):
+            return False
+        if self._is_committed or not self.is_locked:
+            return True
+        self.synchronize(session)
+        if not self.offset_state.error:
+            return True
+        now = time.monotonic()
+        self._final_commit_deadline = min(self._final_commit_deadline, now + _FINAL_COMMIT_SECONDS)
+        if now < self._final_commit_deadline:
+            return False
+        _logger.warning("%s; its latest messages will be redelivered", str(self.offset_state))
+        return True
+
     def reset(self, offset: int) -> None:
         """Continue at another offset, as soon as this member has the lock."""
         self._reset_offset = offset
@@ -196,9 +219,9 @@ class QueueReader:
         try:
             self._synchronize(session)
         except RequestRejectedError as error:
-            self.offset_obstacle.report(error)
+            self.offset_state.report(error)
         else:
-            self.offset_obstacle.clear()
+            self.offset_state.clear()
         self._synchronized_at = time.monotonic()
 
     def pull_if_due(self, session: GroupSession) -> None:
@@ -207,9 +230,9 @@ class QueueReader:
         if now < self._pull_at or self.position is None or self.position.is_full or self.is_leaving:
             return
         if self.pull_id is not None:
-            self.pull_obstacle.report(TimeoutError("no response to PULL_MESSAGE"))
+            self.pull_state.report(TimeoutError("no response to PULL_MESSAGE"))
         # After an error, ask for an immediate response, so that the recovery shows at once.
-        waits = not self.pull_obstacle.error
+        waits = not self.pull_state.error
         self.pull_id = session.start_pull(self.queue, self.position.pulled.offset, waits=waits)
         self._pull_at = now + _PULL_TIMEOUT_SECONDS
 
@@ -220,10 +243,10 @@ class QueueReader:
         try:
             self._receive(response)
         except (RequestRejectedError, ValueError) as error:
-            self.pull_obstacle.report(error)
+            self.pull_state.report(error)
             self._pull_at = time.monotonic() + _RETRY_SECONDS
         else:
-            self.pull_obstacle.clear()
+            self.pull_state.clear()
 
     def _discard_position(self) -> None:
         if self.position is not None:
@@ -247,9 +270,17 @@ class QueueReader:
         elif stored is not None and stored != self._stored_offset:
             self._log_reset(stored)
             self._start_at(stored)
+        elif stored is None and self._has_committed:
+            _logger.error(
+                "consumer of %s: the broker no longer has the group's offset in %s, so the topic "
+                "or the group was deleted; continuing at the first message",
+                self.group,
+                self.queue,
+            )
+            self._start_at(0)
         elif self.is_locked:
             offset = self.position.committable_offset
-            # RocketMQ 4 can report a missing offset as 0, and refuses resets until it has one.
+            # RocketMQ 4 can report a missing offset as 0, and rejects resets until it has one.
             if offset != stored or not self._has_committed:
                 session.commit(self.queue, offset)
                 self._stored_offset = offset
@@ -258,6 +289,7 @@ class QueueReader:
     def _start_at(self, offset: int) -> None:
         self._discard_position()
         self._stored_offset = offset
+        self._has_committed = False
         self.position = _Position(_Progress(offset), _Progress(offset))
         _logger.debug("consumer of %s reads %s from offset %d", self.group, self.queue, offset)
 
@@ -269,7 +301,11 @@ class QueueReader:
             raise RequestRejectedError(RequestCode.PULL_MESSAGE, response)
         next_offset = offset_in(response, "nextBeginOffset")
         if response.code == ResponseCode.PULL_OFFSET_MOVED and response.remark == _RESET_REMARK:
-            self.reset(next_offset)
+            is_applied = self.position is not None and self.position.pulled == _Progress(
+                next_offset
+            )
+            if not is_applied:
+                self.reset(next_offset)
         elif self.position is None or self.is_leaving:
             return
         elif response.code == ResponseCode.SUCCESS:
@@ -313,8 +349,8 @@ class QueueReader:
 
     def _skip_expired(self, position: _Position, next_offset: int) -> None:
         _logger.error(
-            "consumer of %s: %d message(s) of %s expired unread (offsets %d to %d); resend them "
-            "from their publisher, and consider raising the broker's fileReservedTime",
+            "consumer of %s: %d message(s) of %s expired unread (offsets %d to %d); if the group "
+            "needs them, resend them from their publisher and raise the broker's fileReservedTime",
             self.group,
             next_offset - position.pulled.offset,
             self.queue,

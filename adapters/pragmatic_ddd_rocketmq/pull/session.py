@@ -40,9 +40,9 @@ class RequestRejectedError(Exception):
                 "; check rocketmq.access-key, rocketmq.secret-key and the account's SUB "
                 "permission for the topics and the group"
             )
-        elif (
+        elif response.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST or (
             request is RequestCode.GET_CONSUMER_LIST_BY_GROUP
-            or response.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
+            and response.code != ResponseCode.SYSTEM_BUSY
         ):
             advice = "; if the group does not exist, run `pragmatic-ddd topics create`"
         verb = "denied" if response.is_denied else "rejected"
@@ -124,21 +124,23 @@ class GroupSession:
         fields = pull_fields(self.member.group, offset, wait_seconds=wait_seconds)
         return self.channel.send(RequestCode.PULL_MESSAGE, _queue_fields(queue) | fields)
 
-    def send_running_info(self, request: Response) -> None:
-        """Respond with what ``mqadmin consumerStatus`` requires."""
+    def send_running_info(self, request: Response, offsets: Mapping[QueueName, int]) -> None:
+        """Tell ``mqadmin`` which queues of this broker the member reads, and their offsets."""
         properties = {
             "PROP_CONSUMEORDERLY": "true",
             "PROP_CONSUME_TYPE": _CONSUME_TYPE,
             "PROP_CONSUMER_START_TIMESTAMP": str(self.member.started_at_ms),
         }
-        body = json.dumps({"properties": properties}).encode()
-        self.channel.respond(request, ResponseCode.SUCCESS, body)
+        # This is not JSON, because the keys of the table are objects.
+        table = ",".join(
+            f'{json.dumps(_queue_entry(queue))}:{{"locked":true,"commitOffset":{offset}}}'
+            for queue, offset in offsets.items()
+        )
+        body = f'{{"mqTable":{{{table}}},"properties":{json.dumps(properties)}}}'
+        self.channel.respond(request, ResponseCode.SUCCESS, body.encode())
 
     def _lock_body(self, queues: Collection[QueueName]) -> dict[str, object]:
-        entries = [
-            {"topic": queue.topic, "brokerName": queue.broker, "queueId": queue.number}
-            for queue in queues
-        ]
+        entries = [_queue_entry(queue) for queue in queues]
         return {"consumerGroup": self.member.group, "clientId": self.member.id, "mqSet": entries}
 
     def _call(
@@ -178,6 +180,10 @@ def _offset(text: str) -> int:
 
 def _queue_fields(queue: QueueName) -> dict[str, str]:
     return {"topic": queue.topic, "queueId": str(queue.number)}
+
+
+def _queue_entry(queue: QueueName) -> dict[str, object]:
+    return {"brokerName": queue.broker, "queueId": queue.number, "topic": queue.topic}
 
 
 def _queue_name(entry: object) -> QueueName:

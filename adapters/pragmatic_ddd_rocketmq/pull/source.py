@@ -19,10 +19,10 @@ from pragmatic_ddd_rocketmq.messages import RETRY_PREFIX
 from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
 from pragmatic_ddd_rocketmq.pull.allocation import new_member_id
 from pragmatic_ddd_rocketmq.pull.broker_reader import BrokerReader
-from pragmatic_ddd_rocketmq.pull.obstacle import Obstacle
+from pragmatic_ddd_rocketmq.pull.error_state import ErrorState
 from pragmatic_ddd_rocketmq.pull.queue_reader import PulledMessage
 from pragmatic_ddd_rocketmq.pull.session import Member
-from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError
+from pragmatic_ddd_rocketmq_remoting.client import Client, RemotingError, UnknownTopicError
 from pragmatic_ddd_rocketmq_remoting.events import ReceivedMessage
 from pragmatic_ddd_rocketmq_remoting.routes import Route
 
@@ -54,7 +54,8 @@ class PullSource:
     _member: Member = attrs.field(init=False)
     _lanes: ILanes[PulledMessage] = attrs.field(init=False, repr=False)
     _routes: dict[str, Route] = attrs.field(factory=dict, init=False)
-    _route_obstacles: dict[str, Obstacle] = attrs.field(factory=dict, init=False)
+    _route_states: dict[str, ErrorState] = attrs.field(factory=dict, init=False)
+    _has_name_server: bool = attrs.field(default=False, init=False)
     _readers: dict[str, BrokerReader] = attrs.field(factory=dict, init=False)
     _is_closed: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
 
@@ -63,7 +64,7 @@ class PullSource:
         topics = [*self.topics, RETRY_PREFIX + self.group]
         self._member = Member(id=new_member_id(topics), group=self.group, topics=topics)
         for topic in self.topics:
-            self._route_obstacles[topic] = Obstacle(self.group, f"look up topic {topic}")
+            self._route_states[topic] = ErrorState(self.group, f"look up topic {topic}")
         reset_in_child(self._abandon)
 
     @property
@@ -81,6 +82,8 @@ class PullSource:
         known_topics = [topic for topic in self.topics if topic in self._routes]
         risk = "a new group receives all earlier events there"
         store_initial_offsets(self.client, self.group, known_topics, risk=risk)
+        for topic in sorted(set(self.topics) - set(known_topics)):
+            _logger.info("%s starts without a route for topic %s, so %s", self.name, topic, risk)
         try:
             self._assign_brokers(may_have_restarted=False)
             self._wait_for_brokers()
@@ -120,11 +123,14 @@ class PullSource:
         for reader in self._readers.values():
             while not reader.has_left and time.monotonic() < deadline:
                 time.sleep(_POLL_SECONDS)
+        _logger.info("%s has stopped", self.name)
 
     def check_health(self) -> ComponentHealth:
         """Return the state, without a request. The detail is empty if all is well."""
         if any(topic not in self._routes for topic in self.topics):
-            return ComponentHealth.not_ready("a topic has no route")
+            if not self._has_name_server:
+                return ComponentHealth.not_ready("no name server can be used")
+            return ComponentHealth.not_ready("a topic does not exist, or its broker is down")
         routes = [self._routes[topic] for topic in self.topics]
         if any(route.down for route in routes):
             return ComponentHealth.not_ready("a broker is unreachable")
@@ -141,9 +147,9 @@ class PullSource:
         deadline = time.monotonic() + self.client.timeout_seconds
         for reader in self._readers.values():
             reader.has_tried.wait(max(0.0, deadline - time.monotonic()))
-        obstacles = [reader.obstacle for reader in self._readers.values()]
-        if obstacles and all(obstacle.is_denied for obstacle in obstacles):
-            raise RocketMqStartError(str(obstacles[0]))
+        states = [reader.state for reader in self._readers.values()]
+        if states and all(state.is_denied for state in states):
+            raise RocketMqStartError(str(states[0]))
 
     def _follow_routes(self) -> None:
         """Run in a thread of its own, because a name server that hangs would delay a shutdown."""
@@ -159,13 +165,14 @@ class PullSource:
 
     def _look_up_routes(self) -> None:
         """Keep the last route after an error, so that consuming outlasts a name server outage."""
-        for topic, obstacle in self._route_obstacles.items():
+        for topic, state in self._route_states.items():
             try:
                 self._routes[topic] = self.client.route(topic)
             except RemotingError as error:
-                obstacle.report(error)
+                self._has_name_server = isinstance(error, UnknownTopicError)
+                state.report(error)
             else:
-                obstacle.clear()
+                state.clear()
         if self._routes:
             retry_topic = RETRY_PREFIX + self.group
             with suppress(RemotingError):  # a broker creates it at the first heartbeat
@@ -176,7 +183,7 @@ class PullSource:
         queue_counts = {topic: route.read_queues for topic, route in routes.items()}
         # A route that could not be refreshed may have an old address, so the others override it.
         topics = [topic for topic in self.topics if topic in routes]
-        topics.sort(key=lambda topic: not self._route_obstacles[topic].error)
+        topics.sort(key=lambda topic: not self._route_states[topic].error)
         brokers = {broker.name: broker for topic in topics for broker in routes[topic].masters}
         for name, reader in list(self._readers.items()):
             if reader.has_ended:

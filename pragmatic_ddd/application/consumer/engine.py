@@ -211,6 +211,8 @@ class _SourceRunner(Generic[RawT]):
             return time.monotonic() + _NOT_HELD_SECONDS
         if len(batch) > 1:
             retry_at = self.processor.attempt_batch(batch)
+        elif (backoff_end := self._backoff_end(batch[0])) > time.monotonic():
+            return backoff_end  # redelivered early, as after a reconnection
         else:
             retry_at = self.processor.attempt(batch[0], self.source.dead_letter, self._holds)
         if retry_at is not None:
@@ -226,6 +228,10 @@ class _SourceRunner(Generic[RawT]):
             return time.monotonic() + ERROR_BACKOFF_SECONDS
         self.processor.settle(batch, expected_again=lost)
         return None
+
+    def _backoff_end(self, message: InboundMessage[RawT]) -> float:
+        failure = self.processor.redeliveries.failure_of(message.key)
+        return 0.0 if failure is None else failure.not_before
 
     def _holds(self, message: InboundMessage[RawT]) -> bool:
         return not self.lanes.is_revoked(message) and self.source.holds(message)

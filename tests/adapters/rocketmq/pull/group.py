@@ -24,7 +24,8 @@ def eventually(condition):
 class Handler:
     """Records the totals of its events, and blocks on some until ``resume`` is set."""
 
-    def __init__(self, blocks_on=()):
+    def __init__(self, blocks_on=(), fails_on=()):
+        self.fails_on = fails_on
         self.blocks_on = blocks_on
         self.begun = []
         self.handled = []
@@ -32,6 +33,8 @@ class Handler:
 
     def handle(self, event):
         self.begun.append(event.total)
+        if event.total in self.fails_on:
+            raise ValueError("out of stock")
         if event.total in self.blocks_on:
             self.resume.wait(120)
         self.handled.append(event.total)

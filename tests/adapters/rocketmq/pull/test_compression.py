@@ -5,6 +5,6 @@ import pytest
 from tests.adapters.rocketmq.compressed_messages import CompressedMessageTests
 
 
-@pytest.mark.service("rocketmq")
+@pytest.mark.service("rocketmq-broker")
 class TestRocketMq(CompressedMessageTests):
     over = "rocketmq"

@@ -127,7 +127,7 @@ def rewritten(frame, *, body=None, **changes):
     return _framed(_framed(header) + (frame[end:] if body is None else body))
 
 
-@pytest.mark.service("rocketmq")
+@pytest.mark.service("rocketmq-broker")
 def test_every_event_is_handled_once_after_invalid_responses_to_its_pull(group, caplog):
     faults = [
         lambda frame: _framed(frame[:-10]),

@@ -1,16 +1,21 @@
 """Only one member at a time handles a queue, and the next one continues where it stopped."""
 
 import datetime as dt
+import time
 
 import pytest
 
 from pragmatic_ddd_rocketmq.pull import broker_reader, queue_reader
+from pragmatic_ddd_rocketmq.pull.session import GroupSession, RequestRejectedError
+from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, Response, ResponseCode
 from tests.adapters.rocketmq import child
 from tests.adapters.rocketmq.pull.group import Handler, eventually
-from tests.services.rocketmq import broker_port
+from tests.adapters.rocketmq.pull.test_frames import a_reader
+from tests.adapters.rocketmq.stand_in import renaming_name_server
+from tests.services.rocketmq import broker_port, name_server_port
 from tests.tcp_gate import TcpGate
 
-pytestmark = pytest.mark.service("rocketmq")
+pytestmark = pytest.mark.service("rocketmq-broker")
 
 
 def waits_for_a_lock(member):
@@ -123,25 +128,121 @@ def test_after_a_broker_restart_the_former_holder_gets_its_lock_first(group, gat
     assert group.lock("holder")
 
 
-def a_worker(group, ending):
+def test_a_leaving_queue_keeps_its_lock_renewed_while_its_handler_runs(group, monkeypatch):
+    group.set_queue_count(2)
+    first = Handler(blocks_on=[0])
+    holder = group.join(first)
+    group.publish([0], queue=0)
+    group.publish([0], queue=1)
+    assert eventually(lambda: len(first.begun) == 2)
+    assert waits_for_a_lock(group.join(Handler()))
+    renewals = []
+    lock = GroupSession.lock
+
+    def record(session, queues):
+        granted = lock(session, queues)
+        if session.member is holder._consumer.source._member:
+            renewals.append({queue.number for queue in granted if queue.topic == group.topic})
+        return granted
+
+    monkeypatch.setattr(GroupSession, "lock", record)
+
+    assert eventually(lambda: len(renewals) >= 3)
+    assert renewals[:3] == [{0, 1}] * 3
+
+
+def test_a_rejected_final_commit_is_repeated_before_the_queue_is_unlocked(group, monkeypatch):
+    monkeypatch.setattr(queue_reader, "COMMIT_SECONDS", 600)
+    handler = Handler()
+    member = group.join(handler)
+    group.publish([0])
+    assert eventually(lambda: handler.handled)
+    rejections = [Response(ResponseCode.SYSTEM_BUSY, "busy", b"", {})] * 3
+    commit = GroupSession.commit
+
+    def reject_at_first(session, queue, offset):
+        if rejections:
+            raise RequestRejectedError(RequestCode.UPDATE_CONSUMER_OFFSET, rejections.pop())
+        commit(session, queue, offset)
+
+    monkeypatch.setattr(GroupSession, "commit", reject_at_first)
+
+    member.shutdown()
+
+    assert group.offsets() == [1]
+    assert group.lock("successor")
+
+
+def test_a_reconnection_does_not_shorten_the_backoff_of_a_failed_event(group, gate):
+    group.set_queue_count(2)
+    handler = Handler(fails_on=[0])
+    backoff = dt.timedelta(minutes=5)
+    group.join(
+        handler,
+        through=f"127.0.0.1:{gate.port}",
+        reconsume_backoff_base=backoff,
+        reconsume_backoff_cap=backoff,
+    )
+    group.publish([0])
+    assert eventually(lambda: handler.begun)
+
+    gate.cut()
+    group.publish([1], queue=1)
+
+    assert eventually(lambda: group.offsets() == [0, 1])
+    assert handler.begun == [0, 1]
+
+
+def test_a_member_follows_a_broker_to_its_new_address(group, gate):
+    real = ("127.0.0.1", name_server_port().number)
+    old_routes = renaming_name_server(real, broker_port().address, f"127.0.0.1:{gate.port}")
+    name_server = group.enter_context(TcpGate(group.enter_context(old_routes)))
+    handler = Handler()
+    group.join(handler, name_server=f"127.0.0.1:{name_server.port}")
+
+    with gate.shut():
+        name_server.server = real
+        group.publish([0])
+
+        assert eventually(lambda: handler.handled == [0])
+
+
+def test_an_expired_lock_that_is_granted_again_restarts_at_the_brokers_offset():
+    reader = a_reader(5)
+
+    reader.record_lock(is_granted=True, requested_at=time.monotonic())
+
+    assert reader.is_locked
+    assert reader.position is None
+
+
+def a_worker(group, main):
     return f"""
+import multiprocessing
 from pragmatic_ddd_rocketmq import leave_process
-def start(group):
+def start(group={group.name!r}):
     handled = threading.Event()
     events = an_event_manager({group.topic!r}, sender="builtin", consumer_group=group)
     events.register_subscriber("record", OrderPaid, lambda _: handled.set())
     events.start()
     handled.wait()
-start({group.name!r})
-{ending}
+{main}
 """
 
 
-@pytest.mark.parametrize("ending", ["sys.exit(3)", "leave_process(3)"])
-def test_an_exit_without_a_shutdown_commits_and_unlocks(group, ending):
+@pytest.mark.parametrize(
+    "main",
+    [
+        "start(); sys.exit(3)",
+        "start(); leave_process(3)",
+        "multiprocessing.get_context('fork').Process(target=start).start(); sys.exit(3)",
+    ],
+    ids=["exit", "leave_process", "multiprocessing"],
+)
+def test_an_exit_without_a_shutdown_commits_and_unlocks(group, main):
     group.publish([0])
 
-    result = child.run(a_worker(group, ending), timeout=60)
+    result = child.run(a_worker(group, main), timeout=60)
 
     assert result.returncode == 3, result.stderr
     assert group.offsets() == [1]
@@ -150,13 +251,14 @@ def test_an_exit_without_a_shutdown_commits_and_unlocks(group, ending):
 
 def test_a_forked_child_can_consume_and_does_not_keep_its_parent_in_the_group(group):
     group.publish([0])
-    ending = """
+    main = """
+start()
 if os.fork() == 0:
     start(unique("other"))
     print("the child has consumed")
 sys.stdin.readline()
 """
-    with child.started(a_worker(group, ending)) as parent:
+    with child.started(a_worker(group, main)) as parent:
         parent.wait_for_line("the child has consumed")
         assert len(group.members()) == 1
 

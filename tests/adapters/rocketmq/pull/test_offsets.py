@@ -5,9 +5,12 @@ import pytest
 from pragmatic_ddd_rocketmq.pull import queue_reader
 from pragmatic_ddd_rocketmq_remoting.protocol import RequestCode, ResponseCode
 from tests.adapters.rocketmq.pull.group import Handler, eventually
+from tests.services.rocketmq import broker_port
+from tests.tcp_gate import TcpGate
 
-pytestmark = pytest.mark.service("rocketmq")
+pytestmark = pytest.mark.service("rocketmq-broker")
 
+_DELETE_TOPIC_IN_BROKER = 215
 _INVOKE_BROKER_TO_RESET_OFFSET = 222
 
 
@@ -87,6 +90,23 @@ def test_a_reset_skips_a_backlog_that_has_stopped_the_pulls(group, monkeypatch, 
     handler.resume.set()
     assert eventually(lambda: group.offsets() == [4])
     assert handler.handled == [0, 3]
+    assert caplog.text.count("was reset") == 1
+
+
+def test_a_recreated_topic_is_read_from_its_first_event(group, caplog):
+    gate = group.enter_context(TcpGate(("127.0.0.1", broker_port().number)))
+    handler = Handler()
+    group.join(handler, through=f"127.0.0.1:{gate.port}")
+    group.publish([0, 1])
+    assert eventually(lambda: group.offsets() == [2])
+
+    with gate.silent():
+        assert group.request(_DELETE_TOPIC_IN_BROKER).code == 0
+        group.set_queue_count(1)
+        group.publish([10, 11, 12])
+
+    assert eventually(lambda: handler.handled[-3:] == [10, 11, 12])
+    assert "no longer has the group's offset" in caplog.text
 
 
 def test_an_offset_beyond_the_end_is_reported_and_corrected(group, caplog):

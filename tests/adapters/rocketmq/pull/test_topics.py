@@ -8,7 +8,7 @@ from tests.services.admin import create_topic
 from tests.services.rocketmq import name_server_port
 from tests.tcp_gate import TcpGate
 
-pytestmark = pytest.mark.service("rocketmq")
+pytestmark = pytest.mark.service("rocketmq-broker")
 
 
 def test_a_topic_that_is_created_after_the_start_is_read_from_its_first_event(group, caplog):
@@ -16,6 +16,7 @@ def test_a_topic_that_is_created_after_the_start_is_read_from_its_first_event(gr
     handler = Handler()
     member = group.join(handler, topic=topic)
     assert not member.check_health().is_ready
+    assert "a topic does not exist" in member.check_health().detail
     assert f"no route for topic {topic}" in caplog.text
 
     create_topic(topic, 1)
@@ -25,7 +26,18 @@ def test_a_topic_that_is_created_after_the_start_is_read_from_its_first_event(gr
     assert eventually(lambda: member.check_health().is_ready)
 
 
-def test_an_added_queue_is_read(group):
+def test_an_unreachable_name_server_is_not_reported_as_a_missing_topic(group):
+    gate = group.enter_context(TcpGate(("127.0.0.1", name_server_port().number)))
+
+    with gate.shut():
+        member = group.join(Handler(), name_server=f"127.0.0.1:{gate.port}")
+        assert member.check_health().detail == "no name server can be used"
+
+    assert eventually(lambda: member.check_health().is_ready)
+
+
+def test_an_added_queue_is_read(group, caplog):
+    caplog.set_level("INFO")
     handler = Handler()
     group.join(handler)
 
@@ -33,6 +45,7 @@ def test_an_added_queue_is_read(group):
     group.publish([0], queue=1)
 
     assert eventually(lambda: handler.handled == [0])
+    assert f"holds {group.topic}/0, {group.topic}/1 on broker" in caplog.text
 
 
 def test_a_topic_that_only_one_member_reads_has_no_unread_queue(group):

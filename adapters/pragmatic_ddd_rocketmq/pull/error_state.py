@@ -14,7 +14,7 @@ _REMINDER_SECONDS = 60.0
 
 
 @attrs.define(eq=False)
-class Obstacle:
+class ErrorState:
     """The current error of a repeated action. One thread reports, and any thread reads.
 
     Attributes:
@@ -28,25 +28,29 @@ class Obstacle:
     action: str
     error: str = attrs.field(default="", init=False)
     is_denied: bool = attrs.field(default=False, init=False)
+    _logged_error: str = attrs.field(default="", init=False)
+    _is_logged: bool = attrs.field(default=False, init=False)
     _log_at: float = attrs.field(default=-math.inf, init=False)
 
     def __str__(self) -> str:
         return f"consumer of {self.group} cannot {self.action}: {self.error}"
 
     def report(self, error: Exception) -> None:
-        """Record an error. It is logged at first, and then once a minute."""
-        was_denied = self.is_denied
-        self.is_denied = isinstance(error, RequestRejectedError) and error.is_denied
+        """Record an error. One that lasts or keeps returning is logged once a minute."""
+        is_denied = isinstance(error, RequestRejectedError) and error.is_denied
+        has_changed = not self._is_logged or is_denied != self.is_denied
+        self.is_denied = is_denied
         self.error = str(error) or type(error).__name__
-        if time.monotonic() >= self._log_at or self.is_denied != was_denied:
+        if time.monotonic() >= self._log_at or (has_changed and self.error != self._logged_error):
             self._log_at = time.monotonic() + _REMINDER_SECONDS
-            level = logging.ERROR if self.is_denied else logging.WARNING
-            _logger.log(level, "%s; retrying", str(self))
+            self._logged_error = self.error
+            self._is_logged = True
+            _logger.log(logging.ERROR if is_denied else logging.WARNING, "%s; retrying", str(self))
 
     def clear(self) -> None:
         """Record a success."""
-        if self.error:
-            self.error = ""
-            self.is_denied = False
-            self._log_at = -math.inf
-            _logger.info("consumer of %s can %s again", self.group, self.action)
+        self.error = ""
+        self.is_denied = False
+        if self._is_logged:
+            self._is_logged = False
+            _logger.info("consumer of %s can now %s", self.group, self.action)
