@@ -17,6 +17,7 @@ from tests.benchmarks import (
     consumers,
     drain,
     durable,
+    durable_rocketmq,
     durable_scale,
     eager,
     growth,
@@ -60,6 +61,7 @@ _PARTS: dict[str, Part] = {
     "consumers": lambda quick: consumers.run(quick=quick),
     "latency": lambda quick: latency.run(quick=quick),
     "durable": lambda quick: durable.run(quick=quick),
+    "durable_rocketmq": lambda quick: durable_rocketmq.run(quick=quick),
     "durable_scale": lambda quick: durable_scale.run(quick=quick),
     "timers": lambda quick: timers.run(quick=quick),
     "rocketmq": lambda quick: rocketmq.run(quick=quick),
@@ -69,7 +71,7 @@ _PARTS: dict[str, Part] = {
 }
 # What a part needs beside the databases; brokers.py sees to its own.
 _BROKERS = {"rocketmq": ("rocketmq",), "cdc": ("kafka",)}
-_BROKERS |= {"durable": ("kafka",), "durable_scale": ("kafka", "rocketmq")}
+_BROKERS |= {"durable": ("kafka",), "durable_scale": ("kafka",), "durable_rocketmq": ("rocketmq",)}
 _BROKERS |= dict.fromkeys(("consumers", "latency", "hot"), broker_process.SERVICES)
 
 

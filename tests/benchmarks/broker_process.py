@@ -8,6 +8,7 @@ from typing import NoReturn
 
 import attrs
 
+from pragmatic_ddd_rocketmq import leave_process
 from tests.acceptance.brokers.catalogue import NAMES, broker
 from tests.benchmarks.databases import BenchError
 from tests.benchmarks.findings import Findings
@@ -31,4 +32,6 @@ def report(measure: Callable[..., Findings]) -> NoReturn:
     """Measure the broker that the command line names, print the findings, and exit."""
     name, *options = sys.argv[1:]
     print(json.dumps(attrs.asdict(measure(name, quick="--quick" in options))), flush=True)
-    broker(name).leave()
+    if name == "rocketmq":
+        leave_process(0)  # the handwritten baseline's native consumer cannot be shut down
+    sys.exit(0)

@@ -1,14 +1,12 @@
-"""Durable subscribers: latency, many subscribers, large tables, RocketMQ and MariaDB."""
+"""Durable subscribers: latency, many subscribers, large tables and MariaDB."""
 
 from contextlib import ExitStack
 
 import attrs
 
 from tests.benchmarks import durable, durable_backlog, latency
-from tests.benchmarks.broker_process import measure_each, report
 from tests.benchmarks.findings import Findings
 from tests.benchmarks.measurement import in_turn, percentile
-from tests.benchmarks.quiet_machine import DATABASES, leave_running
 from tests.benchmarks.subscribers import Workload, own_schema, variant
 
 _SUBSCRIBERS = 20
@@ -16,16 +14,10 @@ _SUBSCRIBERS = 20
 
 def run(*, quick: bool) -> Findings:
     """Measure from Kafka into PostgreSQL, unless a key names another server."""
-    findings = measure_each("tests.benchmarks.durable_scale", quick=quick, names=["rocketmq"])
-    leave_running(*DATABASES, "kafka")
+    findings = Findings()
     for measure in (on_mariadb, commit_to_handler, many_subscribers, durable_backlog.run):
         findings.add(measure(quick=quick))
     return findings
-
-
-def on_broker(name: str, *, quick: bool) -> Findings:
-    workload = Workload(broker=name, aggregates=50 if quick else 200, steps=2)
-    return durable.fast_handler(workload, rounds=1 if quick else 3, suffix=f"_{name}")
 
 
 def on_mariadb(*, quick: bool) -> Findings:
@@ -57,7 +49,3 @@ def many_subscribers(*, quick: bool) -> Findings:
     findings.ratio("durable_20_subscribers_vs_1", measured.ratio("20", "1"))
     findings.medians("handled_per_second.subscribers", measured)
     return findings
-
-
-if __name__ == "__main__":
-    report(on_broker)

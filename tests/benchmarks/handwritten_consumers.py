@@ -112,7 +112,7 @@ def _rocketmq(lane: Lane, handle: Handle) -> Iterator[None]:
     """Handle messages in the callback of an orderly push consumer with eight threads."""
     from pragmatic_ddd_rocketmq.client import MessageCallback, load_native_library
     from pragmatic_ddd_rocketmq.offsets import store_initial_offsets
-    from pragmatic_ddd_rocketmq.topology import NameServers
+    from pragmatic_ddd_rocketmq.topology import NameServers, background_client
 
     library = load_native_library(servers.rocketmq_library())
     native, address = library.functions, servers.rocketmq_name_server()
@@ -124,7 +124,8 @@ def _rocketmq(lane: Lane, handle: Handle) -> Iterator[None]:
             handle(message_id, orjson.loads(native.GetMessageBody(message)))
         return 0
 
-    store_initial_offsets(NameServers.parse(address), lane.group, [lane.topic], None)
+    client = background_client(NameServers.parse(address), None)
+    store_initial_offsets(client, lane.group, [lane.topic], risk="the baseline can miss events")
     consumer = native.CreatePushConsumer(lane.group.encode())
     native.SetPushConsumerInstanceName(consumer, f"by-hand-{os.getpid()}".encode())
     native.SetPushConsumerNameServerAddress(consumer, address.encode())

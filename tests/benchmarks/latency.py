@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import IO, NoReturn
+from typing import IO
 
 import attrs
 import sqlalchemy as sa
@@ -21,7 +21,6 @@ from pragmatic_ddd.ports import IEventManager
 from pragmatic_ddd_app import Application
 from pragmatic_ddd_sqlalchemy import SqlAlchemyOutboxStore
 from tests.acceptance.brokers.broker import Lane
-from tests.acceptance.brokers.catalogue import broker
 from tests.benchmarks.broker_process import measure_each, report
 from tests.benchmarks.databases import BenchError, bench_database
 from tests.benchmarks.findings import Findings
@@ -119,7 +118,7 @@ def _next_report(output: IO[str]) -> list[tuple[str, float]]:
     raise BenchError("the consumer exited before it had handled every event")
 
 
-def _consume(name: str, lane: Lane, count: int, subscriber: _Subscriber) -> NoReturn:
+def _consume(name: str, lane: Lane, count: int, subscriber: _Subscriber) -> None:
     """Report three times: after the start, after the warm-up, and after the measured events."""
     handled: list[tuple[str, float]] = []
     arrived = threading.Event()
@@ -139,7 +138,6 @@ def _consume(name: str, lane: Lane, count: int, subscriber: _Subscriber) -> NoRe
             if not arrived.wait(_TIMEOUT_SECONDS):
                 break
             arrived.clear()
-    broker(name).leave()
 
 
 def _application(
@@ -169,4 +167,5 @@ if __name__ == "__main__":
     if sys.argv[1] == "--consume":
         broker_name, fields, *others = json.loads(sys.argv[2])
         _consume(broker_name, Lane(**fields), *others)
-    report(measure)
+    else:
+        report(measure)

@@ -64,6 +64,8 @@ MARKS: Mapping[str, Mark] = {
     "durable_vs_inbox.single": _at_least(0.75, 0.90),
     "durable_vs_inbox.batch_100": _at_least(6, 10),
     "durable_vs_inbox.slow_handler": _at_least(4, 6),
+    "durable_vs_inbox_rocketmq.single": _at_least(0.75, 0.90),
+    "durable_vs_inbox_rocketmq.batch_100": _at_least(4, 6),
     "timers_1m_vs_empty": _at_least(0.90, 0.95),
 }
 

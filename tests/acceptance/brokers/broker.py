@@ -4,7 +4,6 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NoReturn
 
 import attrs
 
@@ -37,7 +36,6 @@ class Broker(ABC):
         settings: For an ``Application`` whose messages are taken over soon after it stops.
         one_attempt: Settings with which the first failure dead-letters a message.
         takeover_seconds: How long a takeover may take despite ``settings``.
-        regains_queues: Whether a consumer resumes a queue that returns to it in a rebalance.
     """
 
     name: str
@@ -47,7 +45,6 @@ class Broker(ABC):
     settings: Mapping[str, object]
     one_attempt: Mapping[str, object]
     takeover_seconds: float = 0
-    regains_queues: bool = True
 
     @property
     def python(self) -> Path:
@@ -66,7 +63,3 @@ class Broker(ABC):
         self, lane: Lane, serializer: IEventSerializer, metrics: IEventMetrics
     ) -> IEventManager:
         """Return an event manager, not yet started."""
-
-    def leave(self) -> NoReturn:
-        """End a process that has consumed."""
-        sys.exit(0)

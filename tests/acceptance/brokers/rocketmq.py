@@ -1,11 +1,10 @@
-"""RocketMQ over its remoting protocol."""
+"""RocketMQ over its remoting protocol, with the built-in consumer. librocketmq only sends."""
 
 import os
 from types import MappingProxyType
-from typing import NoReturn
 
 from pragmatic_ddd.ports import IEventManager, IEventMetrics, IEventSerializer
-from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager, leave_process
+from pragmatic_ddd_rocketmq import RocketMqConfig, RocketMqEventManager
 from tests import servers
 from tests.acceptance.brokers.broker import Broker, Lane
 from tests.acceptance.brokers.topics import only
@@ -22,7 +21,6 @@ class RocketMq(Broker):
     settings = MappingProxyType({"rocketmq.library": str(_LIBRARY)} if _LIBRARY else {})
     one_attempt = MappingProxyType({"rocketmq.max-reconsume-times": 0})
     takeover_seconds = 150  # the broker drops a silent member after two minutes
-    regains_queues = False  # librocketmq 2.1 locks such a queue, but delivers nothing from it
 
     def create_topic(self, topic: str) -> None:
         create_topic(topic, queues=8)
@@ -38,9 +36,6 @@ class RocketMq(Broker):
             log_folder=lane.folder,
         )
         return RocketMqEventManager(config, serializer, only(lane.topic), metrics=metrics)
-
-    def leave(self) -> NoReturn:
-        leave_process(0)
 
 
 BROKER = RocketMq()

@@ -110,7 +110,7 @@ def _run_durable(report: Report) -> list[str]:
             return {"problems": [f"{over}: the runs ended with exit code {done.returncode}"]}
         return dict(json.loads(done.stdout))
 
-    # The others run while RocketMQ's native client waits for its queue locks.
+    # The others run while RocketMQ's consumer waits for a killed member's locks to expire.
     with ThreadPoolExecutor(2) as pool:
         runs = report[_DURABLE] = dict(zip(NAMES, pool.map(run, NAMES), strict=True))
     return [f"{_DURABLE} {problem}" for one in runs.values() for problem in one["problems"]]

@@ -7,7 +7,6 @@ import threading
 import attrs
 
 from pragmatic_ddd import DomainEvent
-from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.model import OrderChanged, Probe
 from tests.acceptance.e2e.part import Part
 from tests.acceptance.e2e.wiring import Wiring
@@ -39,7 +38,6 @@ def main() -> None:
         wiring.events.start()
         stop.wait()
         wiring.events.shutdown()
-    broker(part.broker).leave()
 
 
 if __name__ == "__main__":

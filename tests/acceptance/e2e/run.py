@@ -139,10 +139,11 @@ def _wait_for_arrivals(part: Part) -> None:
 
     def is_quiet() -> bool:
         nonlocal count, quiet_since
-        now = len(arrivals(part.received_log, kind="OrderChanged"))
+        counted = tally(arrivals(part.received_log, kind="OrderChanged"))
+        now = counted.received + counted.duplicates
         if now != count:
             count, quiet_since = now, time.monotonic()
-        return now >= part.events and time.monotonic() - quiet_since > 2
+        return counted.received >= part.events and time.monotonic() - quiet_since > 2
 
     with contextlib.suppress(TimeoutError):  # the figures will say what is missing
         _wait(is_quiet, "the events to arrive")

@@ -12,6 +12,7 @@ from typing import Any
 
 from tests.acceptance.faults import contention, eager_ordered, interrupted_commit
 from tests.acceptance.faults.broker.process import BrokerProcess
+from tests.acceptance.faults.consumer_groups.part import run as run_consumer_groups
 from tests.acceptance.faults.durable.part import fault_cases, run_cases
 from tests.acceptance.faults.kill.part import run_kills, run_pauses
 from tests.acceptance.faults.outage.part import run as run_outage
@@ -54,6 +55,7 @@ _PARTS: dict[str, Part] = {
         quick=quick, folder=folder
     ),
     "two_brokers": lambda quick, folder, _: run_two_brokers(quick=quick, folder=folder),
+    "consumer_groups": lambda quick, folder, _: run_consumer_groups(quick=quick, folder=folder),
     "silent_database": lambda quick, _folder, _port: run_silent_database(quick=quick),
     "stale_owner": lambda quick, folder, port: run_pauses(
         quick=quick, folder=folder, broker_port=port
@@ -111,10 +113,10 @@ def _show(name: str, figures: Figures, seconds: float) -> None:
     }
     widths = {column: len(column) + 2 for row in numbers.values() for column in row}
     print(f"\n{name} ({seconds:.0f} s)")
-    print(" " * 12 + "".join(f"{column:>{width}}" for column, width in widths.items()))
+    print(" " * 16 + "".join(f"{column:>{width}}" for column, width in widths.items()))
     for title, row in numbers.items():
         cells = "".join(f"{row.get(column, ''):>{width}}" for column, width in widths.items())
-        print(f"{title:12}{cells}", flush=True)
+        print(f"{title:16}{cells}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Installs the package with pip alone, and uses RocketMQ 4 and 5 with and without ACLs.
 
-``python -m tests.acceptance.pip_only [5.3.3 | 5.3.3-acl | 4.9.7 | 4.9.7-acl ...]``
+``python -m tests.acceptance.pip_only [checkout | 5.3.3 | 5.3.3-acl | 4.9.7 | 4.9.7-acl ...]``
 """
 
 import json
@@ -15,31 +15,37 @@ import attrs
 
 from tests import servers as shared
 from tests.acceptance.pip_only import servers
+from tests.acceptance.pip_only.checkout import check_checkout
 from tests.acceptance.pip_only.servers import ADMIN, NAME_SERVER, PROXY, USER
 from tests.services.process import run
 
 _HERE = Path(__file__).parent
 _ROOT = _HERE.parents[2]
 _BUILD = _ROOT / "build" / "pip-only"
-_PARTS = [version + acl for version in servers.VERSIONS for acl in ("", "-acl")]
+_CHECKOUT = "checkout"
+_PARTS = [_CHECKOUT, *(version + acl for version in servers.VERSIONS for acl in ("", "-acl"))]
 _EXTRAS = {"bare": "cli", "native": "cli,rocketmq", "grpc": "cli,rocketmq-grpc"}
 _REMOTING, _GRPC = f"rocketmq://{NAME_SERVER.address}", f"rocketmq+grpc://{PROXY.address}"
 _ISOLATED = "--isolated"
 _EVENTS_PER_RUN = 200
 
 
-def install():
-    """Build the wheel, and install it into one environment per set of extras."""
+def build_wheel():
     shutil.rmtree(_BUILD / "wheel", ignore_errors=True)
     _BUILD.mkdir(parents=True, exist_ok=True)
+    options = ["--no-deps", "--no-build-isolation", "--wheel-dir", str(_BUILD / "wheel")]
+    run([sys.executable, "-m", "pip", "wheel", *options, str(_ROOT)], log=_BUILD / "pip.log")
+    (wheel,) = (_BUILD / "wheel").iterdir()
+    return wheel
+
+
+def install(wheel):
+    """Install the wheel into one environment per set of extras."""
     log = _BUILD / "pip.log"
     for name, extras in _EXTRAS.items():
         pip = str(_BUILD / name / "bin/pip")
         if not Path(pip).exists():
             run([sys.executable, "-m", "venv", str(_BUILD / name)], log=log)
-        if not (_BUILD / "wheel").exists():
-            run([pip, "wheel", "--no-deps", "-w", str(_BUILD / "wheel"), str(_ROOT)], log=log)
-        (wheel,) = (_BUILD / "wheel").iterdir()
         run([pip, "uninstall", "-y", "pragmatic-ddd"], log=log)
         run([pip, "install", f"{wheel}[{extras}]"], log=log)
 
@@ -80,6 +86,7 @@ class Part:
         self._check("topics create again", statuses("bare", _REMOTING, "billing") == ["exists"] * 3)
         expected = ["exists", "created", "created"]
         self._check("a second group", statuses("bare", _REMOTING, "audit") == expected)
+        self._check("a third group", statuses("bare", _REMOTING, "ledger") == expected)
         if servers.has_proxy(self.version):
             self._check("a gRPC group", statuses("grpc", _GRPC, "warehouse") == expected)
 
@@ -101,14 +108,16 @@ class Part:
         account = attrs.astuple(USER) if self.has_acl else ()
         java = [*servers.java_command(self.version, self.folder), str(_HERE / "Reader.java")]
         command = ["shop.py", "consume", str(len(published))]
-        library = {"ROCKETMQ_LIBRARY": str(shared.rocketmq_library() or "")}
+        native = {
+            "ROCKETMQ_CONSUMER": "native",
+            "ROCKETMQ_LIBRARY": str(shared.rocketmq_library() or ""),
+        }
         read = {
             "Java client": self._run(
                 [*java, NAME_SERVER.address, "shop-events", "audit", *account]
             ),
-            "native consumer": self._python(
-                "native", command, _REMOTING, "billing", USER, **library
-            ),
+            "built-in consumer": self._python("bare", command, _REMOTING, "billing", USER),
+            "native consumer": self._python("native", command, _REMOTING, "ledger", USER, **native),
         }
         if servers.has_proxy(self.version):
             read["gRPC consumer"] = self._python("grpc", command, _GRPC, "warehouse", USER)
@@ -153,16 +162,24 @@ def _by_aggregate(events):
     return sorted(events, key=lambda event: event[0])  # stable, so each keeps its order
 
 
+def _check_releases(wheel, parts):
+    install(wheel)
+    for version in servers.VERSIONS:
+        servers.jars(version)
+    unshare = ["unshare", "--map-root-user", "--net"]
+    return subprocess.call([*unshare, sys.executable, "-m", __package__, _ISOLATED, *parts]) == 0
+
+
 def main(arguments):
     parts = [one for one in arguments if one != _ISOLATED] or _PARTS
     if not set(parts) <= set(_PARTS):
         sys.exit(f"expected some of {' '.join(_PARTS)}, got {' '.join(parts)}")
     if _ISOLATED not in arguments:
-        install()
-        for version in servers.VERSIONS:
-            servers.jars(version)
-        unshare = ["unshare", "--map-root-user", "--net"]
-        return subprocess.call([*unshare, sys.executable, "-m", __package__, _ISOLATED, *parts])
+        wheel = build_wheel()
+        has_passed = _CHECKOUT not in parts or check_checkout(wheel, _BUILD / _CHECKOUT)
+        if releases := [part for part in parts if part != _CHECKOUT]:
+            has_passed &= _check_releases(wheel, releases)
+        return 0 if has_passed else 1
     addresses = subprocess.check_output(["ip", "-oneline", "address"], text=True)
     if any(line.split()[1] != "lo" for line in addresses.splitlines()):
         sys.exit(f"{_ISOLATED} needs a network namespace with only loopback")

@@ -68,7 +68,6 @@ def publish(first):
             connection.scalars(sa.select(table.c.message_id).where(table.c.status == "SENT"))
         )
     seen[:] = [one for one in seen if one[2] in sent]
-    assert "librocketmq" not in Path("/proc/self/maps").read_text()
 
 
 def consume(count):
@@ -78,7 +77,9 @@ def consume(count):
 
 if __name__ == "__main__":
     {"publish": publish, "consume": consume}[sys.argv[1]](int(sys.argv[2]))
+    is_native = os.environ.get("ROCKETMQ_CONSUMER") == "native"
+    assert ("librocketmq" in Path("/proc/self/maps").read_text()) == is_native
     sys.stdout.write(json.dumps(seen) + "\n")
     sys.stdout.flush()
-    if sys.argv[1] == "consume":
+    if is_native:
         leave_process()

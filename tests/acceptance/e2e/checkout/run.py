@@ -14,10 +14,10 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+import attrs
 import httpx
 import sqlalchemy as sa
 
-from tests import servers
 from tests.acceptance.brokers.catalogue import broker
 from tests.acceptance.e2e.checkout.audit import EXERCISED, TIMEOUT, VIOLATIONS, Plan, audit
 from tests.databases import own_database
@@ -25,6 +25,7 @@ from tests.script import ROOT
 
 ORDERS = 1_000
 
+_APP = "examples.checkout.composition_root:create_app"
 _BUILD = ROOT / "build" / "e2e"
 _CUSTOMERS = 30
 _DEADLINE_SECONDS = 180
@@ -38,17 +39,42 @@ _SETTINGS = {
 }
 
 
-class Service:
-    """One process at a time: librocketmq 2.1 can stall a queue that it loses and regains."""
+@attrs.frozen(kw_only=True)
+class Installation:
+    """Where the services run.
 
-    def __init__(self, name: str, database_url: str, topic: str, folder: Path) -> None:
+    Attributes:
+        python: The interpreter.
+        root: The working directory, which contains ``examples/checkout``.
+        driver: The async PostgreSQL driver.
+        environment: The variables that the services inherit.
+    """
+
+    python: Path
+    root: Path
+    driver: str
+    environment: Mapping[str, str]
+
+
+_DEVELOPMENT = Installation(
+    python=Path(sys.executable), root=ROOT, driver="asyncpg", environment=os.environ
+)
+
+
+class Service:
+    """Two processes in one consumer group. One serves the requests and is killed; one survives."""
+
+    def __init__(
+        self, name: str, database_url: str, topic: str, folder: Path, installation: Installation
+    ) -> None:
+        self._installation = installation
         with socket.create_server(("127.0.0.1", 0)) as unused:
             self.port = unused.getsockname()[1]
         self.engine = sa.create_engine(database_url, poolclass=sa.NullPool)
         self.log, self.kills = folder / f"{name}.log", 0
-        async_url = self.engine.url.set(drivername="postgresql+asyncpg")
+        async_url = self.engine.url.set(drivername=f"postgresql+{installation.driver}")
         self._environment = {
-            **os.environ,
+            **installation.environment,
             **_SETTINGS,
             "SHOP_SERVICE": name,
             "SHOP_DATABASE_URL": async_url.render_as_string(hide_password=False),
@@ -56,15 +82,23 @@ class Service:
             "SHOP_TOPIC": topic,
             "ROCKETMQ_CLIENT_LOG_DIR": str(folder),
         }
-        if (library := servers.rocketmq_library()) is not None:
-            self._environment["PRAGMATIC_DDD_ROCKETMQ_LIBRARY"] = str(library)
         if self._run("alembic", "-c", "examples/checkout/alembic.ini", "upgrade", "head").wait():
             raise RuntimeError(f"the migration failed: see {self.log}")
+        if self._run("pragmatic_ddd_cli", "topics", "create", "--app", _APP).wait():
+            raise RuntimeError(f"topics create failed: see {self.log}")
+        self._survivor = self._serve(port=0)
         self.start()
 
     def start(self) -> None:
-        options = "--factory", f"--port={self.port}", "--no-access-log"
-        self._process = self._run("uvicorn", *options, "examples.checkout.api:create_api")
+        self._process = self._serve(self.port)
+
+    def close(self) -> None:
+        status = self._survivor.poll()
+        self._survivor.kill()
+        self._survivor.wait()
+        self.kill()
+        if status is not None:
+            raise RuntimeError(f"the surviving process exited with {status}: see {self.log}")
 
     def kill(self) -> None:
         if self._process.poll() is not None:
@@ -91,26 +125,31 @@ class Service:
             await asyncio.sleep(1)
         raise TimeoutError(f"POST {path} did not succeed: see {self.log}")
 
+    def _serve(self, port: int) -> subprocess.Popen[bytes]:
+        options = "--factory", f"--port={port}", "--no-access-log"
+        return self._run("uvicorn", *options, "examples.checkout.api:create_api")
+
     def _run(self, *arguments: str) -> subprocess.Popen[bytes]:
         with self.log.open("ab") as log:
-            command = [sys.executable, "-m", *arguments]
+            command = [str(self._installation.python), "-m", *arguments]
             return subprocess.Popen(
-                command, cwd=ROOT, env=self._environment, stdout=log, stderr=log
+                command, cwd=self._installation.root, env=self._environment, stdout=log, stderr=log
             )
 
 
-def run_checkout(orders: int = ORDERS, kill_rounds: int = 2) -> dict[str, int]:
+def run_checkout(
+    orders: int = ORDERS, kill_rounds: int = 2, installation: Installation = _DEVELOPMENT
+) -> dict[str, int]:
     """Run the scenario. The services' logs are kept in ``build/e2e``."""
     _BUILD.mkdir(parents=True, exist_ok=True)
     folder = Path(tempfile.mkdtemp(prefix="checkout-", dir=_BUILD))
     topic = f"e2e-checkout-{secrets.token_hex(6)}"
-    broker("rocketmq").create_topic(topic)
     services: dict[str, Service] = {}
     with contextlib.ExitStack() as stack:
         for name in ("shipping", "payments", "orders"):
             url = stack.enter_context(own_database("postgresql", folder))
-            services[name] = Service(name, url, topic, folder)
-            stack.callback(services[name].kill)
+            services[name] = Service(name, url, topic, folder, installation)
+            stack.callback(services[name].close)
         plans = asyncio.run(_shop(services, orders, kill_rounds))
         engines = {name: one.engine for name, one in services.items()}
         deadline, last = time.monotonic() + _DEADLINE_SECONDS, None
@@ -123,15 +162,15 @@ def run_checkout(orders: int = ORDERS, kill_rounds: int = 2) -> dict[str, int]:
         return figures | {"kills": sum(one.kills for one in services.values())}
 
 
-def broken_rules(figures: dict[str, int]) -> list[str]:
+def broken_rules(figures: dict[str, int], orders: int = ORDERS) -> list[str]:
     """Return what a run violated or failed to exercise."""
-    expected = dict.fromkeys(VIOLATIONS, 0) | {"orders": ORDERS}
+    expected = dict.fromkeys(VIOLATIONS, 0) | {"orders": orders}
     broken = [
         f"{name} is {figures[name]}, not {value}"
         for name, value in expected.items()
         if figures[name] != value
     ]
-    if (late := figures["prompt_but_timed_out"]) > ORDERS // 5:  # half of the prompt payments
+    if (late := figures["prompt_but_timed_out"]) > orders // 5:  # half of the prompt payments
         broken.append(f"{late} prompt payments timed out, which the kills do not explain")
     return broken + [f"{name} is 0" for name in (*EXERCISED, "kills") if not figures[name]]
 

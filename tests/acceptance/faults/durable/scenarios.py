@@ -54,18 +54,15 @@ def _suspend(point: str, run: Run) -> None:
     if _is_write_locked(run):
         time.sleep(2 * LEASE_SECONDS)
         victim.send(signal.SIGCONT)
-        other = run.start()
+        run.start()
     else:
-        other = run.start()
+        run.start()
         run.write()
         names = (one.name.split("-") for one in run.folder.glob("open-*"))
         run.drain(waiting=[Call(name, int(order), 1) for _, name, order in names])
         victim.send(signal.SIGCONT)
     run.write(1)
     run.stop(victim)  # its stale handlers end before the verdict
-    if not _regains_queues(run):
-        run.stop(other)
-        run.start()
 
 
 def _rebalance(run: Run) -> None:
@@ -110,9 +107,6 @@ def _deploy(run: Run) -> None:
     run.write()
     run.drain()
     run.stop(run.start(release="new"))
-    if not _regains_queues(run):
-        run.stop(old)
-        old = run.start(release="old")
     run.subscribers.update(ADDED)
     run.write()
     run.drain(absent=ADDED)
@@ -131,10 +125,6 @@ def _deploy(run: Run) -> None:
         return True
 
     run.wait(is_removed, "the removal of the subscriber")
-
-
-def _regains_queues(run: Run) -> bool:
-    return run.worker.broker is None or broker(run.worker.broker).regains_queues
 
 
 def _write_until(run: Run, is_reached: Callable[[], bool], point: str) -> None:

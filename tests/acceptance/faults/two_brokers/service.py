@@ -68,7 +68,9 @@ def main(role, channel, address, folder):
         _relay(events, folder)
     else:
         _consume(events, folder)
-    os._exit(0)
+    if channel != "remoting":
+        os._exit(0)  # a gRPC consumer would wait for its long poll
+    events.shutdown()
 
 
 def _event_manager(channel, address, folder):

@@ -1,0 +1,1 @@
+"""RocketMQ brokers fail under live traffic, and no consumer is restarted."""

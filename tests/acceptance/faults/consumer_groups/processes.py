@@ -1,0 +1,111 @@
+"""The publisher and the consumers of one topic. They use the built-in sender and consumer."""
+
+import itertools
+import logging
+import signal
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd import DomainEvent
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_sqlalchemy import durable_tables, outbox_table
+
+AGGREGATES = 20
+GROUPS = ("plain", "durable")
+
+METADATA = sa.MetaData()
+OUTBOX = outbox_table(METADATA)
+durable_tables(METADATA)
+# It has no unique key, so an event that is handled twice leaves two rows.
+JOURNAL = sa.Table(
+    "journal",
+    METADATA,
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("consumer_group", sa.Text, nullable=False),
+    sa.Column("member", sa.Integer, nullable=False),
+    sa.Column("number", sa.Integer, nullable=False),
+    sa.Column("delay_seconds", sa.Double, nullable=False),
+)
+
+_COMMIT_INTERVAL_SECONDS = 0.2  # leaves capacity for the backlog on a small machine
+_SETTINGS = {
+    "rocketmq.sender": "builtin",
+    # The publisher resumes promptly, so that the recovery times are the consumers'.
+    "outbox.poll-interval": "400ms",
+    "outbox.backoff-cap": "1s",
+}
+
+
+class Numbered(DomainEvent, name="consumer-groups.numbered"):
+    """``number`` counts a topic's events from 0. ``raised_at`` is on the monotonic clock."""
+
+    number: int
+    raised_at: float
+
+
+def aggregate_of(number: int) -> str:
+    return str(number % AGGREGATES)
+
+
+@attrs.frozen(kw_only=True)
+class Processes:
+    """Each public method is the main function of a forked process."""
+
+    database_url: str
+    name_server: str
+    topic: str
+
+    def publish(self, stop_file: Path) -> None:
+        """Commit events until the file exists, delete it, and relay until killed."""
+        with self._application(roles="write,relay") as app:
+            for number in itertools.takewhile(lambda _: not stop_file.exists(), itertools.count()):
+                aggregate = aggregate_of(number)
+                event = Numbered(aggregate_id=aggregate, number=number, raised_at=time.monotonic())
+                with app.session() as session, session.begin():
+                    app.outbox.recorder(session).record("counter", aggregate, event)
+                time.sleep(_COMMIT_INTERVAL_SECONDS)
+            stop_file.unlink()
+            signal.pause()
+
+    def consume(self, group: str, member: int, ready_file: Path) -> None:
+        """Append each event to the journal, until SIGTERM."""
+        is_durable = group == "durable"
+        app = self._application(roles="consume", group=f"{self.topic}-{group}", durable=is_durable)
+
+        def record(event: Numbered, session: orm.Session) -> None:
+            insert = JOURNAL.insert().values(
+                consumer_group=group,
+                member=member,
+                number=event.number,
+                delay_seconds=time.monotonic() - event.raised_at,
+            )
+            session.execute(insert)
+
+        def record_without_inbox(event: Numbered) -> None:
+            with orm.Session(app.engine) as session, session.begin():
+                record(event, session)
+
+        app.subscriber("journal")(record if is_durable else record_without_inbox)
+        is_stopping = threading.Event()
+        signal.signal(signal.SIGTERM, lambda *_: is_stopping.set())
+        with app:
+            ready_file.touch()
+            is_stopping.wait()
+
+    def _application(self, **arguments: Any) -> Application[sa.Engine]:  # noqa: ANN401  # forwarded
+        logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", force=True)
+        return Application(
+            sa.create_engine(self.database_url),
+            metadata=sa.MetaData(),
+            events=[Numbered],
+            broker=f"rocketmq://{self.name_server}",
+            topic=self.topic,
+            settings=_SETTINGS,
+            **arguments,
+        )
