@@ -1,10 +1,12 @@
-"""A Java program on Apache's RocketMQ client and fastjson2, and the events that it exchanges."""
+"""Java programs on Apache's RocketMQ client and fastjson2, and the events that they exchange."""
 
 import datetime as dt
 import enum
 import functools
 import subprocess
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
 from decimal import Decimal
 from pathlib import Path
 
@@ -98,14 +100,32 @@ VALUES = {
 
 def exchange(topic: str, broadcasts: str, folder: Path) -> list[str]:
     """Run ``Peer.java``, and return its report of each reply."""
+    program = _program("Peer.java", folder)
+    output = subprocess.check_output(
+        [*program, servers.rocketmq_name_server(), topic, broadcasts], text=True, timeout=150
+    )
+    return sorted(line for line in output.splitlines() if line.startswith("reply "))
+
+
+@contextmanager
+def orderly_member(
+    name_server: str, topic: str, group: str, journal: Path
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Run ``OrderlyMember.java``. ``communicate`` stops it cleanly, and the exit kills it."""
+    program = _program("OrderlyMember.java", journal.parent)
+    command = [*program, name_server, topic, group, str(journal)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def _program(source: str, folder: Path) -> list[str]:
     debian.install([{"javac": "default-jdk-headless", "mvn": "maven"}])
     shared = STATE / "java-peer"
     with exclusive(shared):
         fetch = functools.partial(maven.fetch, artifacts=_ARTIFACTS, log=shared / "maven.log")
         make_whole(shared / "jars", fetch)
     options = [f"-Duser.home={folder}", f"-Duser.timezone={ZONE}", "-XX:TieredStopAtLevel=1"]
-    program = [*java(shared / "jars", folder, options), Path(__file__).with_name("Peer.java")]
-    output = subprocess.check_output(
-        [*program, servers.rocketmq_name_server(), topic, broadcasts], text=True, timeout=150
-    )
-    return sorted(line for line in output.splitlines() if line.startswith("reply "))
+    return [*java(shared / "jars", folder, options), str(Path(__file__).with_name(source))]

@@ -3,7 +3,8 @@
     build/services/rocketmq/jars-<version>          what both run from
     build/services/<name>/logs/rocketmqlogs         what they log
 
-The proxy's ports and the broker's second one listen on every interface, whatever is set.
+The proxy's ports and the broker's second one listen on every interface, whatever is set. So do all
+ports of RocketMQ 4, which only disposable clusters run.
 """
 
 import json
@@ -21,10 +22,10 @@ from tests.services.process import Process
 from tests.services.remoting import RemotingError, RequestCode
 
 VERSION = "5.3.3"
+VERSION_4 = "4.9.7"
 CLUSTER = "DefaultCluster"
 
 _SHARED = STATE / "rocketmq"
-_JARS = _SHARED / f"jars-{VERSION}"
 PACKAGES = {"java": "default-jre-headless", "mvn": "maven"}
 
 # Each checkpoint of the timer scans its whole wheel. At the default of one a second, an idle broker
@@ -45,6 +46,16 @@ mappedFileSizeTimerLog=10485760
 maxHashSlotNum=10000
 maxIndexNum=40000
 timerFlushIntervalMs=60000
+"""
+
+_LOG_SETTINGS_4 = """\
+<configuration>
+  <appender name="file" class="ch.qos.logback.core.FileAppender">
+    <file>${user.home}/logs/rocketmq.log</file>
+    <encoder><pattern>%d %p %c %m%n</pattern></encoder>
+  </appender>
+  <root level="INFO"><appender-ref ref="file"/></root>
+</configuration>
 """
 
 
@@ -69,7 +80,10 @@ class RocketMqNameServer:
     name = "rocketmq-namesrv"
     stop_signal = signal.SIGTERM
 
-    def __init__(self, folder: Path | None = None, port: Port | None = None) -> None:
+    def __init__(
+        self, folder: Path | None = None, port: Port | None = None, version: str = VERSION
+    ) -> None:
+        self._version = version
         self._port = port or name_server_port()
         self.folder = folder or STATE / self.name
         self._settings = self.folder / "namesrv.conf"
@@ -87,15 +101,17 @@ class RocketMqNameServer:
         return PACKAGES
 
     def prepare(self) -> None:
-        fetch_jars()
+        fetch_jars(self._version)
         self._settings.write_text(
             f"bindAddress={HOST}\nlistenPort={self._port.number}\norderMessageEnable=true\n"
         )
+        write_log_settings(self.folder, "namesrv", self._version)
 
     def command(self) -> Sequence[str]:
         heap = ["-Xms32m", "-Xmx128m", "-XX:TieredStopAtLevel=1"]
         main = "org.apache.rocketmq.namesrv.NamesrvStartup"
-        return [*rocketmq_java(self.folder, "namesrv", heap), main, "-c", str(self._settings)]
+        program = rocketmq_java(self.folder, "namesrv", heap, self._version)
+        return [*program, main, "-c", str(self._settings)]
 
     def environment(self) -> Mapping[str, str]:
         return {"ROCKETMQ_HOME": str(self.folder)}
@@ -209,25 +225,43 @@ def _registered(name_server: Port) -> str | None:
     return answer.body.decode()
 
 
-def fetch_jars() -> None:
-    """Download the RocketMQ jars if they are missing."""
+def fetch_jars(version: str = VERSION) -> None:
+    """Download the RocketMQ jars if they are missing. They include ``mqadmin``."""
+    names = ("namesrv", "broker" if _is_version_4(version) else "proxy")
     with exclusive(_SHARED):
         fetch = partial(
             maven.fetch,
-            artifacts=[
-                f"org.apache.rocketmq:{name}:{VERSION}"
-                for name in ("rocketmq-namesrv", "rocketmq-proxy")
-            ],
+            artifacts=[f"org.apache.rocketmq:rocketmq-{name}:{version}" for name in names],
             log=_SHARED / "maven.log",
         )
-        make_whole(_JARS, fetch)
+        make_whole(_jars(version), fetch)
 
 
-def rocketmq_java(folder: Path, log_settings: str, options: Sequence[str]) -> list[str]:
+def write_log_settings(folder: Path, log_settings: str, version: str) -> None:
+    """Write the file that RocketMQ 4 needs to start. RocketMQ 5 has it in its jars."""
+    if _is_version_4(version):
+        (folder / "conf").mkdir(exist_ok=True)
+        (folder / "conf" / f"logback_{log_settings}.xml").write_text(_LOG_SETTINGS_4)
+
+
+def rocketmq_java(
+    folder: Path, log_settings: str, options: Sequence[str], version: str = VERSION
+) -> list[str]:
     """Return the beginning of a command: Java with the jars, logging into a folder."""
     own = [
         "-Djava.net.preferIPv4Stack=true",
         f"-Duser.home={folder}",  # where its logs go
         f"-Drmq.logback.configurationFile=rmq.{log_settings}.logback.xml",
     ]
-    return java(_JARS, folder, [*options, *own])
+    if _is_version_4(version):  # it unmaps files through internals that Java 17 has closed
+        packages = ("java.nio", "sun.nio.ch", "jdk.internal.ref")
+        own += [f"--add-opens=java.base/{package}=ALL-UNNAMED" for package in packages]
+    return java(_jars(version), folder, [*options, *own])
+
+
+def _jars(version: str) -> Path:
+    return _SHARED / f"jars-{version}"
+
+
+def _is_version_4(version: str) -> bool:
+    return version.startswith("4.")

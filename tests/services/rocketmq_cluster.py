@@ -2,7 +2,9 @@
 
 import datetime as dt
 import json
+import os
 import signal
+import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -10,10 +12,18 @@ from pathlib import Path
 
 from tests.services import remoting
 from tests.services.admin import MessageType, create_consumer_group, update_topic
+from tests.services.folder import TEMPORARY
 from tests.services.port import Port
 from tests.services.process import holds
 from tests.services.remoting import RemotingError, RequestCode
-from tests.services.rocketmq import BROKER_SETTINGS, PACKAGES, RocketMqNameServer, rocketmq_java
+from tests.services.rocketmq import (
+    BROKER_SETTINGS,
+    PACKAGES,
+    VERSION,
+    RocketMqNameServer,
+    rocketmq_java,
+    write_log_settings,
+)
 from tests.services.rocketmq_proxy import RocketMqProxy
 from tests.services.server import IServer
 from tests.services.service import Service
@@ -55,6 +65,7 @@ class _Broker:
     port: Port
     name_server: Port
     settings: Mapping[str, str]
+    version: str = VERSION
 
     stop_signal = signal.SIGTERM
     packages = PACKAGES
@@ -78,12 +89,13 @@ class _Broker:
         }
         lines = "".join(f"{key}={value}\n" for key, value in settings.items())
         (self.folder / "broker.conf").write_text(BROKER_SETTINGS + lines)
+        write_log_settings(self.folder, "broker", self.version)
 
     def command(self) -> Sequence[str]:
         heap = ["-Xmx256m", "-XX:MaxDirectMemorySize=512m", "-XX:TieredStopAtLevel=1"]
         main = "org.apache.rocketmq.broker.BrokerStartup"
         settings = str(self.folder / "broker.conf")
-        return [*rocketmq_java(self.folder, "broker", heap), main, "-c", settings]
+        return [*rocketmq_java(self.folder, "broker", heap, self.version), main, "-c", settings]
 
     def environment(self) -> Mapping[str, str]:
         return {"ROCKETMQ_HOME": str(self.folder)}
@@ -112,10 +124,12 @@ class Cluster:
     _stack: ExitStack
     brokers: dict[str, Service] = field(default_factory=dict)
     proxy_remoting: str = ""  # the remoting address of the last proxy that was added
+    version: str = VERSION
 
     def add_broker(self, name: str, settings: Mapping[str, str] | None = None) -> None:
         port = self._stack.enter_context(Port.kept(4)).beside(2)
-        broker = _Broker(name, self.folder / name, port, self.name_server, settings or {})
+        folder = self.folder / name
+        broker = _Broker(name, folder, port, self.name_server, settings or {}, self.version)
         self.brokers[name] = _start(broker, self._stack)
 
     def add_proxy(self, settings: Mapping[str, object] | None = None) -> str:
@@ -147,6 +161,22 @@ class Cluster:
         for broker in self.brokers.values():
             create_consumer_group(group, orderly=True, broker=broker.server.ports[0])
 
+    def mqadmin(self, command: str, *arguments: str) -> str:
+        """Run RocketMQ's tool and return all its output, because it exits with 0 after errors."""
+        folder = self.folder / "mqadmin"
+        (folder / TEMPORARY).mkdir(parents=True, exist_ok=True)
+        write_log_settings(folder, "tools", self.version)
+        program = rocketmq_java(folder, "tools", ["-XX:TieredStopAtLevel=1"], self.version)
+        main = "org.apache.rocketmq.tools.command.MQAdminStartup"
+        return subprocess.check_output(
+            [*program, main, command, "-n", self.name_server.address, *arguments],
+            cwd=folder,
+            env=os.environ | {"ROCKETMQ_HOME": str(folder)},
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=120,
+        )
+
     def live_brokers(self, topic: str) -> int:
         """Return the number of brokers in the topic's route."""
         try:
@@ -155,16 +185,16 @@ class Cluster:
             )
         except RemotingError:
             return 0
-        return len(json.loads(route.body)["queueDatas"])
+        return route.body.count(b'"readQueueNums"')  # RocketMQ 4 does not send valid JSON
 
 
 @contextmanager
-def disposable_cluster(folder: Path) -> Iterator[Cluster]:
+def disposable_cluster(folder: Path, version: str = VERSION) -> Iterator[Cluster]:
     """Start a name server. On exit, kill it and every server that was added."""
     with ExitStack() as stack:
         port = stack.enter_context(Port.kept())
-        _start(RocketMqNameServer(folder / "name-server", port), stack)
-        yield Cluster(folder, port, stack)
+        _start(RocketMqNameServer(folder / "name-server", port, version), stack)
+        yield Cluster(folder, port, stack, version=version)
 
 
 def _start(server: IServer, stack: ExitStack) -> Service:

@@ -1,0 +1,105 @@
+"""The built-in consumer with the fewest permissions, under ACL 1.0 and 2.0."""
+
+import json
+import logging
+
+import pytest
+
+from pragmatic_ddd_rocketmq import RocketMqStartError
+from tests.adapters.rocketmq.deployments.group import MARKS, Group, wait_for
+from tests.adapters.rocketmq.shop import unique
+from tests.services.rocketmq import CLUSTER, VERSION_4
+from tests.services.rocketmq_cluster import acl_settings, disposable_cluster
+
+pytestmark = MARKS
+
+_SECRET = "test-secret"
+_ADMINISTRATOR = {"access_key": "administrator", "secret_key": _SECRET}
+
+
+def _warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_acl_1_needs_only_the_permission_to_subscribe(tmp_path, caplog):
+    accounts_file = tmp_path / "broker-a" / "conf" / "plain_acl.yml"
+    (accounts_file.parent / "acl").mkdir(parents=True)
+    # The set-up requests are unsigned. The broker reloads the file when it changes.
+    accounts_file.write_text(json.dumps({"globalWhiteRemoteAddresses": ["127.0.0.1"]}))
+    with disposable_cluster(tmp_path, VERSION_4) as cluster:
+        cluster.add_broker("broker-a", {"aclEnable": "true"})
+        with Group(cluster, **_ADMINISTRATOR) as group:
+            denied = {"secretKey": _SECRET, "defaultTopicPerm": "DENY", "defaultGroupPerm": "DENY"}
+            subscribe = {"topicPerms": [f"{group.topic}=SUB"], "groupPerms": [f"{group.name}=SUB"]}
+            accounts = [
+                {"accessKey": "administrator", "secretKey": _SECRET, "admin": True},
+                {"accessKey": "subscriber", **denied, **subscribe},
+                {"accessKey": "outsider", **denied},
+            ]
+            accounts_file.write_text(json.dumps({"accounts": accounts}))
+            wait_for(lambda: not cluster.brokers["broker-a"].server.answers(), "the new accounts")
+
+            group.hand_over(access_key="subscriber")
+
+            assert group.verify() == 0
+            assert _warnings(caplog) == []
+            for account in ({"access_key": "outsider"}, {"secret_key": "wrong-secret"}):
+                with pytest.raises(RocketMqStartError, match=r"denied.*SUB permission"):
+                    group.join("denied", **account)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    providers = "org.apache.rocketmq.auth.authorization.provider"
+    settings = acl_settings(**_ADMINISTRATOR)
+    settings |= {
+        "authorizationEnabled": "true",
+        "authorizationProvider": f"{providers}.DefaultAuthorizationProvider",
+        "authorizationMetadataProvider": f"{providers}.LocalAuthorizationMetadataProvider",
+        "authorizationWhitelist": settings["authenticationWhitelist"],
+    }
+    folder = tmp_path_factory.mktemp("rocketmq-cluster")
+    tool_account = folder / "mqadmin" / "conf" / "tools.yml"
+    tool_account.parent.mkdir(parents=True)
+    tool_account.write_text(f"accessKey: administrator\nsecretKey: {_SECRET}\n")
+    with disposable_cluster(folder) as cluster:
+        cluster.add_broker("broker-a", settings)
+        yield cluster
+
+
+@pytest.fixture
+def group(cluster):
+    with Group(cluster, **_ADMINISTRATOR) as group:
+        yield group
+
+
+def _user(cluster, resources_by_actions):
+    name = unique("user")
+    assert "success" in cluster.mqadmin("createUser", "-c", CLUSTER, "-u", name, "-p", _SECRET)
+    for actions, resources in resources_by_actions.items():
+        rule = ["-s", f"User:{name}", "-r", resources, "-a", actions, "-d", "Allow"]
+        assert "success" in cluster.mqadmin("createAcl", "-c", CLUSTER, *rule)
+    return name
+
+
+def test_acl_2_needs_only_the_permissions_to_read_and_to_write_dead_letters(group, caplog):
+    permissions = {
+        "Sub,Get": f"Topic:{group.topic}",  # Get lets a new group find the end of a queue
+        "Sub": f"Group:{group.name}",
+        "Pub": f"Topic:{group.name}-dead-letter",
+    }
+    user = _user(group.cluster, permissions)
+
+    group.dead_letter(access_key=user)
+    group.hand_over(access_key=user)
+
+    assert group.verify() == 0
+    assert [text for text in _warnings(caplog) if "cannot" in text] == []
+
+
+def test_acl_2_fails_the_start_without_the_topic_or_the_group(group):
+    for resource in (f"Topic:{group.topic}", f"Group:{group.name}"):
+        user = _user(group.cluster, {"Sub": resource})
+
+        with pytest.raises(RocketMqStartError, match=r"denied.*SUB permission"):
+            group.join("denied", access_key=user)
