@@ -17,14 +17,15 @@ from collections.abc import Collection, Mapping, Sequence
 
 from pragmatic_ddd_rocketmq_remoting.events import QueueName
 
-_PREFIX = "pragmatic-ddd@"
+_MARKER = "#pragmatic-ddd#"
 
 
 def new_member_id(topics: Collection[str]) -> str:
     """Return a unique id. It is ASCII, so that clients in all languages sort it alike."""
     host = re.sub(r"[^A-Za-z0-9.-]", "-", socket.gethostname())
     digests = ".".join(sorted(map(_digest, topics)))
-    return f"{_PREFIX}{host}@{os.getpid()}#{secrets.token_hex(4)}#{digests}"
+    # mqadmin shows the part before the "@" as the address of a queue's reader.
+    return f"{host}@{os.getpid()}#{secrets.token_hex(4)}{_MARKER}{digests}"
 
 
 def allocated_queues(
@@ -50,7 +51,7 @@ def allocated_queues(
         for number in range(count)
     ]
     owners = sorted(members)
-    if all(member.startswith(_PREFIX) for member in members):
+    if all(_MARKER in member for member in members):
         queues = [queue for queue in queues if queue.broker == broker]
         readers = {member for member in members if _reads(member, topic)}
         # The order varies, so that the same members do not get all the remainders.
@@ -72,7 +73,7 @@ def _share(queues: Sequence[QueueName], owners: Sequence[str], member_id: str) -
 
 
 def _reads(member_id: str, topic: str) -> bool:
-    return _digest(topic) in member_id.rpartition("#")[2].split(".")
+    return _digest(topic) in member_id.rpartition(_MARKER)[2].split(".")
 
 
 def _digest(text: str) -> str:

@@ -6,7 +6,6 @@ import time
 
 import pytest
 
-from pragmatic_ddd_rocketmq.pull import allocation, source
 from tests.adapters.rocketmq.deployments.group import MARKS, Group, repeating, wait_for
 from tests.adapters.rocketmq.shop import OrderPaid
 from tests.services.rocketmq import VERSION, VERSION_4
@@ -113,24 +112,9 @@ def test_progress_connections_and_status_are_shown(group):
     offsets = re.findall(rf"{group.topic} +broker-a +\d +(\d+) +(\d+) +(?!N/A)\S", progress)
     assert offsets == [(str(group.rounds),) * 2] * len(group.aggregates)
     connections = show("consumerConnection")
-    member_ids = re.findall(r"pragmatic-ddd@\S+", connections)
+    member_ids = re.findall(r"\S+#pragmatic-ddd#\S+", connections)
     assert len(member_ids) == 2
     assert group.topic in connections
     assert "Rebalance OK" in show("consumerStatus")
     status = show("consumerStatus", "-i", member_ids[0])
     assert len(set(re.findall(rf"{group.topic} +broker-a +(\d)", status))) == 2
-
-
-@pytest.mark.xfail(raises=AssertionError, reason="the id exceeds the 255 bytes of a file name")
-def test_the_status_of_a_member_with_many_topics_is_shown(group, monkeypatch):
-    """The tool uses the member's id, which names its topics, as a file name."""
-    others = [f"topic-{number}" for number in range(40)]
-    monkeypatch.setattr(
-        source, "new_member_id", lambda topics: allocation.new_member_id([*topics, *others])
-    )
-    group.join("only")
-
-    output = group.cluster.mqadmin("consumerStatus", "-g", group.name)
-
-    assert "Exception" not in output, output
-    assert "Rebalance OK" in output

@@ -14,7 +14,7 @@ def share(member, members, broker, **counts):
 
 
 def test_a_mixed_group_uses_the_strategy_of_the_java_client():
-    builtin = new_member_id(["orders"])
+    builtin = "host" + new_member_id(["orders"])  # sorts after an IP address
     members = [builtin, "10.0.0.9@1#2", "10.0.0.10@1#2"]
 
     assert [share(member, members, "a", b=4, a=4) for member in members] == [[], [3], [0, 1, 2]]
@@ -22,7 +22,7 @@ def test_a_mixed_group_uses_the_strategy_of_the_java_client():
 
 
 def test_a_member_with_two_connections_takes_the_shares_that_a_java_member_leaves():
-    builtin = new_member_id(["orders"])
+    builtin = "host" + new_member_id(["orders"])  # sorts after an IP address
 
     assert share(builtin, [builtin, "10.0.0.9@1#2", builtin], "a", a=6) == [2, 3, 4, 5]
 
@@ -43,8 +43,8 @@ def test_builtin_members_agree_despite_different_routes_and_topics(count, reader
 
 def test_ids_and_shares_stay_the_same_between_releases(monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "订单#1")
-    members = [f"pragmatic-ddd@host@{pid}#00000000#1c168a" for pid in range(3)]
+    members = [f"host@{pid}#00000000#pragmatic-ddd#1c168a" for pid in range(3)]
 
-    assert new_member_id(["orders"]).startswith("pragmatic-ddd@---1@")
-    assert new_member_id(["orders"]).endswith("#1c168a")
-    assert [share(member, members, "a", a=4) for member in members] == [[3], [2], [0, 1]]
+    assert new_member_id(["orders"]).startswith("---1@")
+    assert new_member_id(["orders"]).endswith("#pragmatic-ddd#1c168a")
+    assert [share(member, members, "a", a=4) for member in members] == [[2], [3], [0, 1]]

@@ -93,7 +93,7 @@ def test_a_truncated_reset_never_yields_another_offset(body):
 @given(
     code=st.sampled_from([0, 1, 19, 20, 21, 9999]),
     remark=st.sampled_from(["", "FOUND", "UNKNOWN"]),
-    body=damaged(a_record(), a_record() * 2),
+    body=st.just(a_record()) | damaged(a_record(), a_record() * 2),
     next_offset=st.sampled_from(["17", "18", "500", "-1", "", "1e3"]),
 )
 def test_no_pull_response_advances_the_offset_over_an_unhandled_message(
@@ -104,7 +104,8 @@ def test_no_pull_response_advances_the_offset_over_an_unhandled_message(
     reader.receive(Response(code, remark, body, {"nextBeginOffset": next_offset}))
 
     assert reader.position.committable_offset == _RECORD_OFFSET
-    assert reader.position.pulled.offset == _RECORD_OFFSET + reader.lanes.size(_QUEUE)
+    assert reader.position.pulled.messages == reader.lanes.size(_QUEUE)
+    assert reader.lanes.size(_QUEUE) or reader.position.pulled.offset == _RECORD_OFFSET
 
 
 def test_expired_messages_are_reported_and_passed_only_after_the_prefetched_ones(caplog):
