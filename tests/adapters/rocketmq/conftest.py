@@ -1,5 +1,6 @@
-"""A topic of its own for each test, and an event manager that publishes to it."""
+"""A topic of its own for each test, an event manager that publishes to it, and a certificate."""
 
+import subprocess
 from collections.abc import Iterator
 
 import pytest
@@ -7,6 +8,15 @@ import pytest
 from pragmatic_ddd_rocketmq import RocketMqEventManager
 from tests.adapters.rocketmq.shop import an_event_manager, unique, warm_up
 from tests.services.admin import create_topic
+
+
+@pytest.fixture(scope="module")
+def certificate(tmp_path_factory):
+    path = tmp_path_factory.mktemp("tls") / "server.pem"
+    request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
+    files = ["-out", path, "-keyout", path.with_suffix(".key")]
+    subprocess.run(["openssl", *request.split(), *files], check=True, capture_output=True)
+    return path
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """The built-in sender with two real brokers that use TLS and have a low size limit."""
 
 import datetime as dt
-import subprocess
 
 import pytest
 
@@ -22,15 +21,6 @@ pytestmark = [pytest.mark.service("rocketmq"), pytest.mark.slow]
 _BROKERS = ("broker-a", "broker-b")
 _MAX_BYTES = 65536
 _DEADLINE = dt.timedelta(seconds=120)
-
-
-@pytest.fixture(scope="module")
-def certificate(tmp_path_factory):
-    path = tmp_path_factory.mktemp("tls") / "server.pem"
-    request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
-    files = ["-out", path, "-keyout", path.with_suffix(".key")]
-    subprocess.run(["openssl", *request.split(), *files], check=True, capture_output=True)
-    return path
 
 
 @pytest.fixture(scope="module")

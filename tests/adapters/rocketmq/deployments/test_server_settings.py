@@ -1,7 +1,6 @@
 """The built-in consumer with TLS, namespaces, binary headers and manually created groups."""
 
 import secrets
-import subprocess
 
 import pytest
 
@@ -21,15 +20,6 @@ def _set_up_response(request_code, frame):
     if response.code != 0:
         raise remoting.RemotingError(request_code, response.code, response.remark)
     return remoting.Response(response.fields, response.body)
-
-
-@pytest.fixture(scope="module")
-def certificate(tmp_path_factory):
-    path = tmp_path_factory.mktemp("tls") / "server.pem"
-    request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
-    files = ["-out", path, "-keyout", path.with_suffix(".key")]
-    subprocess.run(["openssl", *request.split(), *files], check=True, capture_output=True)
-    return path
 
 
 @pytest.fixture(scope="module", params=[VERSION_4, VERSION])
