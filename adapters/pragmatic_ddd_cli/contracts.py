@@ -67,7 +67,8 @@ def lock(
         advice = "fix the breaks, and accept all others in one command"
         raise CommandError(f"{path} was not changed: {advice} ({' '.join(sorted(flags))})")
     updated = checker.updated(locked or {}, forget or ())
-    if updated == locked:
+    changed = sorted({*_changed(locked or {}, updated), *_without_rules(locked or {}, updated)})
+    if locked is not None and not changed:
         print_line(f"{path} is up to date")
         return SUCCESS
     _write(path, updated)
@@ -75,7 +76,7 @@ def lock(
         print_line(f"created {path}: commit it")
         print_remark("a new file has no earlier schemas: if you had one, restore it and lock again")
     else:
-        print_line(f"updated {path}: {', '.join(_changed(locked, updated))}")
+        print_line(f"updated {path}: {', '.join(changed)}")
     return SUCCESS
 
 
@@ -113,7 +114,10 @@ def check(
         return _report(_missing_upcasters(error, direction), as_json=as_json)
     if not producer:
         (locked,) = locks.values()
-        unlocked = _changed(locked, checker.updated(locked))
+        updated = checker.updated(locked)
+        if _without_rules(locked, updated):
+            print_remark("defaults and constraints are not checked until you run `events lock`")
+        unlocked = _changed(locked, updated)
         return _report(checker.check(locked), unlocked, is_strict=strict, as_json=as_json)
     breaks = []
     for path, locked in locks.items():
@@ -136,8 +140,8 @@ def _check_producer(
         raise CommandError(f"{path} has none of this application's events: {advice}")
     if fields := checker.never_sent(locked):
         print_remark(f"the producer does not send these fields: {', '.join(fields)}")
-    for loss in checker.lost_by_upcasters(locked):
-        print_remark(loss)
+    for problem in (*checker.lost_by_upcasters(locked), *checker.stricter_than_producer(locked)):
+        print_remark(problem)
     return checker.check_producer(locked, is_latest_only=is_latest_only)
 
 
@@ -210,7 +214,17 @@ def _without(
 
 
 def _changed(before: Lock, after: Lock) -> list[str]:
-    return sorted(name for name in before | after if before.get(name) != after.get(name))
+    return sorted(
+        name
+        for name in before | after
+        if before.get(name) != after.get(name)
+        or before[name].rules not in (None, after[name].rules)
+    )
+
+
+def _without_rules(before: Lock, after: Lock) -> list[str]:
+    """Return the events that 0.3.0 locked. Their missing rules must not fail a strict check."""
+    return [name for name in before.keys() & after if after[name].rules and not before[name].rules]
 
 
 def _report(

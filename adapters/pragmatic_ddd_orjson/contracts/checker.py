@@ -9,8 +9,9 @@ import attrs
 from pragmatic_ddd.application.integration_event import IntegrationEvent
 from pragmatic_ddd.errors import EventDeserializationError
 from pragmatic_ddd_orjson.contracts.compatibility import field_changes, mismatches
+from pragmatic_ddd_orjson.contracts.field_rules import FieldRules
 from pragmatic_ddd_orjson.contracts.lock_file import Contract, Lock, Revision, canonical
-from pragmatic_ddd_orjson.contracts.losses import losses, renames
+from pragmatic_ddd_orjson.contracts.losses import losses, renames, upcast_samples
 from pragmatic_ddd_orjson.contracts.samples import samples_of
 from pragmatic_ddd_orjson.serializer import OrjsonEventSerializer
 
@@ -44,10 +45,13 @@ class ContractChecker:
         self._serializer = serializer
         self.written: Lock = {}
         self._readers: dict[str, Revision] = {}
+        self._rules: dict[str, FieldRules] = {}
         for one in serializer.registry.event_types:
             revision = Revision(one.event_version, canonical(serializer.schema_of(one)))
             aliases = sorted(set(one.event_aliases) - {one.event_type})
             self._readers |= dict.fromkeys([one.event_type, *aliases], revision)
+            rules = FieldRules(one, serializer.registry.codecs)
+            self._rules |= dict.fromkeys([one.event_type, *aliases], rules)
             if not issubclass(one, IntegrationEvent):
                 self.written[one.event_type] = Contract(aliases, [revision])
 
@@ -56,6 +60,7 @@ class ContractChecker:
         breaks = [
             *self._stored_breaks(lock),
             *self._lost_values(lock),
+            *self._rule_breaks(lock),
             *self._consumer_breaks(lock),
         ]
         return sorted(dict.fromkeys(breaks), key=lambda one: one.event)
@@ -92,6 +97,14 @@ class ContractChecker:
             if is_upcast:
                 yield f"{name}: {problem}"
 
+    def stricter_than_producer(self, lock: Lock) -> Iterator[str]:
+        """Describe the constraints of this code that another service's events may violate."""
+        for name, contract in lock.items():
+            if contract.rules is not None and name in self._rules:
+                schema = contract.revisions[-1].schema
+                for problem in self._rules[name].tightened(contract.rules, schema):
+                    yield f"{name}: {problem}"
+
     def check_producer(self, lock: Lock, *, is_latest_only: bool) -> list[Break]:
         """Return why this code cannot read the events that it shares with another service."""
         owners = _owners(lock)
@@ -124,7 +137,8 @@ class ContractChecker:
                 # A locked revision is kept instead of an equal one, because it may have examples.
                 latest = [one for one in revisions if one == current] or [current]
                 older = [one for one in revisions if one != current]
-                result[name] = Contract(self.written[name].aliases, older + latest)
+                rules = self._rules[name].to_lock(self._stored_payloads(lock, name))
+                result[name] = Contract(self.written[name].aliases, older + latest, rules)
             elif revisions:
                 result[name] = Contract([], revisions)
         return result
@@ -149,6 +163,38 @@ class ContractChecker:
             )
             fix += f"; if they are not needed, run `events lock --forget {name}`"
             yield Break(name, Direction.STORED, problem, fix)
+
+    def _rule_breaks(self, lock: Lock) -> Iterator[Break]:
+        """Compare with the rules of the last lock, so that an intended change is accepted once."""
+        for name, owner in _owners(self.written).items():
+            if name not in lock or (locked := lock[name].rules) is None:
+                continue
+            rules = self._rules[name]
+            accept = f"; if no stored event is affected, run `events lock --forget {name}`"
+            fix = "restore the default, or add a version whose upcaster sets the former one"
+            for problem in rules.changed_defaults(locked, self._stored_payloads(lock, owner)):
+                yield Break(name, Direction.STORED, problem, fix + accept)
+            last = lock[name].revisions[-1]
+            if last.examples and last.version < self._readers[name].version:
+                continue  # decoding the examples tests the upcaster against the constraints
+            fix = (
+                "undo the change, or convert such values in a new version's upcaster and add one "
+                'to the "examples" of the locked revision'
+            )
+            for problem in rules.tightened(locked, last.schema):
+                yield Break(name, Direction.STORED, problem, fix + accept)
+
+    def _stored_payloads(self, lock: Lock, owner: str) -> list[object]:
+        """Return upcast samples of each locked schema that a class reads, under any name."""
+        registry = self._serializer.registry
+        payloads = []
+        for name in lock.keys() & {owner, *self.written[owner].aliases}:
+            for revision in lock[name].revisions:
+                if not any(self._unreadable(name, revision)):
+                    event_class = registry.find(name, revision.version)
+                    upcasters = registry.upcasters(event_class, revision.version)
+                    payloads += upcast_samples(revision, upcasters)
+        return payloads
 
     def _losses(self, lock: Lock, names: Collection[str]) -> Iterator[tuple[str, str, bool]]:
         """Yield the event's name, the loss, and whether upcasters ran.
@@ -222,7 +268,10 @@ class ContractChecker:
                 yield problem, f"first deploy consumers that read version {current.version}"
             elif current.version == deployed.version:
                 schemas = current.schema, deployed.schema
-                for problem in mismatches(*schemas) or renames(*schemas):
+                problems = mismatches(*schemas) or list(renames(*schemas))
+                if (locked := lock[owner].rules) is not None:
+                    problems += self._rules[name].loosened(locked, deployed.schema)
+                for problem in problems:
                     yield problem, "first deploy consumers that accept this"
 
 

@@ -35,16 +35,31 @@ class Revision:
 
 
 @attrs.frozen
+class Rules:
+    """What the most recently locked class declares besides its schema, by the path of each field.
+
+    Attributes:
+        constraints: The limits on each field's values.
+        defaults: The default of each field that a stored event may lack.
+    """
+
+    constraints: dict[str, dict[str, Any]]
+    defaults: dict[str, Any]
+
+
+@attrs.frozen
 class Contract:
     """The history of one event name.
 
     Attributes:
         aliases: The other names that its class reads.
         revisions: Oldest first. The last one is assumed to be deployed.
+        rules: ``None`` for a former name, and in a file that 0.3.0 wrote.
     """
 
     aliases: list[str]
     revisions: list[Revision]
+    rules: Rules | None = attrs.field(default=None, eq=False)
 
 
 Lock = dict[str, Contract]
@@ -55,7 +70,9 @@ def format_lock(lock: Lock) -> bytes:
     events = {
         name: attrs.asdict(lock[name], filter=lambda _, value: value != []) for name in sorted(lock)
     }
-    return f"{_formatted({'format': _FORMAT, 'events': events})}\n".encode()
+    # A consumer on 0.3.0 may read this file, and rejects unknown members except at the top level.
+    rules = {name: found for name, contract in events.items() if (found := contract.pop("rules"))}
+    return f"{_formatted({'format': _FORMAT, 'events': events, 'rules': rules})}\n".encode()
 
 
 def parse_lock(content: bytes) -> Lock:
@@ -72,7 +89,8 @@ def parse_lock(content: bytes) -> Lock:
             f"expected format {_FORMAT}, got {root['format']!r}: upgrade pragmatic-ddd"
         )
     events = _checked(root.get("events"), dict, "events")
-    return {name: _contract(one, name) for name, one in events.items()}
+    rules = _checked(root.get("rules", {}), dict, "rules")
+    return {name: _contract(raw, rules.get(name), name) for name, raw in events.items()}
 
 
 def canonical(schema: object, where: str = "schema") -> Schema:
@@ -144,27 +162,36 @@ def _without_duplicates(pairs: list[tuple[str, object]]) -> dict[str, object]:
     return members
 
 
-def _contract(raw: object, name: str) -> Contract:
-    members = _members(raw, Contract, name)
+def _contract(raw: object, rules: object, name: str) -> Contract:
+    members = _members(raw, ("aliases", "revisions"), name)
     revisions = _items(members, "revisions", dict, name)
     if not revisions:
         raise ValueError(f"{name}: expected at least one revision")
     return Contract(
         sorted(_items(members, "aliases", str, name)),
         [_revision(one, f"{name}.revisions[{index}]") for index, one in enumerate(revisions)],
+        None if rules is None else _rules(rules, f"rules.{name}"),
     )
 
 
+def _rules(raw: object, where: str) -> Rules:
+    members = _members(raw, attrs.fields_dict(Rules), where)
+    constraints = _checked(members.get("constraints"), dict, f"{where}.constraints")
+    for path, limits in constraints.items():
+        _checked(limits, dict, f"{where}.constraints.{path}")
+    return Rules(constraints, _checked(members.get("defaults"), dict, f"{where}.defaults"))
+
+
 def _revision(raw: object, where: str) -> Revision:
-    members = _members(raw, Revision, where)
+    members = _members(raw, attrs.fields_dict(Revision), where)
     schema = canonical(members.get("schema"), f"{where}.schema")
     _checked(schema.get("properties"), dict, f"{where}.schema.properties")
     version = _checked(members.get("version"), int, f"{where}.version")
     return Revision(version, schema, _items(members, "examples", dict, where))
 
 
-def _members(raw: object, owner: type[Contract | Revision], where: str) -> dict[str, Any]:
-    members, names = _checked(raw, dict, where), attrs.fields_dict(owner)
+def _members(raw: object, names: Collection[str], where: str) -> dict[str, Any]:
+    members = _checked(raw, dict, where)
     if unknown := sorted(members.keys() - names):
         raise ValueError(f"{where}: expected {' or '.join(names)}, got {unknown[0]!r}")
     return members

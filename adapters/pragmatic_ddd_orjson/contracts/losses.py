@@ -26,6 +26,7 @@ class _Field(NamedTuple):
     name: str
     is_declared: bool
     is_leaf: bool
+    schema: Schema
 
     @property
     def value(self) -> object:
@@ -47,6 +48,23 @@ def losses(revision: Revision, reader: Schema, upcasters: Sequence[Upcaster]) ->
     trial = _UpcasterTrial(revision, reader, upcasters)
     yield from trial.replaced_by_defaults()
     yield from trial.renumbered()
+
+
+def absent_fields(payloads: Sequence[Any], reader: Schema) -> list[Schema]:
+    """Return the schemas of the reader's fields that a payload does not have."""
+    return [field.schema for field in _fields(payloads, reader) if field.name not in field.owner]
+
+
+def upcast_samples(revision: Revision, upcasters: Sequence[Upcaster]) -> list[Any]:
+    """Return a revision's examples and samples as the current class receives them."""
+    payloads = []
+    for sample in _copied([*revision.examples, *samples_of(revision.schema)]):
+        with contextlib.suppress(Exception):  # an upcaster may accept only the examples
+            payload = sample
+            for upcaster in upcasters:
+                payload = upcaster(payload)
+            payloads.append(payload)
+    return payloads
 
 
 class _UpcasterTrial:
@@ -196,8 +214,11 @@ def _fields_in(value: object, schema: Schema, root: Schema, path: str) -> Iterat
             declared, parent = one["properties"], f"{path}({tag})" if (tag := tag_of(one)) else path
             for name in (declared | value).keys() - {TAG}:
                 own = f"{parent}.{name}".removeprefix(".")
-                nested = list(_fields_in(value.get(name), declared.get(name, {}), root, own))
-                yield _Field(own, value, name, is_declared=name in declared, is_leaf=not nested)
+                field = declared.get(name, {})
+                nested = list(_fields_in(value.get(name), field, root, own))
+                yield _Field(
+                    own, value, name, is_declared=name in declared, is_leaf=not nested, schema=field
+                )
                 yield from nested
 
 
