@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from opentelemetry.trace import SpanKind
 
 from pragmatic_ddd.application.event_origin import origin_of
+from pragmatic_ddd.application.message_context import current_delivery
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import ConfigurationError
 from pragmatic_ddd.ports import OutboxMessage, message_headers
@@ -13,7 +14,7 @@ from pragmatic_ddd_opentelemetry.spans import SpanDescription
 
 def send_span(manager: object, message: OutboxMessage) -> SpanDescription:
     """Describe one attempt to send a message. It is a client span: its context is not sent."""
-    return _span("send", SpanKind.CLIENT, manager, message, {})
+    return _span("send", _destination(manager, message.event_type), manager, message, {})
 
 
 def process_span(manager: object, subscriber: str, event: DomainEvent) -> SpanDescription:
@@ -21,7 +22,11 @@ def process_span(manager: object, subscriber: str, event: DomainEvent) -> SpanDe
     attributes = {"messaging.destination.subscription.name": subscriber}
     if group := getattr(getattr(manager, "config", None), "consumer_group", None):
         attributes["messaging.consumer.group.name"] = group
-    return _span("process", SpanKind.CONSUMER, manager, origin_of(event) or event, attributes)
+    subject = origin_of(event) or event
+    topic, _ = current_delivery.get()
+    # An in-process manager that a broker's subscriber calls inherits that subscriber's context.
+    destination = topic if topic and hasattr(manager, "topics") else subject.event_type
+    return _span("process", destination, manager, subject, attributes)
 
 
 def batch_span(manager: object, subscriber: str, events: Sequence[DomainEvent]) -> SpanDescription:
@@ -41,7 +46,7 @@ def batch_span(manager: object, subscriber: str, events: Sequence[DomainEvent]) 
 
 def _span(
     operation: str,
-    kind: SpanKind,
+    destination: str | None,
     manager: object,
     subject: OutboxMessage | DomainEvent,
     extra: dict[str, str],
@@ -61,7 +66,7 @@ def _span(
     }
     if conversation := headers.get(message_headers.CORRELATION_ID):
         attributes["messaging.message.conversation_id"] = conversation
-    destination = _destination(manager, subject.event_type)
+    kind = SpanKind.CLIENT if operation == "send" else SpanKind.CONSUMER
     if destination is None:
         return SpanDescription(operation, kind, attributes, [headers])
     attributes["messaging.destination.name"] = destination

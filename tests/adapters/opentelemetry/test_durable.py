@@ -128,3 +128,20 @@ def test_tracing_can_be_turned_off(engine, traces):
         assert app.wait_until_idle()
 
     assert (len(events), traces.spans("process")) == (1, [])
+
+
+@pytest.mark.service("redis")
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+@pytest.mark.parametrize("create_app", [an_app, a_durable_app])
+def test_a_process_span_names_the_topic_that_was_read(engine, traces, broker, create_app):
+    topic = broker["topic"]
+    producer = an_app(engine, **broker)
+    consumer = create_app(engine, roles=["consume"], **broker | {"topic": f"{topic}-own"})
+    consumer.subscriber("mail", event_type=Paid, topic=topic)(lambda _: None)
+
+    with consumer, producer:
+        pay(producer)
+        (span,) = traces.wait_for("process")
+
+    assert span.name == f"process {topic}"
+    assert span.attributes["messaging.destination.name"] == topic
