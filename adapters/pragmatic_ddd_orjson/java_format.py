@@ -17,6 +17,7 @@ from pragmatic_ddd.application.events.formats import (
     Unrecognized,
     valid_id,
 )
+from pragmatic_ddd.application.events.null_ids import is_null_id
 from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import (
     ConfigurationError,
@@ -70,6 +71,7 @@ class _JavaEvents(TopicFormat):
                 raise TypeError(f"events[{name!r}] must be an event class, got {safe_repr(cls)}")
         self._events, self._timezone, self._names = dict(events), _zone(timezone), dict(names or {})
         self.java_names = {cls: name for name, cls in reversed(self._events.items())}
+        self._logged_fields: set[str] = set()
 
     def check(self, serializer: IEventSerializer) -> None:
         problems = [
@@ -98,7 +100,13 @@ class _JavaEvents(TopicFormat):
         codecs = _DEFAULT_CODECS
         if isinstance(serializer, OrjsonEventSerializer):
             codecs = serializer.registry.codecs
-        return JavaValues(codecs, self._timezone, self._names)
+        return JavaValues(codecs, self._timezone, self._names, self._logged_fields)
+
+    def _check_event_id(self, cls: type[DomainEvent], metadata: Json) -> None:
+        name = self._metadata["event_id"]
+        if is_null_id(metadata.get(name)):
+            problem = f"expected a unique id, got {metadata[name]!r}"
+            raise EventDeserializationError(cls.event_type, name, problem)
 
     def _read(
         self, cls: type[DomainEvent], metadata: Json, data: Json, serializer: IEventSerializer
@@ -110,7 +118,8 @@ class _JavaEvents(TopicFormat):
         standard, own = _split(values.members(cls))
         try:
             raw = attrs.evolve(values, names=self._metadata).read_members(metadata, standard)
-            raw |= values.read_members(data, own)
+            reserved = self._metadata.values() if data is metadata else ()
+            raw |= values.read_members(data, own, reserved)
             event: DomainEvent = values.codecs.hooks(cls).read(raw, cls)
         except (ConversionError, RecursionError) as error:
             failure = reportable(error, cls)
@@ -184,6 +193,7 @@ class JavaFormat(_JavaEvents):
             if subscriber not in self.receive_as[cls]:
                 return None
         data = _object(body.get("eventData"), "eventData")
+        self._check_event_id(cls, data)
         only_this = subscriber is not None and body.get("onlyThis") is True
         return Decoded(self._read(cls, data, data, serializer), subscriber, only_this)
 
@@ -278,6 +288,7 @@ class JavaBroadcastFormat(_JavaEvents):
             return Unrecognized(
                 f"the JavaBroadcastFormat of {message.topic} does not list {operation!r:.200}"
             )
+        self._check_event_id(cls, body)
         # A subscriber may also receive the source event, or its broadcast on another topic.
         body["sourceEventId"] = valid_id(f"{message.topic}:{source}")
         payload = _object(body.get("payload", {}), "payload")

@@ -6,8 +6,10 @@ reject it with the field's path.
 
 import base64
 import datetime as dt
+import difflib
 import enum
 import functools
+import logging
 import re
 import types
 import typing
@@ -27,6 +29,8 @@ from pragmatic_ddd_orjson.converter import ValueCodecs
 from pragmatic_ddd_orjson.hooks import Annotation, ConversionError, origin_of, unexpected, unwrap
 from pragmatic_ddd_orjson.members import Member, is_typed_dict, members_of
 
+_logger = logging.getLogger(__name__)
+
 Json = Any
 _Convert = Callable[[Json, Annotation], Json]
 
@@ -36,6 +40,8 @@ _STRING_OR_BARE_KEY = re.compile(r'"(?:[^"\\]++|\\.)*+"?|(?<=[{,])([-+.\w]++)(?=
 _DURATION = re.compile(r"PT(?=.)(?:(-?\d+)H)?(?:(-?\d+)M)?(?:(-?\d+(?:\.\d+)?)S)?")
 _FRACTION = re.compile(r"\.\d{6}")
 _WORD_START = re.compile(r"_+(.)")
+_MIN_SIMILARITY = 0.85  # about one wrong letter in seven
+_MAX_COMPARED_LENGTH = 100  # bounds the cache, whose keys come from messages
 
 
 def parse_fastjson(text: str) -> Json:
@@ -51,11 +57,13 @@ class JavaValues:
         codecs: The serializer's converter.
         timezone: The zone of Java's times that have no offset.
         names: The Java names of the fields whose name is not simply in camel case.
+        logged_fields: The fields for which a similar member has been logged.
     """
 
     codecs: ValueCodecs
     timezone: dt.tzinfo | None
     names: Mapping[str, str]
+    logged_fields: set[str]
 
     def name_of(self, field: str) -> str:
         """Return the Java name of a field."""
@@ -96,14 +104,19 @@ class JavaValues:
         except (ArithmeticError, KeyError, OSError, TypeError, ValueError):
             raise unexpected(raw, getattr(kind, "__name__", "another value")) from None
 
-    def read_members(self, raw: dict[str, Json], members: Sequence[Member]) -> dict[str, Json]:
-        """Read fields from an object. Java omits a field that is null."""
-        folded, values = {name.lower(): value for name, value in raw.items()}, {}
-        for one in members:
-            name = self.name_of(one.name)
-            value = raw.get(name, folded.get(name.lower()))  # imageURL
-            if value is not None or _is_nullable(one.type):
-                values[one.name] = _at(f".{one.name}", self.read, value, one.type)
+    def read_members(
+        self, raw: dict[str, Json], members: Sequence[Member], reserved: Iterable[str] = ()
+    ) -> dict[str, Json]:
+        """Read fields from an object, whose ``reserved`` members are read elsewhere.
+
+        Java omits a field that is null.
+        """
+        sources = self._sources(raw, members, reserved)
+        values = {}
+        for member in members:
+            value = raw.get(sources[member.name])
+            if value is not None or _is_nullable(member.type):
+                values[member.name] = _at(f".{member.name}", self.read, value, member.type)
         return values
 
     def write(self, raw: Json, annotation: Annotation) -> Json:
@@ -124,6 +137,42 @@ class JavaValues:
             for one in members
             if raw.get(one.name) is not None
         }
+
+    def _sources(
+        self, raw: dict[str, Json], members: Sequence[Member], reserved: Iterable[str]
+    ) -> dict[str, str]:
+        """Return the name under which to look up each field in an object."""
+        sources = {member.name: self.name_of(member.name) for member in members}
+        missing = [field for field, name in sources.items() if name not in raw]
+        if not missing:
+            return sources
+        taken = set(sources.values())
+        spare = [name for name in raw if name not in taken]
+        by_lower_case = {name.lower(): name for name in spare}  # imageURL
+        by_folded = {_folded(name): name for name in spare}  # image_url
+        for field in missing:
+            name = sources[field]
+            fallback = name if field in self.names else by_folded.get(_folded(name), name)
+            sources[field] = by_lower_case.get(name.lower(), fallback)
+        known = set(map(_folded, (*sources.values(), *reserved)))
+        ignored = {folded: name for folded, name in by_folded.items() if folded not in known}
+        for field in missing:
+            if not (sources[field] in raw or field in self.names or field in self.logged_fields):
+                self._log_similar(field, ignored)
+        return sources
+
+    def _log_similar(self, field: str, ignored: Mapping[str, str]) -> None:
+        """Log an ignored member that may be the field. That is uncertain, so it is not read."""
+        expected = _folded(field)
+        for folded, name in ignored.items():
+            if len(name) <= _MAX_COMPARED_LENGTH and _is_similar(expected, folded):
+                self.logged_fields.add(field)
+                _logger.warning(
+                    "field %s gets no value from a Java message, whose similar member %r is "
+                    "ignored: pass names=%r to the format to read it, or names=%r to ignore it",
+                    *(field, name, {field: name}, {field: self.name_of(field)}),
+                )
+                return
 
     def _types_in(self, annotations: Iterable[Annotation]) -> list[Annotation]:
         found = list(annotations)
@@ -170,6 +219,17 @@ class JavaValues:
         if zone is None:
             raise ConversionError("has no UTC offset: pass the JVM's zone as timezone=")
         return moment.replace(tzinfo=zone)
+
+
+def _folded(name: str) -> str:
+    return name.lower().replace("_", "").replace("-", "")
+
+
+@functools.lru_cache(maxsize=16384)
+def _is_similar(field: str, member: str) -> bool:
+    if field.removeprefix("is") == member.removeprefix("is"):  # isPaid() is the property "paid"
+        return True
+    return bool(difflib.get_close_matches(field, [member], cutoff=_MIN_SIMILARITY))
 
 
 def _items(raw: Json, kind: Annotation, convert: _Convert) -> Json:

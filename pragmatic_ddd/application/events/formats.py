@@ -1,6 +1,7 @@
 """Topic formats, which convert between events and messages that are not CloudEvents."""
 
 import hashlib
+import logging
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -10,6 +11,7 @@ import attrs
 
 from pragmatic_ddd.application.arguments import check_type, safe_repr
 from pragmatic_ddd.application.events import wire_format as wire
+from pragmatic_ddd.application.events.null_ids import contains_null, is_null_id
 from pragmatic_ddd.domain.callables import check_synchronous
 from pragmatic_ddd.domain.events import MAX_ID_LENGTH, DomainEvent
 from pragmatic_ddd.errors import EventDeserializationError
@@ -18,6 +20,8 @@ from pragmatic_ddd.ports.foreign_message import ForeignMessage
 from pragmatic_ddd.ports.message_headers import REDRIVEN
 from pragmatic_ddd.ports.outbox_message import OutboxMessage
 from pragmatic_ddd.ports.serialization import IEventSerializer, IEventTypeCatalogue
+
+_logger = logging.getLogger(__name__)
 
 Decoder: TypeAlias = Callable[[ForeignMessage], DomainEvent | None]
 
@@ -77,6 +81,7 @@ Formats: TypeAlias = Mapping[str, TopicFormat | Decoder]
 @attrs.frozen
 class _DecoderFormat(TopicFormat):
     decoder: Decoder
+    _logged: set[tuple[str, str]] = attrs.field(factory=set, init=False, eq=False)
 
     def decode(
         self, message: ForeignMessage, serializer: IEventSerializer
@@ -87,15 +92,36 @@ class _DecoderFormat(TopicFormat):
             return Unrecognized(f"the decoder of topic {message.topic} returned None")
         if not isinstance(event, DomainEvent):
             raise TypeError(f"a decoder must return an event or None, got {type(event).__name__}")
+        self._log_null_ids(event, message)
         event_id = event.event_id
         # A generated id would defeat deduplication. Only a second call reveals every kind.
-        if event_id != getattr(self.decoder(message), "event_id", None):
+        if is_null_id(event_id) or event_id != getattr(self.decoder(message), "event_id", None):
             if not message.id:
-                raise ValueError("the message has no id, so the decoder must set a stable event_id")
+                raise ValueError(
+                    "the message has no id, so the decoder must set a stable event_id, "
+                    f"got {event_id!r}"
+                )
             event_id = f"{message.id}:{zlib.crc32(message.body):08x}"  # a producer may reuse an id
         copy = event.placed_at(event.aggregate_version, event.event_index)
         copy.__dict__["event_id"] = valid_id(f"{message.topic}:{event.event_type}:{event_id}")
         return Decoded(copy)
+
+    def _log_null_ids(self, event: DomainEvent, message: ForeignMessage) -> None:
+        effects = {
+            "event_id": "events that share it are dropped as duplicates",
+            "aggregate_id": "events that share it count as one aggregate",
+        }
+        if is_null_id(event.event_id):
+            effects["event_id"] = "only the broker's id can identify such a message"
+        for field, effect in effects.items():
+            value = getattr(event, field)
+            if contains_null(value) and (event.event_type, effect) not in self._logged:
+                self._logged.add((event.event_type, effect))
+                _logger.warning(
+                    "the decoder of topic %s gave %s the %s %r, which looks like a null converted "
+                    "to text: %s. Check for a missing value in the decoder",
+                    *(message.topic, event.event_type, field, value, effect),
+                )
 
 
 def checked_formats(formats: Formats) -> Mapping[str, TopicFormat]:
