@@ -32,7 +32,10 @@ _ATTRS_VALIDATORS: dict[str, Callable[[Any], object]] = {
     "pattern": validators.matches_re,
     "in": validators.in_,
 }
-_ATTRS_WRAPPERS = (type(validators.and_()), type(validators.optional(validators.and_())))
+_ATTRS_WRAPPERS: tuple[type, ...] = (
+    type(validators.and_()),
+    type(validators.optional(validators.and_())),
+)
 
 
 def pydantic_constraints(owner: Annotation, field: Annotation) -> Constraints:

@@ -166,7 +166,7 @@ def _fields_by_path(schema: Schema, path: str = "") -> Iterator[tuple[str, Schem
         yield from _fields_by_path(field, field_path)
     for member in schema.get("anyOf", ()):
         yield from _fields_by_path(member, path)
-    items = schema.get("items", schema.get("additionalProperties", []))
+    items: Any = schema.get("items", schema.get("additionalProperties", []))
     for index, item in enumerate(items) if isinstance(items, list) else [("", items)]:
         yield from _fields_by_path(item, f"{path}[{index}]")
     for name, definition in schema.get("definitions", {}).items():
