@@ -4,12 +4,10 @@ import enum
 import functools
 import inspect
 import logging
-import threading
 import types
 import typing
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import attrs
 import punq
@@ -21,6 +19,12 @@ from pragmatic_ddd.domain import DomainEvent
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import IBroadcastMessenger, IUnitOfWork
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
+from pragmatic_ddd_app.service_scope import (
+    SINGLETON_PROBLEM,
+    CallValues,
+    SingletonCheck,
+    add_call_values,
+)
 from pragmatic_ddd_sqlalchemy import SqlAlchemyUnitOfWork
 
 _logger = logging.getLogger(__name__)
@@ -30,9 +34,6 @@ _ASYNC_TYPES = (AsyncSession, AsyncUnitOfWork)
 _UNITS_OF_WORK = (IUnitOfWork, SqlAlchemyUnitOfWork, AsyncUnitOfWork)
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _NO_SERVICES = punq.Container()
-
-# Services whose singleton has kept the values of a trial. A later trial could not detect that.
-_captured: "WeakKeyDictionary[Any, set[object]]" = WeakKeyDictionary()
 
 
 class Source(enum.Enum):
@@ -91,17 +92,19 @@ def parameters_of(
             )
         name = declared[min(1, len(declared) - 1)].name  # it may be *args
         found.append(Parameter(name, annotation, Source.CUSTOM_INBOX if is_custom else source))
-    for position, one in enumerate(declared):
-        is_keyword = one.kind is one.KEYWORD_ONLY
-        if not is_keyword and (one.kind not in _POSITIONAL or position <= bool(inbox)):
+    for position, parameter in enumerate(declared):
+        is_keyword = parameter.kind is parameter.KEYWORD_ONLY
+        if not is_keyword and (parameter.kind not in _POSITIONAL or position <= bool(inbox)):
             continue
-        if one.default is not one.empty:
-            _warn_of_depends(subscriber, one)
+        if parameter.default is not parameter.empty:
+            _warn_of_depends(subscriber, parameter)
             continue
         annotation = annotation_of(handler, position)
         if problem := _annotation_problem(annotation):
-            raise SubscriptionError(f"subscriber {subscriber!r}: parameter {one.name!r} {problem}")
-        found.append(Parameter(one.name, annotation, _source_of(annotation), is_keyword))
+            raise SubscriptionError(
+                f"subscriber {subscriber!r}: parameter {parameter.name!r} {problem}"
+            )
+        found.append(Parameter(parameter.name, annotation, _source_of(annotation), is_keyword))
     return found
 
 
@@ -142,8 +145,6 @@ class Injector:
     parameters: Sequence[Parameter]
     container: punq.Container | None
     messenger: Callable[[], IBroadcastMessenger]
-    _unchecked: set[str] = attrs.field(factory=set, init=False)  # no trial has succeeded yet
-    _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
 
     def call(self, first: DomainEvent | list[DomainEvent], values: Mapping[Source, object]) -> Any:  # noqa: ANN401
         """Call the handler. ``values`` has what its transaction or its inbox provides."""
@@ -151,19 +152,21 @@ class Injector:
         arguments: list[object] = []
         keywords: dict[str, object] = {}
         scope = None
-        for one in self.parameters:
-            if one.source is Source.CONTAINER:
-                if one.name in self._unchecked:
-                    with self._lock:
-                        self._check(one, event, values)
-                scope = scope or self._scope(event, values, lambda _: None)
-                value = scope.resolve(one.annotation)
-            elif one.source is Source.CONTEXT:
+        for parameter in self.parameters:
+            if parameter.source is Source.CONTAINER:
+                check = SingletonCheck.of(self.container or _NO_SERVICES)
+                if parameter.annotation not in check.passed:
+                    self._check(parameter, event, values)
+                if scope is None:
+                    scope = self._new_child()
+                    add_call_values(scope, self._call_values(event, values), check)
+                value = scope.resolve(parameter.annotation)
+            elif parameter.source is Source.CONTEXT:
                 value = MessageContext.of(event, self.subscriber)
             else:
-                value = values[one.source]
-            if one.is_keyword:
-                keywords[one.name] = value
+                value = values[parameter.source]
+            if parameter.is_keyword:
+                keywords[parameter.name] = value
             else:
                 arguments.append(value)
         return self.handler(first, *arguments, **keywords)
@@ -174,89 +177,59 @@ class Injector:
         Raises:
             SubscriptionError: A service is missing, or a singleton would keep a handler's values.
         """
-        found = {one.source for one in self.parameters}
-        for one in self.parameters:
-            if one.source is Source.CONTAINER:
-                found.update(self._check(one, event, values))
+        found = {parameter.source for parameter in self.parameters}
+        for parameter in self.parameters:
+            if parameter.source is Source.CONTAINER:
+                found.update(self._check(parameter, event, values))
         return found
 
     def _check(
         self, parameter: Parameter, event: DomainEvent, values: Mapping[Source, object]
     ) -> Iterable[Source]:
-        """Return the sources that a service may use. A singleton uses them only the first time."""
-        first = self._try(parameter, event, values)
-        second = None if first is None else self._try(parameter, event, values)
-        if first is None or second is None:
-            self._unchecked.add(parameter.name)
-            return values.keys()
-        captured = _captured.setdefault(self.container or _NO_SERVICES, set())
-        if len(first) > len(second) or parameter.annotation in captured:
-            captured.add(parameter.annotation)
-            raise self._error(
-                parameter,
-                "depends on a singleton that takes a handler's session, unit of work or "
-                "MessageContext, which last for one event: register it without a scope",
-            )
-        self._unchecked.discard(parameter.name)
-        return first
-
-    def _try(
-        self, parameter: Parameter, event: DomainEvent, values: Mapping[Source, object]
-    ) -> list[Source] | None:
-        """Return the sources that a service has used, or ``None`` if it could not be created."""
-        name = getattr(parameter.annotation, "__qualname__", parameter.annotation)
-        if self.container is None and parameter.annotation is not IBroadcastMessenger:
+        """Create a service as a trial, and return the sources that it may use."""
+        service = parameter.annotation
+        name = getattr(service, "__qualname__", service)
+        if self.container is None and service is not IBroadcastMessenger:
             advice = f"register {name} in a punq.Container, and pass Application(container=...)"
             raise self._error(parameter, f"needs a container: {advice}")
-        used: list[Source] = []
-        try:
-            self._scope(event, values, used.append).resolve(parameter.annotation)
-        except punq.MissingDependencyError as error:
-            advice = "add what is missing with container.register(...)"
-            if Source.SESSION not in values:
-                advice += (
-                    "; a session needs a def with an Engine or an async def with an AsyncEngine"
-                )
-            elif "AggregateT" in str(error):
-                advice = "give the repository an __init__ that takes only the session"
-            elif isinstance(values[Source.SESSION], AsyncSession) and ".Session" in str(error):
-                advice = "with an AsyncEngine, a service must take an AsyncSession"
-            elif "Session" in str(error):  # a registered one would not join the transaction
-                advice += ", but for a session class, pass its factory as Application(sessions=...)"
+        check = SingletonCheck.of(self.container or _NO_SERVICES)
+        call_values = self._call_values(event, values)
+        trial = check.run(
+            service, self._new_child(), call_values, lambda child: child.resolve(service)
+        )
+        if trial is None:
+            raise self._error(parameter, SINGLETON_PROBLEM)
+        error = trial.error
+        if error is None:
+            sources = _sources_by_key(values)
+            return [sources[key] for key, _ in trial.used]
+        if isinstance(error, punq.MissingDependencyError | TypeError):
+            advice = _resolution_advice(error, values)
             raise self._error(parameter, f"cannot be resolved: {error}; {advice}") from error
-        except TypeError as error:
-            advice = "punq passes only the annotated parameters of a class, and none to a function"
-            raise self._error(parameter, f"cannot be resolved: {error}; {advice}") from error
-        except Exception as error:  # noqa: BLE001  # it may need a real message or its middleware
-            _logger.warning(
-                "subscriber %r: %s could not be created, so the next message checks it: %s",
-                *(self.subscriber, name, type(error).__name__),
-            )
-            return None
-        return used
+        # The service may need a real message or its middleware.
+        _logger.warning(
+            "subscriber %r: %s could not be created, so the next message checks it: %s",
+            self.subscriber,
+            name,
+            type(error).__name__,
+        )
+        return values.keys()
 
-    def _scope(
-        self, event: DomainEvent, values: Mapping[Source, object], on_use: Callable[[Source], None]
-    ) -> punq.Container:
-        """Return a container that also has the session, unit of work and context of one call."""
+    def _new_child(self) -> punq.Container:
+        child = (self.container or _NO_SERVICES).child()
+        child.register(IBroadcastMessenger, factory=self._messenger)
+        return child
+
+    def _call_values(self, event: DomainEvent, values: Mapping[Source, object]) -> CallValues:
+        """Return factories for the session, unit of work and context of one call."""
 
         def provide(source: Source) -> object:
-            on_use(source)
-            return values.get(source) or MessageContext.of(event, self.subscriber)
+            if source is Source.CONTEXT:
+                return MessageContext.of(event, self.subscriber)
+            return values[source]
 
-        scope = (self.container or _NO_SERVICES).child()
-        scope.register(IBroadcastMessenger, factory=self._messenger)
-        keys: dict[type, Source] = {MessageContext: Source.CONTEXT}
-        for base in type(values.get(Source.SESSION)).__mro__:
-            if issubclass(base, Session | AsyncSession):
-                keys[base] = Source.SESSION
-        if (work := values.get(Source.UNIT_OF_WORK)) is not None:
-            keys[type(work)] = Source.UNIT_OF_WORK
-            if not isinstance(work, AsyncUnitOfWork):
-                keys[IUnitOfWork] = Source.UNIT_OF_WORK
-        for key, source in keys.items():
-            scope.register(key, factory=functools.partial(provide, source))
-        return scope
+        sources = _sources_by_key(values)
+        return {key: functools.partial(provide, source) for key, source in sources.items()}
 
     def _messenger(self) -> IBroadcastMessenger:
         registered = (self.container or _NO_SERVICES).instantiate(_Registered).messenger
@@ -272,6 +245,34 @@ class _Registered:
 
     def __init__(self, messenger: IBroadcastMessenger = None) -> None:  # type: ignore[assignment]
         self.messenger: IBroadcastMessenger | None = messenger
+
+
+def _sources_by_key(values: Mapping[Source, object]) -> dict[type, Source]:
+    """Return the annotations with which a service can ask for the values of a call."""
+    keys: dict[type, Source] = {MessageContext: Source.CONTEXT}
+    for base in type(values.get(Source.SESSION)).__mro__:
+        if issubclass(base, Session | AsyncSession):
+            keys[base] = Source.SESSION
+    if (work := values.get(Source.UNIT_OF_WORK)) is not None:
+        keys[type(work)] = Source.UNIT_OF_WORK
+        if not isinstance(work, AsyncUnitOfWork):
+            keys[IUnitOfWork] = Source.UNIT_OF_WORK
+    return keys
+
+
+def _resolution_advice(error: Exception, values: Mapping[Source, object]) -> str:
+    if isinstance(error, TypeError):
+        return "punq passes only the annotated parameters of a class, and none to a function"
+    advice = "add what is missing with container.register(...)"
+    if Source.SESSION not in values:
+        return f"{advice}; a session needs a def with an Engine or an async def with an AsyncEngine"
+    if "AggregateT" in str(error):
+        return "give the repository an __init__ that takes only the session"
+    if isinstance(values[Source.SESSION], AsyncSession) and ".Session" in str(error):
+        return "with an AsyncEngine, a service must take an AsyncSession"
+    if "Session" in str(error):  # a registered one would not join the transaction
+        return f"{advice}, but for a session class, pass its factory as Application(sessions=...)"
+    return advice
 
 
 def _source_of(annotation: object) -> Source:

@@ -1,0 +1,225 @@
+"""The child container in which the services of one handler call are resolved.
+
+punq has no public way to read a registration's scope. To find a singleton that keeps a value of
+one call, such as its session, a service is therefore created twice, and the trials are compared.
+"""
+
+import contextlib
+import functools
+import operator
+import threading
+import types
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from typing import Any, Self
+from weakref import WeakKeyDictionary
+
+import attrs
+import punq
+
+from pragmatic_ddd.errors import SubscriptionError
+
+SINGLETON_PROBLEM = (
+    "depends on a singleton that takes a handler's session, unit of work or "
+    "MessageContext, which last for one event: register it without a scope"
+)
+
+CallValues = Mapping[type, Callable[[], object]]
+Create = Callable[[punq.Container], object]
+
+_checks: "WeakKeyDictionary[punq.Container, SingletonCheck]" = WeakKeyDictionary()
+_children_with_singletons: list[punq.Container] = []
+
+
+@attrs.define(eq=False)
+class Trial:
+    """One creation of a service.
+
+    Attributes:
+        service: The result, unless there is an error.
+        error: What the creation has raised.
+        used: The key and the value, for each time that a value of the call was injected.
+    """
+
+    service: object = None
+    error: Exception | None = None
+    used: list[tuple[type, object]] = attrs.Factory(list)
+    _has_ended: bool = False
+
+    @classmethod
+    def run(cls, parent: punq.Container, values: CallValues, create: Create) -> Self:
+        """Create a service in a child container that provides the values only for that time."""
+        trial = cls()
+        recorded = {key: functools.partial(trial._provide, values, key) for key in values}
+        child = parent.child()
+        add_call_values(child, recorded, None)
+        try:
+            trial.service = create(child)
+        except Exception as error:  # noqa: BLE001  # a singleton may have been created before it
+            trial.error = error
+        trial._has_ended = True
+        return trial
+
+    def _provide(self, values: CallValues, key: type) -> object:
+        if self._has_ended:
+            raise SubscriptionError(
+                f"a singleton that takes the punq.Container cannot resolve {key.__name__}, which "
+                "lasts for one event: register that service without a scope"
+            )
+        value = values[key]()
+        self.used.append((key, value))
+        return value
+
+
+@attrs.define(eq=False)
+class SingletonCheck:
+    """Finds the services of one container that would keep the values of a call. Thread-safe.
+
+    It remembers its findings, because a singleton is created only once.
+
+    Attributes:
+        passed: The services that need no further check.
+    """
+
+    passed: set[Hashable] = attrs.Factory(set)
+    _rejected: set[Hashable] = attrs.Factory(set)
+    _kept_values: list[object] = attrs.Factory(list)
+    _lock: contextlib.AbstractContextManager[object] = attrs.Factory(threading.RLock)
+
+    @staticmethod
+    def of(container: punq.Container) -> "SingletonCheck":
+        """Return the check that all handlers of a container share."""
+        return _checks.get(container) or _checks.setdefault(container, SingletonCheck())
+
+    def run(
+        self, service: Hashable, parent: punq.Container, values: CallValues, create: Create
+    ) -> Trial | None:
+        """Return a trial of the service, or ``None`` if it depends on such a singleton."""
+        with self._lock:
+            if service in self._rejected:
+                return None
+            first = Trial.run(parent, values, create)
+            second = Trial.run(parent, values, create)
+            if second.error is not None and first.error is None:
+                return second  # an incomplete trial cannot be compared with a complete one
+            if (
+                len(first.used) > len(second.used)
+                or _keeps_transient_service(first, second)
+                or _holders(second.service, self._kept_values)
+            ):
+                self._rejected.add(service)
+                self._kept_values += [value for _, value in first.used]
+                return None
+            if second.error is None:
+                self.passed.add(service)
+            return second
+
+
+def add_call_values(
+    child: punq.Container, values: CallValues, check: SingletonCheck | None
+) -> None:
+    """Register the values of one call, and the container that its services can ask for."""
+    for key, provide in values.items():
+        child.register(key, factory=provide, cache=False)  # a trial counts every injection
+    _InjectedContainer(child, values, check).register_itself()
+
+
+class _InjectedContainer(punq.Container):
+    """Wraps a call's container for a service, and checks what is resolved after the startup.
+
+    punq caches a child's singletons and instances in its parent permanently, by the ``id`` of their
+    registration. That leaks them, and returns a wrong object once Python reuses the ``id``.
+    """
+
+    def __init__(
+        self, child: punq.Container, values: CallValues, check: SingletonCheck | None
+    ) -> None:
+        self._child = child
+        self._values = values
+        self._check = check
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(object.__getattribute__(self, "_child"), name)
+
+    def register_itself(self) -> Self:
+        return self.register(punq.Container, instance=self)
+
+    def register(self, service: object, *arguments: Any, **options: Any) -> Self:  # noqa: ANN401
+        options.update(zip(("factory", "instance", "scope", "cache"), arguments, strict=False))
+        instance = options.get("instance", punq.empty)
+        if instance is not punq.empty:
+            options = {"factory": lambda: instance}
+        elif options.get("scope") is punq.Scope.singleton:
+            _children_with_singletons.append(self._child)  # keeps the registration's id in use
+            self._check = None  # this singleton serves one call, so it may take the session
+        self._child.register(service, **options)
+        return self
+
+    def resolve(self, service_key: Any, **arguments: Any) -> Any:  # noqa: ANN401
+        return self._create("resolve", service_key, arguments)
+
+    def resolve_all(self, service: Any, **arguments: Any) -> Any:  # noqa: ANN401
+        return self._create("resolve_all", service, arguments)
+
+    def instantiate(self, service_key: Any, **arguments: Any) -> Any:  # noqa: ANN401
+        return self._create("instantiate", service_key, arguments)
+
+    def child(self) -> Self:
+        return type(self)(self._child.child(), self._values, self._check).register_itself()
+
+    def _create(self, method: str, service: Hashable, arguments: Mapping[str, object]) -> object:
+        create = operator.methodcaller(method, service, **arguments)
+        request = (method, service)
+        # A trial could use up an argument, such as an iterator.
+        if self._check is not None and not arguments and request not in self._check.passed:
+            trial = self._check.run(request, self._child, self._values, create)
+            if trial is None:
+                name = getattr(service, "__qualname__", service)
+                raise SubscriptionError(f"service {name} {SINGLETON_PROBLEM}")
+            if trial.error is not None:
+                raise trial.error
+        return create(self._child)
+
+
+def _keeps_transient_service(first: Trial, second: Trial) -> bool:
+    """Return whether the second trial has both a new and an old instance of a value's holder.
+
+    punq creates a transient service once for a whole resolution. If a singleton shares it with
+    another service, both trials therefore inject the values equally often.
+    """
+    values = [value for _, value in (*first.used, *second.used)]
+    old_ids = {id(holder) for holder in _holders(first.service, values)}
+    holders = _holders(second.service, values)
+    old_classes = {type(holder) for holder in holders if id(holder) in old_ids}
+    return any(type(holder) in old_classes for holder in holders if id(holder) not in old_ids)
+
+
+def _holders(service: object, values: Iterable[object]) -> list[object]:
+    """Follow a service's attributes, and return the objects that have one of the values."""
+    value_ids = set(map(id, values))
+    if not value_ids:
+        return []
+    holders = []
+    visited = set(value_ids)
+    pending = [service]
+    while pending:
+        candidate = pending.pop()
+        if id(candidate) in visited:
+            continue
+        visited.add(id(candidate))
+        attributes = _attribute_values(candidate)
+        if not value_ids.isdisjoint(map(id, attributes)):
+            holders.append(candidate)
+        pending += attributes
+    return holders
+
+
+def _attribute_values(instance: object) -> list[object]:
+    """Return the values of ``__dict__`` and the slots, without evaluating properties."""
+    if issubclass(type(instance), type | types.ModuleType | punq.Container):
+        return []
+    try:
+        state = object.__getstate__(instance)
+    except Exception:  # noqa: BLE001  # a proxy may raise anything outside its context
+        return []
+    groups = state if isinstance(state, tuple) else (state,)
+    return [value for group in groups if isinstance(group, dict) for value in list(group.values())]

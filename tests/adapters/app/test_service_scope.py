@@ -1,0 +1,171 @@
+"""Services never keep the session, unit of work or context of an earlier event."""
+
+import gc
+import weakref
+
+import attrs
+import punq
+import pytest
+from sqlalchemy import orm
+
+from pragmatic_ddd import IUnitOfWork
+from pragmatic_ddd.errors import SubscriptionError
+from pragmatic_ddd_app import MessageContext
+from tests.adapters.app.shop import Paid, an_app, database
+
+
+def service_class(**dependencies):
+    fields = {name: attrs.field(type=kind) for name, kind in dependencies.items()}
+    return attrs.make_class("Service", fields, slots=True)
+
+
+Mailer = service_class()
+Parcels = service_class(session=orm.Session)
+Packing = service_class(parcels=Parcels)
+Audit = service_class(context=MessageContext)
+Mediator = service_class(container=punq.Container)
+
+
+class Tenant:
+    def __init__(self, context: MessageContext):
+        self.name = context.headers["tenant"]
+
+
+@pytest.fixture
+def container():
+    container = punq.Container()
+    for service in (Mailer, Parcels, Packing, Audit, Mediator, Tenant):
+        container.register(service)
+    return container
+
+
+@pytest.fixture
+def app(tmp_path, container):
+    with database("sqlite", tmp_path) as engine:
+        yield an_app(engine, container=container)
+
+
+@pytest.fixture
+def in_handler(app, outbox_tester):
+    """Return a function that calls an action with a handler's container and session."""
+    actions = []
+
+    @app.subscriber("mediate")
+    def mediate(event: Paid, session: orm.Session, mediator: Mediator):
+        actions.pop()(mediator.container, session)
+
+    outbox = outbox_tester(app)
+
+    def run(action):
+        actions.append(action)
+        outbox.deliver(Paid(aggregate_id="1", cents=5))
+        assert not actions
+
+    return run
+
+
+def subscribe(app, container, service):
+    container.register(service)
+
+    @app.subscriber("pack")
+    def pack(event: Paid, injected: service): ...
+
+
+@pytest.mark.parametrize(
+    "shared", [orm.Session, IUnitOfWork, MessageContext, Parcels, Packing, Audit]
+)
+def test_a_singleton_is_rejected_if_its_user_has_the_same_dependency(app, container, shared):
+    singleton = service_class(shared=shared)
+    container.register(singleton, scope=punq.Scope.singleton)
+    subscribe(app, container, service_class(shared=shared, singleton=singleton))
+
+    with pytest.raises(SubscriptionError, match="'injected' depends on a singleton"), app:
+        pass
+
+
+def test_a_singleton_is_rejected_if_another_dependency_needs_a_real_message(app, container):
+    container.register(Parcels, scope=punq.Scope.singleton)
+    subscribe(app, container, service_class(parcels=Parcels, tenant=Tenant))
+
+    with pytest.raises(SubscriptionError, match="depends on a singleton"), app:
+        pass
+
+
+def test_a_shared_object_that_receives_each_new_session_is_accepted(app, container):
+    shared = Parcels(session=None)
+
+    class Rebinding:
+        def __init__(self, session: orm.Session, mailer: Mailer):
+            shared.session = session
+            self.session = session
+            self.parcels = shared
+            self.mailer = mailer
+
+    container.register(Mailer, scope=punq.Scope.singleton)
+    subscribe(app, container, Rebinding)
+
+    with app:
+        assert shared.session is not None
+
+
+@pytest.mark.parametrize(
+    "resolve",
+    [
+        lambda injected, _: injected.resolve(Parcels),
+        lambda injected, _: injected.resolve_all(Packing),
+        lambda injected, _: injected.instantiate(Packing),
+        lambda injected, _: injected.child().resolve(Parcels),
+    ],
+)
+def test_a_singleton_that_is_resolved_in_the_handler_is_rejected(container, in_handler, resolve):
+    container.register(Parcels, scope=punq.Scope.singleton)
+
+    for action in (resolve, resolve, lambda injected, _: injected.resolve(Packing)):
+        with pytest.raises(SubscriptionError, match="depends on a singleton"):
+            in_handler(action)
+
+
+def test_the_check_does_not_use_up_an_argument(in_handler):
+    @attrs.frozen
+    class Report:
+        lines: list = attrs.field(converter=list)
+
+    def use(injected, _):
+        assert injected.instantiate(Report, lines=iter("ab")).lines == ["a", "b"]
+
+    in_handler(use)
+
+
+def test_a_singleton_with_the_container_cannot_resolve_the_startup_session(container, in_handler):
+    container.register(Mediator, scope=punq.Scope.singleton)
+
+    in_handler(lambda injected, _: injected.resolve(Mailer))
+    with pytest.raises(SubscriptionError, match="Container cannot resolve Session"):
+        in_handler(lambda injected, _: injected.resolve(Parcels))
+
+
+def test_an_injected_container_is_freed_with_its_session_and_instances(in_handler):
+    sessions = weakref.WeakSet()
+
+    def use(injected, session):
+        sessions.add(session)
+        assert injected.resolve(Parcels).session is session
+        own = Parcels(session)
+        assert injected.register(Parcels, instance=own).resolve(Packing).parcels is own
+
+    for _ in range(5):
+        in_handler(use)
+    gc.collect()
+
+    assert not sessions
+
+
+def test_a_singleton_that_is_registered_for_one_event_may_take_its_session(in_handler):
+    def use(injected, session):
+        injected.register(Parcels, scope=punq.Scope.singleton)
+        assert injected.resolve(Parcels) is injected.resolve(Packing).parcels
+        assert injected.resolve(Parcels).session is session
+
+    for _ in range(20):
+        in_handler(use)
+        gc.collect(1)  # lets Python reuse the id of a registration
