@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 from pragmatic_ddd.application.message_context import MessageContext
 from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import IBroadcastMessenger, IUnitOfWork
 from pragmatic_ddd_app.async_unit_of_work import AsyncUnitOfWork
@@ -79,7 +80,7 @@ def parameters_of(
     Raises:
         SubscriptionError: A parameter's annotation is missing or cannot be evaluated.
     """
-    declared = list(inspect.signature(handler).parameters.values())
+    declared = list(signature_of(handler).parameters.values())
     found = []
     if inbox:
         annotation = annotation_of(handler, 1)
@@ -112,20 +113,23 @@ def annotation_of(
     handler: Callable[..., object], position: int, classes: Sequence[type] = ()
 ) -> object:
     """Return one parameter's annotation. The others may name types that are not imported."""
-    parameters = list(inspect.signature(handler).parameters.values())
+    parameters = list(signature_of(handler).parameters.values())
     if position >= len(parameters):
         return inspect.Parameter.empty
-    holder = types.SimpleNamespace(__annotations__={"it": parameters[position].annotation})
+    annotation = parameters[position].annotation
+    holder = types.SimpleNamespace(__annotations__={"parameter": annotation})
     function = inspect.unwrap(getattr(handler, "func", handler))
     if not inspect.isroutine(function):
         function = type(function).__call__
     # The classes resolve names that are local to an application factory.
     known = (*_SYNC_TYPES, *_ASYNC_TYPES, MessageContext, IBroadcastMessenger, *classes)
-    names = {one.__name__: one for one in known} | getattr(function, "__globals__", {})
+    names = {cls.__name__: cls for cls in known} | getattr(function, "__globals__", {})
     try:
-        return typing.get_type_hints(holder, names)["it"]
+        return typing.get_type_hints(holder, names)["parameter"]
     except (NameError, AttributeError, SyntaxError, TypeError):
-        return parameters[position].annotation
+        return (
+            annotation.__forward_arg__ if isinstance(annotation, typing.ForwardRef) else annotation
+        )
 
 
 @attrs.frozen(kw_only=True)

@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 from pragmatic_ddd.application.arguments import check_port
 from pragmatic_ddd.application.inbox import OnceSubscriber
 from pragmatic_ddd.domain import DomainEvent
+from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.callables import is_async, takes_arguments
 from pragmatic_ddd.errors import SubscriptionError
 from pragmatic_ddd.ports import Delivery, ISubscriberRegistry
@@ -218,7 +219,7 @@ def _signature_problem(handler: Callable[..., object], *, has_inbox: bool) -> st
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         return "the handler must not be a generator: remove yield"
     try:
-        inspect.signature(handler).bind_partial(*range(1 + has_inbox))
+        signature_of(handler).bind_partial(*range(1 + has_inbox))
     except TypeError:
         if has_inbox:
             return "with an inbox, the handler must take two arguments: the event and the session"

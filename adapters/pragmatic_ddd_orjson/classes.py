@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import functools
-import inspect
 import typing
 from collections.abc import Mapping
 from typing import Any
@@ -13,6 +12,7 @@ from cattrs import ClassValidationError
 from cattrs.gen import make_dict_structure_fn_from_attrs, make_dict_unstructure_fn_from_attrs
 
 from pragmatic_ddd.domain import Entity
+from pragmatic_ddd.domain.annotations import signature_of
 from pragmatic_ddd.domain.model import is_pydantic_model
 from pragmatic_ddd_orjson.containers import checked_hooks
 from pragmatic_ddd_orjson.hooks import (
@@ -149,7 +149,7 @@ def _raw_fields(owner: Annotation) -> tuple[_Field, ...]:
 def _check_constructor(owner: type, fields: list[_Field]) -> None:
     """Reject a class whose custom ``__init__`` does not accept its fields."""
     try:
-        inspect.signature(owner).bind(**{field.alias: None for field in fields})
+        signature_of(owner).bind(**{field.alias: None for field in fields})
     except TypeError as error:
         raise ConversionError(
             f"the constructor of {owner.__name__} does not accept its fields: {error}"

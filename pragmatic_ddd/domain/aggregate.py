@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import attrs
 
+from pragmatic_ddd.domain.annotations import annotations_of
 from pragmatic_ddd.domain.broken_rules import BrokenRule, MessageCode
 from pragmatic_ddd.domain.callables import check_synchronous, synchronous_result
 from pragmatic_ddd.domain.entity import Entity, id_of, is_identified_by
@@ -467,7 +468,7 @@ def _check_name_attribute(cls: type[AggregateRoot]) -> None:
         )
     if not is_pydantic_model(cls):
         return
-    if "ClassVar" not in str(inspect.get_annotations(cls).get("aggregate_name", ClassVar)):
+    if "ClassVar" not in str(annotations_of(cls).get("aggregate_name", ClassVar)):
         raise TypeError(
             f"{cls.__qualname__}.aggregate_name would become a column: annotate it as ClassVar[str]"
         )

@@ -11,6 +11,8 @@ import warnings
 from concurrent.futures import Future
 from typing import TypeVar
 
+from pragmatic_ddd.domain.annotations import signature_of
+
 T = TypeVar("T")
 
 _UNFINISHED = {
@@ -50,7 +52,7 @@ def takes_arguments(function: object, count: int) -> bool:
     if not callable(function):
         return False
     try:
-        inspect.signature(function).bind(*range(count))
+        signature_of(function).bind(*range(count))
     except TypeError:
         return False
     except ValueError:  # a built-in without a signature

@@ -16,6 +16,8 @@ from typing import Any, ClassVar, dataclass_transform
 
 import attrs
 
+from pragmatic_ddd.domain.annotations import annotations_of
+
 ORM_STATE = "_sa_instance_state"  # the attribute in which SQLAlchemy keeps an InstanceState
 
 _NOT_A_FIELD: object = ClassVar[Any]
@@ -96,7 +98,7 @@ def hide_from_pydantic(
         name
         for owner in cls.__mro__
         if "__attrs_attrs__" not in vars(owner)
-        for name, annotation in inspect.get_annotations(owner).items()
+        for name, annotation in annotations_of(owner).items()
         if annotation is not _NOT_A_FIELD
     }
     cls.__class_vars__ -= declared.intersection(fields)
