@@ -21,7 +21,7 @@ define REQUIRE_PYTHON
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-console test test-all test-mysql check format services services-install services-stop services-status e2e cdc model once faults guards bench bench-peers docs lock wheel clean
+.PHONY: help setup demo demo-console test test-all test-mysql check format services services-install services-stop services-status e2e cdc model model-durable once faults guards bench bench-peers docs lock wheel clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/\1\t\2/p' Makefile | expand -t 18
@@ -79,7 +79,10 @@ cdc: $(READY) ## Test change data capture on Kafka Connect; QUICK=1, PARTS="post
 	$(BIN)/python -m tests.acceptance.cdc $(if $(QUICK),--quick) $(PARTS)
 
 model: $(READY) ## Run the model-based outbox test; SEED=7, EXAMPLES=2000
-	$(BIN)/pytest tests/model $(if $(SEED),--hypothesis-seed=$(SEED))
+	$(BIN)/pytest tests/model/test_model.py $(if $(SEED),--hypothesis-seed=$(SEED))
+
+model-durable: $(READY) ## Run the model-based test of deliveries and timers on each running database; SEED=7, RUNS=200
+	$(BIN)/pytest tests/model/durable -m slow
 
 faults: $(READY) $(GRPC_READY) services ## Inject faults into real processes; QUICK=1, PARTS="kill outage"
 	$(BIN)/python -m tests.acceptance.faults $(if $(QUICK),--quick) $(PARTS)

@@ -3,7 +3,7 @@
 import datetime as dt
 import functools
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -79,6 +79,17 @@ def _engine(url: str | sa.URL, isolation_level: str | None) -> sa.Engine:
     return sa.create_engine(url, pool_size=10, **options)
 
 
+def age_rows(
+    connection: sa.Connection, table: sa.Table, columns: Iterable[str], duration: dt.timedelta
+) -> None:
+    """Move timestamps into the past, which has the effect of advancing the database's clock."""
+    shifted = _SHIFTED[connection.dialect.name]
+    changes = ", ".join(f"{column} = {shifted.replace('{column}', column)}" for column in columns)
+    name = connection.dialect.identifier_preparer.format_table(table)
+    update = sa.text(f"UPDATE {name} SET {changes}")
+    connection.execute(update, {"seconds": duration.total_seconds()})
+
+
 @attrs.frozen
 class OutboxDatabase:
     """A database with an outbox table that no other test run has."""
@@ -90,15 +101,8 @@ class OutboxDatabase:
         return SqlAlchemyOutboxStore(self.engine, self.table)
 
     def pass_time(self, duration: dt.timedelta) -> None:
-        shifted = _SHIFTED[self.engine.dialect.name]
-        columns = ", ".join(
-            f"{column} = {shifted.replace('{column}', column)}" for column in _TIMES
-        )
         with self.engine.begin() as connection:
-            connection.execute(
-                sa.text(f"UPDATE {self.quoted_table} SET {columns}"),
-                {"seconds": duration.total_seconds()},
-            )
+            age_rows(connection, self.table, _TIMES, duration)
 
     def clear(self) -> None:
         with self.engine.begin() as connection:

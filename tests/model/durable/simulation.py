@@ -1,0 +1,342 @@
+"""One run: random steps, and then a drain that must finish all work."""
+
+import random
+from collections.abc import Sequence
+
+from pragmatic_ddd.ports.consumer import ReceivedEvent
+from pragmatic_ddd.ports.deliveries import DeliveryResult, DeliveryStatus
+from pragmatic_ddd.ports.timers import TimerChange, TimerKind
+from tests.model.durable.database import Database, message_id_for
+from tests.model.durable.reference import (
+    EXPIRED,
+    LEASE,
+    PAID,
+    PLACED,
+    RETENTION,
+    SAGA,
+    SAGA_KEYS,
+    SUBSCRIBERS,
+    Delivery,
+    Event,
+    Reference,
+    Timer,
+)
+from tests.model.durable.system import HOUR, Process
+from tests.model.durable.worker import HeldClaim, Worker
+
+_AGGREGATES = [("order", "a"), ("order", "b"), ("invoice", "a")]
+_TIMER_OWNERS = [("order", "a"), ("invoice", "a"), *((SAGA, key) for key in SAGA_KEYS)]
+_TIMER_NAMES = ["first", "second"]
+# Half hours, so that no event is stored at the instant at which a timer is due.
+_TIMER_DELAYS = [0.5, 0.5, 1.5, 3.5]
+_LARGE_LIMIT = 1000
+_PURGE_BATCH_SIZE = 4
+_MAX_DRAIN_ROUNDS = 20
+
+
+class Simulation:
+    """Chooses the steps. Each is logged in ``history``, unless it has nothing to act on."""
+
+    def __init__(self, database: Database, processes: Sequence[Process], seed: int) -> None:
+        self.history: list[str] = []
+        self._log = self.history.append
+        self._random = random.Random(seed)
+        self._database = database
+        self._reference = Reference()
+        self._last_event = 0
+        self._workers = [
+            Worker(f"worker {number}", process, self._reference, self._log)
+            for number, process in enumerate(processes, start=1)
+        ]
+        database.restore({})
+        for process in processes:
+            process.register()
+        processes[0].start_sagas()
+        self._app = processes[0].app
+        self._operations = {name: self._app.subscribers.named(name) for name in SUBSCRIBERS}
+
+    def run(self, steps: int) -> None:
+        weights = {
+            self.store: 5,
+            self.store_duplicates: 3,
+            self.claim: 18,
+            self.start: 3,
+            self.complete: 18,
+            self.complete_without_marking: 2,
+            self.lose_commit_response: 2,
+            self.fail: 9,
+            self.renew: 3,
+            self.release: 10,
+            self.crash: 1,
+            self.pause_or_resume: 2,
+            self.replay: 4,
+            self.skip: 4,
+            self.inspect: 2,
+            self.purge: 3,
+            self.pass_time: 8,
+            self.change_timers: 6,
+            self.cancel_timer_as_operator: 1,
+            self.fire_timers: 6,
+        }
+        for step in self._random.choices(list(weights), list(weights.values()), k=steps):
+            logged = len(self.history)
+            step(self._random.choice(self._workers))
+            if len(self.history) > logged:
+                self._database.assert_matches(self._reference)
+        self.drain(self._workers[0])
+
+    # The broker
+
+    def store(self, worker: Worker) -> None:
+        count = self._random.randint(1, 3)
+        self._receive(worker, [self._new_published_event() for _ in range(count)])
+
+    def store_duplicates(self, worker: Worker) -> None:
+        new = self._new_published_event()
+        events = [*self._random.choices(self._reference.received, k=3), new]
+        self._receive(worker, sorted(events, key=lambda event: event.number))
+
+    def _receive(self, worker: Worker, events: Sequence[Event]) -> None:
+        self._log(f"{worker.name} stores {', '.join(map(str, events))}")
+        process = worker.process
+        process.store.store([ReceivedEvent(message=process.encode(event)) for event in events])
+        for event in events:
+            self._reference.store(event)
+
+    def _new_published_event(self) -> Event:
+        choose = self._random.choice
+        event = self._new_event(choose([PLACED, PAID]), choose(_AGGREGATES))
+        self._reference.received.append(event)
+        return event
+
+    def _new_event(self, event_type: str, aggregate: tuple[str, str]) -> Event:
+        self._last_event += 1
+        return Event(
+            number=self._last_event,
+            message_id=message_id_for(self._last_event),
+            event_type=event_type,
+            aggregate=aggregate,
+            saga_key=aggregate[1] if event_type == EXPIRED else self._random.choice(SAGA_KEYS),
+        )
+
+    # Workers
+
+    def claim(self, worker: Worker) -> None:
+        # With a limit in between, the result would depend on how the database orders equal times.
+        limit = self._random.choice([1, _LARGE_LIMIT, _LARGE_LIMIT])
+        worker.claim(self._random.sample(list(SUBSCRIBERS), 2), limit)
+
+    def start(self, worker: Worker) -> None:
+        if claim := self._open_claim(worker):
+            worker.start(claim)
+
+    def complete(self, worker: Worker) -> None:
+        if claim := self._open_claim(worker):
+            worker.complete(claim, self._batch_size(claim))
+
+    def complete_without_marking(self, worker: Worker) -> None:
+        """A handler without a session succeeds during an outage, so the release must record it."""
+        claim = self._open_claim(worker)
+        if claim and claim.queue.subscriber != SAGA:
+            claim.queue.unmarked = self._batch_size(claim)
+            self._log(f"{worker.name} handles {claim.queue.unmarked} more in {claim}, unmarked")
+
+    def lose_commit_response(self, worker: Worker) -> None:
+        claim = self._open_claim(worker)
+        if claim and worker.complete(claim):
+            self._log("  but the response to its commit is lost")
+            claim.queue.finished -= 1
+            self._set_failure(worker, claim)
+            worker.release([claim])
+
+    def fail(self, worker: Worker) -> None:
+        if claim := self._open_claim(worker):
+            self._set_failure(worker, claim)
+            if self._random.random() < 0.7:
+                worker.release([claim])
+
+    def renew(self, worker: Worker) -> None:
+        if worker.claims:
+            worker.renew()
+
+    def release(self, worker: Worker) -> None:
+        claims = [
+            claim
+            for claim in worker.claims
+            if not claim.may_continue or self._random.random() < 0.3
+        ]
+        if claims:
+            worker.release(claims)
+
+    def crash(self, worker: Worker) -> None:
+        self._log(f"{worker.name} crashes and restarts")
+        worker.claims.clear()
+        worker.process.register()
+
+    def _open_claim(self, worker: Worker) -> HeldClaim | None:
+        claims = [claim for claim in worker.claims if claim.may_continue]
+        return self._random.choice(claims) if claims else None
+
+    def _batch_size(self, claim: HeldClaim) -> int:
+        queue = claim.queue
+        if queue.subscriber == SAGA or any(delivery.takeovers for delivery in queue.deliveries):
+            return 1
+        return self._random.randint(1, len(claim.remaining))
+
+    def _set_failure(self, worker: Worker, claim: HeldClaim) -> None:
+        status, counted, backoff = self._random.choice(
+            [
+                (DeliveryStatus.FAILED, True, 0),
+                (DeliveryStatus.FAILED, True, 0),
+                (DeliveryStatus.RETRYING, True, 0),
+                (DeliveryStatus.RETRYING, True, 3),
+                (DeliveryStatus.RETRYING, False, 1),
+            ]
+        )
+        self._log(
+            f"{worker.name} fails {claim.remaining[0]} in {claim}: {status}, {counted=}, {backoff=}"
+        )
+        claim.queue.result = DeliveryResult(
+            status=status, error="simulated", counted=counted, retry_in=backoff * HOUR
+        )
+
+    # The operator
+
+    def pause_or_resume(self, _worker: Worker) -> None:
+        if self._reference.paused:
+            self._resume()
+            return
+        name = self._random.choice(list(SUBSCRIBERS))
+        self._log(f"the operator pauses {name}")
+        self._operations[name].pause()
+        self._reference.paused.add(name)
+
+    def replay(self, _worker: Worker) -> None:
+        if delivery := self._delivery_to_repair():
+            self._replay(delivery)
+
+    def skip(self, _worker: Worker) -> None:
+        if delivery := self._delivery_to_repair():
+            self._log(f"the operator skips {delivery.event.number} for {delivery.subscriber}")
+            ids = [self._database.stored_id(delivery)]
+            skipped = self._operations[delivery.subscriber].skip(ids, by="model", reason="random")
+            assert skipped == self._reference.skip(delivery)
+
+    def inspect(self, worker: Worker) -> None:
+        self._log("the operator reads the backlogs")
+        backlogs = {backlog.name: backlog for backlog in worker.process.store.backlogs()}
+        for name in SUBSCRIBERS:
+            statuses = [delivery.status for delivery in self._reference.unfinished(name)]
+            assert backlogs[name].pending == len(statuses) - statuses.count("FAILED")
+            assert backlogs[name].retrying == statuses.count("RETRYING")
+            assert backlogs[name].failed == statuses.count("FAILED")
+            assert backlogs[name].paused == (name in self._reference.paused)
+            if self._reference.claimable(name):
+                assert worker.process.store.has_work([worker.request(name)])
+        assert self._app.timers.backlog().overdue == len(self._reference.due_timers())
+
+    def _resume(self) -> None:
+        name = self._reference.paused.pop()
+        self._log(f"the operator resumes {name}")
+        self._operations[name].resume()
+
+    def _replay(self, delivery: Delivery) -> None:
+        self._log(f"the operator replays {delivery.event.number} for {delivery.subscriber}")
+        ids = [self._database.stored_id(delivery)]
+        assert self._operations[delivery.subscriber].replay(ids) == self._reference.replay(delivery)
+
+    def _delivery_to_repair(self) -> Delivery | None:
+        """Choose a failed delivery, or sometimes one that the operator must be unable to change."""
+        reference = self._reference
+        deliveries = reference.deliveries.values()
+        if self._random.random() < 0.8:
+            chosen = [delivery for delivery in deliveries if delivery.is_blocking]
+        else:
+            # Whether a command that changes nothing ends an expired lease is unspecified.
+            chosen = [delivery for delivery in deliveries if reference.claim_on(delivery) is None]
+        return self._random.choice(chosen) if chosen else None
+
+    # Time and timers
+
+    def pass_time(self, _worker: Worker) -> None:
+        self._advance(self._random.choice([1, 1, LEASE]))
+
+    def purge(self, worker: Worker) -> None:
+        self._log(f"{worker.name} purges")
+        expired = self._reference.purge()
+        for remaining in range(expired, -1, -_PURGE_BATCH_SIZE):
+            deleted = worker.process.store.purge(
+                older_than=RETENTION * HOUR, batch_size=_PURGE_BATCH_SIZE
+            )
+            assert deleted == min(remaining, _PURGE_BATCH_SIZE)
+
+    def change_timers(self, worker: Worker) -> None:
+        self._log(f"{worker.name} changes timers in one transaction")
+        owners = self._random.sample(_TIMER_OWNERS, 2)
+        changed = self._random.choices(owners, k=self._random.randint(1, 4))
+        worker.process.change_timers([self._timer_change(worker, owner) for owner in changed])
+
+    def cancel_timer_as_operator(self, _worker: Worker) -> None:
+        if timers := list(self._reference.timers.values()):
+            event = self._random.choice(timers).event
+            self._log(f"the operator cancels timer {event}")
+            assert self._app.timers.cancel([event.message_id]) == 1
+            self._reference.remove_timer(event)
+
+    def fire_timers(self, worker: Worker) -> None:
+        due = self._reference.due_timers()
+        self._log(f"{worker.name} fires timers; due: {[timer.event.number for timer in due]}")
+        worker.process.fire_timers()
+        for timer in due:
+            self._reference.fire(timer)
+
+    def _advance(self, hours: int) -> None:
+        self._log(f"time passes until hour {self._reference.now + hours}")
+        self._database.pass_time(hours)
+        self._reference.pass_time(hours)
+
+    def _timer_change(self, worker: Worker, owner: tuple[str, str]) -> TimerChange:
+        is_saga = owner[0] == SAGA
+        kind = TimerKind.TIMEOUT if is_saga else TimerKind.EVENT
+        name = self._random.choice(_TIMER_NAMES)
+        if self._random.random() < 0.3:
+            # Cancelling all timers of a saga would complete it.
+            if not is_saga and self._random.random() < 0.5:
+                name = None
+            self._log(f"  cancels {name or 'all'} of {' '.join(owner)}")
+            self._reference.cancel_timers(owner, name)
+            return TimerChange(owner=owner, name=name, kind=kind)
+        event = self._new_event(EXPIRED if is_saga else PLACED, owner)
+        delay = self._random.choice(_TIMER_DELAYS)
+        self._log(f"  sets {name} to {event}, due in {delay} hours")
+        self._reference.timers[owner, name] = Timer(event, self._reference.now + delay)
+        message = worker.process.encode(event)
+        return TimerChange(owner=owner, name=name, kind=kind, message=message, due=delay * HOUR)
+
+    # The end
+
+    def drain(self, worker: Worker) -> None:
+        """Let one worker finish everything, including what the other one still holds."""
+        self._log("the drain starts")
+        reference = self._reference
+        worker.release(worker.claims)
+        if reference.paused:
+            self._resume()
+        for delivery in reference.unfinished():
+            if delivery.status == "FAILED":
+                self._replay(delivery)
+        for _ in range(_MAX_DRAIN_ROUNDS):
+            self._advance(RETENTION)
+            self.fire_timers(worker)
+            worker.claim(list(SUBSCRIBERS), _LARGE_LIMIT)
+            for claim in worker.claims:
+                while claim.remaining:
+                    worker.complete(claim, self._batch_size(claim))
+            worker.release(worker.claims)
+            self._database.assert_matches(reference)
+            if not reference.unfinished() and not reference.timers:
+                break
+        assert not reference.unfinished()
+        assert not reference.timers
+        assert not self._database.queues()
+        assert not worker.process.store.has_work([worker.request(name) for name in SUBSCRIBERS])

@@ -1,0 +1,138 @@
+"""The code under test. Only this file constructs the library's internal classes."""
+
+import datetime as dt
+import functools
+from collections.abc import Sequence
+
+import attrs
+import sqlalchemy as sa
+from sqlalchemy import orm
+
+from pragmatic_ddd import DomainEvent, Saga, handles, starts_with
+from pragmatic_ddd.ports import OutboxMessage
+from pragmatic_ddd.ports.deliveries import ClaimedDelivery, Registration
+from pragmatic_ddd.ports.timers import TimerChange, TimerKind
+from pragmatic_ddd_app import Application
+from pragmatic_ddd_sqlalchemy import Versioned
+from pragmatic_ddd_sqlalchemy.durable.store import SqlAlchemyDeliveryStore
+from pragmatic_ddd_sqlalchemy.durable.transactions import DeliveryTransactions
+from tests.model.durable.reference import (
+    EXPIRED,
+    LEASE,
+    PAID,
+    PLACED,
+    SAGA,
+    SAGA_KEYS,
+    SUBSCRIBERS,
+    Event,
+)
+
+HOUR = dt.timedelta(hours=1)
+
+
+class Numbered(DomainEvent):
+    number: int
+    saga_key: str
+
+
+class Placed(Numbered, name=PLACED):
+    pass
+
+
+class Paid(Numbered, name=PAID):
+    pass
+
+
+class Expired(Numbered, name=EXPIRED):
+    pass
+
+
+class Base(orm.DeclarativeBase):
+    pass
+
+
+class Checkout(Base, Versioned, Saga, name=SAGA):
+    __tablename__ = "checkouts"
+    id: orm.Mapped[str] = orm.mapped_column(sa.String(10), primary_key=True)
+    log: orm.Mapped[str] = orm.mapped_column(sa.Text, default="")
+
+    @starts_with(lambda event: event.saga_key)
+    def paid(self, event: Paid) -> None:
+        self.log += f" {event.number}"
+
+    @handles(lambda event: event.saga_key)
+    def expired(self, event: Expired) -> None:
+        self.log += f" {event.number}"
+
+
+_EVENT_CLASSES = {PLACED: Placed, PAID: Paid, EXPIRED: Expired}
+_REGISTRATIONS = [
+    Registration(
+        subscriber=name,
+        event_type=event_type,
+        delay=subscriber.delay * HOUR,
+        is_ordered=subscriber.is_ordered,
+        depends_on=subscriber.depends_on,
+    )
+    for name, subscriber in SUBSCRIBERS.items()
+    for event_type in subscriber.event_types
+]
+
+
+class Process:
+    """An application that is never started: the simulation makes the calls of its threads."""
+
+    def __init__(self, engine: sa.Engine) -> None:
+        events = list(_EVENT_CLASSES.values())
+        self.app = Application(
+            engine, metadata=Base.metadata, events=events, sagas=[Checkout], durable=True
+        )
+        setup = self.app._subscriptions.durable
+        lease = LEASE * HOUR
+        self._transactions = DeliveryTransactions(self.app.store.engine, setup.tables, lease)
+        self.store = SqlAlchemyDeliveryStore(self._transactions, setup.tables, setup.group, lease)
+        self._timers = setup.timers
+        self._firing = setup.firing(["relay", "consume"], self.store)
+        self._saga = self.app._subscriptions.declared[0].saga
+
+    def close(self) -> None:
+        self._transactions.close()
+        self.app.store.close()
+
+    def register(self) -> None:
+        self.store.register(_REGISTRATIONS)
+
+    def start_sagas(self) -> None:
+        with self.app.session() as session, session.begin():
+            session.add_all(Checkout(id=key) for key in SAGA_KEYS)
+
+    def encode(self, event: Event) -> OutboxMessage:
+        aggregate_type, aggregate_id = event.aggregate
+        domain_event = _EVENT_CLASSES[event.event_type](
+            event_id=event.message_id,
+            aggregate_id=aggregate_id,
+            number=event.number,
+            saga_key=event.saga_key,
+        )
+        message = self.app.outbox.encoding.encode(domain_event, aggregate_type=aggregate_type)
+        return attrs.evolve(message, aggregate_version=event.number)
+
+    def decode(self, delivery: ClaimedDelivery) -> Numbered:
+        return self.app.outbox.encoding.decode(delivery.message)
+
+    def complete(self, subscriber: str, deliveries: Sequence[ClaimedDelivery]) -> None:
+        if subscriber != SAGA:
+            self.store.complete(deliveries)
+            return
+        (delivery,) = deliveries
+        with self.app.session() as session, session.begin():
+            self.store.complete_in(session.connection(), deliveries)
+            self._saga.handle(session, self.decode(delivery))
+
+    def change_timers(self, changes: Sequence[TimerChange]) -> None:
+        with self.app.engine.begin() as connection:
+            self._timers.apply(connection, changes)
+
+    def fire_timers(self) -> None:
+        for kind in (TimerKind.EVENT, TimerKind.TIMEOUT):
+            self._transactions.write(functools.partial(self._firing.fire, kind=kind))

@@ -1,0 +1,63 @@
+"""Runs the simulation on each database. ``SEED`` and ``RUNS`` select the slow test's seeds."""
+
+import contextlib
+import logging
+import os
+
+import pytest
+import sqlalchemy as sa
+
+from tests.databases import EVERY_DATABASE, own_database
+from tests.model.durable.database import Database
+from tests.model.durable.simulation import Simulation
+from tests.model.durable.system import Process
+
+_STEPS = 250
+_LONG_RUNS = 30
+_SECONDS_PER_RUN = 60
+_FIRST_SEED = int(os.environ.get("SEED") or 100)
+_RUNS = int(os.environ.get("RUNS") or _LONG_RUNS)
+
+
+@pytest.fixture
+def simulate(database_name, tmp_path, caplog):
+    # Takeovers log warnings, which would bury the steps in the report of a failure.
+    caplog.set_level(logging.ERROR)
+
+    def run(seed):
+        simulation = Simulation(database, processes, seed)
+        try:
+            simulation.run(_STEPS)
+        except BaseException as error:
+            error.add_note("\n".join(["Steps:", *simulation.history]))
+            error.add_note(f"To reproduce: make model-durable SEED={seed} RUNS=1")
+            raise
+
+    with contextlib.ExitStack() as stack:
+        engine = sa.create_engine(stack.enter_context(own_database(database_name, tmp_path)))
+        stack.callback(engine.dispose)
+        processes = [stack.enter_context(contextlib.closing(Process(engine))) for _ in range(2)]
+        database = Database(engine)
+        yield run
+
+
+@pytest.mark.parametrize(
+    ("database_name", "seeds"),
+    [
+        pytest.param("sqlite", range(8), id="sqlite"),
+        pytest.param(
+            "postgresql", range(8, 11), id="postgresql", marks=pytest.mark.service("postgresql")
+        ),
+    ],
+)
+def test_deliveries_and_timers_match_the_model(simulate, seeds):
+    for seed in seeds:
+        simulate(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(_RUNS * _SECONDS_PER_RUN)
+@pytest.mark.parametrize("database_name", EVERY_DATABASE)
+def test_deliveries_and_timers_match_the_model_with_more_seeds(simulate):
+    for seed in range(_FIRST_SEED, _FIRST_SEED + _RUNS):
+        simulate(seed)
